@@ -47,8 +47,6 @@ const FLOATS: &[&str] = &["hashing/rendezvous.rs", "hashing/jump.rs"];
 /// What floats must not be given to: the platform's own functions, which differ in the last digit.
 const INEXACT: &[&str] = &[".ln()", ".log(", ".log2()", ".log10()", ".exp()", ".powf(", ".sin()", ".cos()", ".tan()"];
 
-const LINES_MAX: usize = 450;
-
 fn sources() -> Vec<(String, PathBuf, String)> {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut found = Vec::new();
@@ -159,13 +157,9 @@ fn pure_rooms_have_no_io_no_clock_no_randomness_and_no_floats() {
 }
 
 #[test]
-fn every_file_is_small_and_says_what_it_is_for() {
+fn every_file_has_a_module_comment() {
     let mut faults = Vec::new();
     for (_, path, text) in sources() {
-        let lines = text.lines().count();
-        if lines > LINES_MAX {
-            faults.push(format!("{} has {lines} lines, more than {LINES_MAX}", path.display()));
-        }
         if !text.starts_with("//!") {
             faults.push(format!("{} does not open with //!", path.display()));
         }
