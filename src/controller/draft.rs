@@ -126,7 +126,7 @@ fn forward(
 ) -> Result<PlanBody, ControlError> {
     let memory = memory::remembered(cluster, None);
     let objective = propose.choice.objective.unwrap_or_default();
-    let body = plan::plan_remembering(input, propose.goal, objective, limits, &memory)?;
+    let body = plan::plan_with_history(input, propose.goal, objective, limits, &memory)?;
     let Some(goal) = propose.placement else {
         let body = plan::with_leading_actions(body, promotions(cluster, facts, |_| true));
         plan::check(input, propose.goal, limits, &body).map_err(ControlError::PlanDefect)?;
@@ -204,7 +204,7 @@ fn reverse(
     original.actions.retain(|action| done(action.id));
     let impossible = |why: String| Rejection::conflict(format!("plan {} cannot be undone: {why}", record.plan.id));
     let body = plan::revert(input, &original, limits).map_err(|error| match error {
-        PlanError::NoWayBack { .. } => ControlError::from(impossible(error.to_string())),
+        PlanError::CannotRevert { .. } => ControlError::from(impossible(error.to_string())),
         other => other.into(),
     })?;
     let draining = |id: &ShardId| input.shards.iter().any(|s| s.id == *id && s.state == ShardState::Draining);
@@ -255,7 +255,7 @@ fn roles_back(cluster: &Cluster, record: &PlanRecord) -> Vec<Vec<ActionKind>> {
         let takes_over = |kind: &ActionKind| matches!(kind, ActionKind::Promote { shard: of, .. } if *of == shard.id);
         is_active(&shard.primary) || handed_over.iter().any(takes_over)
     };
-    let returns = plan::staggered(&shards, is_active, is_led, moved);
+    let returns = plan::order_replica_moves(&shards, is_active, is_led, moved);
     std::iter::once(handed_over).chain(returns).collect()
 }
 

@@ -2,7 +2,7 @@
 
 use super::{Cluster, ControlError, Controller, Explanation, PlanRecord, memory};
 use crate::domain::{ActionState, ClusterName, PlanId, PlanState, Rejection, Serving, ShardId, Slot};
-use crate::plan::{self, Known};
+use crate::plan::{self, SlotHistory};
 
 /// What of a plan is to be explained.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,7 +86,8 @@ fn newest_open(cluster: &Cluster) -> Option<&std::sync::Arc<PlanRecord>> {
 fn in_plan(cluster: &Cluster, record: &PlanRecord, slot: Slot) -> Vec<String> {
     let (memory, later) = (memory::remembered(cluster, Some(record)), memory::moved_since(cluster, record, slot));
     let owner = later.map_or_else(|| cluster.table.owner(slot), |(_, kind)| kind.source());
-    let mut said = plan::explain_slot(&record.plan, &Known { owner, earlier: memory.earlier(slot) }, slot);
+    let mut said =
+        plan::explain_slot(&record.plan, &SlotHistory { owner, previous_owner: memory.previous_owner(slot) }, slot);
     let action = record.plan.body.actions.iter().find(|action| action.kind.is_about(slot));
     if let (Some(action), Some(rollout)) = (action, &record.rollout) {
         let stage = match rollout.state_of(action.id) {

@@ -2,10 +2,10 @@
 
 use super::{Cluster, PlanRecord};
 use crate::domain::{ActionKind, ActionState, PlanId, Slot};
-use crate::plan::Memory;
+use crate::plan::OwnerHistory;
 
 /// What the finished plans of a cluster tell of earlier owners: all of them, or those that had ended when a plan was made.
-pub fn remembered(cluster: &Cluster, when_made: Option<&PlanRecord>) -> Memory {
+pub fn remembered(cluster: &Cluster, when_made: Option<&PlanRecord>) -> OwnerHistory {
     let ended = |record: &PlanRecord| (record.rollout.as_ref().and_then(|rollout| rollout.ended_at), record.sequence);
     let counts =
         |record: &PlanRecord| when_made.is_none_or(|made| ended(record) < (Some(made.plan.created_at), made.sequence));
@@ -16,7 +16,7 @@ pub fn remembered(cluster: &Cluster, when_made: Option<&PlanRecord>) -> Memory {
         .filter(|record| record.state.is_final() && record.rollout.is_some() && counts(record))
         .collect();
     finished.sort_by_key(|record| std::cmp::Reverse(ended(record)));
-    let mut memory = Memory::default();
+    let mut memory = OwnerHistory::default();
     for record in finished {
         let rollout = record.rollout.as_ref().expect("filtered above");
         for action in record.plan.body.actions.iter().rev() {
@@ -24,7 +24,7 @@ pub fn remembered(cluster: &Cluster, when_made: Option<&PlanRecord>) -> Memory {
                 (&action.kind, rollout.state_of(action.id))
                 && let (Some(from), Some(to)) = (action.kind.source(), action.kind.target())
             {
-                memory.remember(from, to, action.kind.ranges());
+                memory.record_move(from, to, action.kind.ranges());
             }
         }
     }

@@ -1,62 +1,62 @@
-//! Why a slot moves or stays, and why a shard gives, takes or neither, in sentences that name the numbers of the
-//! certificate. Told from a plan alone, and from what was known of the slot when it was made.
-
-mod beyond;
+//! Explains a plan's decision for one slot or shard, using the numbers in the plan's certificate.
 
 use crate::domain::{
     Action, ActionKind, Band, Goal, HotSlot, LoadFigures, Objective, PlacementGoal, Plan, ShardChange, ShardId,
     ShardLoad, ShardState, Slot, SlotSet, Tolerance,
 };
 
-/// What was known of a slot when the plan was made.
+/// A slot's ownership at the time the plan was created.
 #[derive(Clone, Copy, Debug)]
-pub struct Known<'a> {
-    /// Its owner.
+pub struct SlotHistory<'a> {
+    /// The owner, or `None` if the slot was unassigned.
     pub owner: Option<&'a ShardId>,
-    /// Its earlier owner, where one was remembered.
-    pub earlier: Option<&'a ShardId>,
+    /// The owner before the slot's last recorded move.
+    pub previous_owner: Option<&'a ShardId>,
 }
 
-/// Why the plan moves this slot, or leaves it.
+/// Explains why the plan does or does not move `slot`. Returns one sentence per entry.
 #[must_use]
-pub fn explain_slot(plan: &Plan, known: &Known<'_>, slot: Slot) -> Vec<String> {
-    let told = Told::of(plan);
+pub fn explain_slot(plan: &Plan, history: &SlotHistory<'_>, slot: Slot) -> Vec<String> {
+    let explainer = Explainer::of(plan);
     if let Some(action) = plan.body.actions.iter().find(|action| action.kind.is_about(slot)) {
-        return told.moves(known, slot, action);
+        return explainer.moves(history, slot, action);
     }
-    let Some(owner) = known.owner else {
-        let why =
-            if told.plan.intent.goal == Goal::DrainOnly { ": the goal drain_only leaves such slots alone" } else { "" };
-        return vec![format!("slot {slot} has no owner, and the plan leaves it so{why}")];
+    let Some(owner) = history.owner else {
+        let reason = if explainer.plan.intent.goal == Goal::DrainOnly {
+            ": the goal drain_only does not assign slots"
+        } else {
+            ""
+        };
+        return vec![format!("slot {slot} remains unassigned{reason}")];
     };
-    told.stays(slot, owner)
+    explainer.stays(slot, owner)
 }
 
-/// Why the plan lets this shard give, take or neither; none when the plan does not know the shard.
+/// Explains the plan's effect on `shard`. Returns `None` if the shard is not in the plan.
 #[must_use]
 pub fn explain_shard(plan: &Plan, shard: &ShardId) -> Option<Vec<String>> {
-    let told = Told::of(plan);
-    let change = told.shard(shard)?;
-    let mut said = vec![told.share(change), told.counts(change)];
-    said.extend(told.hot(shard));
-    said.extend(told.partners(shard));
-    said.extend(told.beyond(change));
-    said.extend(told.roles(shard));
-    said.push(told.bound());
-    Some(said)
+    let explainer = Explainer::of(plan);
+    let change = explainer.shard(shard)?;
+    let mut lines = vec![explainer.share(change), explainer.counts(change)];
+    lines.extend(explainer.hot(shard));
+    lines.extend(explainer.partners(shard));
+    lines.extend(explainer.extra_moves(change));
+    lines.extend(explainer.roles(shard));
+    lines.push(explainer.bound());
+    Some(lines)
 }
 
-/// What one shard gives and takes.
-struct Flow {
+/// The number of slots that one shard gives and receives.
+struct Transfers {
     gives: u32,
     takes: u32,
 }
 
-struct Told<'a> {
+struct Explainer<'a> {
     plan: &'a Plan,
 }
 
-impl<'a> Told<'a> {
+impl<'a> Explainer<'a> {
     const fn of(plan: &'a Plan) -> Self {
         Self { plan }
     }
@@ -69,186 +69,207 @@ impl<'a> Told<'a> {
         self.plan.body.certificate.bands.iter().find(|band| band.shard == *shard)
     }
 
-    fn flow(&self, shard: &ShardId) -> Flow {
+    fn transfers(&self, shard: &ShardId) -> Transfers {
         let (mut gives, mut takes) = (0, 0);
         for kind in self.plan.body.actions.iter().map(|action| &action.kind) {
             let slots = u32::try_from(kind.slots()).expect("at most 16384");
             gives += if kind.source() == Some(shard) { slots } else { 0 };
             takes += if kind.target() == Some(shard) { slots } else { 0 };
         }
-        Flow { gives, takes }
+        Transfers { gives, takes }
     }
 
-    /// What it has of the load, where the plan balances that.
+    /// Returns `None` unless the plan balances load.
     fn load(&self, shard: &ShardId) -> Option<(&'a LoadFigures, &'a ShardLoad)> {
         let figures = self.plan.body.figures.load.as_ref()?;
         Some((figures, figures.shards.iter().find(|load| load.shard == *shard)?))
     }
 
-    /// What decides which slots go, once it is settled how many.
+    /// Describes the criterion that selected the slots.
     fn choice(&self) -> String {
         let (figures, summary) = (&self.plan.body.figures, &self.plan.body.summary);
         let bytes = figures.costs.as_ref().filter(|costs| costs.objective == Objective::Bytes);
         match (&figures.load, bytes) {
-            (Some(load), _) => format!("chosen by its {}", load.metric.as_str()),
-            (None, Some(costs)) => format!("chosen for few bytes ({} move in all)", costs.chosen.bytes),
+            (Some(load), _) => format!("selected by {}", load.metric.as_str()),
+            (None, Some(costs)) => format!("selected to minimize bytes moved ({} in total)", costs.chosen.bytes),
             (None, None) => {
-                format!("chosen for few ranges ({} before, {} after)", summary.ranges_before, summary.ranges_after)
+                format!(
+                    "selected to minimize ranges ({} before, {} after)",
+                    summary.ranges_before, summary.ranges_after
+                )
             }
         }
     }
 
-    /// A lost shard: its slots are assigned, not moved.
+    /// Only lost shards appear as the source of `AssignSlots`.
     fn is_lost(&self, shard: &ShardId) -> bool {
         let from =
             |action: &Action| matches!(&action.kind, ActionKind::AssignSlots { from: Some(from), .. } if from == shard);
         self.plan.body.actions.iter().any(from)
     }
 
-    /// Slots that are closed where the table has them.
     fn repairs(&self) -> usize {
         self.plan.body.repaired_slots().len()
     }
 
-    fn moves(&self, known: &Known<'_>, slot: Slot, action: &Action) -> Vec<String> {
+    fn moves(&self, history: &SlotHistory<'_>, slot: Slot, action: &Action) -> Vec<String> {
         let body = &self.plan.body;
         let wave = body.waves.iter().position(|wave| wave.contains(&action.id)).map_or(0, |wave| wave + 1);
         let when = format!("in action {} (wave {wave} of {})", action.id, body.waves.len());
         if let ActionKind::RepairSlot { owner, .. } = &action.kind {
-            let why = match known.owner {
-                Some(_) => "the table says that it is there, and the nodes had it otherwise",
-                None => "the nodes have it there, and the table gave it to nobody",
+            let reason = match history.owner {
+                Some(_) => "the nodes disagreed with the slot table",
+                None => "the nodes report this owner, but the slot table had none",
             };
-            return vec![format!("slot {slot} is closed at {owner} {when}: {why}"), self.bound()];
+            return vec![format!("slot {slot} is repaired with owner {owner} {when}: {reason}"), self.bound()];
         }
         let (from, to) = (action.kind.source(), action.kind.target());
         let to_name = to.map_or("", ShardId::as_str);
-        let mut said = vec![match (&action.kind, from) {
+        let mut lines = vec![match (&action.kind, from) {
             (ActionKind::MoveSlots { .. }, Some(from)) => format!("slot {slot} moves from {from} to {to_name} {when}"),
             (_, Some(from)) => format!(
-                "slot {slot} goes from {from} to {to_name} {when}: {from} is lost, so nothing is read from it and its keys \
-                 are gone"
+                "slot {slot} is reassigned from {from} to {to_name} {when}: {from} is lost, so the slot's keys cannot \
+                 be recovered"
             ),
-            (_, None) => format!("slot {slot} has no owner; {to_name} gets it {when}, which is no move"),
+            (_, None) => {
+                format!("slot {slot} is unassigned and is assigned to {to_name} {when}; this does not count as a move")
+            }
         }];
-        if let Some(undone) = &self.plan.reverts {
-            said.push(format!("plan {undone}, which this one undoes, took it from {to_name}"));
-            return said;
+        if let Some(reverted) = &self.plan.reverts {
+            lines.push(format!("this plan reverts plan {reverted}, which moved the slot from {to_name}"));
+            return lines;
         }
         for shard in from.into_iter().chain(to) {
-            said.extend(self.shard(shard).map(|change| self.counts(change)));
+            lines.extend(self.shard(shard).map(|change| self.counts(change)));
         }
-        said.push(self.why_this(known, slot, from, to));
-        said.push(self.bound());
-        said
+        lines.push(self.slot_reason(history, slot, from, to));
+        lines.push(self.bound());
+        lines
     }
 
-    /// Why this slot moves and not another; where there is no choice, why it goes where it goes.
-    fn why_this(&self, known: &Known<'_>, slot: Slot, from: Option<&ShardId>, to: Option<&ShardId>) -> String {
-        let home = known.earlier.filter(|earlier| Some(*earlier) == to);
+    /// Explains why this slot was selected or, if all of the source's slots move, how its target was selected.
+    fn slot_reason(
+        &self,
+        history: &SlotHistory<'_>,
+        slot: Slot,
+        from: Option<&ShardId>,
+        to: Option<&ShardId>,
+    ) -> String {
+        let previous = history.previous_owner.filter(|previous_owner| Some(*previous_owner) == to);
         let Some(from) = from else {
-            let home = home.map_or_else(String::new, |home| format!(", and {home} owned this one before"));
-            return format!("every slot gets an owner{home}");
+            let previous =
+                previous.map_or_else(String::new, |previous| format!(", and {previous} previously owned this slot"));
+            return format!("the goal assigns every slot{previous}");
         };
-        if let Some(all) = self.all_of(from) {
+        if let Some(all) = self.all_slots_of(from) {
             let pairs = self.plan.body.moves();
-            return match (home, to) {
-                (Some(home), _) => format!("{all} go, and {home} owned this one before"),
+            return match (previous, to) {
+                (Some(previous), _) => format!("{all} move, and {previous} previously owned this slot"),
                 (None, Some(to)) if pairs.iter().all(|pair| pair.from.as_ref() != Some(from) || pair.to == *to) => {
-                    format!("{all} go to {to}")
+                    format!("{all} move to {to}")
                 }
-                _ => format!("{all} go; which shard gets which is {}", self.choice()),
+                _ => format!("{all} move; their targets are {}", self.choice()),
             };
         }
-        if let Some(home) = home {
-            return format!("this slot and not another: {home} owned it before, and taking it back costs no move more");
+        if let Some(previous) = previous {
+            return format!(
+                "this slot was selected because {previous} previously owned it and returning it adds no move"
+            );
         }
         match self.hot_slots().find(|(hot, _)| hot.slot == slot) {
-            Some((_, alone)) => format!("this slot and not another of {from}: it alone has {alone}"),
-            None => format!("this slot and not another of {from}: {}", self.choice()),
+            Some((_, description)) => format!("this slot of {from} was selected because it alone has {description}"),
+            None => format!("this slot of {from} was {}", self.choice()),
         }
     }
 
-    /// The slots of a shard that keeps none but pinned ones: nobody chose among them.
-    fn all_of(&self, shard: &ShardId) -> Option<String> {
+    /// Describes the slots of a shard that is being emptied. Returns `None` for other shards.
+    fn all_slots_of(&self, shard: &ShardId) -> Option<String> {
         let change = self.shard(shard)?;
         let emptied =
             change.state == ShardState::Draining || change.weight.get() == 0 && change.bounds.min_slots.is_none();
-        let held = change.quota.denominator == 1 && change.quota.numerator == u64::from(change.after);
+        let at_quota = change.quota.denominator == 1 && change.quota.numerator == u64::from(change.after);
         match change.after {
             0 => Some(format!("all slots of {shard}")),
-            _ if emptied && held => Some(format!("all slots of {shard} that are not pinned")),
+            _ if emptied && at_quota => Some(format!("all slots of {shard} that are not pinned")),
             _ => None,
         }
     }
 
-    /// Slots hotter than a whole band, each with what is said of its load.
+    /// Returns the hot slots, each with a description of its load.
     fn hot_slots(&self) -> impl Iterator<Item = (&'a HotSlot, String)> {
         self.plan.body.figures.load.iter().flat_map(|load| {
             let (metric, asked) = (load.metric.as_str(), load.asked.percent());
-            let alone =
-                move |hot: &HotSlot| format!("{} {metric}, more than any shard may have within {asked} %", hot.load);
-            load.hot.iter().map(move |hot| (hot, alone(hot)))
+            let description = move |hot: &HotSlot| {
+                format!("{} {metric}, which exceeds every shard's band at {asked} % tolerance", hot.load)
+            };
+            load.hot.iter().map(move |hot| (hot, description(hot)))
         })
     }
 
-    /// The hot slots that a shard has or gives away: they are most of its load.
+    /// Describes the hot slots that the shard holds or gives away.
     fn hot(&self, shard: &ShardId) -> Vec<String> {
         let source = |slot| self.plan.body.actions.iter().find(|action| action.kind.is_about(slot))?.kind.source();
-        let told = |(hot, alone): (&HotSlot, String)| {
+        let describe = |(hot, description): (&HotSlot, String)| {
             let (slot, to) = (hot.slot, &hot.shard);
             match source(slot) {
-                _ if to == shard => Some(format!("its slot {slot} alone has {alone}: little else stays beside it")),
-                Some(from) if from == shard => Some(format!("its slot {slot} alone has {alone}: it goes to {to}")),
+                _ if to == shard => {
+                    Some(format!("its slot {slot} alone has {description}: the shard keeps little other load"))
+                }
+                Some(from) if from == shard => {
+                    Some(format!("its slot {slot} alone has {description}: the slot moves to {to}"))
+                }
                 _ => None,
             }
         };
-        self.hot_slots().filter_map(told).collect()
+        self.hot_slots().filter_map(describe).collect()
     }
 
     fn stays(&self, slot: Slot, owner: &ShardId) -> Vec<String> {
         let Some(change) = self.shard(owner) else {
-            return vec![format!("slot {slot} belongs to {owner}, which the plan does not know")];
+            return vec![format!("slot {slot} belongs to {owner}, which is not in the plan")];
         };
-        let mut said = vec![format!("slot {slot} stays with {owner}")];
-        if let Some(undone) = &self.plan.reverts {
-            said.push(format!("plan {undone}, which this one undoes, did not bring it to {owner}"));
-            return said;
+        let mut lines = vec![format!("slot {slot} stays with {owner}")];
+        if let Some(reverted) = &self.plan.reverts {
+            lines.push(format!("this plan reverts plan {reverted}, which did not move the slot to {owner}"));
+            return lines;
         }
         if self.repairs() > 0 {
-            said.push(self.bound());
-            return said;
+            lines.push(self.bound());
+            return lines;
         }
         let pinned = change.bounds.pinned.iter().any(|range| range.contains(slot));
         let hot = self.hot_slots().find(|(hot, _)| hot.slot == slot);
-        let Flow { gives, takes } = self.flow(owner);
+        let Transfers { gives, takes } = self.transfers(owner);
         if pinned {
-            said.push(format!("it is pinned: no plan moves it while {owner} owns it"));
-        } else if let Some((_, alone)) = hot {
-            said.push(format!("it alone has {alone}: no shard has room for it"));
+            lines.push(format!("the slot is pinned to {owner}, so plans do not move it"));
+        } else if let Some((_, description)) = hot {
+            lines.push(format!("the slot alone has {description}: no shard has capacity for it"));
         } else if gives > 0 {
             let (before, after) = (change.before, change.after);
-            said.push(self.counts(change));
-            said.push(format!("{owner} keeps {after} of its {before} slots; which ones go is {}", self.choice()));
+            lines.push(self.counts(change));
+            lines.push(format!("{owner} keeps {after} of its {before} slots; the slots to move are {}", self.choice()));
         } else {
-            said.push(self.counts(change));
-            // Where loads are balanced a shard may do both.
+            lines.push(self.counts(change));
+            // In a load plan, a shard may both give and receive.
             if takes > 0 && self.plan.body.figures.load.is_none() {
-                said.push("in a plan with the fewest moves no shard both gives and takes".to_owned());
+                lines.push("in a minimal plan, no shard both gives and receives slots".to_owned());
             }
         }
-        said.extend(self.roles(owner));
-        said.push(self.bound());
-        said
+        lines.extend(self.roles(owner));
+        lines.push(self.bound());
+        lines
     }
 
-    /// Weight, share, band, and what binds the share.
+    /// Describes the shard's weight, share, band and constraints.
     fn share(&self, change: &ShardChange) -> String {
         let (id, quota) = (&change.id, change.quota);
         if let Some((figures, load)) = self.load(id) {
             let (metric, total, lo, hi) = (figures.metric.as_str(), figures.total, load.lo, load.hi);
             let weight = change.weight.get();
-            return format!("{id} has weight {weight}: its band is {lo}..={hi} of {total} {metric}{}", binding(change));
+            return format!(
+                "{id} has weight {weight}: its band is {lo}..={hi} of {total} {metric}{}",
+                constraints(change)
+            );
         }
         let band = self.band(id).map_or_else(String::new, |band| format!(", its band {}..={}", band.lo, band.hi));
         let mut text = match change.state {
@@ -257,22 +278,22 @@ impl<'a> Told<'a> {
             }
             ShardState::Draining => format!("{id} is draining: its share is {quota} slots{band}"),
         };
-        text.push_str(&binding(change));
+        text.push_str(&constraints(change));
         text
     }
 
-    /// What it has against its band, and what it gives or takes.
+    /// Describes the shard's distance from its band and how many slots it gives or receives.
     fn counts(&self, change: &ShardChange) -> String {
         let (id, before) = (&change.id, change.before);
-        let Flow { gives, takes } = self.flow(id);
-        let does = match (gives, takes) {
-            (0, 0) => "so it neither gives nor takes".to_owned(),
+        let Transfers { gives, takes } = self.transfers(id);
+        let activity = match (gives, takes) {
+            (0, 0) => "and is unchanged".to_owned(),
             (gives, 0) => format!("and gives {gives}"),
-            (0, takes) => format!("and takes {takes}"),
-            (gives, takes) => format!("gives {gives} and takes {takes}"),
+            (0, takes) => format!("and receives {takes}"),
+            (gives, takes) => format!("gives {gives} and receives {takes}"),
         };
         if self.is_lost(id) {
-            return format!("{id} is lost: all of its {before} slots are assigned to others, without reading them");
+            return format!("{id} is lost: all of its {before} slots are reassigned without their keys");
         }
         if let Some((figures, load)) = self.load(id) {
             let (metric, before, lo, hi) = (figures.metric.as_str(), load.before, load.lo, load.hi);
@@ -284,31 +305,31 @@ impl<'a> Told<'a> {
                 "within".to_owned()
             };
             let slots = if gives + takes > 0 { " slots" } else { "" };
-            return format!("{id} has {before} {metric}, {place} its band {lo}..={hi}, {does}{slots}");
+            return format!("{id} has {before} {metric}, {place} its band {lo}..={hi}, {activity}{slots}");
         }
-        let Some(band) = self.band(id) else { return format!("{id} owns {before} slots, {does}") };
+        let Some(band) = self.band(id) else { return format!("{id} owns {before} slots, {activity}") };
         let (lo, hi) = (band.lo, band.hi);
         if before > hi {
-            format!("{id} owns {before} slots, {} above its band {lo}..={hi}, {does}", before - hi)
+            format!("{id} owns {before} slots, {} above its band {lo}..={hi}, {activity}", before - hi)
         } else if before < lo {
-            format!("{id} owns {before} slots, {} below its band {lo}..={hi}, {does}", lo - before)
+            format!("{id} owns {before} slots, {} below its band {lo}..={hi}, {activity}", lo - before)
         } else {
-            format!("{id} owns {before} slots, within its band {lo}..={hi}, {does}")
+            format!("{id} owns {before} slots, within its band {lo}..={hi}, {activity}")
         }
     }
 
-    /// To whom it gives, and from whom it takes: the largest three of each.
+    /// Lists the shard's three largest targets and sources.
     fn partners(&self, shard: &ShardId) -> Vec<String> {
         const SHOWN: usize = 3;
         let moves = self.plan.body.moves();
         let named = |other: Option<&ShardId>, slots: &SlotSet| {
-            format!("{} {}", other.map_or("nobody", ShardId::as_str), slots.len())
+            format!("{} {}", other.map_or("unassigned", ShardId::as_str), slots.len())
         };
         let given = moves.iter().filter(|pair| pair.from.as_ref() == Some(shard));
         let given: Vec<String> = given.map(|pair| named(Some(&pair.to), &pair.slots)).collect();
         let taken = moves.iter().filter(|pair| pair.to == *shard);
         let taken: Vec<String> = taken.map(|pair| named(pair.from.as_ref(), &pair.slots)).collect();
-        let side = |(does, others): (&str, Vec<String>)| {
+        let side = |(activity, others): (&str, Vec<String>)| {
             let more = others.len().saturating_sub(SHOWN);
             let more = match more {
                 0 => String::new(),
@@ -316,88 +337,87 @@ impl<'a> Told<'a> {
                 more => format!(" and {more} other shards"),
             };
             let shown = others.iter().take(SHOWN).cloned().collect::<Vec<_>>().join(", ");
-            (!others.is_empty()).then(|| format!("it {does}: {shown}{more}"))
+            (!others.is_empty()).then(|| format!("it {activity}: {shown}{more}"))
         };
-        [("gives to", given), ("takes from", taken)].into_iter().filter_map(side).collect()
+        [("gives to", given), ("receives from", taken)].into_iter().filter_map(side).collect()
     }
 
-    /// Promotions and changes of shard, and the placement they belong to.
+    /// Describes the shard's promotions, replica changes and resulting placement.
     fn roles(&self, shard: &ShardId) -> Vec<String> {
         let body = &self.plan.body;
-        let mut said = Vec::new();
+        let mut lines = Vec::new();
         for action in &body.actions {
             match &action.kind {
-                ActionKind::Promote { shard: of, from, to } if of == shard => said.push(format!(
-                    "{to} becomes the primary of {shard} in place of {from} in action {}; no slot moves for that",
+                ActionKind::Promote { shard: of, from, to } if of == shard => lines.push(format!(
+                    "{to} becomes the primary of {shard} in place of {from} in action {}; this moves no slots",
                     action.id
                 )),
                 ActionKind::SetReplicaOf { node, shard: of } if of == shard => {
-                    said.push(format!("{node} becomes a replica of {shard} in action {}", action.id));
+                    lines.push(format!("{node} becomes a replica of {shard} in action {}", action.id));
                 }
                 _ => {}
             }
         }
-        let Some(placement) = &body.placement else { return said };
-        let Some(placed) = placement.shards.iter().find(|placed| placed.shard == *shard) else { return said };
+        let Some(placement) = &body.placement else { return lines };
+        let Some(placed) = placement.shards.iter().find(|placed| placed.shard == *shard) else { return lines };
         let PlacementGoal { replicas, spread } = placement.goal;
-        if said.is_empty() {
-            said.push(format!("the copies of {shard} stay where they are: apart by {} already", spread.as_str()));
+        if lines.is_empty() {
+            lines.push(format!("the nodes of {shard} are unchanged: they are already spread by {}", spread.as_str()));
         }
         let names: Vec<&str> = placed.replicas.iter().take(4).map(crate::domain::NodeId::as_str).collect();
         let more = placed.replicas.len().saturating_sub(names.len());
         let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-        said.push(format!("{shard} is served by {} then, and copied by {}{more}", placed.primary, names.join(", ")));
-        said.push(format!(
-            "{} nodes change shard and {} shards fail over in all; no placement of {replicas} replicas apart by {} changes \
-             fewer than {} nodes",
+        lines.push(format!("{shard} will have primary {} and replicas {}{more}", placed.primary, names.join(", ")));
+        lines.push(format!(
+            "{} nodes change shard and {} shards fail over in total; no placement of {replicas} replicas spread by {} \
+             changes fewer than {} nodes",
             placement.changes,
             placement.failovers,
             spread.as_str(),
             placement.lower_bound
         ));
-        said
+        lines
     }
 
-    /// The bound that the plan as a whole meets.
+    /// Describes the lower bound of the entire plan.
     fn bound(&self) -> String {
-        let (summary, proof) = (&self.plan.body.summary, &self.plan.body.certificate);
-        if let Some(undone) = &self.plan.reverts {
-            return format!("the plan undoes {undone}: {} slots go back, whatever the balance", summary.slots);
+        let (summary, certificate) = (&self.plan.body.summary, &self.plan.body.certificate);
+        if let Some(reverted) = &self.plan.reverts {
+            return format!("the plan reverts {reverted}: {} slots move back, regardless of balance", summary.slots);
         }
         if self.repairs() > 0 {
             let changes = match summary.assigned {
                 0 => "changes no owner".to_owned(),
-                adopted => format!("gives an owner to {adopted} that had none"),
+                adopted => format!("assigns {adopted} previously unassigned"),
             };
-            return format!("the plan repairs {} slots and {changes}, whatever the balance", self.repairs());
+            return format!("the plan repairs {} slots and {changes}, regardless of balance", self.repairs());
         }
         let goal = goal(self.plan.intent.goal);
         if let Some(load) = &self.plan.body.figures.load {
             let (slots, bound) = (summary.slots, summary.lower_bound);
-            let none = if load.total == 0 { no_load(load) + "; " } else { String::new() };
-            let like = like_it(Some(load));
-            return format!("{none}{slots} slots move in all; no plan for {goal}{like} moves fewer than {bound}");
+            let none = if load.total == 0 { no_load_message(load) + "; " } else { String::new() };
+            let qualifier = hot_slot_qualifier(Some(load));
+            return format!(
+                "{none}{slots} slots move in total; no plan for {goal}{qualifier} moves fewer than {bound}"
+            );
         }
         format!(
-            "{} slots move in all; no plan for {goal} moves fewer than {}: {} are above a band (A), {} lacking (B), {} \
-             without an owner",
-            summary.slots, summary.lower_bound, proof.surplus, proof.deficit, proof.unassigned
+            "{} slots move in total; no plan for {goal} moves fewer than {} (surplus {}, deficit {}, unassigned {})",
+            summary.slots, summary.lower_bound, certificate.surplus, certificate.deficit, certificate.unassigned
         )
     }
 }
 
-/// Which plans the bound is one on: where a slot hotter than a band goes is a choice, and another may take fewer moves.
-pub(super) fn like_it(load: Option<&LoadFigures>) -> &'static str {
-    if load.is_some_and(|load| !load.hot.is_empty()) { " with its hot slots at the same shards" } else { "" }
+/// With hot slots, the bound applies only to plans that place them on the same shards.
+fn hot_slot_qualifier(load: Option<&LoadFigures>) -> &'static str {
+    if load.is_some_and(|load| !load.hot.is_empty()) { " with the same hot slot placement" } else { "" }
 }
 
-/// Statistics without any load: idle, or never measured.
-pub(super) fn no_load(load: &LoadFigures) -> String {
-    format!("no slot has any {} by the statistics", load.metric.as_str())
+pub(super) fn no_load_message(load: &LoadFigures) -> String {
+    format!("the statistics report 0 {} for every slot", load.metric.as_str())
 }
 
-/// What binds a shard's share, if anything does.
-fn binding(change: &ShardChange) -> String {
+fn constraints(change: &ShardChange) -> String {
     let bounds = &change.bounds;
     let pinned: usize = bounds.pinned.iter().map(|range| range.count()).sum();
     let limits = [
@@ -406,7 +426,7 @@ fn binding(change: &ShardChange) -> String {
         (pinned > 0).then(|| format!("{pinned} pinned slots")),
     ];
     let limits: Vec<String> = limits.into_iter().flatten().collect();
-    if limits.is_empty() { String::new() } else { format!("; it is bound by {}", limits.join(", ")) }
+    if limits.is_empty() { String::new() } else { format!("; it is constrained by {}", limits.join(", ")) }
 }
 
 fn goal(goal: Goal) -> String {
@@ -415,9 +435,67 @@ fn goal(goal: Goal) -> String {
         Goal::Balance { tolerance } => format!("balance within {} %", tolerance.percent()),
         Goal::BalanceAbove { trigger } => format!("balance above {} %", trigger.percent()),
         Goal::DrainOnly => "drain_only".to_owned(),
-        Goal::Budget { max_moves } => format!("these counts (the best of {max_moves} moves)"),
+        Goal::Budget { max_moves } => format!("these counts (the best reachable in {max_moves} moves)"),
         Goal::BalanceLoad { metric, tolerance } => {
             format!("balance of {} within {} %", metric.as_str(), tolerance.percent())
         }
+    }
+}
+
+impl Explainer<'_> {
+    /// Explains why a shard gives or receives more slots than its own band requires.
+    fn extra_moves(&self, change: &ShardChange) -> Option<String> {
+        if self.plan.reverts.is_none()
+            && let Some((_, load)) = self.load(&change.id)
+        {
+            return self.extra_load_moves(change, load);
+        }
+        let band = self.band(&change.id).filter(|_| self.plan.reverts.is_none())?;
+        let Transfers { gives, takes } = self.transfers(&change.id);
+        let (surplus, deficit) = (change.before.saturating_sub(band.hi), band.lo.saturating_sub(change.before));
+        let (a, b) = (self.plan.body.certificate.surplus, self.plan.body.certificate.deficit);
+        let unowned = match self.plan.body.summary.assigned {
+            0 => String::new(),
+            slots => format!(" plus {slots} unassigned"),
+        };
+        if gives > surplus {
+            let more = gives - surplus;
+            Some(format!(
+                "it gives {more} more than its surplus: the total deficit of {b} exceeds the total surplus of \
+                 {a}{unowned}"
+            ))
+        } else if takes > deficit {
+            let more = takes - deficit;
+            Some(format!(
+                "it receives {more} more than its deficit: the total surplus of {a}{unowned} exceeds the total \
+                 deficit of {b}"
+            ))
+        } else {
+            None
+        }
+    }
+
+    /// Explains why a shard that is already within its load band gives or receives slots.
+    fn extra_load_moves(&self, change: &ShardChange, load: &ShardLoad) -> Option<String> {
+        let Transfers { gives, takes } = self.transfers(&change.id);
+        if gives + takes == 0 || !(load.lo..=load.hi).contains(&load.before) {
+            return None;
+        }
+        let unowned = |action: &&Action| action.kind.source().is_none() && action.kind.target() == Some(&change.id);
+        let unowned: usize = self.plan.body.actions.iter().filter(unowned).map(|action| action.kind.slots()).sum();
+        if gives == 0 && takes as usize == unowned {
+            return Some("it is within its band and receives only unassigned slots".to_owned());
+        }
+        let ends_at_a_bound = |other: &&ShardChange| {
+            let (least, most) = (other.bounds.min_slots, other.bounds.max_slots);
+            other.after != other.before && [least, most].into_iter().flatten().any(|b| u32::from(b) == other.after)
+        };
+        let bound: Vec<String> =
+            self.plan.body.shards.iter().filter(ends_at_a_bound).take(3).map(|s| s.id.to_string()).collect();
+        Some(if bound.is_empty() {
+            "it is within its band, but offsets the excess or deficit of other shards".to_owned()
+        } else {
+            format!("it is within its band, but compensates for the min_slots or max_slots of {}", bound.join(", "))
+        })
     }
 }

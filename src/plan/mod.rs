@@ -1,11 +1,15 @@
-//! Exact minimal slot moves: from a topology and a goal to a plan body. Pure: no clock, no IO, no randomness, integers only.
+//! Computes the slot moves that take a cluster to a goal. The planner is deterministic, uses only integer arithmetic
+//! and performs no I/O.
 //!
-//! In reading order: `survey` (the input by index), `quota` (exact shares), `targets` (bands, lower bound, counts
-//! afterwards), `aim` (what each goal makes of them), `descent` (the best state within a budget), `layout`, `runs` and `exchange` (which slots), `cheapest` (which slots when bytes
-//! count), `load` (balancing keys, bytes or operations), `actions` (cut and ordered), `waves`, `body`, `costs` and `curve`
-//! (figures), `revert`, `repair` (slots the nodes have otherwise), and `check`, which trusts none of these; `review` is what a person should know, `facts` what was seen of the nodes and `preflight` what they say against a plan, `eta` how long it
-//! takes, `remedy` what makes an infeasible goal feasible. `memory` brings slots back to their earlier owners, `placement`
-//! says which node copies which shard (both by `flow`), `explain` says why in sentences.
+//! A shard's *share* `q` is its exact fraction of the slots, and its *band* is the range of counts that the goal
+//! accepts. *Donors* give slots to *receivers*. The *imbalance* is Σ(t−q)²/w over slot counts `t` and weights `w`.
+//!
+//! 1. `model` decides how many slots each shard should own.
+//! 2. `select` and `ranges` decide which slots move. For load goals, `load` makes both decisions.
+//! 3. `schedule` groups the moves into actions and waves.
+//! 4. `verify` checks the result independently, and `review` reports operational risks.
+//!
+//! `placement` assigns replicas and primaries to hosts. See `docs/planner.md` for the guarantees.
 
 use std::collections::BTreeSet;
 
@@ -13,159 +17,149 @@ use crate::domain::{
     Goal, Limits, LoadMetric, Objective, PlanBody, Shard, ShardId, Slot, SlotTable, Statistics, Tolerance,
 };
 
-mod survey;
-mod quota;
-mod targets;
-mod aim;
-mod descent;
-mod layout;
-mod runs;
-mod exchange;
-mod cheapest;
-mod load;
-mod actions;
-mod waves;
-mod body;
-mod costs;
-mod curve;
-mod revert;
-mod check;
-mod facts;
-mod payload;
-mod preflight;
-mod repair;
-mod review;
-mod eta;
-mod explain;
-mod flow;
-mod gains;
-mod memory;
-mod placement;
-mod error;
-mod remedy;
+use model::goal::{self, TargetCounts};
+use model::index::IndexedInput;
+use model::targets::Bands;
+use select::{affinity, objective};
 
-pub use check::{check, check_placement, check_repair, check_revert};
-pub use error::PlanError;
-pub use eta::eta_seconds;
-pub use explain::{Known, explain_shard, explain_slot};
+mod error;
+mod explain;
+mod facts;
+mod load;
+mod min_cost_flow;
+mod model;
+mod payload;
+mod placement;
+mod preflight;
+mod ranges;
+mod repair;
+mod revert;
+mod review;
+mod schedule;
+mod select;
+mod tolerance_curve;
+mod verify;
+
+pub use error::{Change, PlacementError, PlanError, Remedy, Setting};
+pub use explain::{SlotHistory, explain_shard, explain_slot};
 pub use facts::{DriftFact, Facts, NodeFacts, SampleFacts};
-pub use memory::Memory;
-pub use placement::{Placed, PlacementError, PlacementInput, place, staggered};
+pub use placement::{PlacementInput, PlacementPlan, order_replica_moves, place};
 pub use preflight::{obstacles, unacknowledged};
-pub use remedy::{Change, Remedy, Setting};
 pub use repair::repair;
 pub use revert::{revert, with_leading_actions, with_leading_waves};
 pub use review::{Looked, checks};
+pub use schedule::eta::eta_seconds;
+pub use select::affinity::OwnerHistory;
+pub use verify::{check, check_placement, check_repair, check_revert};
 
-use aim::Aim;
-use survey::Survey;
-
-/// What the planner looks at.
+/// The cluster state to plan from.
 #[derive(Clone, Copy, Debug)]
 pub struct Input<'a> {
-    /// Owners now.
+    /// The current slot owners.
     pub table: &'a SlotTable,
     /// Every shard of the table, ascending by id, with its desired state.
     pub shards: &'a [Shard],
-    /// Draining shards that are dead: their slots are assigned anew without reading them, pinned ones too.
+    /// Draining shards that are permanently down. All of their slots, even pinned ones, are reassigned without their
+    /// keys.
     pub lost: &'a BTreeSet<ShardId>,
-    /// What is known of each slot, where anything is.
+    /// Per-slot statistics, if available.
     pub statistics: Option<&'a Statistics>,
 }
 
-/// Computes the fewest slot moves that reach the goal, which slots, and in which waves.
+/// Plans the slot moves that reach `goal` and groups them into waves.
 ///
-/// Slots of lost shards count as moved, though they are assigned; slots that had no owner do not. [`Goal::DrainOnly`]
-/// leaves unassigned slots alone and gives the drained ones to the shards with a weight that own least of their share;
-/// [`Goal::Budget`] counts no assignment, and reaches the exact balance or else the least Σ(t−q)²/w of all that so many
-/// moves can reach. Actions come by steepest descent of that sum, as far as the waves allow.
+/// Goals based on slot counts use the minimum number of moves. [`Goal::BalanceLoad`] is heuristic and reports a lower
+/// bound. Reassigning a lost shard's slot counts as a move; assigning an unassigned slot does not. Actions that reduce
+/// the imbalance most come first, as far as the waves allow.
 ///
 /// # Errors
-/// [`PlanError`] naming the shard or bound that makes the goal infeasible.
+/// Returns [`PlanError`] if the input or limits are invalid, required statistics are missing, or the goal is
+/// infeasible.
 pub fn plan(input: &Input<'_>, goal: Goal, limits: &Limits) -> Result<PlanBody, PlanError> {
     plan_for(input, goal, Objective::Ranges, limits)
 }
 
-/// As [`plan`], with the slots chosen for few bytes moved, or for few ranges. Neither changes how many move.
+/// Like [`plan`], but selects slots for `objective`. The objective does not affect the number of moves.
 ///
 /// # Errors
-/// Those of [`plan`]; and where statistics are needed and missing, or the goal chooses the slots itself.
+/// As for [`plan`]. [`Objective::Bytes`] also requires byte statistics and cannot be combined with a load goal.
 pub fn plan_for(input: &Input<'_>, goal: Goal, objective: Objective, limits: &Limits) -> Result<PlanBody, PlanError> {
-    plan_remembering(input, goal, objective, limits, &Memory::default())
+    plan_with_history(input, goal, objective, limits, &OwnerHistory::default())
 }
 
-/// As [`plan_for`], with slots going back to their earlier owners as far as that costs no move more. Only ranges come
-/// after that: with the objective bytes, and with a goal that counts load, nothing is remembered.
+/// Like [`plan_for`], but returns slots to their previous owners where that adds no move. This takes priority over the
+/// range count. [`Objective::Bytes`] and load goals ignore `history`.
 ///
 /// # Errors
-/// Those of [`plan_for`].
-pub fn plan_remembering(
+/// As for [`plan_for`].
+pub fn plan_with_history(
     input: &Input<'_>,
     goal: Goal,
     objective: Objective,
     limits: &Limits,
-    memory: &Memory,
+    history: &OwnerHistory,
 ) -> Result<PlanBody, PlanError> {
     limits.validate().map_err(PlanError::Limits)?;
-    let survey = Survey::new(input)?;
+    let indexed = IndexedInput::new(input)?;
     if let Goal::BalanceLoad { metric, tolerance } = goal {
         return match objective {
-            Objective::Ranges => load::plan(&survey, metric, tolerance, limits),
+            Objective::Ranges => load::plan(&indexed, metric, tolerance, limits),
             Objective::Bytes => Err(PlanError::ObjectiveMismatch),
         };
     }
     if objective == Objective::Bytes {
-        survey.figures_of(LoadMetric::Bytes, "the objective bytes")?;
+        indexed.slot_metric(LoadMetric::Bytes, "the objective bytes")?;
     }
-    let aimed = Aim::of(goal, &survey)?;
-    let mut homeward = aimed.clone();
-    let remembered = if objective == Objective::Ranges { memory::owners(&survey, &mut homeward, memory) } else { None };
-    let remembered = remembered.map(|after| (homeward, after));
-    let (aim, after, costs) = costs::choose(&survey, &aimed, objective, remembered);
-    let mut body = body::between(&survey, &aim, &after, limits);
+    let preferred = TargetCounts::of(goal, &indexed)?;
+    let mut adjusted = preferred.clone();
+    let restored =
+        if objective == Objective::Ranges { affinity::owners(&indexed, &mut adjusted, history) } else { None };
+    let restored = restored.map(|after| (adjusted, after));
+    let (desired, after, costs) = objective::choose(&indexed, &preferred, objective, restored);
+    let mut body = schedule::build_body(&indexed, &desired, &after, limits);
     body.figures.costs = costs;
-    body.figures.curve = curve::of(goal, &survey);
+    body.figures.curve = tolerance_curve::of(goal, &indexed);
     if body.actions.is_empty() {
-        let because = why_empty(goal, &survey);
-        let owner = |slot: Slot| usize::from(survey.owners[slot.index()]);
-        let kept = survey.pinned.iter().filter(|slot| survey.draining(owner(*slot))).count();
+        let reason = empty_reason(goal, &indexed);
+        let owner = |slot: Slot| usize::from(indexed.owners[slot.index()]);
+        let kept = indexed.pinned.iter().filter(|slot| indexed.draining(owner(*slot))).count();
         body.empty_because = Some(match kept {
-            0 => because,
-            _ if goal == Goal::DrainOnly => because,
-            kept => format!("{because}; draining shards keep {kept} pinned slots until these are unpinned"),
+            0 => reason,
+            _ if goal == Goal::DrainOnly => reason,
+            kept => format!("{reason}; draining shards keep {kept} pinned slots until these are unpinned"),
         });
     }
     Ok(body)
 }
 
-fn why_empty(goal: Goal, survey: &Survey<'_>) -> String {
+fn empty_reason(goal: Goal, indexed: &IndexedInput<'_>) -> String {
     match goal {
         Goal::DrainOnly => {
-            let pinned: u32 = body::draining_shards(survey).map(|i| survey.counts[i]).sum();
-            match (body::draining_shards(survey).count(), pinned) {
+            let pinned: u32 = schedule::draining_shards(indexed).map(|i| indexed.counts[i]).sum();
+            match (schedule::draining_shards(indexed).count(), pinned) {
                 (0, _) => "no shard is draining".to_owned(),
-                (_, 0) => "the draining shards own no slots any more".to_owned(),
+                (_, 0) => "the draining shards are already empty".to_owned(),
                 (_, pinned) => format!("the draining shards own only {pinned} pinned slots, which stay"),
             }
         }
         Goal::Budget { max_moves } => {
-            let exact = targets::Bands::exact(&survey.shares).lower_bound(&survey.counts, survey.unassigned).moves;
+            let exact = Bands::exact(&indexed.shares).lower_bound(&indexed.counts, indexed.unassigned).moves;
             match (exact, max_moves) {
-                (0, _) => "every shard owns its exact share already".to_owned(),
-                (moves, 0) => format!("max_moves is 0; {moves} moves would reach the exact balance"),
+                (0, _) => "every shard already owns its exact share".to_owned(),
+                (moves, 0) => format!("max_moves is 0; {moves} moves would reach exact balance"),
                 (moves, most) => format!(
-                    "no state that max_moves {most} reaches is nearer to the shares; {moves} moves would reach the exact balance"
+                    "the balance cannot be improved within max_moves {most}; {moves} moves would reach exact balance"
                 ),
             }
         }
         Goal::Balance { tolerance } if tolerance > Tolerance(0) => {
-            format!("every shard is within {} % of its share already", tolerance.percent())
+            format!("every shard is already within {} % of its share", tolerance.percent())
         }
-        Goal::BalanceAbove { trigger } if !aim::is_triggered(survey, trigger) => {
-            format!("no shard is farther than {} % of its slots from its share", trigger.percent())
+        Goal::BalanceAbove { trigger } if !goal::is_triggered(indexed, trigger) => {
+            format!("no shard deviates from its share by more than {} % of its slots", trigger.percent())
         }
         Goal::Balance { .. } | Goal::BalanceAbove { .. } | Goal::BalanceLoad { .. } => {
-            "every shard owns its exact share already".to_owned()
+            "every shard already owns its exact share".to_owned()
         }
     }
 }

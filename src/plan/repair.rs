@@ -1,42 +1,44 @@
-//! Repairing: slots that nodes have otherwise than the table are brought to their owners by the table. It changes only where it
-//! gives a slot to nobody, and a node has that.
+//! Plans the repair of slots whose state on the nodes differs from the slot table.
 
 use std::collections::BTreeMap;
 
-use super::aim::Aim;
-use super::survey::Survey;
-use super::targets::Bands;
-use super::{Input, PlanError, body, with_leading_waves};
+use super::model::goal::TargetCounts;
+use super::model::index::IndexedInput;
+use super::model::targets::Bands;
+use super::{Input, PlanError, schedule, with_leading_waves};
 use crate::domain::{ActionKind, Limits, PlanBody, ShardId, Slot};
 
-/// Most slots of one wave: what is repaired together.
+/// Maximum number of slots repaired in one wave.
 const WAVE_SLOTS_MAX: usize = 64;
 
-/// The body that repairs these slots, ascending, at most 64 at a time; nobody loses one by it. Checked by
-/// [`check_repair`](super::check_repair).
+/// Plans one `RepairSlot` action per entry of `slots`, in waves of at most 64. Only unassigned slots get a new owner in
+/// the table. Verify the result with [`check_repair`](super::check_repair).
 ///
 /// # Errors
-/// The refusals of [`plan`](super::plan) about limits and bounds.
+/// Returns [`PlanError`] if the input, limits or shard bounds are invalid.
 ///
 /// # Panics
-/// When a slot is to go to another shard than its owner: a defect in the caller.
+/// Panics if an entry names an unknown shard, or an assigned slot and a shard other than its owner.
 pub fn repair(input: &Input<'_>, slots: &BTreeMap<Slot, ShardId>, limits: &Limits) -> Result<PlanBody, PlanError> {
     limits.validate().map_err(PlanError::Limits)?;
-    let survey = Survey::new(input)?;
-    let (mut after, mut targets, mut adopted) = (survey.owners.clone(), survey.counts.clone(), 0);
+    let indexed = IndexedInput::new(input)?;
+    let (mut after, mut targets, mut adopted) = (indexed.owners.clone(), indexed.counts.clone(), 0);
     for (slot, owner) in slots {
         let (now, owner) = (&mut after[slot.index()], input.table.index_of(owner));
-        let owner = owner.filter(|owner| [*owner, survey.nobody].contains(now)).expect("a repair takes from no owner");
-        if *now == survey.nobody {
+        let owner = owner
+            .filter(|owner| [*owner, indexed.no_owner].contains(now))
+            .expect("a repair must not change an existing owner");
+        if *now == indexed.no_owner {
             (*now, adopted) = (owner, adopted + 1);
             targets[usize::from(owner)] += 1;
         }
     }
-    let aim = Aim { bands: Bands::fixed(&targets), targets, left_unassigned: survey.unassigned - adopted };
-    let mut body = body::of_steps(&survey, &aim, &after, &[], limits);
+    let desired =
+        TargetCounts { bands: Bands::fixed(&targets), targets, left_unassigned: indexed.unassigned - adopted };
+    let mut body = schedule::body_from_steps(&indexed, &desired, &after, &[], limits);
     body.summary.assigned = adopted;
     if slots.is_empty() {
-        body.empty_because = Some("no slot is open, and the nodes own what the table says".to_owned());
+        body.empty_because = Some("no slot is open, and the nodes match the slot table".to_owned());
         return Ok(body);
     }
     let kinds: Vec<ActionKind> =

@@ -1,23 +1,23 @@
-//! The way back: undoes the moves of a plan, and puts actions without slots before the others.
+//! Reverts a plan's moves, and prepends actions that move no slots to a plan.
 
-use super::aim::Aim;
-use super::survey::Survey;
-use super::targets::Bands;
-use super::{Input, PlanError, body};
+use super::model::goal::TargetCounts;
+use super::model::index::IndexedInput;
+use super::model::targets::Bands;
+use super::{Input, PlanError, schedule};
 use crate::domain::{Action, ActionId, ActionKind, Limits, PlanBody, ShardId, Slot};
 
-/// The body that gives every slot a plan has moved back to its source, as far as the plan's target still owns it.
+/// Plans the return of each slot that `original` moved and that its target still owns.
 ///
-/// Only moves go back: a slot that was assigned, because it had no owner or its owner was lost, stays, and so does one
-/// that is pinned where it is. The bands of the certificate are the counts that result. Checked by
-/// [`check_revert`](super::check_revert).
+/// Pinned slots and `AssignSlots` actions are not reverted. The certificate's bands equal the resulting counts. Verify
+/// the result with [`check_revert`](super::check_revert).
 ///
 /// # Errors
-/// [`PlanError::NoWayBack`] when a source is gone or lost; the refusals of [`plan`](super::plan) about bounds.
+/// Returns [`PlanError::CannotRevert`] if a source was removed or is lost, and other variants if the input, limits or
+/// shard bounds are invalid.
 pub fn revert(input: &Input<'_>, original: &PlanBody, limits: &Limits) -> Result<PlanBody, PlanError> {
     limits.validate().map_err(PlanError::Limits)?;
-    let survey = Survey::new(input)?;
-    let mut after = survey.owners.clone();
+    let indexed = IndexedInput::new(input)?;
+    let mut after = indexed.owners.clone();
     let mut moved = false;
     for action in &original.actions {
         let ActionKind::MoveSlots { from, to, ranges } = &action.kind else { continue };
@@ -25,56 +25,56 @@ pub fn revert(input: &Input<'_>, original: &PlanBody, limits: &Limits) -> Result
         let Some(to) = input.table.index_of(to) else { continue };
         let slots = ranges.iter().flat_map(|range| range.slots());
         let returning: Vec<Slot> =
-            slots.filter(|&slot| survey.owners[slot.index()] == to && !survey.pinned.contains(slot)).collect();
+            slots.filter(|&slot| indexed.owners[slot.index()] == to && !indexed.pinned.contains(slot)).collect();
         if !returning.is_empty() {
-            let from = home(input, from, returning.len())?;
+            let from = source_index(input, from, returning.len())?;
             for slot in returning {
                 after[slot.index()] = from;
             }
         }
     }
-    let mut targets = vec![0; survey.shards.len()];
-    for &owner in after.iter().filter(|&&owner| owner != survey.nobody) {
+    let mut targets = vec![0; indexed.shards.len()];
+    for &owner in after.iter().filter(|&&owner| owner != indexed.no_owner) {
         targets[usize::from(owner)] += 1;
     }
-    let aim = Aim { bands: Bands::fixed(&targets), targets, left_unassigned: survey.unassigned };
-    let mut body = body::between(&survey, &aim, &after, limits);
-    // Which slots go back is settled: also where a shard gives and takes, as plans that balance load may ask for.
+    let desired = TargetCounts { bands: Bands::fixed(&targets), targets, left_unassigned: indexed.unassigned };
+    let mut body = schedule::build_body(&indexed, &desired, &after, limits);
+    // Every selected slot must move. The count-based bound is too low if a shard both gives and receives.
     body.summary.lower_bound = body.summary.slots;
     if body.actions.is_empty() {
-        let why =
-            if moved { "no slot that the plan moved is still where it put it" } else { "the plan moved no slots" };
-        body.empty_because = Some(why.to_owned());
+        let reason =
+            if moved { "none of the plan's moved slots is still on its target" } else { "the plan moved no slots" };
+        body.empty_because = Some(reason.to_owned());
     }
     Ok(body)
 }
 
-/// The index of a source that can take its slots back.
-fn home(input: &Input<'_>, shard: &ShardId, slots: usize) -> Result<u16, PlanError> {
+/// Returns the index of `shard` if it can receive its slots back.
+fn source_index(input: &Input<'_>, shard: &ShardId, slots: usize) -> Result<u16, PlanError> {
     let slots = u32::try_from(slots).expect("at most 16384");
-    let no_way = |fault| PlanError::NoWayBack { shard: shard.clone(), slots, fault };
-    let index = input.table.index_of(shard).ok_or_else(|| no_way("is not a shard of the cluster any more"))?;
-    if input.lost.contains(shard) { Err(no_way("is lost")) } else { Ok(index) }
+    let error = |reason| PlanError::CannotRevert { shard: shard.clone(), slots, reason };
+    let index = input.table.index_of(shard).ok_or_else(|| error("is no longer in the cluster"))?;
+    if input.lost.contains(shard) { Err(error("is lost")) } else { Ok(index) }
 }
 
-/// Puts actions that move no slots, such as promotions, before the others, as a wave of their own.
+/// Prepends one wave of actions that move no slots, such as promotions.
 ///
 /// # Panics
-/// When one of them moves slots: a defect in the caller.
+/// Panics if an action in `leading` moves slots.
 #[must_use]
 pub fn with_leading_actions(body: PlanBody, leading: Vec<ActionKind>) -> PlanBody {
     with_leading_waves(body, vec![leading])
 }
 
-/// The same with several waves; empty ones are left out.
+/// Prepends the non-empty waves in `leading` and renumbers the actions.
 ///
 /// # Panics
-/// When one of the actions moves slots: a defect in the caller.
+/// Panics if an action in `leading` moves slots.
 #[must_use]
 pub fn with_leading_waves(mut body: PlanBody, leading: Vec<Vec<ActionKind>>) -> PlanBody {
     for kinds in leading.into_iter().rev().filter(|kinds| !kinds.is_empty()) {
         assert!(kinds.iter().all(|kind| kind.slots() == 0), "leading actions move no slots");
-        let shift = u32::try_from(kinds.len()).expect("at most one action a node");
+        let shift = u32::try_from(kinds.len()).expect("at most one action per node");
         for action in &mut body.actions {
             action.id.0 += shift;
         }

@@ -80,7 +80,7 @@ fn every_claim_of_the_planner_has_a_test_that_is_there() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let page = fs::read_to_string(root.join("docs/planner.md")).unwrap();
     let code = sources(&root.join("src/plan"));
-    let rows = table(&page, "Which test holds what");
+    let rows = table(&page, "Test coverage");
     assert!(rows.len() >= 14, "{rows:?}");
     for row in rows {
         let [claim, tests] = row[..] else { panic!("{row:?} has not two cells") };

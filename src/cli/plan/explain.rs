@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use crate::cli::fault::Fault;
 use crate::cli::output::{Format, Output, WIDTH, escape, wrap};
 use crate::domain::{Plan, ShardId, Slot, SlotTable};
-use crate::plan::{self, Known};
+use crate::plan::{self, SlotHistory};
 
 /// The sentences about a plan that no controller keeps: `table` are the owners it stands on.
 ///
@@ -15,7 +15,7 @@ pub fn offline(plan: &Plan, table: &SlotTable, slot: Option<u16>, shard: Option<
     let mut said = Vec::new();
     if let Some(slot) = slot.map(Slot::new).transpose()? {
         // Nobody remembers earlier owners here.
-        said.extend(plan::explain_slot(plan, &Known { owner: table.owner(slot), earlier: None }, slot));
+        said.extend(plan::explain_slot(plan, &SlotHistory { owner: table.owner(slot), previous_owner: None }, slot));
     }
     if let Some(text) = shard {
         let mut known = plan.body.shards.iter().map(|change| &change.id);

@@ -1,46 +1,46 @@
-//! Which move first: steepest descent of Σ(load − share)²/weight; slots nobody serves, and shards to be emptied, before.
+//! Orders the steps of a load plan by source urgency, then by steepest descent of Σ(load − share)²/weight.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
+use super::assignment::Assignment;
 use super::bands::LoadBands;
-use super::solve::Book;
-use crate::plan::actions::{Step, pairs};
-use crate::plan::gains::Urgency;
-use crate::plan::survey::Survey;
+use crate::plan::model::gain::Urgency;
+use crate::plan::model::index::IndexedInput;
+use crate::plan::schedule::actions::{Step, pairs};
 
-/// The steps from the owners now to these.
+/// Returns the ordered steps from the current owners to `after`.
 pub(super) fn steps(
-    survey: &Survey<'_>,
+    indexed: &IndexedInput<'_>,
     loads: &[u64],
     bands: &LoadBands,
     after: &[u16],
     slots_per_step: u32,
 ) -> Vec<Step> {
-    let mut load = Book::loads(survey, loads, &survey.owners);
-    let mut pairs = pairs(&survey.owners, after, slots_per_step);
-    let gain = |load: &[u64], step: &Step| Gain::of(survey, loads, bands, load, step);
+    let mut load = Assignment::loads(indexed, loads, &indexed.owners);
+    let mut pairs = pairs(&indexed.owners, after, slots_per_step);
+    let gain = |load: &[u64], step: &Step| Gain::of(indexed, loads, bands, load, step);
     let mut queue = BinaryHeap::with_capacity(pairs.len());
     for (pair, steps) in pairs.iter_mut().enumerate() {
         steps.reverse();
         queue.push((gain(&load, &steps[steps.len() - 1]), Reverse(pair)));
     }
     let mut ordered = Vec::new();
-    while let Some((seen, Reverse(pair))) = queue.pop() {
+    while let Some((cached, Reverse(pair))) = queue.pop() {
         let steps = &mut pairs[pair];
-        let step = steps.last().expect("queued while a step is left");
-        let now = gain(&load, step);
-        // Gains fall as loads come nearer to their shares: what has not fallen is the largest.
-        if now < seen {
-            queue.push((now, Reverse(pair)));
+        let step = steps.last().expect("queued pairs have a remaining step");
+        let current = gain(&load, step);
+        // Lazy greedy selection: gains decrease as loads approach the shares, so requeue stale entries.
+        if current < cached {
+            queue.push((current, Reverse(pair)));
             continue;
         }
         let amount = amount(loads, step);
-        if step.from != survey.nobody {
+        if step.from != indexed.no_owner {
             load[usize::from(step.from)] -= amount;
         }
         load[usize::from(step.to)] += amount;
-        ordered.push(steps.pop().expect("looked at above"));
+        ordered.push(steps.pop().expect("checked above"));
         if let Some(next) = steps.last() {
             queue.push((gain(&load, next), Reverse(pair)));
         }
@@ -49,27 +49,28 @@ pub(super) fn steps(
 }
 
 fn amount(loads: &[u64], step: &Step) -> u64 {
-    step.pieces.iter().flat_map(|&(first, last)| &loads[first as usize..=last as usize]).sum()
+    step.sub_ranges.iter().flat_map(|&(first, last)| &loads[first as usize..=last as usize]).sum()
 }
 
-/// By how much a step lowers Σ(load − share)²/weight for each unit of load that it moves, after the urgency of its source.
+/// The source's urgency, then the reduction in Σ(load − share)²/weight per unit of load moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Gain(Urgency, i128);
 
 impl Gain {
-    fn of(survey: &Survey<'_>, loads: &[u64], bands: &LoadBands, load: &[u64], step: &Step) -> Self {
+    fn of(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBands, load: &[u64], step: &Step) -> Self {
         let moved = i128::from(amount(loads, step));
-        let away = |shard: usize| i128::from(load[shard]) - i128::from(bands.mid[shard]);
-        let weight = |shard: usize| i128::from(survey.bounds[shard].weight.max(1));
-        // Of 2·d·a ∓ a² only the part that an amount of one unit gives. Differences of loads are below 2^54, so that the products fit.
+        let deviation = |shard: usize| i128::from(load[shard]) - i128::from(bands.mid[shard]);
+        let weight = |shard: usize| i128::from(indexed.bounds[shard].weight.max(1));
+        // Moving load `a` changes a squared deviation `d²` by `a·(2d ± a)`; the factor `a` is divided out. Deviations
+        // are below 2^54, so the products cannot overflow.
         let to = usize::from(step.to);
-        let cost = 2 * away(to) + moved;
-        if step.from == survey.nobody {
+        let cost = 2 * deviation(to) + moved;
+        if step.from == indexed.no_owner {
             return Self(Urgency::Unserved, (-cost).div_euclid(weight(to)));
         }
         let from = usize::from(step.from);
-        let saved = 2 * away(from) - moved;
+        let saved = 2 * deviation(from) - moved;
         let gain = saved * weight(to) - cost * weight(from);
-        Self(survey.urgency(from), gain.div_euclid(weight(from) * weight(to)))
+        Self(indexed.urgency(from), gain.div_euclid(weight(from) * weight(to)))
     }
 }

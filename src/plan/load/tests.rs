@@ -1,17 +1,19 @@
-//! Every assignment of small tables, against the planner's moves and its bound.
+//! Compares the load search and its bounds with exhaustive search on small tables.
 
+use super::assignment::Assignment;
 use super::bands::LoadBands;
-use super::bound::{Bound, Ranking};
-use super::cases::Least;
-use super::solve::{self, Book};
+use super::bound::Bound;
+use super::ranking::Ranking;
+use super::search;
+use super::search::branch_and_bound::ProvenBound;
 use crate::domain::{NodeId, Shard, ShardId, Slot, SlotSet, Tolerance, Weight};
-use crate::plan::quota::{Bounds, water_fill};
-use crate::plan::survey::Survey;
+use crate::plan::model::index::IndexedInput;
+use crate::plan::model::quota::{Bounds, water_fill};
 
 /// xorshift*.
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn below(&mut self, n: u32) -> u32 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -20,8 +22,8 @@ impl Dice {
     }
 }
 
-/// A small table; owners up to `shards.len()`, which stands for nobody.
-struct Small {
+/// Owner `shards.len()` means unassigned.
+struct SmallTable {
     shards: Vec<Shard>,
     bounds: Vec<Bounds>,
     owners: Vec<u16>,
@@ -30,46 +32,46 @@ struct Small {
     tolerance: Tolerance,
 }
 
-impl Small {
-    fn random(dice: &mut Dice) -> Self {
-        let (slots, shards) = (3 + dice.below(6), 2 + dice.below(2));
-        let unowned = u32::from(dice.below(4) == 0);
-        let owners = (0..slots).map(|_| u16::try_from(dice.below(shards + unowned)).unwrap()).collect();
-        // Some loads far above others, as hot slots are.
-        let load = |dice: &mut Dice| match dice.below(4) {
-            0 => dice.below(60),
-            _ => dice.below(12),
+impl SmallTable {
+    fn random(rng: &mut Rng) -> Self {
+        let (slots, shards) = (3 + rng.below(6), 2 + rng.below(2));
+        let unowned = u32::from(rng.below(4) == 0);
+        let owners = (0..slots).map(|_| u16::try_from(rng.below(shards + unowned)).unwrap()).collect();
+        // Include occasional outliers to model hot slots.
+        let load = |rng: &mut Rng| match rng.below(4) {
+            0 => rng.below(60),
+            _ => rng.below(12),
         };
-        let loads = (0..slots).map(|_| u64::from(load(dice))).collect();
-        let mut small = Self {
+        let loads = (0..slots).map(|_| u64::from(load(rng))).collect();
+        let mut table = Self {
             shards: Vec::new(),
             bounds: Vec::new(),
             owners,
             loads,
             pinned: SlotSet::new(),
-            tolerance: Tolerance([0, 50_000, 200_000, 500_000][dice.below(4) as usize]),
+            tolerance: Tolerance([0, 50_000, 200_000, 500_000][rng.below(4) as usize]),
         };
         for shard in 0..shards {
             let id = format!("s-{shard}");
-            let weight = 1 + dice.below(2);
+            let weight = 1 + rng.below(2);
             let (id, node) = (ShardId::new(&id).unwrap(), NodeId::new(&id).unwrap());
-            small.shards.push(Shard::new(id, node, Weight::new(weight).unwrap()));
-            small.bounds.push(Bounds { weight, lb: 0, ub: slots });
+            table.shards.push(Shard::new(id, node, Weight::new(weight).unwrap()));
+            table.bounds.push(Bounds { weight, lb: 0, ub: slots });
         }
-        if dice.below(6) == 0 {
-            let slot = dice.below(slots) as usize;
-            if let Some(bounds) = small.bounds.get_mut(usize::from(small.owners[slot])) {
-                small.pinned.insert(Slot::at(slot));
+        if rng.below(6) == 0 {
+            let slot = rng.below(slots) as usize;
+            if let Some(bounds) = table.bounds.get_mut(usize::from(table.owners[slot])) {
+                table.pinned.insert(Slot::at(slot));
                 bounds.lb = 1;
             }
         }
-        if dice.below(6) == 0 {
-            small.bounds[0].ub = slots / 2 + 1;
+        if rng.below(6) == 0 {
+            table.bounds[0].ub = slots / 2 + 1;
         }
-        small
+        table
     }
 
-    /// Shards of these weights, without bounds or pins.
+    /// Builds a table without slot bounds or pins.
     fn of(weights: &[u32], owners: &[u16], loads: &[u64], tolerance: Tolerance) -> Self {
         let shard = |(i, &weight): (usize, &u32)| {
             let id = format!("s-{i}");
@@ -87,16 +89,16 @@ impl Small {
         }
     }
 
-    fn survey(&self) -> Survey<'_> {
+    fn indexed(&self) -> IndexedInput<'_> {
         let total = u32::try_from(self.owners.len()).unwrap();
         let mut counts = vec![0; self.shards.len() + 1];
         self.owners.iter().for_each(|&owner| counts[usize::from(owner)] += 1);
         let unassigned = counts.pop().unwrap();
-        Survey {
+        IndexedInput {
             shards: &self.shards,
             lost: vec![false; self.shards.len()],
             owners: self.owners.clone(),
-            nobody: u16::try_from(self.shards.len()).unwrap(),
+            no_owner: u16::try_from(self.shards.len()).unwrap(),
             counts,
             first: vec![0; self.shards.len()],
             unassigned,
@@ -109,16 +111,16 @@ impl Small {
     }
 
     fn moves(&self, after: &[u16]) -> u32 {
-        let nobody = u16::try_from(self.shards.len()).unwrap();
-        let moved = self.owners.iter().zip(after).filter(|(before, after)| before != after && **before != nobody);
+        let no_owner = u16::try_from(self.shards.len()).unwrap();
+        let moved = self.owners.iter().zip(after).filter(|(before, after)| before != after && **before != no_owner);
         u32::try_from(moved.count()).unwrap()
     }
 
-    /// How far the farthest shard is from its share at the least, in ppm, of all assignments that keep the pins.
+    /// Returns the best tolerance, in ppm, over all assignments that respect the pins.
     fn nearest(&self) -> u128 {
         let (total, weights) = (self.loads.iter().sum::<u64>(), self.bounds.iter().map(|b| u64::from(b.weight)));
         let (weights, unit): (Vec<u64>, u64) = (weights.clone().collect(), weights.sum());
-        let away = |after: &[u16], shard: usize| {
+        let deviation = |after: &[u16], shard: usize| {
             let mine = |(owner, load): (&u16, &u64)| if usize::from(*owner) == shard { *load } else { 0 };
             let has: u64 = after.iter().zip(&self.loads).map(mine).sum();
             let (share, gap) = (total * weights[shard], (has * unit).abs_diff(total * weights[shard]));
@@ -134,13 +136,13 @@ impl Small {
             };
             (0..self.owners.len()).map(digit).collect::<Vec<u16>>()
         });
-        let farthest = |after: Vec<u16>| (0..shards).map(|shard| away(&after, shard)).max().unwrap();
+        let farthest = |after: Vec<u16>| (0..shards).map(|shard| deviation(&after, shard)).max().unwrap();
         every.filter(|after| keeps(after)).map(farthest).min().unwrap()
     }
 
-    /// Whether owners keep to bands, counts and pins.
-    fn holds(&self, survey: &Survey<'_>, bands: &LoadBands, after: &[u16]) -> bool {
-        let loads = Book::loads(survey, &self.loads, after);
+    /// Whether `after` satisfies the bands, slot bounds and pins.
+    fn is_feasible(&self, indexed: &IndexedInput<'_>, bands: &LoadBands, after: &[u16]) -> bool {
+        let loads = Assignment::loads(indexed, &self.loads, after);
         let count = |shard: usize| u32::try_from(after.iter().filter(|&&o| usize::from(o) == shard).count()).unwrap();
         let all = |shard: usize| {
             let bounds = &self.bounds[shard];
@@ -150,14 +152,14 @@ impl Small {
         (0..loads.len()).all(all) && self.pinned.iter().all(|slot| after[slot.index()] == self.owners[slot.index()])
     }
 
-    /// The fewest moves of all assignments that hold.
-    fn fewest(&self, survey: &Survey<'_>, bands: &LoadBands) -> Option<u32> {
+    /// Returns the minimum moves over all feasible assignments.
+    fn fewest(&self, indexed: &IndexedInput<'_>, bands: &LoadBands) -> Option<u32> {
         let shards = u16::try_from(self.shards.len()).unwrap();
         let mut after = vec![0_u16; self.owners.len()];
         let mut fewest: Option<u32> = None;
         loop {
             let moves = self.moves(&after);
-            if fewest.is_none_or(|least| moves < least) && self.holds(survey, bands, &after) {
+            if fewest.is_none_or(|least| moves < least) && self.is_feasible(indexed, bands, &after) {
                 fewest = Some(moves);
             }
             let Some(slot) = after.iter().position(|owner| owner + 1 < shards) else { return fewest };
@@ -167,76 +169,75 @@ impl Small {
     }
 }
 
-/// A slot that comes into the gap that a large one leaves is worth its price: without that the bound would be 5 here.
+/// Without the credit for priced slots that fill the freed capacity, the bound would be 5, above the optimum.
 #[test]
-fn slots_with_prices_may_come_where_a_large_one_goes() {
+fn large_slot_bound_credits_received_slots() {
     let (owners, loads) = ([2, 2, 1, 1, 0, 2, 0, 2], [37, 16, 40, 39, 8, 6, 6, 3]);
-    let small = Small::of(&[1, 2, 1], &owners, &loads, Tolerance(0));
-    let survey = small.survey();
-    let ranking = Ranking::new(&survey, &small.loads);
-    let bands = LoadBands::new(&survey, &small.loads, &ranking, small.tolerance);
+    let table = SmallTable::of(&[1, 2, 1], &owners, &loads, Tolerance(0));
+    let indexed = table.indexed();
+    let ranking = Ranking::new(&indexed, &table.loads);
+    let bands = LoadBands::new(&indexed, &table.loads, &ranking, table.tolerance);
     assert_eq!((&bands.lo[..], &bands.hi[..]), (&[38, 77, 38][..], &[39, 78, 39][..]));
-    assert_eq!(small.fewest(&survey, &bands), Some(4));
-    assert!(Bound::of(&survey, &small.loads, &ranking, &bands).moves <= 4);
+    assert_eq!(table.fewest(&indexed, &bands), Some(4));
+    assert!(Bound::of(&indexed, &table.loads, &ranking, &bands).moves <= 4);
 }
 
-/// The hottest slot fits into nothing but the shard of weight 2, where one without an owner would come first.
+/// The hottest slot fits only on the shard of weight 2, which the unassigned slot would otherwise fill.
 #[test]
-fn a_slot_that_only_one_shard_has_room_for_comes_before_others() {
-    let small = Small::of(&[2, 1], &[0, 2, 1, 0], &[4, 35, 53, 4], Tolerance(200_000));
-    let survey = small.survey();
-    let ranking = Ranking::new(&survey, &small.loads);
-    let bands = LoadBands::new(&survey, &small.loads, &ranking, small.tolerance);
-    let after = solve::owners(&survey, &small.loads, &ranking, &bands, &mut Least { moves: 0, cases: 0 });
-    assert!(small.holds(&survey, &bands, &after), "{after:?}");
-    assert_eq!((small.fewest(&survey, &bands), small.moves(&after)), (Some(1), 1));
+fn slot_that_fits_only_one_shard_is_placed_first() {
+    let table = SmallTable::of(&[2, 1], &[0, 2, 1, 0], &[4, 35, 53, 4], Tolerance(200_000));
+    let indexed = table.indexed();
+    let ranking = Ranking::new(&indexed, &table.loads);
+    let bands = LoadBands::new(&indexed, &table.loads, &ranking, table.tolerance);
+    let after = search::owners(&indexed, &table.loads, &ranking, &bands, &mut ProvenBound { moves: 0, cases: 0 });
+    assert!(table.is_feasible(&indexed, &bands, &after), "{after:?}");
+    assert_eq!((table.fewest(&indexed, &bands), table.moves(&after)), (Some(1), 1));
 }
 
-/// Any of the first four slots is enough alone.
+/// Moving any one of the first four slots reaches the bands.
 #[test]
-fn of_slots_that_would_do_the_coldest_moves() {
-    let small = Small::of(&[1, 1], &[0, 0, 0, 0, 0, 1, 1], &[50, 30, 25, 20, 15, 30, 30], Tolerance(200_000));
-    let survey = small.survey();
-    let ranking = Ranking::new(&survey, &small.loads);
-    let bands = LoadBands::new(&survey, &small.loads, &ranking, small.tolerance);
+fn coldest_sufficient_slot_is_moved() {
+    let table = SmallTable::of(&[1, 1], &[0, 0, 0, 0, 0, 1, 1], &[50, 30, 25, 20, 15, 30, 30], Tolerance(200_000));
+    let indexed = table.indexed();
+    let ranking = Ranking::new(&indexed, &table.loads);
+    let bands = LoadBands::new(&indexed, &table.loads, &ranking, table.tolerance);
     assert_eq!((&bands.lo[..], &bands.hi[..]), (&[80, 80][..], &[120, 120][..]));
-    let after = solve::owners(&survey, &small.loads, &ranking, &bands, &mut Least { moves: 1, cases: 0 });
+    let after = search::owners(&indexed, &table.loads, &ranking, &bands, &mut ProvenBound { moves: 1, cases: 0 });
     assert_eq!(after, [0, 0, 0, 1, 0, 1, 1]);
 }
 
-/// The bound is one on every table, exact on most; what the planner says it reached is within its bands, and it reaches
-/// 24 in 25 of those that can be reached, more than 98 in a hundred of these with the fewest moves. The tables and the figures are the same in every run.
+/// The bound must always be valid. The rates of exact bounds and optimal plans are deterministic.
 #[test]
-fn small_tables_against_every_assignment() {
-    let mut dice = Dice(0x9E37_79B9_7F4A_7C15);
+fn load_search_and_bound_are_near_exhaustive_optimum() {
+    let mut rng = Rng(0x9E37_79B9_7F4A_7C15);
     let (mut reachable, mut missed, mut fewest, mut worst, mut exact) = (0_u32, 0_u32, 0_u32, 0_u32, 0_u32);
     for _ in 0..4000 {
-        let small = Small::random(&mut dice);
-        let survey = small.survey();
-        let ranking = Ranking::new(&survey, &small.loads);
-        let bands = LoadBands::new(&survey, &small.loads, &ranking, small.tolerance);
-        let divisible = Bound::of(&survey, &small.loads, &ranking, &bands).moves;
-        let mut found = Least { moves: divisible, cases: 0 };
-        let after = solve::owners(&survey, &small.loads, &ranking, &bands, &mut found);
+        let table = SmallTable::random(&mut rng);
+        let indexed = table.indexed();
+        let ranking = Ranking::new(&indexed, &table.loads);
+        let bands = LoadBands::new(&indexed, &table.loads, &ranking, table.tolerance);
+        let divisible = Bound::of(&indexed, &table.loads, &ranking, &bands).moves;
+        let mut found = ProvenBound { moves: divisible, cases: 0 };
+        let after = search::owners(&indexed, &table.loads, &ranking, &bands, &mut found);
         let bound = found.moves;
-        let told = || format!("{:?} {:?} {:?} {:?}", small.owners, small.loads, small.bounds, small.tolerance);
-        let reached = small.holds(&survey, &bands, &after);
-        let Some(least) = small.fewest(&survey, &bands) else {
-            assert!(!reached, "{}", told());
+        let context = || format!("{:?} {:?} {:?} {:?}", table.owners, table.loads, table.bounds, table.tolerance);
+        let reached = table.is_feasible(&indexed, &bands, &after);
+        let Some(least) = table.fewest(&indexed, &bands) else {
+            assert!(!reached, "{}", context());
             continue;
         };
-        assert!(bound <= least, "bound {bound}, but {least} moves are enough: {}", told());
+        assert!(bound <= least, "bound {bound}, but {least} moves are enough: {}", context());
         reachable += 1;
         exact += u32::from(bound == least);
         if reached {
-            let above = small.moves(&after) - least;
+            let above = table.moves(&after) - least;
             fewest += u32::from(above == 0);
             worst = worst.max(above);
         } else {
             missed += 1;
         }
     }
-    // 3273, 65, 3186, 2 and 3001.
+    // Measured: reachable 3273, missed 65, fewest 3186, worst 2, exact 3001.
     assert!(reachable > 3000 && missed * 25 < reachable, "{missed} of {reachable} are not reached");
     assert!(
         fewest * 100 > (reachable - missed) * 98 && worst <= 2,
@@ -245,21 +246,21 @@ fn small_tables_against_every_assignment() {
     assert!(exact * 100 > reachable * 91, "the bound is exact on {exact} of {reachable}");
 }
 
-/// It is no promise that somebody comes so near: that is as hard as packing bins.
+/// The floor need not be attainable; deciding that is as hard as bin packing.
 #[test]
-fn no_owners_come_nearer_than_the_floor() {
-    let mut dice = Dice(7);
-    let (mut apart, mut exact) = (0, 0);
+fn no_assignment_beats_the_tolerance_floor() {
+    let mut rng = Rng(7);
+    let (mut unbalanced, mut exact) = (0, 0);
     for _ in 0..400 {
-        let small = Small::random(&mut dice);
-        let survey = small.survey();
-        let ranking = Ranking::new(&survey, &small.loads);
-        let bands = LoadBands::new(&survey, &small.loads, &ranking, small.tolerance);
-        let floor = bands.floor(&survey, &small.loads, &ranking);
-        let nearest = small.nearest();
-        assert!(u128::from(floor.0) <= nearest, "{floor:?}, but {nearest} ppm: {:?} {:?}", small.loads, small.bounds);
-        apart += u32::from(nearest > 50_000);
+        let table = SmallTable::random(&mut rng);
+        let indexed = table.indexed();
+        let ranking = Ranking::new(&indexed, &table.loads);
+        let bands = LoadBands::new(&indexed, &table.loads, &ranking, table.tolerance);
+        let floor = bands.floor(&indexed, &table.loads, &ranking);
+        let nearest = table.nearest();
+        assert!(u128::from(floor.0) <= nearest, "{floor:?}, but {nearest} ppm: {:?} {:?}", table.loads, table.bounds);
+        unbalanced += u32::from(nearest > 50_000);
         exact += u32::from(nearest > 50_000 && nearest - u128::from(floor.0) <= 1);
     }
-    assert!(exact * 10 > apart * 7, "{exact} of {apart}");
+    assert!(exact * 10 > unbalanced * 7, "{exact} of {unbalanced}");
 }

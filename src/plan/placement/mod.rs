@@ -1,29 +1,26 @@
-//! Which node copies which shard: every active shard gets its copies on different hosts and, as far as there are enough of
-//! them, in different zones, with the fewest nodes changed; then every host gets its share of primaries, with the
-//! fewest failovers. Both are flows of least cost.
+//! Places replicas and primaries with two minimum-cost flows. The first spreads each active shard over hosts and zones
+//! with the fewest node reassignments. The second balances primaries across hosts with the fewest failovers.
 //!
-//! A node that serves a shard stays in it: its data is there. A node that is draining or lost counts for nothing and stays
-//! where it is. Nodes beyond the copies asked for stay, as further replicas of the shard they are in.
+//! A shard's serving node never leaves it. Draining and lost nodes are ignored. Surplus nodes remain extra replicas of
+//! their current shard.
 
 use std::collections::BTreeMap;
 
-use super::PlanError;
+use super::{PlacementError, PlanError};
 use crate::domain::{
     ActionKind, Host, Node, NodeId, NodeState, Placement, PlacementGoal, Shard, ShardState, Spread, Zone,
 };
 
-mod copies;
-mod deal;
-mod error;
+mod order;
 mod primaries;
-mod stagger;
+mod replicas;
+
 #[cfg(test)]
 mod tests;
 
-pub use error::PlacementError;
-pub use stagger::staggered;
+pub use order::order_replica_moves;
 
-/// What the placement looks at.
+/// The cluster state to place replicas in.
 #[derive(Clone, Copy, Debug)]
 pub struct PlacementInput<'a> {
     /// Every shard of the cluster, ascending by id, with its desired state.
@@ -32,47 +29,45 @@ pub struct PlacementInput<'a> {
     pub nodes: &'a BTreeMap<&'a NodeId, &'a Node>,
 }
 
-/// A placement and the actions that reach it, in waves: each waits for the one before it.
+/// A placement and the actions that produce it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Placed {
-    /// Where every copy is then, and the proof.
+pub struct PlacementPlan {
+    /// The resulting roles and their lower bounds.
     pub placement: Placement,
-    /// Members take over; then nodes change their shard, in as many waves as leave each shard a copy in step; then primaries go to
-    /// nodes that came.
+    /// Sequential waves: promotions of existing members, replica reassignments, then promotions of new members.
     pub waves: Vec<Vec<ActionKind>>,
 }
 
-/// Places the copies of every active shard.
+/// Places the primary and replicas of every active shard.
 ///
 /// # Errors
-/// [`PlacementError`] naming what is missing.
-pub fn place(input: &PlacementInput<'_>, goal: PlacementGoal) -> Result<Placed, PlanError> {
-    let grounds = Grounds::new(input, goal)?;
-    let chosen = copies::choose(&grounds)?;
-    Ok(primaries::finish(&grounds, &chosen))
+/// Returns [`PlanError::Placement`] if the nodes, hosts or zones cannot satisfy `goal`.
+pub fn place(input: &PlacementInput<'_>, goal: PlacementGoal) -> Result<PlacementPlan, PlanError> {
+    let model = PlacementModel::new(input, goal)?;
+    let chosen = replicas::choose(&model)?;
+    Ok(primaries::finish(&model, &chosen))
 }
 
-/// The input by index.
-struct Grounds<'a> {
+/// The validated input, with shards, hosts and nodes addressed by index.
+struct PlacementModel<'a> {
     goal: PlacementGoal,
-    /// Primary and replicas that each shard is to have.
+    /// The replication factor, including the primary.
     copies: u32,
-    /// Most copies of a shard in one zone.
+    /// Maximum nodes of one shard per zone.
     per_zone: u32,
     zones: usize,
     /// The active shards, ascending.
     shards: Vec<&'a Shard>,
-    /// The node that serves each shard; where its primary is not active, the replica that takes over.
+    /// Each shard's primary, or its first active replica if the primary is inactive.
     serving: Vec<usize>,
-    hosts: Vec<HostOf<'a>>,
+    hosts: Vec<IndexedHost<'a>>,
     /// The active nodes, ascending.
-    nodes: Vec<NodeOf<'a>>,
-    /// The other nodes of active shards, ascending.
+    nodes: Vec<IndexedNode<'a>>,
+    /// The draining and lost nodes of active shards, ascending.
     left_out: Vec<&'a NodeId>,
 }
 
-/// The nodes of one address, which have one zone.
-struct HostOf<'a> {
+struct IndexedHost<'a> {
     name: &'a Host,
     zone_name: Option<&'a Zone>,
     zone: usize,
@@ -80,13 +75,13 @@ struct HostOf<'a> {
     nodes: Vec<usize>,
 }
 
-struct NodeOf<'a> {
+struct IndexedNode<'a> {
     id: &'a NodeId,
     host: usize,
     shard: usize,
 }
 
-impl<'a> Grounds<'a> {
+impl<'a> PlacementModel<'a> {
     fn new(input: &PlacementInput<'a>, goal: PlacementGoal) -> Result<Self, PlacementError> {
         if goal.replicas == 0 {
             return Err(PlacementError::NoReplicas);
@@ -113,34 +108,33 @@ impl<'a> Grounds<'a> {
                 return Err(PlacementError::ZonesUnknown { nodes: without });
             }
         }
-        one_zone_each(&members)?;
+        check_host_zones(&members)?;
         let (hosts, nodes, zones) = hosts(&members, goal.spread);
         let copies = u32::from(goal.replicas) + 1;
         if hosts.len() < copies as usize && !shards.is_empty() {
-            return Err(PlacementError::FewHosts { copies, hosts: hosts.len() });
+            return Err(PlacementError::TooFewHosts { copies, hosts: hosts.len() });
         }
-        let per_zone = copies.div_ceil(u32::try_from(zones.max(1)).expect("at most one zone a node"));
+        let per_zone = copies.div_ceil(u32::try_from(zones.max(1)).expect("at most one zone per node"));
         let serving = Vec::new();
-        let mut grounds = Self { goal, copies, per_zone, zones, shards, serving, hosts, nodes, left_out };
-        grounds.serving = (0..grounds.shards.len()).map(|shard| grounds.serving(shard)).collect();
-        Ok(grounds)
+        let mut model = Self { goal, copies, per_zone, zones, shards, serving, hosts, nodes, left_out };
+        model.serving = (0..model.shards.len()).map(|shard| model.serving(shard)).collect();
+        Ok(model)
     }
 
-    /// The primary, or the first active replica.
     fn serving(&self, shard: usize) -> usize {
         let index = |id: &NodeId| self.nodes.binary_search_by(|node| node.id.cmp(id)).ok();
         self.shards[shard].nodes().find_map(index).expect("an active shard has an active node")
     }
 
-    /// Whether the primary that a shard has now goes on serving it, unless another is chosen.
+    /// Whether the shard's current primary is active.
     fn keeps_primary(&self, shard: usize) -> bool {
         *self.nodes[self.serving[shard]].id == self.shards[shard].primary
     }
 }
 
-/// A host is its address. Where its nodes have different zones, or only some of them one, nobody knows where it stands, and
-/// two copies of a shard could meet on it.
-fn one_zone_each(members: &[(&Node, usize)]) -> Result<(), PlacementError> {
+/// Requires all nodes at one address to have the same zone. Otherwise the machine would count as two hosts and could
+/// hold two nodes of one shard.
+fn check_host_zones(members: &[(&Node, usize)]) -> Result<(), PlacementError> {
     let mut first: BTreeMap<&Host, &Node> = BTreeMap::new();
     for (node, _) in members {
         let other = *first.entry(&node.host).or_insert(node);
@@ -152,8 +146,8 @@ fn one_zone_each(members: &[(&Node, usize)]) -> Result<(), PlacementError> {
     Ok(())
 }
 
-/// The hosts, ascending by zone and name; the nodes with their host; the number of zones to spread over.
-fn hosts<'a>(members: &[(&'a Node, usize)], spread: Spread) -> (Vec<HostOf<'a>>, Vec<NodeOf<'a>>, usize) {
+/// Returns the hosts sorted by zone and name, the indexed nodes, and the number of zones.
+fn hosts<'a>(members: &[(&'a Node, usize)], spread: Spread) -> (Vec<IndexedHost<'a>>, Vec<IndexedNode<'a>>, usize) {
     let mut zones: BTreeMap<Option<&Zone>, usize> = BTreeMap::new();
     let mut found: BTreeMap<(Option<&Zone>, &Host), Vec<usize>> = BTreeMap::new();
     for (index, (node, _)) in members.iter().enumerate() {
@@ -162,16 +156,16 @@ fn hosts<'a>(members: &[(&'a Node, usize)], spread: Spread) -> (Vec<HostOf<'a>>,
         found.entry((zone, &node.host)).or_default().push(index);
     }
     zones.values_mut().enumerate().for_each(|(index, zone)| *zone = index);
-    // Where hosts alone matter, all of them are one zone that takes every copy.
+    // Spreading by host is modelled as a single zone.
     let one = spread == Spread::Host;
-    let mut nodes: Vec<NodeOf<'a>> =
-        members.iter().map(|(node, shard)| NodeOf { id: &node.id, host: 0, shard: *shard }).collect();
+    let mut nodes: Vec<IndexedNode<'a>> =
+        members.iter().map(|(node, shard)| IndexedNode { id: &node.id, host: 0, shard: *shard }).collect();
     let mut hosts = Vec::with_capacity(found.len());
     for (index, ((zone, name), of_host)) in found.into_iter().enumerate() {
         for &node in &of_host {
             nodes[node].host = index;
         }
-        hosts.push(HostOf { name, zone_name: zone, zone: if one { 0 } else { zones[&zone] }, nodes: of_host });
+        hosts.push(IndexedHost { name, zone_name: zone, zone: if one { 0 } else { zones[&zone] }, nodes: of_host });
     }
     let count = if one { usize::from(!hosts.is_empty()) } else { zones.len() };
     (hosts, nodes, count)

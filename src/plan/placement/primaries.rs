@@ -1,26 +1,28 @@
-//! Which copy of each shard is its primary: every host gets its share, whole numbers `⌊copies/k⌋..=⌈copies/k⌉`, with the
-//! fewest failovers, and among those with the fewest to nodes that are new in the shard. Giving every copy `1/k` of its
-//! shard's primary meets every share exactly, so whole numbers do too, but where dead primaries leave too little choice.
+//! Chooses primaries by minimum-cost flow, minimizing host imbalance, then failovers, then promotions of new members.
+//!
+//! With replication factor `k`, a host with `n` placed nodes should have `⌊n/k⌋..=⌈n/k⌉` primaries. Giving each node
+//! `1/k` of a primary is a feasible fractional flow, so an integral one exists by the integrality theorem, unless
+//! inactive primaries restrict the candidates.
 
-use super::super::flow::{Arc, Network};
-use super::copies::Chosen;
-use super::stagger::{Move, in_waves};
-use super::{Grounds, NodeOf, Placed};
+use super::order::{Move, into_waves};
+use super::replicas::Membership;
+use super::{IndexedNode, PlacementModel, PlacementPlan};
 use crate::domain::{ActionKind, NodeId, PlacedHost, PlacedShard, Placement};
+use crate::plan::min_cost_flow::{ArcId, Network};
 
 const SOURCE: usize = 0;
 const SINK: usize = 1;
 
-/// Chooses the primaries and puts the actions together.
-pub(super) fn finish(grounds: &Grounds<'_>, chosen: &Chosen) -> Placed {
-    let primaries = choose(grounds, chosen);
-    let id = |node: usize| grounds.nodes[node].id;
+/// Chooses the primaries and builds the actions.
+pub(super) fn finish(model: &PlacementModel<'_>, chosen: &Membership) -> PlacementPlan {
+    let primaries = choose(model, chosen);
+    let id = |node: usize| model.nodes[node].id;
     let (mut first, mut last, mut shards) = (Vec::new(), Vec::new(), Vec::new());
     for (index, (&primary, members)) in primaries.iter().zip(&chosen.members).enumerate() {
-        let shard = grounds.shards[index];
+        let shard = model.shards[index];
         if *id(primary) != shard.primary {
             let (from, to) = (shard.primary.clone(), id(primary).clone());
-            let wave = if grounds.nodes[primary].shard == index { &mut first } else { &mut last };
+            let wave = if model.nodes[primary].shard == index { &mut first } else { &mut last };
             wave.push(ActionKind::Promote { shard: shard.id.clone(), from, to });
         }
         let replicas = members.iter().filter(|&&node| node != primary).map(|&node| id(node).clone());
@@ -28,98 +30,98 @@ pub(super) fn finish(grounds: &Grounds<'_>, chosen: &Chosen) -> Placed {
         replicas.sort();
         shards.push(PlacedShard { shard: shard.id.clone(), primary: id(primary).clone(), replicas });
     }
-    let failovers = u32::try_from(first.len() + last.len()).expect("at most one a shard");
-    let changes = u32::try_from(chosen.changes.len()).expect("at most one a node");
-    // A primary that is not active has handed over by then.
-    let roles = in_waves(replicas(grounds), |_| true, moves(grounds, chosen));
+    let failovers = u32::try_from(first.len() + last.len()).expect("at most one per shard");
+    let changes = u32::try_from(chosen.changes.len()).expect("at most one per node");
+    // The first wave has already replaced all inactive primaries.
+    let roles = into_waves(replicas(model), |_| true, moves(model, chosen));
     let waves = std::iter::once(first).chain(roles).chain([last]).filter(|wave| !wave.is_empty()).collect();
     let placement = Placement {
-        goal: grounds.goal,
+        goal: model.goal,
         changes,
         lower_bound: changes,
         failovers,
         failovers_lower_bound: failovers,
-        per_zone: grounds.per_zone,
-        left_out: grounds.left_out.iter().map(|id| (*id).clone()).collect(),
+        per_zone: model.per_zone,
+        left_out: model.left_out.iter().map(|id| (*id).clone()).collect(),
         shards,
-        hosts: hosts(grounds, chosen, &primaries),
+        hosts: hosts(model, chosen, &primaries),
     };
-    Placed { placement, waves }
+    PlacementPlan { placement, waves }
 }
 
-/// How many active nodes each shard has beside the one that serves.
-fn replicas(grounds: &Grounds<'_>) -> Vec<usize> {
-    let mut active = vec![0_usize; grounds.shards.len()];
-    grounds.nodes.iter().for_each(|node| active[node.shard] += 1);
+/// Counts each shard's active nodes, excluding the serving node.
+fn replicas(model: &PlacementModel<'_>) -> Vec<usize> {
+    let mut active = vec![0_usize; model.shards.len()];
+    model.nodes.iter().for_each(|node| active[node.shard] += 1);
     active.into_iter().map(|nodes| nodes.saturating_sub(1)).collect()
 }
 
-fn moves(grounds: &Grounds<'_>, chosen: &Chosen) -> Vec<Move> {
+fn moves(model: &PlacementModel<'_>, chosen: &Membership) -> Vec<Move> {
     let of = |&(to, node): &(usize, usize)| {
-        let NodeOf { id, shard: from, .. } = grounds.nodes[node];
-        Move { node: id.clone(), shard: grounds.shards[to].id.clone(), from, to }
+        let IndexedNode { id, shard: from, .. } = model.nodes[node];
+        Move { node: id.clone(), shard: model.shards[to].id.clone(), from, to }
     };
     chosen.changes.iter().map(of).collect()
 }
 
-fn copies_on(grounds: &Grounds<'_>, chosen: &Chosen) -> Vec<u32> {
-    let mut copies = vec![0; grounds.hosts.len()];
-    chosen.members.iter().flatten().for_each(|&node| copies[grounds.nodes[node].host] += 1);
+fn copies_on(model: &PlacementModel<'_>, chosen: &Membership) -> Vec<u32> {
+    let mut copies = vec![0; model.hosts.len()];
+    chosen.members.iter().flatten().for_each(|&node| copies[model.nodes[node].host] += 1);
     copies
 }
 
-fn hosts(grounds: &Grounds<'_>, chosen: &Chosen, primaries: &[usize]) -> Vec<PlacedHost> {
-    let copies = copies_on(grounds, chosen);
-    let mut served = vec![0; grounds.hosts.len()];
+fn hosts(model: &PlacementModel<'_>, chosen: &Membership, primaries: &[usize]) -> Vec<PlacedHost> {
+    let copies = copies_on(model, chosen);
+    let mut served = vec![0; model.hosts.len()];
     for &node in primaries {
-        served[grounds.nodes[node].host] += 1;
+        served[model.nodes[node].host] += 1;
     }
-    let of = |(index, host): (usize, &super::HostOf<'_>)| PlacedHost {
+    let of = |(index, host): (usize, &super::IndexedHost<'_>)| PlacedHost {
         zone: host.zone_name.cloned(),
         host: host.name.clone(),
         copies: copies[index],
         primaries: served[index],
-        lo: copies[index] / grounds.copies,
-        hi: copies[index].div_ceil(grounds.copies),
+        lo: copies[index] / model.copies,
+        hi: copies[index].div_ceil(model.copies),
     };
-    grounds.hosts.iter().enumerate().map(of).filter(|host| host.copies > 0).collect()
+    model.hosts.iter().enumerate().map(of).filter(|host| host.copies > 0).collect()
 }
 
-/// The primary of each shard.
-fn choose(grounds: &Grounds<'_>, chosen: &Chosen) -> Vec<usize> {
-    let (shards, hosts) = (grounds.shards.len(), grounds.hosts.len());
-    // A failover outweighs any number of copies that are new; a host off its share outweighs any number of failovers.
+/// Returns the node index of each shard's primary.
+fn choose(model: &PlacementModel<'_>, chosen: &Membership) -> Vec<usize> {
+    let (shards, hosts) = (model.shards.len(), model.hosts.len());
+    // The costs encode a strict priority: host balance, failovers, then promotions of new members.
     let failover = i64::try_from(shards).expect("at most 4096") + 1;
-    let off = failover * (failover + 1);
+    let imbalance = failover * (failover + 1);
     let of_host = |host: usize| 2 + shards + host;
     let mut network = Network::new(2 + shards + hosts);
-    let mut offers: Vec<Vec<(usize, Arc)>> = Vec::with_capacity(shards);
+    let mut offers: Vec<Vec<(usize, ArcId)>> = Vec::with_capacity(shards);
     for (shard, members) in chosen.members.iter().enumerate() {
         network.arc(SOURCE, 2 + shard, 1, 0);
         let mut offer = Vec::new();
         for &node in members {
-            let cost = match (grounds.keeps_primary(shard), grounds.nodes[node].shard == shard) {
-                (true, _) if node == grounds.serving[shard] => 0,
+            let cost = match (model.keeps_primary(shard), model.nodes[node].shard == shard) {
+                (true, _) if node == model.serving[shard] => 0,
                 (true, true) => failover,
                 (true, false) => failover + 1,
-                // Its primary is going or gone: it fails over in any case, to one that has its data.
+                // The primary is inactive, so a failover is unavoidable. Only existing members have the data.
                 (false, true) => 0,
                 (false, false) => continue,
             };
-            offer.push((node, network.arc(2 + shard, of_host(grounds.nodes[node].host), 1, cost)));
+            offer.push((node, network.arc(2 + shard, of_host(model.nodes[node].host), 1, cost)));
         }
         offers.push(offer);
     }
     let all = u32::try_from(shards).expect("at most 4096");
-    for (host, copies) in copies_on(grounds, chosen).into_iter().enumerate() {
-        let (lo, hi) = (copies / grounds.copies, copies.div_ceil(grounds.copies));
+    for (host, copies) in copies_on(model, chosen).into_iter().enumerate() {
+        let (lo, hi) = (copies / model.copies, copies.div_ceil(model.copies));
         network.arc(of_host(host), SINK, lo, 0);
-        network.arc(of_host(host), SINK, hi - lo, off);
-        network.arc(of_host(host), SINK, all, 2 * off);
+        network.arc(of_host(host), SINK, hi - lo, imbalance);
+        network.arc(of_host(host), SINK, all, 2 * imbalance);
     }
     let sent = network.send(SOURCE, SINK, all);
-    assert_eq!(sent, all, "every shard has a copy that can be its primary");
+    assert_eq!(sent, all, "every shard has a primary candidate");
     let picked =
-        |offer: &Vec<(usize, Arc)>| offer.iter().find(|(_, arc)| network.flow(*arc) > 0).map(|(node, _)| *node);
+        |offer: &Vec<(usize, ArcId)>| offer.iter().find(|(_, arc)| network.flow(*arc) > 0).map(|(node, _)| *node);
     offers.iter().map(|offer| picked(offer).expect("one unit leaves every shard")).collect()
 }

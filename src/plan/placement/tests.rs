@@ -1,18 +1,18 @@
-//! Placements compared with brute force on small clusters, refusals by name, and what the checker makes of worse ones.
+//! Placement examples, errors, verification, and comparison with exhaustive search.
 
 use std::collections::BTreeMap;
 
-use super::{Grounds, Placed, PlacementError, PlacementInput, copies, place, primaries};
+use super::{PlacementInput, PlacementModel, PlacementPlan, place, primaries, replicas};
 use crate::domain::{
     ActionKind, DriverKind, Goal, Host, Node, NodeId, NodeState, PlacementGoal, PlanBody, Shard, ShardId, ShardState,
     SlotRange, SlotTable, Spread, Weight, Zone,
 };
-use crate::plan::{Input, PlanError, check_placement, plan, with_leading_waves};
+use crate::plan::{Input, PlacementError, PlanError, check_placement, plan, with_leading_waves};
 
 mod hubs;
-mod stagger;
+mod order;
 
-/// A cluster by hand: nodes with zone and host, shards as lists of node numbers, the primary first.
+/// Built from `(zone, host)` nodes and shards given as node indexes, primary first.
 #[derive(Clone, Debug)]
 struct Cluster {
     nodes: Vec<Node>,
@@ -39,7 +39,7 @@ impl Cluster {
         Self { nodes, shards: shards.iter().enumerate().map(shard).collect() }
     }
 
-    /// Nodes `zone host`, such as `a h1`.
+    /// Parses nodes of the form `zone host`, such as `a h1`.
     fn zoned(nodes: &[&str], shards: &[&[usize]]) -> Self {
         let nodes: Vec<_> = nodes.iter().map(|text| text.split_once(' ').unwrap()).collect();
         let nodes: Vec<_> = nodes.into_iter().map(|(zone, host)| (Some(zone), host)).collect();
@@ -50,7 +50,7 @@ impl Cluster {
         self.nodes.iter().map(|node| (&node.id, node)).collect()
     }
 
-    fn place(&self, goal: PlacementGoal) -> Result<Placed, PlacementError> {
+    fn place(&self, goal: PlacementGoal) -> Result<PlacementPlan, PlacementError> {
         let placed = place(&PlacementInput { shards: &self.shards, nodes: &self.known() }, goal);
         placed.map_err(|error| match error {
             PlanError::Placement(error) => error,
@@ -58,18 +58,18 @@ impl Cluster {
         })
     }
 
-    /// The placement, after the checker agreed.
-    fn placed(&self, goal: PlacementGoal) -> Placed {
+    /// Returns a verified placement.
+    fn placed(&self, goal: PlacementGoal) -> PlacementPlan {
         let placed = self.place(goal).unwrap();
         self.check(goal, &placed).unwrap();
         placed
     }
 
-    fn check(&self, goal: PlacementGoal, placed: &Placed) -> Result<(), Vec<String>> {
+    fn check(&self, goal: PlacementGoal, placed: &PlacementPlan) -> Result<(), Vec<String>> {
         check_placement(&PlacementInput { shards: &self.shards, nodes: &self.known() }, goal, &self.body(placed))
     }
 
-    fn body(&self, placed: &Placed) -> PlanBody {
+    fn body(&self, placed: &PlacementPlan) -> PlanBody {
         let mut table = SlotTable::with_shards(self.shards.iter().map(|shard| shard.id.clone()).collect()).unwrap();
         table.assign("0-16383".parse::<SlotRange>().unwrap(), Some(&self.shards[0].id)).unwrap();
         let lost = std::collections::BTreeSet::new();
@@ -88,30 +88,30 @@ const fn zones(replicas: u16) -> PlacementGoal {
     PlacementGoal { replicas, spread: Spread::Zone }
 }
 
-/// `n03->s1` and `s0:n00=>n02`, in order.
-fn said(placed: &Placed) -> Vec<String> {
-    let say = |kind: &ActionKind| match kind {
+/// Formats reassignments as `n03->s1` and promotions as `s0:n00=>n02`.
+fn actions(placed: &PlacementPlan) -> Vec<String> {
+    let describe = |kind: &ActionKind| match kind {
         ActionKind::Promote { shard, from, to } => format!("{shard}:{from}=>{to}"),
         ActionKind::SetReplicaOf { node, shard } => format!("{node}->{shard}"),
         other => panic!("{other:?}"),
     };
-    placed.waves.iter().flatten().map(say).collect()
+    placed.waves.iter().flatten().map(describe).collect()
 }
 
 #[test]
-fn what_is_well_placed_stays() {
+fn valid_placement_is_unchanged() {
     let cluster = Cluster::zoned(&["a h1", "b h2", "a h1", "b h2"], &[&[0, 1], &[3, 2]]);
     let placed = cluster.placed(zones(1));
-    assert_eq!(Vec::<String>::new(), said(&placed));
+    assert_eq!(Vec::<String>::new(), actions(&placed));
     assert_eq!((0, 0), (placed.placement.changes, placed.placement.failovers));
 }
 
 #[test]
-fn a_replica_beside_its_primary_changes_places_with_another() {
-    // Both shards have both copies in one zone: one exchange of two replicas is the least.
+fn replicas_in_their_primary_zone_are_swapped() {
+    // Each shard is confined to one zone, so the two replicas must swap.
     let cluster = Cluster::zoned(&["a h1", "a h2", "b h3", "b h4"], &[&[0, 1], &[2, 3]]);
     let placed = cluster.placed(zones(1));
-    assert_eq!(["n03->s0", "n01->s1"].map(str::to_owned).to_vec(), said(&placed));
+    assert_eq!(["n03->s0", "n01->s1"].map(str::to_owned).to_vec(), actions(&placed));
 }
 
 #[test]
@@ -124,42 +124,39 @@ fn primaries_on_one_host_are_spread_over_both() {
 }
 
 #[test]
-fn a_primary_may_go_to_a_node_that_comes_after_it_came() {
-    // Four nodes of one shard on h2, and three more primaries on h1: h2 gets copies first, then primaries.
+fn failover_prefers_an_existing_member() {
+    // All primaries are on h1, and all nodes on h2 are replicas of s0.
     let cluster = Cluster::zoned(&["a h1", "a h1", "b h2", "b h2", "b h2", "a h1"], &[&[0, 2, 3, 4], &[1], &[5]]);
     let placed = cluster.placed(zones(1));
     assert_eq!((2, 1), (placed.placement.changes, placed.placement.failovers));
-    let said = said(&placed);
-    assert_eq!("s0:n00=>n02", said[0], "the failover goes to a node that has the data: {said:?}");
+    let actions = actions(&placed);
+    assert_eq!("s0:n00=>n02", actions[0], "the failover goes to a node that has the data: {actions:?}");
 }
 
 #[test]
-fn with_two_zones_three_copies_share_one_of_them_but_no_host() {
-    // n01 is on its primary's host, and so is n05: each of the two shards gets a copy on another host.
+fn three_nodes_in_two_zones_use_distinct_hosts() {
+    // n01 and n05 each share a host with their primary.
     let cluster = Cluster::zoned(&["a h1", "a h1", "a h2", "b h3", "b h4", "a h2"], &[&[0, 1, 3], &[2, 4, 5]]);
     let placed = cluster.placed(zones(2));
     assert_eq!((2, 2), (placed.placement.per_zone, placed.placement.changes));
-    assert_eq!(["n05->s0", "n01->s1"].map(str::to_owned).to_vec(), said(&placed));
+    assert_eq!(["n05->s0", "n01->s1"].map(str::to_owned).to_vec(), actions(&placed));
 }
 
 #[test]
-fn nodes_that_are_going_count_for_nothing_and_a_dead_primary_is_replaced_first() {
+fn lost_primary_is_replaced_before_replicas_move() {
     let mut cluster = Cluster::zoned(&["a h1", "b h2", "a h1", "b h2", "a h3"], &[&[0, 1], &[2, 3, 4]]);
     cluster.nodes[0].state = NodeState::Lost;
     let placed = cluster.placed(zones(1));
-    assert_eq!(["s0:n00=>n01", "n04->s0"].map(str::to_owned).to_vec(), said(&placed));
+    assert_eq!(["s0:n00=>n01", "n04->s0"].map(str::to_owned).to_vec(), actions(&placed));
 }
 
 #[test]
-fn refusals_name_what_is_missing() {
+fn placement_errors_name_the_missing_resource() {
     let text = |cluster: &Cluster, goal| cluster.place(goal).unwrap_err().to_string();
     let two = Cluster::zoned(&["a h1", "b h2"], &[&[0, 1]]);
+    assert_eq!("replicas must be at least 1", text(&two, zones(0)));
     assert_eq!(
-        "replicas is 0: a placement is about the copies beside the primary; ask for 1 or more",
-        text(&two, zones(0))
-    );
-    assert_eq!(
-        "3 copies of a shard need as many hosts, and the active nodes are on 2; add 1 host or ask for 1 replica",
+        "3 nodes per shard require as many hosts, but the active nodes are on 2; add 1 host or request 1 replica",
         text(&two, zones(2))
     );
     let unknown = Cluster::new(&[(Some("a"), "h1"), (None, "h2")], &[&[0, 1]]);
@@ -170,39 +167,39 @@ fn refusals_name_what_is_missing() {
     unknown.placed(PlacementGoal { replicas: 1, spread: Spread::Host });
     let few = Cluster::zoned(&["a h1", "b h2", "c h3"], &[&[0, 1], &[2]]);
     assert_eq!(
-        "2 shards of 2 copies need 4 active nodes, and there are 3; add 1 node or ask for fewer replicas",
+        "2 shards of 2 nodes each require 4 active nodes, but there are 3; add 1 node or request fewer replicas",
         text(&few, zones(1))
     );
     let uneven = Cluster::zoned(&["a h1", "a h2", "a h3", "b h4"], &[&[0, 1], &[2, 3]]);
     assert_eq!(
-        "1 of 2 copies find no place where at most 1 of a shard are in one zone and none share a host (b has 1, a has \
-         3); at least 1 node more in the smaller zones would be needed",
+        "1 of 2 replicas cannot be placed on distinct hosts with at most 1 per shard and zone (b has 1, a has 3); add \
+         at least 1 node to the smaller zones",
         text(&uneven, zones(1))
     );
 }
 
-/// One machine has one zone: else two copies of a shard could meet on it.
+/// Conflicting zones would let one machine count as two hosts.
 #[test]
-fn a_host_whose_nodes_have_different_zones_is_refused_by_name() {
+fn host_with_conflicting_zones_is_rejected() {
     let by_host = PlacementGoal { replicas: 1, spread: Spread::Host };
     let on = |first: Option<&'static str>| {
         Cluster::new(&[(first, "h1"), (None, "h1"), (None, "h2"), (None, "h2")], &[&[0, 1], &[2, 3]])
     };
     let placed = on(None).placed(by_host);
     for shard in &placed.placement.shards {
-        // The nodes 0 and 1 are on one machine, 2 and 3 on the other.
+        // Nodes 0 and 1 are on h1; nodes 2 and 3 are on h2.
         let hosts: std::collections::BTreeSet<bool> = shard.nodes().map(|node| *node < id(2)).collect();
         assert_eq!(hosts.len(), 2, "{shard:?}");
     }
     let (mixed, text) = (on(Some("a")), "the nodes of host h1 have different zones (n00: zone a, n01: no zone)");
     assert!(mixed.place(by_host).unwrap_err().to_string().starts_with(text));
-    let faults = mixed.check(by_host, &placed).unwrap_err().join("; ");
-    assert!(faults.contains("the nodes of one host have different zones"), "{faults}");
+    let violations = mixed.check(by_host, &placed).unwrap_err().join("; ");
+    assert!(violations.contains("the nodes of one host have different zones"), "{violations}");
     let two = Cluster::zoned(&["a h1", "b h1"], &[&[0, 1]]).place(zones(1)).unwrap_err().to_string();
-    assert!(two.contains("(n00: zone a, n01: zone b): a host stands in one; set it with `node set --zone`"), "{two}");
+    assert!(two.contains("(n00: zone a, n01: zone b); assign them the same zone with `node set --zone`"), "{two}");
 }
 
-/// A linear congruential generator: tests are the same everywhere.
+/// A deterministic linear congruential generator.
 struct Random(u64);
 
 impl Random {
@@ -248,81 +245,81 @@ fn random_cluster(random: &mut Random) -> Cluster {
     cluster
 }
 
-/// Every way to put the copies of the shards from this one on; the hosts of each shard and the nodes that change.
-fn all_ways(grounds: &Grounds<'_>, see: &mut dyn FnMut(u32, &[Vec<usize>])) {
+/// Calls `visit` with the change count and replica hosts of every valid placement.
+fn for_each_placement(model: &PlacementModel<'_>, visit: &mut dyn FnMut(u32, &[Vec<usize>])) {
     fn from(
-        grounds: &Grounds<'_>,
-        room: &mut [u32],
+        model: &PlacementModel<'_>,
+        capacity: &mut [u32],
         hosts: &mut Vec<Vec<usize>>,
-        see: &mut dyn FnMut(u32, &[Vec<usize>]),
+        visit: &mut dyn FnMut(u32, &[Vec<usize>]),
         changes: u32,
     ) {
         let shard = hosts.len();
-        if shard == grounds.shards.len() {
-            return see(changes, hosts);
+        if shard == model.shards.len() {
+            return visit(changes, hosts);
         }
-        let home = grounds.nodes[grounds.serving[shard]].host;
-        for set in 0_u32..1 << room.len() {
-            let chosen: Vec<usize> = (0..room.len()).filter(|host| set >> host & 1 == 1).collect();
+        let primary_host = model.nodes[model.serving[shard]].host;
+        for set in 0_u32..1 << capacity.len() {
+            let chosen: Vec<usize> = (0..capacity.len()).filter(|host| set >> host & 1 == 1).collect();
             let mut zones: BTreeMap<Option<&Zone>, u32> = BTreeMap::new();
-            let all = chosen.iter().chain([&home]);
-            all.for_each(|&host| *zones.entry(grounds.hosts[host].zone_name).or_default() += 1);
-            let by_zone = grounds.goal.spread == Spread::Zone;
-            let fits = chosen.len() + 1 == grounds.copies as usize
-                && !chosen.contains(&home)
-                && chosen.iter().all(|&host| room[host] > 0)
-                && (!by_zone || zones.values().all(|&count| count <= grounds.per_zone));
+            let all = chosen.iter().chain([&primary_host]);
+            all.for_each(|&host| *zones.entry(model.hosts[host].zone_name).or_default() += 1);
+            let by_zone = model.goal.spread == Spread::Zone;
+            let fits = chosen.len() + 1 == model.copies as usize
+                && !chosen.contains(&primary_host)
+                && chosen.iter().all(|&host| capacity[host] > 0)
+                && (!by_zone || zones.values().all(|&count| count <= model.per_zone));
             if !fits {
                 continue;
             }
-            let was = |host: usize| grounds.nodes.iter().any(|node| (node.host, node.shard) == (host, shard));
+            let was = |host: usize| model.nodes.iter().any(|node| (node.host, node.shard) == (host, shard));
             let new = chosen.iter().filter(|&&host| !was(host)).count();
             for &host in &chosen {
-                room[host] -= 1;
+                capacity[host] -= 1;
             }
             hosts.push(chosen.clone());
-            from(grounds, room, hosts, see, changes + u32::try_from(new).unwrap());
+            from(model, capacity, hosts, visit, changes + u32::try_from(new).unwrap());
             hosts.pop();
             for &host in &chosen {
-                room[host] += 1;
+                capacity[host] += 1;
             }
         }
     }
-    let mut room: Vec<u32> = grounds.hosts.iter().map(|host| u32::try_from(host.nodes.len()).unwrap()).collect();
-    grounds.serving.iter().for_each(|&node| room[grounds.nodes[node].host] -= 1);
-    from(grounds, &mut room, &mut Vec::new(), see, 0);
+    let mut capacity: Vec<u32> = model.hosts.iter().map(|host| u32::try_from(host.nodes.len()).unwrap()).collect();
+    model.serving.iter().for_each(|&node| capacity[model.nodes[node].host] -= 1);
+    from(model, &mut capacity, &mut Vec::new(), visit, 0);
 }
 
-/// `(away from the shares, failovers, to nodes that are new)` of the best choice of primaries for these members.
-fn best_primaries(grounds: &Grounds<'_>, members: &[Vec<usize>]) -> (u32, u32, u32) {
-    let mut copies = vec![0_u32; grounds.hosts.len()];
-    members.iter().flatten().for_each(|&node| copies[grounds.nodes[node].host] += 1);
-    let ways = (grounds.copies as usize).pow(u32::try_from(members.len()).unwrap());
+/// Returns the minimum `(imbalance, failovers, promotions of new members)` over all choices of primaries.
+fn best_primaries(model: &PlacementModel<'_>, members: &[Vec<usize>]) -> (u32, u32, u32) {
+    let mut copies = vec![0_u32; model.hosts.len()];
+    members.iter().flatten().for_each(|&node| copies[model.nodes[node].host] += 1);
+    let choices = (model.copies as usize).pow(u32::try_from(members.len()).unwrap());
     let mut best = (u32::MAX, 0, 0);
-    'way: for mut way in 0..ways {
-        let mut served = vec![0_u32; grounds.hosts.len()];
+    'choice: for mut choice in 0..choices {
+        let mut served = vec![0_u32; model.hosts.len()];
         let (mut failovers, mut new) = (0, 0);
         for (shard, members) in members.iter().enumerate() {
-            let node = &grounds.nodes[members[way % members.len()]];
-            way /= members.len();
+            let node = &model.nodes[members[choice % members.len()]];
+            choice /= members.len();
             served[node.host] += 1;
-            failovers += u32::from(*node.id != grounds.shards[shard].primary);
+            failovers += u32::from(*node.id != model.shards[shard].primary);
             new += u32::from(node.shard != shard);
-            let dead = !grounds.nodes.iter().any(|node| *node.id == grounds.shards[shard].primary);
+            let dead = !model.nodes.iter().any(|node| *node.id == model.shards[shard].primary);
             if dead && node.shard != shard {
-                continue 'way;
+                continue 'choice;
             }
         }
-        let away = |(host, served): (usize, &u32)| {
-            let (lo, hi) = (copies[host] / grounds.copies, copies[host].div_ceil(grounds.copies));
+        let deviation = |(host, served): (usize, &u32)| {
+            let (lo, hi) = (copies[host] / model.copies, copies[host].div_ceil(model.copies));
             lo.saturating_sub(*served) + served.saturating_sub(hi)
         };
-        best = best.min((served.iter().enumerate().map(away).sum(), failovers, new));
+        best = best.min((served.iter().enumerate().map(deviation).sum(), failovers, new));
     }
     best
 }
 
-fn away(placed: &Placed) -> u32 {
+fn deviation(placed: &PlacementPlan) -> u32 {
     let of = |host: &crate::domain::PlacedHost| {
         host.lo.saturating_sub(host.primaries) + host.primaries.saturating_sub(host.hi)
     };
@@ -330,9 +327,9 @@ fn away(placed: &Placed) -> u32 {
 }
 
 #[test]
-fn no_placement_changes_fewer_nodes_or_fails_over_fewer_shards_than_brute_force_finds() {
+fn placement_matches_exhaustive_optimum() {
     let mut random = Random(7);
-    let (mut placed_count, mut refused, mut worse) = (0, 0, 0);
+    let (mut placed_count, mut rejected, mut worse) = (0, 0, 0);
     for case in 0..1500 {
         let cluster = random_cluster(&mut random);
         let spread = [Spread::Zone, Spread::Zone, Spread::Host][random.below(3)];
@@ -340,76 +337,78 @@ fn no_placement_changes_fewer_nodes_or_fails_over_fewer_shards_than_brute_force_
         let known = cluster.known();
         let input = PlacementInput { shards: &cluster.shards, nodes: &known };
         let placed = cluster.place(goal);
-        let Ok(grounds) = Grounds::new(&input, goal) else {
-            assert!(matches!(placed, Err(PlacementError::FewHosts { .. })), "{case}: {placed:?}");
+        let Ok(model) = PlacementModel::new(&input, goal) else {
+            assert!(matches!(placed, Err(PlacementError::TooFewHosts { .. })), "{case}: {placed:?}");
             continue;
         };
-        let (mut least, mut dearer) = (None::<u32>, None::<Vec<Vec<usize>>>);
-        all_ways(&grounds, &mut |changes, hosts| {
+        let (mut least, mut costlier) = (None::<u32>, None::<Vec<Vec<usize>>>);
+        for_each_placement(&model, &mut |changes, hosts| {
             if least.is_some_and(|least| changes > least) {
-                dearer = Some(hosts.to_vec());
+                costlier = Some(hosts.to_vec());
             }
             least = Some(least.map_or(changes, |least| least.min(changes)));
         });
         let Some(least) = least else {
             assert!(
-                matches!(placed, Err(PlacementError::FewNodes { .. } | PlacementError::Uneven { .. })),
+                matches!(placed, Err(PlacementError::TooFewNodes { .. } | PlacementError::Uneven { .. })),
                 "{case}: {placed:?}"
             );
-            refused += 1;
+            rejected += 1;
             continue;
         };
         let placed = placed.unwrap_or_else(|error| panic!("{case}: {error}\n{cluster:#?}"));
-        cluster.check(goal, &placed).unwrap_or_else(|faults| panic!("{case}: {faults:#?}\n{cluster:#?}\n{placed:#?}"));
+        cluster
+            .check(goal, &placed)
+            .unwrap_or_else(|violations| panic!("{case}: {violations:#?}\n{cluster:#?}\n{placed:#?}"));
         assert_eq!(least, placed.placement.changes, "{case}: {cluster:#?}");
-        let chosen = copies::choose(&grounds).unwrap();
-        let (off, failovers, _) = best_primaries(&grounds, &chosen.members);
-        assert_eq!((off, failovers), (away(&placed), placed.placement.failovers), "{case}: {cluster:#?}");
+        let chosen = replicas::choose(&model).unwrap();
+        let (imbalance, failovers, _) = best_primaries(&model, &chosen.members);
+        assert_eq!((imbalance, failovers), (deviation(&placed), placed.placement.failovers), "{case}: {cluster:#?}");
         placed_count += 1;
-        if let Some(hosts) = dearer {
-            let placed = primaries::finish(&grounds, &copies::realise(&grounds, &hosts));
+        if let Some(hosts) = costlier {
+            let placed = primaries::finish(&model, &replicas::assign_nodes(&model, &hosts));
             if placed.placement.changes > least {
-                let faults = cluster.check(goal, &placed).expect_err("a placement that changes more nodes");
-                assert_eq!(vec!["placement: fewer nodes could change".to_owned()], faults, "{case}");
+                let violations = cluster.check(goal, &placed).expect_err("a placement that changes more nodes");
+                assert_eq!(vec!["placement: fewer nodes could change".to_owned()], violations, "{case}");
                 worse += 1;
             }
         }
     }
-    assert!(placed_count > 300 && refused > 100 && worse > 100, "{placed_count} {refused} {worse}");
+    assert!(placed_count > 300 && rejected > 100 && worse > 100, "{placed_count} {rejected} {worse}");
 }
 
 #[test]
-fn the_checker_finds_every_damage() {
-    type Damage = (fn(&mut Placed), &'static str);
+fn verifier_rejects_corrupted_placements() {
+    type Corruption = (fn(&mut PlacementPlan), &'static str);
     let cluster = Cluster::zoned(&["a h1", "a h2", "b h3", "b h4", "c h5", "c h6"], &[&[0, 1], &[2, 3], &[4, 5]]);
-    let whole = cluster.placed(zones(1));
-    let damages: [Damage; 10] = [
+    let valid = cluster.placed(zones(1));
+    let corruptions: [Corruption; 10] = [
         (|p| p.placement.left_out.push(id(3)), "left out"),
         (|p| p.placement.changes -= 1, "placement: changes"),
         (|p| p.placement.lower_bound -= 1, "placement: lower_bound"),
         (|p| p.placement.failovers += 1, "placement: failovers"),
         (|p| p.placement.per_zone = 2, "per_zone"),
         (|p| p.placement.shards.truncate(2), "every active shard"),
-        (|p| p.placement.shards[0].replicas.clear(), "copies"),
-        (|p| p.placement.hosts[0].copies += 1, "the hosts are not those"),
+        (|p| p.placement.shards[0].replicas.clear(), "replication factor"),
+        (|p| p.placement.hosts[0].copies += 1, "the host summary does not match"),
         (|p| p.placement.goal.replicas = 2, "another goal"),
         (
             |p| {
                 p.waves[0].pop();
             },
-            "the actions do not bring",
+            "the actions do not add node",
         ),
     ];
-    for (damage, expected) in damages {
-        let mut placed = whole.clone();
-        damage(&mut placed);
-        let faults = cluster.check(zones(1), &placed).expect_err(expected).join("; ");
-        assert!(faults.contains(expected), "{faults} does not say {expected}");
+    for (corrupt, expected) in corruptions {
+        let mut placed = valid.clone();
+        corrupt(&mut placed);
+        let violations = cluster.check(zones(1), &placed).expect_err(expected).join("; ");
+        assert!(violations.contains(expected), "{violations} does not contain {expected}");
     }
 }
 
 #[test]
-fn the_checker_finds_a_failover_that_nothing_asks_for() {
+fn verifier_rejects_unnecessary_failover() {
     let cluster = Cluster::zoned(&["a h1", "b h2"], &[&[0, 1]]);
     let mut placed = cluster.placed(zones(1));
     let shard = cluster.shards[0].id.clone();
@@ -417,6 +416,9 @@ fn the_checker_finds_a_failover_that_nothing_asks_for() {
     (placed.placement.failovers, placed.placement.failovers_lower_bound) = (1, 1);
     (placed.placement.shards[0].primary, placed.placement.shards[0].replicas) = (id(1), vec![id(0)]);
     placed.placement.hosts.iter_mut().for_each(|host| host.primaries = 1 - host.primaries);
-    let faults = cluster.check(zones(1), &placed).unwrap_err();
-    assert_eq!(vec!["placement: primaries could be spread more evenly, or with fewer failovers".to_owned()], faults);
+    let violations = cluster.check(zones(1), &placed).unwrap_err();
+    assert_eq!(
+        vec!["placement: primaries could be spread more evenly, or with fewer failovers".to_owned()],
+        violations
+    );
 }

@@ -1,4 +1,4 @@
-//! What each goal does with whole tables, every plan checked; and what is refused.
+//! Tests each goal and its errors on full-size slot tables.
 
 use proptest::prelude::*;
 
@@ -8,13 +8,12 @@ use crate::domain::{
 };
 use crate::plan::{check, check_revert, plan, plan_for, revert, with_leading_actions};
 
-fn refusal(cluster: &Cluster, goal: Goal) -> String {
+fn plan_error(cluster: &Cluster, goal: Goal) -> String {
     plan(&cluster.input(), goal, &limits()).unwrap_err().to_string()
 }
 
-/// Shards at 0-3999, 4000-8256, 8257-12229, 12230-16383 and an empty fifth: the design's plan screen.
 #[test]
-fn the_screen_of_the_design() {
+fn uneven_scale_out_matches_reference_plan() {
     let mut cluster = Cluster::equal(4);
     for (shard, (first, last)) in [(0, 3999), (4000, 8256), (8257, 12229), (12230, 16383)].into_iter().enumerate() {
         cluster.table.assign(range(first, last), Some(&id(shard))).unwrap();
@@ -50,14 +49,14 @@ fn unassigned_slots_are_assigned_and_not_counted_as_moves() {
     assert!(body.actions.iter().all(|a| matches!(a.kind, ActionKind::AssignSlots { from: None, .. })));
     cluster.table.assign(range(0, 9999), Some(&id(0))).unwrap();
     let body = cluster.plan(BALANCE);
-    // Shard 0 is 5904 above its share; the 6384 slots without an owner fill part of the others.
+    // Shard 0 is 5904 slots above its share, and 6384 slots are unassigned.
     assert_eq!((body.summary.slots, body.summary.assigned), (5904, 6384));
     let none = cluster.plan(Goal::DrainOnly);
     assert_eq!(none.empty_because.as_deref(), Some("no shard is draining"));
 }
 
 #[test]
-fn lost_shards_are_assigned_anew_pins_or_not() {
+fn lost_shard_slots_are_reassigned_even_if_pinned() {
     let mut cluster = Cluster::equal(4);
     cluster.drain(2);
     cluster.shards[2].pinned.insert_range(range(8192, 8200));
@@ -66,9 +65,9 @@ fn lost_shards_are_assigned_anew_pins_or_not() {
     for goal in [BALANCE, Goal::DrainOnly, Goal::Budget { max_moves: 4096 }] {
         let body = cluster.plan(goal);
         assert_eq!(body.summary.slots, 4096);
-        let anew =
+        let is_reassigned =
             |kind: &ActionKind| matches!(kind, ActionKind::AssignSlots { from: Some(from), .. } if *from == id(2));
-        assert!(body.actions.iter().all(|action| anew(&action.kind)));
+        assert!(body.actions.iter().all(|action| is_reassigned(&action.kind)));
     }
 }
 
@@ -80,9 +79,9 @@ fn drain_only_levels_the_receivers_and_leaves_others_alone() {
     }
     cluster.drain(1);
     let body = cluster.plan(Goal::DrainOnly);
-    // 4096 slots lift the two small shards to the same level; the large one neither gives nor takes.
+    // The drained slots bring both small shards to the same count. The large shard is unchanged.
     assert_eq!(body.shards.iter().map(|s| s.after).collect::<Vec<_>>(), [8192, 0, 4096, 4096]);
-    // Whoever needs more gets it first, as long as there is enough for all who do.
+    // `min_slots` takes priority only if the drained slots can satisfy it.
     for (least, after) in [(5000, [8192, 0, 5000, 3192]), (7000, [8192, 0, 4096, 4096])] {
         cluster.shards[2].min_slots = Some(least);
         let body = cluster.plan(Goal::DrainOnly);
@@ -91,7 +90,7 @@ fn drain_only_levels_the_receivers_and_leaves_others_alone() {
 }
 
 #[test]
-fn a_budget_is_the_steepest_descent() {
+fn budget_follows_steepest_descent() {
     let mut cluster = Cluster::equal(4);
     for (shard, (first, last)) in [(0, 8191), (8192, 14999), (15000, 15999), (16000, 16383)].into_iter().enumerate() {
         cluster.table.assign(range(first, last), Some(&id(shard))).unwrap();
@@ -111,102 +110,102 @@ fn a_budget_is_the_steepest_descent() {
     let enough = cluster.plan(Goal::Budget { max_moves: 16384 });
     assert_eq!(enough.summary, cluster.plan(BALANCE).summary);
     let nothing = cluster.plan(Goal::Budget { max_moves: 0 });
-    assert_eq!(nothing.empty_because.as_deref(), Some("max_moves is 0; 6808 moves would reach the exact balance"));
+    assert_eq!(nothing.empty_because.as_deref(), Some("max_moves is 0; 6808 moves would reach exact balance"));
 }
 
 #[test]
-fn empty_plans_say_why() {
+fn empty_plans_report_a_reason() {
     let mut cluster = Cluster::equal(3);
-    let why = |cluster: &Cluster, goal| cluster.plan(goal).empty_because.unwrap();
-    assert_eq!(why(&cluster, BALANCE), "every shard owns its exact share already");
+    let reason = |cluster: &Cluster, goal| cluster.plan(goal).empty_because.unwrap();
+    assert_eq!(reason(&cluster, BALANCE), "every shard already owns its exact share");
     let tolerance = Tolerance::from_percent("2.50").unwrap();
-    assert_eq!(why(&cluster, Goal::Balance { tolerance }), "every shard is within 2.5 % of its share already");
-    assert_eq!(why(&cluster, Goal::DrainOnly), "no shard is draining");
+    assert_eq!(reason(&cluster, Goal::Balance { tolerance }), "every shard is already within 2.5 % of its share");
+    assert_eq!(reason(&cluster, Goal::DrainOnly), "no shard is draining");
     cluster.add(1);
     cluster.drain(3);
-    assert_eq!(why(&cluster, Goal::DrainOnly), "the draining shards own no slots any more");
+    assert_eq!(reason(&cluster, Goal::DrainOnly), "the draining shards are already empty");
     cluster.drain(0);
     cluster.shards[0].pinned = cluster.table.ranges_of(&id(0)).into_iter().flat_map(SlotRange::slots).collect();
-    assert_eq!(why(&cluster, Goal::DrainOnly), "the draining shards own only 5462 pinned slots, which stay");
+    assert_eq!(reason(&cluster, Goal::DrainOnly), "the draining shards own only 5462 pinned slots, which stay");
     assert_eq!(
-        why(&cluster, BALANCE),
-        "every shard owns its exact share already; draining shards keep 5462 pinned slots until these are unpinned"
+        reason(&cluster, BALANCE),
+        "every shard already owns its exact share; draining shards keep 5462 pinned slots until these are unpinned"
     );
 }
 
 #[test]
-fn infeasible_goals_are_refused_by_name() {
+fn infeasible_goal_errors_name_shards_and_remedies() {
     let mut cluster = Cluster::equal(3);
     cluster.shards[0].min_slots = Some(9000);
     cluster.shards[2].min_slots = Some(8000);
     assert_eq!(
-        refusal(&cluster, BALANCE),
-        "min_slots and pins ask for 17000 slots, but there are 16384 (s-0000 9000, s-0002 8000); lower them by 616 in all: \
-         lower min_slots of s-0000 to 8384"
+        plan_error(&cluster, BALANCE),
+        "min_slots and pins require 17000 slots, but only 16384 exist (s-0000 9000, s-0002 8000); lower them by 616 \
+         in total: lower min_slots of s-0000 to 8384"
     );
     cluster.shards[0].max_slots = Some(8000);
     assert_eq!(
-        refusal(&cluster, BALANCE),
+        plan_error(&cluster, BALANCE),
         "s-0000 has min_slots 9000 above max_slots 8000; lower min_slots of s-0000 to 8000",
-        "with max_slots 9000 the shards would ask for 17000 slots"
+        "with max_slots 9000 the shards would require 17000 slots"
     );
     cluster.shards[0].pinned.insert_range(range(0, 4999));
     cluster.shards[0].max_slots = Some(4000);
     assert_eq!(
-        refusal(&cluster, BALANCE),
-        "s-0000 owns 5000 pinned slots above its max_slots 4000; raise max_slots of s-0000 to 9000 and lower min_slots of \
-         s-0002 to 7384"
+        plan_error(&cluster, BALANCE),
+        "s-0000 owns 5000 pinned slots above its max_slots 4000; raise max_slots of s-0000 to 9000 and lower \
+         min_slots of s-0002 to 7384"
     );
     let mut cluster = Cluster::equal(3);
     cluster.shards[0].max_slots = Some(4000);
     cluster.shards[1].max_slots = Some(5000);
     cluster.drain(2);
     assert_eq!(
-        refusal(&cluster, BALANCE),
-        "the shards may own only 9000 of 16384 slots (s-0000 4000, s-0001 5000); raise max_slots by 7384 in all, or add \
-         room for 7384 slots: raise max_slots of s-0000 to 11384"
+        plan_error(&cluster, BALANCE),
+        "the shards can hold only 9000 of 16384 slots (s-0000 4000, s-0001 5000); raise max_slots by 7384 in total, \
+         or add capacity for 7384 slots: raise max_slots of s-0000 to 11384"
     );
     for shard in 0..3 {
         cluster.drain(shard);
     }
-    assert!(refusal(&cluster, BALANCE).starts_with("none of the 3 shards is active with a weight above 0"));
-    assert!(refusal(&Cluster::new(), BALANCE).starts_with("none of the 0 shards is active"));
+    assert!(plan_error(&cluster, BALANCE).starts_with("none of the 3 shards is active with a weight above 0"));
+    assert!(plan_error(&Cluster::new(), BALANCE).starts_with("none of the 0 shards is active"));
 }
 
 #[test]
-fn a_drain_without_room_is_refused() {
+fn drain_without_capacity_is_rejected() {
     let mut cluster = Cluster::equal(4);
     cluster.shards[0].weight = weight(0);
     cluster.shards[0].min_slots = Some(8000);
     cluster.shards[1].max_slots = Some(4200);
     cluster.shards[2].max_slots = Some(4200);
     cluster.drain(3);
-    let text = refusal(&cluster, Goal::DrainOnly);
+    let text = plan_error(&cluster, Goal::DrainOnly);
     assert_eq!(
         text,
-        "the draining shards give 4096 slots, but the others have room for 208 (s-0001 104, s-0002 104); raise max_slots \
-         by 3888 in all, or add room for 3888 slots: raise max_slots of s-0001 to 8088"
+        "cannot drain 4096 slots: the remaining shards have capacity for only 208 (s-0001 104, s-0002 104); raise \
+         max_slots by 3888 in total, or add capacity for 3888 slots: raise max_slots of s-0001 to 8088"
     );
 }
 
 #[test]
-fn another_list_of_shards_is_refused() {
+fn mismatched_shard_list_is_rejected() {
     let cluster = Cluster::equal(3);
-    let refused = |change: fn(&mut Cluster)| {
+    let rejected = |change: fn(&mut Cluster)| {
         let mut other = cluster.clone();
         change(&mut other);
-        refusal(&other, BALANCE)
+        plan_error(&other, BALANCE)
     };
-    assert!(refused(|c| c.shards.truncate(2)).contains("s-0002 is in the table but not among the shards"));
-    assert!(refused(|c| c.shards.swap(0, 1)).contains("s-0001 is listed twice or out of order"));
-    assert!(refused(|c| drop(c.shards.remove(0))).contains("s-0000 is in the table but not among the shards"));
-    assert!(refused(|c| c.shards[2].id = id(7)).contains("s-0002 is in the table but not among the shards"));
-    assert!(refused(|c| c.lost.extend([id(1)])).contains("s-0001 is listed as lost but is not draining"));
-    assert!(refused(|c| c.lost.extend([id(9)])).contains("s-0009 is listed as lost but is not a shard"));
+    assert!(rejected(|c| c.shards.truncate(2)).contains("s-0002 is in the table but not among the shards"));
+    assert!(rejected(|c| c.shards.swap(0, 1)).contains("s-0001 is listed twice or out of order"));
+    assert!(rejected(|c| drop(c.shards.remove(0))).contains("s-0000 is in the table but not among the shards"));
+    assert!(rejected(|c| c.shards[2].id = id(7)).contains("s-0002 is in the table but not among the shards"));
+    assert!(rejected(|c| c.lost.extend([id(1)])).contains("s-0001 is listed as lost but is not draining"));
+    assert!(rejected(|c| c.lost.extend([id(9)])).contains("s-0009 is listed as lost but is not a shard"));
 }
 
 #[test]
-fn a_finished_plan_can_be_undone() {
+fn revert_restores_the_original_table() {
     let mut cluster = Cluster::equal(10);
     cluster.add(1);
     cluster.drain(4);
@@ -216,7 +215,7 @@ fn a_finished_plan_can_be_undone() {
     let back = revert(&cluster.input(), &body, &limits()).unwrap();
     check_revert(&cluster.input(), &body, &limits(), &back).unwrap();
     assert_eq!((back.summary.slots, back.summary.lower_bound), (body.summary.slots, body.summary.slots));
-    // Carried out only in part, it undoes that part.
+    // Reverting a partly executed plan undoes only the executed actions.
     let mut partly = before.clone();
     for action in &body.actions[..5] {
         for range in action.kind.ranges() {
@@ -228,25 +227,25 @@ fn a_finished_plan_can_be_undone() {
     partly.apply(&part);
     assert_eq!(partly.table, before.table);
     let nothing = revert(&before.input(), &body, &limits()).unwrap();
-    assert_eq!(nothing.empty_because.as_deref(), Some("no slot that the plan moved is still where it put it"));
-    // A slot left out, or another one in its place, is noticed.
+    assert_eq!(nothing.empty_because.as_deref(), Some("none of the plan's moved slots is still on its target"));
+    // The verifier rejects an incomplete revert, and a revert presented as a balance plan.
     let mut less = back.clone();
     less.actions.pop();
     assert!(check_revert(&cluster.input(), &body, &limits(), &less).is_err());
     assert!(check(&cluster.input(), BALANCE, &limits(), &back).is_err());
     cluster.apply(&back);
     assert_eq!(cluster.table, before.table);
-    // Without its source there is no way back.
+    // The revert fails after the source is removed.
     let mut gone = before;
     gone.apply(&body);
     gone.table.remove_shard(&id(4)).unwrap();
     gone.shards.remove(4);
     let text = revert(&gone.input(), &body, &limits()).unwrap_err().to_string();
-    assert!(text.contains("slots would go back to s-0004, which is not a shard of the cluster any more"), "{text}");
+    assert!(text.contains("slots cannot be returned to s-0004, which is no longer in the cluster"), "{text}");
 }
 
 #[test]
-fn promotions_lead_in_a_wave_of_their_own() {
+fn promotions_run_in_a_separate_first_wave() {
     let mut cluster = Cluster::equal(3);
     let node = |name: &str| NodeId::new(name).unwrap();
     let promote = || vec![ActionKind::Promote { shard: id(0), from: node("s-0000"), to: node("r-1") }];
@@ -264,7 +263,7 @@ fn promotions_lead_in_a_wave_of_their_own() {
     assert_eq!(with_leading_actions(body.clone(), Vec::new()), body);
 }
 
-/// Whole tables of random runs, weights, bounds, pins, drains and losses.
+/// Generates full-size tables with random runs, weights, bounds, pins, drains and lost shards.
 fn clusters() -> impl Strategy<Value = Cluster> {
     let shard = (0_u32..6, prop::bool::weighted(0.2), prop::option::weighted(0.2, 0_u16..3000));
     let more = (prop::option::weighted(0.2, 2000_u16..16384), prop::bool::weighted(0.2), prop::bool::weighted(0.3));
@@ -319,7 +318,7 @@ fn goals() -> impl Strategy<Value = (Goal, Objective)> {
     prop_oneof![4 => (goal, objective), 1 => by_load]
 }
 
-/// Figures of all slots: a few units in few slots, small numbers, or some slots far above the others.
+/// Generates either sparse loads or dense loads with outliers.
 fn statistics() -> impl Strategy<Value = Statistics> {
     let few = prop::collection::vec((0_usize..16384, 1_u64..9), 0..6).prop_map(|units| {
         let mut loads = vec![0; 16384];
@@ -355,7 +354,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
-    fn every_plan_passes_the_checker(
+    fn verifier_accepts_every_generated_plan(
         cluster in clusters(),
         (goal, objective) in goals(),
         statistics in prop::option::weighted(0.8, statistics()),
@@ -363,9 +362,9 @@ proptest! {
     ) {
         let cluster = Cluster { statistics, ..cluster };
         let Ok(body) = plan_for(&cluster.input(), goal, objective, &limits) else { return Ok(()) };
-        let verdict = check(&cluster.input(), goal, &limits, &body);
-        prop_assert!(verdict.is_ok(), "{:#?}", verdict);
-        // Carried out, nothing is left to do, except within a budget and where a load is out of reach.
+        let result = check(&cluster.input(), goal, &limits, &body);
+        prop_assert!(result.is_ok(), "{:#?}", result);
+        // Planning again yields no moves, unless a budget or an unreached load tolerance stopped the plan.
         let mut after = cluster.clone();
         after.apply(&body);
         let unreached = body.figures.load.as_ref().is_some_and(|load| load.unreached.is_some());
@@ -374,7 +373,7 @@ proptest! {
             prop_assert_eq!((next.summary.slots, next.summary.assigned), (0, 0));
         }
         let back = revert(&after.input(), &body, &limits).unwrap();
-        let verdict = check_revert(&after.input(), &body, &limits, &back);
-        prop_assert!(verdict.is_ok(), "{:#?}", verdict);
+        let result = check_revert(&after.input(), &body, &limits, &back);
+        prop_assert!(result.is_ok(), "{:#?}", result);
     }
 }

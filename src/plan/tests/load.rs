@@ -1,8 +1,4 @@
-//! Load balancing: random skewed loads, small tables against brute force, hot slots, bounds and pins.
-
-mod alike;
-mod capped;
-mod hot;
+//! Tests load balancing on full-size tables with skewed loads, slot bounds and pins.
 
 use super::{Cluster, limits};
 use crate::domain::{
@@ -10,17 +6,21 @@ use crate::domain::{
 };
 use crate::plan::{check, plan, plan_for};
 
-/// Knuth's MMIX generator.
-struct Dice(u64);
+mod uniform;
+mod capped;
+mod hot;
 
-impl Dice {
-    /// The first numbers of neighbouring seeds are alike.
-    fn stirred(seed: u64) -> Self {
-        let mut dice = Self(seed);
+/// Knuth's MMIX generator.
+struct Rng(u64);
+
+impl Rng {
+    /// Discards the first outputs, which are correlated for adjacent seeds.
+    fn from_seed(seed: u64) -> Self {
+        let mut rng = Self(seed);
         for _ in 0..4 {
-            dice.unit();
+            rng.unit();
         }
-        dice
+        rng
     }
 
     fn unit(&mut self) -> f64 {
@@ -28,7 +28,7 @@ impl Dice {
         (self.0 >> 11) as f64 / (1_u64 << 53) as f64
     }
 
-    /// By Box and Muller.
+    /// Box-Muller transform.
     fn normal(&mut self) -> f64 {
         let (a, b) = (self.unit().max(1e-12), self.unit());
         (-2.0 * a.ln()).sqrt() * (std::f64::consts::TAU * b).cos()
@@ -41,26 +41,26 @@ enum Skew {
     Zipf(f64),
     /// `e^(σ·normal)`.
     LogNormal(f64),
-    /// Zipf over so many keys, hashed to slots.
+    /// A Zipf distribution over keys that are hashed to slots: (key count, exponent).
     Keys(u32, f64),
 }
 
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "loads are between 0 and 10^13")]
-fn loads(dice: &mut Dice, skew: Skew) -> Vec<u64> {
+fn loads(rng: &mut Rng, skew: Skew) -> Vec<u64> {
     let scale = 1e6;
     match skew {
         Skew::Zipf(s) => {
             let mut ranks: Vec<usize> = (1..=16384).collect();
             for i in (1..ranks.len()).rev() {
-                ranks.swap(i, (dice.unit() * (i + 1) as f64) as usize);
+                ranks.swap(i, (rng.unit() * (i + 1) as f64) as usize);
             }
             ranks.into_iter().map(|rank| (scale * 1000.0 / (rank as f64).powf(s)) as u64).collect()
         }
-        Skew::LogNormal(sigma) => (0..16384).map(|_| (scale * (sigma * dice.normal()).exp()) as u64).collect(),
+        Skew::LogNormal(sigma) => (0..16384).map(|_| (scale * (sigma * rng.normal()).exp()) as u64).collect(),
         Skew::Keys(keys, s) => {
             let mut loads = vec![0; 16384];
             for rank in 1..=keys {
-                loads[(dice.unit() * 16384.0) as usize] += (scale * 1000.0 / f64::from(rank).powf(s)) as u64;
+                loads[(rng.unit() * 16384.0) as usize] += (scale * 1000.0 / f64::from(rank).powf(s)) as u64;
             }
             loads
         }
@@ -79,7 +79,7 @@ fn goal(percent: &str) -> Goal {
     Goal::BalanceLoad { metric: LoadMetric::Ops, tolerance: Tolerance::from_percent(percent).unwrap() }
 }
 
-/// Equal shards with these loads; then one more, one draining, or neither.
+/// Builds equal shards with `loads`. `event` 1 adds a shard and 2 drains one.
 fn cluster(shards: usize, event: u32, loads: &[u64]) -> Cluster {
     let mut cluster = Cluster::equal(shards);
     match event {
@@ -91,29 +91,28 @@ fn cluster(shards: usize, event: u32, loads: &[u64]) -> Cluster {
     cluster
 }
 
-/// Every plan passes the checker; those that reach their band have few moves more than their bounds, all of a skew together and each
-/// by itself; those that do not say why.
+/// Checks the gap to the bound per plan and per distribution. A plan that misses its tolerance must give a reason.
 #[test]
-fn skewed_loads_come_near_their_bound_or_say_why() {
-    let mut dice = Dice(1);
+fn skewed_loads_are_near_bound_or_report_a_reason() {
+    let mut rng = Rng(1);
     for (skew, largest, all_reach, single) in [
         (Skew::LogNormal(0.3), 100, true, 1.1),
         (Skew::LogNormal(0.6), 100, true, 1.1),
         (Skew::LogNormal(1.0), 100, true, 1.1),
         (Skew::Zipf(0.5), 100, true, 1.1),
-        // A hot slot that no shard has room for.
+        // These distributions can produce hot slots.
         (Skew::Zipf(1.0), 10, false, 1.1),
         (Skew::Keys(100_000, 0.9), 100, false, 1.4),
     ] {
         let (mut moves, mut bound, mut reached) = (0, 0, 0);
         for shards in [10, 30, 100] {
             for event in 0..3 {
-                let cluster = cluster(shards, event, &loads(&mut dice, skew));
+                let cluster = cluster(shards, event, &loads(&mut rng, skew));
                 let body = cluster.plan(goal("5"));
                 let load = body.figures.load.as_ref().unwrap();
-                if let Some(why) = &load.unreached {
-                    assert!(why.starts_with("slot ") || why.contains("s-0"), "{why}");
-                    assert!(!all_reach, "{skew:?} {shards} {event}: {why}");
+                if let Some(reason) = &load.unreached {
+                    assert!(reason.starts_with("slot ") || reason.contains("s-0"), "{reason}");
+                    assert!(!all_reach, "{skew:?} {shards} {event}: {reason}");
                 } else {
                     assert!(load.reached <= load.asked, "{skew:?} {shards} {event}");
                 }
@@ -131,10 +130,10 @@ fn skewed_loads_come_near_their_bound_or_say_why() {
     }
 }
 
-/// The same for one plan each with more shards: here slots are large beside a shard.
+/// With many shards, single slots are large relative to a share.
 #[test]
-fn many_shards_come_near_their_bound() {
-    let mut dice = Dice(5);
+fn large_cluster_plans_are_near_bound() {
+    let mut rng = Rng(5);
     for (skew, shards, single) in [
         (Skew::LogNormal(0.6), 300, 1.1),
         (Skew::LogNormal(0.6), 1000, 1.1),
@@ -142,33 +141,33 @@ fn many_shards_come_near_their_bound() {
         (Skew::Zipf(0.3), 1000, 1.1),
         (Skew::LogNormal(0.8), 1000, 1.25),
     ] {
-        let body = cluster(shards, 1, &loads(&mut dice, skew)).plan(goal("5"));
+        let body = cluster(shards, 1, &loads(&mut rng, skew)).plan(goal("5"));
         assert_eq!(body.figures.load.unwrap().unreached, None, "{skew:?} {shards}");
         let (slots, bound) = (f64::from(body.summary.slots), f64::from(body.summary.lower_bound));
         assert!(slots <= bound * single, "{skew:?} {shards}: {slots} moves, bound {bound}");
     }
 }
 
-/// One slot has nearly a shard's share, and the new shard takes it. An exact solver finds no plan with fewer than 47 moves for the first.
+/// One slot has almost a full share. An exact solver finds no plan below 47 moves for the first case.
 #[test]
-fn a_bound_by_cases_is_near_where_one_slot_is_as_large_as_a_shard() {
+fn branch_and_bound_is_tight_with_shard_sized_slot() {
     for (skew, shards, event, seed) in
         [(Skew::Zipf(0.8), 30, 1, 8), (Skew::Zipf(0.9), 10, 1, 3), (Skew::Zipf(0.9), 10, 0, 5)]
     {
-        let cluster = cluster(shards, event, &loads(&mut Dice::stirred(seed), skew));
+        let cluster = cluster(shards, event, &loads(&mut Rng::from_seed(seed), skew));
         let body = cluster.plan(goal("5"));
         let (slots, bound, cases) =
             (body.summary.slots, body.summary.lower_bound, body.figures.load.as_ref().unwrap().cases);
         assert!(slots * 10 <= bound * 11, "{skew:?} {shards} #{seed}: {slots} moves, bound {bound}");
         if cases > 0 {
-            let refused = |damage: fn(&mut PlanBody)| {
+            let rejected = |corrupt: fn(&mut PlanBody)| {
                 let mut body = body.clone();
-                damage(&mut body);
-                let faults = check(&cluster.input(), goal("5"), &limits(), &body).unwrap_err().join("\n");
-                assert!(faults.contains("summary: lower_bound"), "{faults}");
+                corrupt(&mut body);
+                let violations = check(&cluster.input(), goal("5"), &limits(), &body).unwrap_err().join("\n");
+                assert!(violations.contains("summary: lower_bound"), "{violations}");
             };
-            refused(|body| body.summary.lower_bound += 1);
-            refused(|body| body.figures.load.as_mut().unwrap().cases = 1);
+            rejected(|body| body.summary.lower_bound += 1);
+            rejected(|body| body.figures.load.as_mut().unwrap().cases = 1);
         }
         if event == 1 {
             assert!(cases > 0, "{skew:?} {shards} #{seed}");
@@ -178,9 +177,9 @@ fn a_bound_by_cases_is_near_where_one_slot_is_as_large_as_a_shard() {
     }
 }
 
-/// A divisible load could be spread without a move here, slots cannot: the curve has what the cases say.
+/// A divisible load would need no move here, but indivisible slots need one.
 #[test]
-fn slots_without_an_owner_may_need_a_move_all_the_same() {
+fn indivisible_unassigned_slots_can_force_a_move() {
     let mut cluster = few(2, 0, &[(0, 800), (1, 400), (9000, 800), (9001, 300), (16382, 500), (16383, 200)]);
     cluster.table.assign(super::range(16382, 16383), None).unwrap();
     let body = cluster.plan(goal("5"));
@@ -188,54 +187,53 @@ fn slots_without_an_owner_may_need_a_move_all_the_same() {
     assert_eq!(body.figures.load.as_ref().unwrap().unreached, None);
 }
 
-/// Three equal slots on two shards: no bound can be proved for plans that are not there.
+/// Three equal slots cannot be balanced over two shards, so branch and bound could prove any bound.
 #[test]
-fn a_bound_by_cases_needs_a_plan_that_reaches_its_bands() {
+fn verifier_rejects_case_bound_without_feasible_plan() {
     let cluster = few(2, 0, &[(0, 1000), (1, 1000), (9000, 1000)]);
     let mut body = cluster.plan(goal("5"));
     assert!(body.figures.load.as_ref().unwrap().unreached.is_some());
     (body.summary.lower_bound, body.figures.load.as_mut().unwrap().cases) = (4000, 9);
-    let faults = check(&cluster.input(), goal("5"), &limits(), &body).unwrap_err().join("\n");
-    assert!(faults.contains("summary: lower_bound"), "{faults}");
+    let violations = check(&cluster.input(), goal("5"), &limits(), &body).unwrap_err().join("\n");
+    assert!(violations.contains("summary: lower_bound"), "{violations}");
 }
 
-/// Whichever slot moves, one shard has two of the three: the plan leaves them, and is below a bound on plans that reach the tolerance.
+/// No move helps, so the plan has fewer moves than the bound for plans that reach the tolerance.
 #[test]
-fn a_bound_is_told_as_one_on_plans_that_reach_the_tolerance() {
+fn review_qualifies_bound_when_tolerance_is_missed() {
     let cluster = few(2, 0, &[(0, 1000), (1, 1000), (9000, 1000)]);
     let body = cluster.plan(goal("5"));
     let bound = body.summary.lower_bound;
     assert!(body.summary.slots == 0 && bound > 0, "{:?}", body.summary);
-    let told = format!(
-        "the independent checker agrees: no plan that reaches the tolerance moves fewer than {bound}; this one does not \
-         reach it and moves 0"
+    let expected = format!(
+        "the independent checker agrees: no plan that reaches the tolerance moves fewer than {bound}; this one does \
+         not reach it and moves 0"
     );
-    assert_eq!(cluster.told(goal("5"), &body, "checked").unwrap().text, told);
+    assert_eq!(cluster.review_check(goal("5"), &body, "checked").unwrap().text, expected);
 }
 
-/// Fewer slots with more load each, or more with less: both can be had by changing slots for others.
+/// Swaps let a shard reach its load share with fewer, larger slots or more, smaller ones.
 #[test]
-fn bounds_on_slots_leave_the_load_in_balance() {
+fn load_is_balanced_despite_slot_count_bounds() {
     for (shards, max, min) in [(4, Some(2000), None), (10, Some(700), None), (4, None, Some(6000))] {
-        let mut cluster = cluster(shards, 0, &loads(&mut Dice::stirred(1), Skew::LogNormal(1.0)));
+        let mut cluster = cluster(shards, 0, &loads(&mut Rng::from_seed(1), Skew::LogNormal(1.0)));
         (cluster.shards[0].max_slots, cluster.shards[0].min_slots) = (max, min);
         let body = cluster.plan(goal("5"));
         assert_eq!(body.figures.load.as_ref().unwrap().unreached, None, "{shards} {max:?} {min:?}");
     }
 }
 
-/// Few slots move, so that one more is a tenth: the bound has to be exact, or nearly so.
+/// With few moves, staying within 10% requires an almost exact bound.
 #[test]
-fn few_moves_are_near_their_bound_as_well() {
-    let body = cluster(100, 1, &loads(&mut Dice::stirred(2), Skew::Zipf(0.3))).plan(goal("5"));
+fn short_plans_are_near_bound() {
+    let body = cluster(100, 1, &loads(&mut Rng::from_seed(2), Skew::Zipf(0.3))).plan(goal("5"));
     let (slots, bound) = (body.summary.slots, body.summary.lower_bound);
     assert!(slots <= 31 && slots * 10 <= bound * 11, "{slots} moves, bound {bound}");
 }
 
-/// Draws where slots are nearly a shard's share, and where a search that stops at the first owners that are not bettered at once
-/// ends 1.2 to 1.3 times above the bound.
+/// On these inputs, plain local search stops at 1.2 to 1.3 times the bound.
 #[test]
-fn loads_with_large_slots_come_near_their_bound() {
+fn plans_with_large_slots_are_near_bound() {
     for (skew, shards, event, seed) in [
         (Skew::Zipf(0.5), 100, 0, 10),
         (Skew::Zipf(0.6), 100, 0, 10),
@@ -244,14 +242,14 @@ fn loads_with_large_slots_come_near_their_bound() {
         (Skew::Zipf(0.8), 30, 0, 2),
         (Skew::LogNormal(0.8), 1000, 1, 1),
     ] {
-        let body = cluster(shards, event, &loads(&mut Dice::stirred(seed), skew)).plan(goal("5"));
+        let body = cluster(shards, event, &loads(&mut Rng::from_seed(seed), skew)).plan(goal("5"));
         assert_eq!(body.figures.load.unwrap().unreached, None, "{skew:?} {shards}");
         let (slots, bound) = (body.summary.slots, body.summary.lower_bound);
         assert!(slots * 10 <= bound * 11, "{skew:?} {shards}: {slots} moves, bound {bound}");
     }
 }
 
-/// Figures of a few slots; the others have none.
+/// Builds a cluster in which only the listed slots have load.
 fn few(shards: usize, event: u32, loads: &[(usize, u64)]) -> Cluster {
     let mut all = vec![0; 16384];
     for &(slot, load) in loads {
@@ -260,9 +258,9 @@ fn few(shards: usize, event: u32, loads: &[(usize, u64)]) -> Cluster {
     cluster(shards, event, &all)
 }
 
-/// No shard can have half a unit: one more or less than the share is as near as can be, for the floor too.
+/// Loads are integers, so a deviation below one unit counts as zero.
 #[test]
-fn a_few_units_of_load_are_shared() {
+fn deviation_below_one_unit_counts_as_balanced() {
     for (loads, moves) in [(&[(1, 1), (2, 1)][..], 1), (&[(1, 1)], 0), (&[(1, 1), (2, 1), (3, 1)], 1)] {
         let body = few(2, 0, loads).plan(goal("5"));
         let load = body.figures.load.unwrap();
@@ -273,9 +271,9 @@ fn a_few_units_of_load_are_shared() {
 }
 
 #[test]
-fn weights_pins_bounds_and_drains_are_kept_to() {
-    let mut dice = Dice(3);
-    let mut cluster = cluster(10, 2, &loads(&mut dice, Skew::LogNormal(0.6)));
+fn load_plan_respects_weights_pins_bounds_and_drains() {
+    let mut rng = Rng(3);
+    let mut cluster = cluster(10, 2, &loads(&mut rng, Skew::LogNormal(0.6)));
     cluster.shards[0].weight = super::weight(3);
     cluster.shards[1].pinned.insert_range(super::range(1700, 2200));
     cluster.shards[2].max_slots = Some(1500);
@@ -289,13 +287,13 @@ fn weights_pins_bounds_and_drains_are_kept_to() {
     assert!(body.shards[2].after <= 1500 && body.shards[3].after >= 1520);
     let share = load.total / 11;
     assert!(load.shards[0].after > 3 * share * 94 / 100 && load.shards[5].after < share * 106 / 100);
-    // A draining shard keeps its pins, and so does their load.
+    // A draining shard keeps its pinned slots.
     cluster.shards[4].pinned.insert_range(super::range(6600, 6609));
     assert_eq!(cluster.plan(goal("5")).shards[4].after, 10);
 }
 
 #[test]
-fn what_a_cap_keeps_out_is_shared_by_the_others() {
+fn load_above_max_slots_goes_to_other_shards() {
     let mut loads = vec![1; 16384];
     let after = |loads: &[u64], change: fn(&mut super::Cluster)| {
         let mut cluster = cluster(4, 0, loads);
@@ -306,7 +304,7 @@ fn what_a_cap_keeps_out_is_shared_by_the_others() {
     };
     let (slots, even) = after(&loads, |cluster| cluster.shards[0].max_slots = Some(0));
     assert!(slots == 0 && even[1..].iter().all(|load| (5461..=5462).contains(load)), "{even:?}");
-    // A slot hotter than a band leaves a shard that may not have it, and goes to none that is full of pins.
+    // A hot slot cannot stay on a shard whose `max_slots` is 0 or is used up by pins.
     loads[100] = 16384;
     let (slots, hot) = after(&loads, |cluster| cluster.shards[0].max_slots = Some(0));
     assert!(slots == 0 && hot.iter().any(|load| *load >= 16384), "{hot:?}");
@@ -320,45 +318,45 @@ fn what_a_cap_keeps_out_is_shared_by_the_others() {
 }
 
 #[test]
-fn loads_that_are_balanced_need_no_move() {
+fn balanced_load_needs_no_moves() {
     let cluster = cluster(4, 0, &vec![5; 16384]);
     let body = cluster.plan(goal("0"));
-    assert_eq!(body.empty_because.as_deref(), Some("every shard's ops are within 0 % of its share already"));
+    assert_eq!(body.empty_because.as_deref(), Some("every shard's ops are already within 0 % of its share"));
     let nothing = self::cluster(4, 0, &vec![0; 16384]).plan(goal("0"));
     assert!(nothing.actions.is_empty());
 }
 
 #[test]
-fn missing_statistics_are_refused_by_name() {
+fn missing_statistics_are_rejected() {
     let mut cluster = Cluster::equal(3);
-    let refusal = |cluster: &Cluster, goal| plan(&cluster.input(), goal, &limits()).unwrap_err().to_string();
+    let plan_error = |cluster: &Cluster, goal| plan(&cluster.input(), goal, &limits()).unwrap_err().to_string();
     assert_eq!(
-        refusal(&cluster, goal("5")),
-        "the goal balance_load needs the ops of each slot: give statistics with the columns slot and ops"
+        plan_error(&cluster, goal("5")),
+        "the goal balance_load requires per-slot ops; provide statistics with the columns slot and ops"
     );
     cluster.statistics = Some(statistics(LoadMetric::Keys, &vec![1; 16384]));
-    assert!(refusal(&cluster, goal("5")).ends_with("and the statistics have no column ops"));
+    assert!(plan_error(&cluster, goal("5")).ends_with("but the statistics have no column ops"));
     cluster.statistics = Some(statistics(LoadMetric::Ops, &vec![1; 16000]));
     assert_eq!(
-        refusal(&cluster, goal("5")),
-        "the statistics list 16000 slots and leave out 384 that have an owner, first slot 16000; list every one, with 0 \
-         where there is nothing"
+        plan_error(&cluster, goal("5")),
+        "the statistics list 16000 slots but omit 384 assigned slots, starting at slot 16000; list every assigned \
+         slot, using 0 for empty ones"
     );
     cluster.table.assign(super::range(16000, 16383), None).unwrap();
     assert_eq!(cluster.plan(goal("5")).summary.assigned, 384);
     let bytes = plan_for(&cluster.input(), goal("5"), Objective::Bytes, &limits()).unwrap_err().to_string();
-    assert!(bytes.contains("the goal balance_load chooses them by load"), "{bytes}");
+    assert!(bytes.contains("cannot be combined with the goal balance_load"), "{bytes}");
     let bytes = plan_for(&cluster.input(), super::BALANCE, Objective::Bytes, &limits()).unwrap_err().to_string();
-    assert!(bytes.starts_with("the objective bytes needs the bytes of each slot"), "{bytes}");
+    assert!(bytes.starts_with("the objective bytes requires per-slot bytes"), "{bytes}");
 }
 
 #[test]
-fn damaged_load_figures_are_refused() {
-    type Damage = (&'static str, fn(&mut LoadFigures));
-    let mut dice = Dice(9);
-    let cluster = cluster(10, 1, &loads(&mut dice, Skew::LogNormal(0.6)));
-    let sound = cluster.plan(goal("5"));
-    let damages: [Damage; 12] = [
+fn verifier_rejects_corrupted_load_summary() {
+    type Corruption = (&'static str, fn(&mut LoadFigures));
+    let mut rng = Rng(9);
+    let cluster = cluster(10, 1, &loads(&mut rng, Skew::LogNormal(0.6)));
+    let valid = cluster.plan(goal("5"));
+    let corruptions: [Corruption; 12] = [
         ("load: s-0003 before", |l| l.shards[3].before += 1),
         ("load: s-0003 after", |l| l.shards[3].after -= 1),
         ("load: s-0003 lo", |l| l.shards[3].lo -= 1),
@@ -370,24 +368,24 @@ fn damaged_load_figures_are_refused() {
         ("load: reached, in ppm", |l| l.reached.0 -= 1),
         ("load: floor, in ppm", |l| l.floor.0 += 1),
         ("metric or tolerance", |l| l.asked.0 += 1),
-        ("listed as too hot that is not", |l| {
+        ("incorrectly listed as hot", |l| {
             l.hot.push(HotSlot { slot: Slot::at(0), load: 1, shard: super::id(0) });
         }),
     ];
-    let faults = |body: &PlanBody| check(&cluster.input(), goal("5"), &limits(), body).unwrap_err().join("\n");
-    for (fault, damage) in damages {
-        let mut body = sound.clone();
-        damage(body.figures.load.as_mut().unwrap());
-        let found = faults(&body);
-        assert!(found.contains(fault), "expected {fault:?} in:\n{found}");
+    let violations = |body: &PlanBody| check(&cluster.input(), goal("5"), &limits(), body).unwrap_err().join("\n");
+    for (expected, corrupt) in corruptions {
+        let mut body = valid.clone();
+        corrupt(body.figures.load.as_mut().unwrap());
+        let found = violations(&body);
+        assert!(found.contains(expected), "expected {expected:?} in:\n{found}");
     }
-    let mut body = sound.clone();
+    let mut body = valid.clone();
     body.summary.lower_bound += 1;
-    assert!(faults(&body).contains("summary: lower_bound"));
-    body = sound.clone();
+    assert!(violations(&body).contains("summary: lower_bound"));
+    body = valid.clone();
     body.figures.curve[1].moves += 1;
-    assert!(faults(&body).contains("curve: moves at 0.5 %"));
-    body = sound;
+    assert!(violations(&body).contains("curve: moves at 0.5 %"));
+    body = valid;
     body.figures.load = None;
-    assert!(faults(&body).contains("its figures are missing"));
+    assert!(violations(&body).contains("the load summary is missing"));
 }

@@ -1,4 +1,4 @@
-//! Tests of the planner as a whole. Expected figures are the design's; small tables are compared with brute force.
+//! Planner tests and their shared cluster fixture.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,23 +9,22 @@ use crate::domain::{
 };
 
 mod budgets;
-mod choice;
-mod damaged;
-mod explained;
-mod figures;
+mod objectives;
+mod verify;
+mod explain;
+mod reference;
 mod goals;
 mod load;
-mod partial;
+mod partial_statistics;
 mod prefixes;
 mod preflight;
 mod ranges;
 mod remedies;
-mod remembering;
-mod small;
+mod affinity;
+mod brute_force;
 
 pub(super) const BALANCE: Goal = Goal::Balance { tolerance: Tolerance(0) };
 
-/// A cluster that a test builds up and changes.
 #[derive(Clone, Debug)]
 pub(super) struct Cluster {
     pub table: SlotTable,
@@ -34,7 +33,7 @@ pub(super) struct Cluster {
     pub statistics: Option<Statistics>,
 }
 
-/// `s-0007`: in the order of numbers.
+/// Returns a zero-padded id such as `s-0007`, so that ids sort numerically.
 pub(super) fn id(number: usize) -> ShardId {
     ShardId::new(&format!("s-{number:04}")).unwrap()
 }
@@ -56,7 +55,7 @@ impl Cluster {
         Self { table: SlotTable::new(), shards: Vec::new(), lost: BTreeSet::new(), statistics: None }
     }
 
-    /// Contiguous shards of these weights, extra slots to the lowest ids (or by largest remainder).
+    /// Builds contiguous shards, apportioning slots by largest remainder with ties to the lowest id.
     pub fn contiguous(weights: &[u32]) -> Self {
         let mut cluster = Self::new();
         for w in weights {
@@ -80,7 +79,7 @@ impl Cluster {
         Self::contiguous(&vec![1; shards])
     }
 
-    /// Adds a shard without slots under the next id.
+    /// Adds an empty shard with the next id.
     pub fn add(&mut self, w: u32) {
         let id = id(self.shards.len());
         self.table.insert_shard(id.clone());
@@ -95,8 +94,8 @@ impl Cluster {
         Input { table: &self.table, shards: &self.shards, lost: &self.lost, statistics: self.statistics.as_ref() }
     }
 
-    /// What a reviewer is told of a plan for a goal, under a name.
-    pub fn told(&self, goal: Goal, body: &PlanBody, name: &str) -> Option<Check> {
+    /// Returns the plan's review check called `name`.
+    pub fn review_check(&self, goal: Goal, body: &PlanBody, name: &str) -> Option<Check> {
         let looked = Looked {
             input: self.input(),
             nodes: &BTreeMap::new(),
@@ -112,20 +111,20 @@ impl Cluster {
         checks(&looked).into_iter().find(|check| check.name == name)
     }
 
-    /// The plan, after the checker agreed.
+    /// Returns a verified plan.
     pub fn plan(&self, goal: Goal) -> PlanBody {
         self.plan_within(goal, &limits())
     }
 
     pub fn plan_within(&self, goal: Goal, limits: &Limits) -> PlanBody {
         let body = plan(&self.input(), goal, limits).unwrap();
-        if let Err(faults) = check(&self.input(), goal, limits, &body) {
-            panic!("the checker refuses the plan: {faults:#?}\n{:#?}", body.summary);
+        if let Err(violations) = check(&self.input(), goal, limits, &body) {
+            panic!("the verifier rejected the plan: {violations:#?}\n{:#?}", body.summary);
         }
         body
     }
 
-    /// Carries a plan out.
+    /// Applies the plan to the table and checks the resulting counts.
     pub fn apply(&mut self, body: &PlanBody) {
         for action in &body.actions {
             for range in action.kind.ranges() {

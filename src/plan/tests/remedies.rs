@@ -1,14 +1,14 @@
-//! Every refusal about settings names the smallest change: with it the goal is feasible, with one less it is not.
+//! Tests that remedies are sufficient and minimal.
 
-use super::{BALANCE, Cluster, id, range, weight};
+use super::{BALANCE, Cluster, range, weight};
 use crate::domain::{Goal, Shard, ShardState, SlotSet};
 use crate::plan::{Change, PlanError, Setting, plan};
 
-fn refusal(cluster: &Cluster, goal: Goal) -> Option<PlanError> {
+fn plan_error(cluster: &Cluster, goal: Goal) -> Option<PlanError> {
     plan(&cluster.input(), goal, &super::limits()).err()
 }
 
-/// Carries a change out, or one that is smaller by so much.
+/// Applies `change`, reduced in magnitude by `less`.
 fn apply(cluster: &mut Cluster, change: &Change, less: u32) {
     let shard = cluster.shards.iter_mut().find(|shard| shard.id == change.shard).unwrap();
     match change.setting {
@@ -24,29 +24,29 @@ fn apply(cluster: &mut Cluster, change: &Change, less: u32) {
     }
 }
 
-/// The remedy works; each of its changes by one less does not.
+/// Asserts that the remedy works and that reducing any change by one does not. Returns its text.
 fn smallest(cluster: &Cluster, goal: Goal) -> String {
-    let error = refusal(cluster, goal).expect("the goal is infeasible");
+    let error = plan_error(cluster, goal).expect("the goal is infeasible");
     let remedy = error.remedy().expect("there is a remedy");
-    let mut mended = cluster.clone();
-    remedy.0.iter().for_each(|change| apply(&mut mended, change, 0));
-    assert_eq!(refusal(&mended, goal), None, "{remedy}");
+    let mut fixed = cluster.clone();
+    remedy.0.iter().for_each(|change| apply(&mut fixed, change, 0));
+    assert_eq!(plan_error(&fixed, goal), None, "{remedy}");
     for (i, short) in remedy.0.iter().enumerate() {
         let mut almost = cluster.clone();
         remedy.0.iter().enumerate().for_each(|(j, change)| apply(&mut almost, change, u32::from(i == j)));
-        assert!(refusal(&almost, goal).is_some(), "one less of {short:?} would do too");
+        assert!(plan_error(&almost, goal).is_some(), "{short:?} is not minimal");
     }
     assert!(error.to_string().contains(&remedy.to_string()) || remedy.0.len() == 1, "{error}");
     remedy.to_string()
 }
 
 #[test]
-fn floors() {
+fn remedy_lowers_min_slots() {
     let mut cluster = Cluster::equal(3);
     cluster.shards[0].min_slots = Some(9000);
     cluster.shards[2].min_slots = Some(8000);
     assert_eq!(smallest(&cluster, BALANCE), "lower min_slots of s-0000 to 8384");
-    // Pins are owned and cannot be lowered: the floor above them can, of one shard after the other.
+    // Only the part of `min_slots` above the pinned count can be lowered.
     cluster.shards[0].min_slots = Some(16_000);
     cluster.shards[1].min_slots = Some(16_000);
     cluster.shards[2].min_slots = Some(16_000);
@@ -55,7 +55,7 @@ fn floors() {
 }
 
 #[test]
-fn caps() {
+fn remedy_raises_max_slots() {
     let mut cluster = Cluster::equal(3);
     cluster.shards[0].max_slots = Some(4000);
     cluster.shards[1].max_slots = Some(5000);
@@ -74,7 +74,7 @@ fn caps() {
 }
 
 #[test]
-fn one_shard_s_own_bounds_and_pins() {
+fn remedy_resolves_conflicts_within_a_shard() {
     let mut cluster = Cluster::equal(3);
     cluster.shards[1].min_slots = Some(5000);
     cluster.shards[1].max_slots = Some(4000);
@@ -83,26 +83,25 @@ fn one_shard_s_own_bounds_and_pins() {
     cluster.shards[0].pinned.insert_range(range(0, 4999));
     cluster.shards[0].max_slots = Some(4000);
     assert_eq!(smallest(&cluster, BALANCE), "leave only 4000 slots of s-0000 pinned");
-    // A floor that the other shards leave no room for: raising the cap to it would only be refused again.
+    // Raising `max_slots` would not suffice, because the minimums also exceed the total.
     let mut cluster = Cluster::equal(3);
     (cluster.shards[0].min_slots, cluster.shards[0].max_slots) = (Some(9000), Some(100));
     cluster.shards[1].min_slots = Some(8000);
     assert_eq!(smallest(&cluster, BALANCE), "lower min_slots of s-0000 to 100");
-    // Two that contradict themselves.
+    // Both shards have conflicting settings.
     cluster.shards[1].max_slots = Some(7000);
     assert_eq!(smallest(&cluster, BALANCE), "lower min_slots of s-0000 to 100 and raise max_slots of s-0001 to 8000");
 }
 
-/// Whatever bounds, weights and drains contradict each other: a goal is refused exactly when the bounds leave no counts that add
-/// up, and what the refusal asks for is enough, and nothing of it too much.
+/// A goal must be rejected exactly when no slot counts satisfy the bounds.
 #[test]
-fn any_contradiction_is_refused_with_the_smallest_change() {
+fn random_conflicts_get_minimal_remedies() {
     let mut state = 11_u64;
     let mut random = |below: u64| {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         u16::try_from((state >> 33) % below).unwrap()
     };
-    let (mut refused, mut feasible) = (0, 0);
+    let (mut rejected, mut feasible) = (0, 0);
     for case in 0..600 {
         let mut cluster = Cluster::equal(1 + usize::from(random(5)));
         for shard in &mut cluster.shards {
@@ -128,7 +127,7 @@ fn any_contradiction_is_refused_with_the_smallest_change() {
         let itself = cluster.shards.iter().any(contradicts_itself);
         let (least, most): (u32, u32) = (cluster.shards.iter().map(least).sum(), cluster.shards.iter().map(most).sum());
         let possible = !itself && least <= 16384 && 16384 <= most;
-        match refusal(&cluster, BALANCE) {
+        match plan_error(&cluster, BALANCE) {
             None => {
                 assert!(possible, "{case}: {:#?}", cluster.shards);
                 feasible += 1;
@@ -137,27 +136,26 @@ fn any_contradiction_is_refused_with_the_smallest_change() {
                 assert!(!possible, "{case}: {error}");
                 if error.remedy().is_some() {
                     smallest(&cluster, BALANCE);
-                    refused += 1;
+                    rejected += 1;
                 }
             }
         }
     }
-    assert!(refused > 100 && feasible > 50, "{refused} {feasible}");
+    assert!(rejected > 100 && feasible > 50, "{rejected} {feasible}");
 }
 
 #[test]
-fn weights() {
+fn remedy_raises_zero_weight() {
     let mut cluster = Cluster::equal(3);
     cluster.shards.iter_mut().for_each(|shard| shard.weight = weight(0));
     assert_eq!(smallest(&cluster, BALANCE), "raise the weight of s-0000 to 1");
     cluster.shards.iter_mut().for_each(|shard| shard.max_slots = Some(1000));
     cluster.shards[1].max_slots = Some(2000);
     assert_eq!(smallest(&cluster, BALANCE), "raise the weight of s-0001 to 1 and raise max_slots of s-0001 to 16384");
-    // Nobody active: only another shard or no drain helps, and that has no number.
+    // With no active shard, no setting change can help.
     cluster.shards.iter_mut().for_each(|shard| shard.state = ShardState::Draining);
-    let error = refusal(&cluster, BALANCE).unwrap();
+    let error = plan_error(&cluster, BALANCE).unwrap();
     assert_eq!(error.remedy(), None);
     assert!(error.to_string().ends_with("add a shard or cancel a drain"), "{error}");
-    assert!(refusal(&Cluster::new(), BALANCE).unwrap().remedy().is_none());
-    let _ = id(0);
+    assert!(plan_error(&Cluster::new(), BALANCE).unwrap().remedy().is_none());
 }

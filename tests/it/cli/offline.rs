@@ -7,7 +7,7 @@ use super::*;
 fn the_example_of_the_planner_s_page_is_what_is_printed() {
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
     let page = std::fs::read_to_string(root.join("docs/planner.md")).unwrap();
-    let example = page.split("\n## ").find(|part| part.starts_with("One example")).unwrap();
+    let example = page.split("\n## ").find(|part| part.starts_with("Worked example")).unwrap();
     let is_output = |line: &&str| line.starts_with("       ");
     let shown: Vec<&str> = example.lines().filter(is_output).map(str::trim).collect();
     assert!(shown.len() >= 10, "{shown:?}");

@@ -1,9 +1,9 @@
-//! A shard that may own few slots beside one that is drained, against the fewest moves that can do.
+//! Tests load plans that combine `max_slots` with draining shards.
 
 use super::*;
 
-/// What no plan can do without: every slot of the drained shards leaves, and so do those of the capped one that are too many or too cold,
-/// for drained slots at no further move or for others' at one each. All that come, and those that stay, are the hottest there are.
+/// Computes a lower bound. Every drained slot moves. The capped shard keeps its hottest slots and replaces the rest
+/// with the hottest drained slots (no extra move) or other shards' slots (one move each).
 fn fewest_moves(cluster: &Cluster, loads: &[u64], capped: usize, least_load: u64) -> usize {
     let (mut own, mut drained, mut others) = (vec![], vec![], vec![]);
     for (owner, load) in cluster.table.owners().iter().zip(loads) {
@@ -32,12 +32,11 @@ fn fewest_moves(cluster: &Cluster, loads: &[u64], capped: usize, least_load: u64
     (0..=most.min(slots)).filter_map(moves).min().unwrap()
 }
 
-/// Slots that leave a drained shard go where they can stay, and none leaves in their place; also where a shard may own more slots than
-/// it does, but not as many as its share of the load takes.
+/// Drained slots must not displace other slots needlessly. Covers caps below and above the shard's current count.
 #[test]
-fn a_capped_shard_beside_drained_ones_costs_no_detours() {
+fn capped_shard_with_drains_is_near_optimal() {
     for (skew, cap, percent) in [(Skew::LogNormal(0.4), 1500, "5"), (Skew::Zipf(0.2), 1700, "2")] {
-        let loads = loads(&mut Dice::stirred(1), skew);
+        let loads = loads(&mut Rng::from_seed(1), skew);
         let mut cluster = cluster(10, 2, &loads);
         cluster.drain(1);
         cluster.shards[2].max_slots = Some(cap);

@@ -1,0 +1,239 @@
+//! Lagrangian relaxation of the constraint that each departing slot has exactly one receiver (Fisher, 1981).
+//!
+//! The multipliers are slot prices: a donor is charged `1 + price` and a receiver is credited `price`. In any real plan
+//! the charges sum to the number of moves. Minimizing each shard's charge independently therefore gives a lower bound
+//! for *any* prices.
+//!
+//! A slot's price is the number of slots that its first, second or third cheapest receiver must shed to fit it. The
+//! latter two prevent a single empty shard from making every large slot free.
+//!
+//! Each shard's subproblem enumerates the subsets of its four largest priced slots, sheds further slots largest first
+//! at a charge of 1, and fills the free capacity by solving a 0/1 knapsack problem over all priced slots.
+
+use super::input::BoundInput;
+
+/// The knapsack resolution: the largest band maximum is divided into this many units, and loads are rounded down. Slots
+/// below `PRICED_FROM` units have no price.
+const PARTS: usize = 1024;
+const PRICED_FROM: u64 = 32;
+
+/// Maximum number of slots per shard whose subsets are enumerated.
+const LARGE_SLOTS_MAX: usize = 4;
+const PRICE_MAX: usize = 2000;
+
+/// The number of price vectors to try. Vector `n` uses each slot's `n`-th cheapest receiver.
+const RECEIVERS: usize = 3;
+
+/// Returns each shard's charge under the best price vector. Negative charges are deducted from the other shards in
+/// index order.
+pub(crate) fn charges(input: &BoundInput<'_>) -> Vec<u32> {
+    let relaxation = Relaxation::new(input);
+    let (mut best, mut most) = (Vec::new(), i64::MIN);
+    for nth in (0..RECEIVERS).rev() {
+        let solution = relaxation.solution(nth);
+        let sum = solution.charges.iter().sum();
+        if sum >= most {
+            (best, most) = (solution.charges, sum);
+        }
+        // If the `nth` receiver exists and gives only zero prices, so do all cheaper receivers.
+        let exists = relaxation.levels.iter().all(|top| top.len() > nth + 1);
+        if exists && solution.prices.iter().all(Vec::is_empty) {
+            break;
+        }
+    }
+    let mut gained: i64 = best.iter().filter(|charge| **charge < 0).map(|charge| -charge).sum();
+    let left = |charge: i64| {
+        let off = charge.max(0).min(gained);
+        gained -= off;
+        u32::try_from(charge.max(0) - off).expect("at most 2001 for each slot")
+    };
+    best.into_iter().map(left).collect()
+}
+
+/// Caches solutions for subproblems that differ in one shard's load. The price levels rarely change, so usually only
+/// that shard's charge must be recomputed.
+pub(crate) struct ChargeCache {
+    levels: Levels,
+    solution: Vec<Solution>,
+}
+
+impl ChargeCache {
+    pub fn new(input: &BoundInput<'_>) -> Self {
+        let relaxation = Relaxation::new(input);
+        let solution = (0..RECEIVERS).map(|nth| relaxation.solution(nth)).collect();
+        Self { levels: relaxation.levels, solution }
+    }
+
+    /// Returns the bound after the load of `shard` changed, and the number of priced slots as a measure of work.
+    pub fn total_after_change(&self, input: &BoundInput<'_>, shard: usize) -> (u32, usize) {
+        let relaxation = Relaxation::new(input);
+        let is_unchanged = relaxation.levels == self.levels;
+        let mut priced = 0;
+        let sums = self.solution.iter().enumerate().map(|(nth, cached)| {
+            if !is_unchanged {
+                let solution = relaxation.solution(nth);
+                priced += solution.priced();
+                return solution.charges.iter().sum();
+            }
+            priced += cached.priced();
+            let sum: i64 = cached.charges.iter().sum();
+            sum - cached.charges[shard] + relaxation.charge(shard, &cached.prices[shard], &cached.gains)
+        });
+        (u32::try_from(sums.max().unwrap_or(0)).unwrap_or(0), priced)
+    }
+}
+
+/// The solution of the relaxation for one price vector.
+struct Solution {
+    charges: Vec<i64>,
+    /// The nonzero prices of each shard's slots, by descending load.
+    prices: Vec<Vec<i64>>,
+    /// The knapsack table: the highest total price for each capacity.
+    gains: Vec<i64>,
+}
+
+impl Solution {
+    fn priced(&self) -> usize {
+        self.prices.iter().map(Vec::len).sum()
+    }
+}
+
+/// For each number of extra slots shed, the best receivers as `(free capacity, shard)`.
+type Levels = Vec<Vec<(i64, usize)>>;
+
+struct Relaxation<'a> {
+    input: &'a BoundInput<'a>,
+    /// The load of one knapsack unit.
+    part: u64,
+    levels: Levels,
+}
+
+impl<'a> Relaxation<'a> {
+    fn new(input: &'a BoundInput<'a>) -> Self {
+        let receivers: Vec<usize> = (0..input.capacity.len()).filter(|&i| input.takes(i)).collect();
+        let band = |&i: &usize| input.ranking.load[i] + input.capacity[i] - input.excess[i];
+        let part = receivers.iter().map(band).max().unwrap_or(0) / PARTS as u64 + 1;
+        let mut relaxation = Self { input, part, levels: Vec::new() };
+        relaxation.levels = relaxation.levels(&receivers);
+        relaxation
+    }
+
+    /// Returns the shard's load minus its band maximum.
+    fn above(&self, shard: usize) -> i64 {
+        signed(self.input.excess[shard]) - signed(self.input.capacity[shard])
+    }
+
+    fn levels(&self, receivers: &[usize]) -> Levels {
+        let ranking = self.input.ranking;
+        let largest = ranking.movable[..self.input.capacity.len()].iter().filter_map(|slots| slots.first());
+        let largest = largest.map(|&slot| self.input.loads[usize::from(slot)]).max().unwrap_or(0);
+        let forced: Vec<usize> =
+            receivers.iter().map(|&i| ranking.sums[i].partition_point(|sum| *sum < self.input.excess[i])).collect();
+        let most = receivers.iter().map(|&i| ranking.movable[i].len()).max().unwrap_or(0);
+        let mut levels = Vec::new();
+        for given in 0..=most.min(PRICE_MAX) {
+            let mut top: Vec<(i64, usize)> = Vec::with_capacity(RECEIVERS + 2);
+            for (&i, forced) in receivers.iter().zip(&forced) {
+                let sums = &ranking.sums[i];
+                let load = signed(sums[(forced + given).min(sums.len() - 1)]) - self.above(i);
+                if top.len() <= RECEIVERS || load > top[RECEIVERS].0 {
+                    top.insert(top.partition_point(|(other, _)| *other >= load), (load, i));
+                    top.truncate(RECEIVERS + 1);
+                }
+            }
+            let done = top.last().is_none_or(|(load, _)| *load >= signed(largest));
+            levels.push(top);
+            if done {
+                break;
+            }
+        }
+        levels
+    }
+
+    /// Returns the nonzero prices of the shard's slots at their `nth` cheapest receiver, by descending load.
+    fn prices(&self, shard: usize, nth: usize) -> Vec<i64> {
+        let price = |load: u64| {
+            let too_small = |top: &Vec<(i64, usize)>| {
+                let mut others = top.iter().filter(|(_, receiver)| *receiver != shard);
+                others.nth(nth).is_some_and(|(most, _)| *most < signed(load))
+            };
+            if load < PRICED_FROM * self.part { 0 } else { self.levels.partition_point(too_small) }
+        };
+        let slots = self.input.ranking.movable[shard].iter();
+        let prices = slots.map(|&slot| price(self.input.loads[usize::from(slot)]));
+        prices.take_while(|price| *price > 0).map(|price| signed(price as u64)).collect()
+    }
+
+    fn solution(&self, nth: usize) -> Solution {
+        let prices: Vec<Vec<i64>> = (0..self.input.capacity.len()).map(|shard| self.prices(shard, nth)).collect();
+        let gains = self.gains(&prices);
+        let charges = prices.iter().enumerate().map(|(shard, prices)| self.charge(shard, prices, &gains)).collect();
+        Solution { charges, prices, gains }
+    }
+
+    fn charge(&self, shard: usize, prices: &[i64], gains: &[i64]) -> i64 {
+        if self.input.takes(shard) {
+            self.least(shard, prices, gains)
+        } else {
+            signed(self.input.ranking.movable[shard].len() as u64) + prices.iter().sum::<i64>()
+        }
+    }
+
+    /// Solves the 0/1 knapsack problem for every capacity by dynamic programming.
+    fn gains(&self, prices: &[Vec<i64>]) -> Vec<i64> {
+        let mut slots: Vec<(usize, i64)> = Vec::new();
+        for (ranked, prices) in self.input.ranking.movable.iter().zip(prices) {
+            for (&slot, &price) in ranked.iter().zip(prices) {
+                let parts = self.input.loads[usize::from(slot)] / self.part;
+                slots.push((usize::try_from(parts).unwrap_or(usize::MAX), price));
+            }
+        }
+        slots.sort_unstable_by(|a, b| b.cmp(a));
+        let mut gains = vec![0_i64; PARTS + 1];
+        for group in slots.chunk_by(|a, b| a.0 == b.0) {
+            // At most `PARTS / size` slots of one size can fit.
+            for &(parts, price) in group.iter().take(PARTS / group[0].0) {
+                for capacity in (parts..=PARTS).rev() {
+                    gains[capacity] = gains[capacity].max(gains[capacity - parts] + price);
+                }
+            }
+        }
+        gains
+    }
+
+    fn least(&self, shard: usize, prices: &[i64], gains: &[i64]) -> i64 {
+        let (slots, sums) = (&self.input.ranking.movable[shard], &self.input.ranking.sums[shard]);
+        if gains[PARTS] == 0 && self.above(shard) <= 0 {
+            return 0;
+        }
+        let large = prices.len().min(LARGE_SLOTS_MAX);
+        let mut least = i64::MAX;
+        for set in 0..1_u32 << large {
+            let removed = (0..large).filter(|at| set >> at & 1 == 1);
+            let (charge, load) = removed.fold((0, 0), |(charge, load), at| {
+                (charge + 1 + prices[at], load + signed(self.input.loads[usize::from(slots[at])]))
+            });
+            let missing_load = self.above(shard) - load + signed(sums[large]);
+            let first = large + sums[large..].partition_point(|sum| signed(*sum) < missing_load);
+            let gain = |given: usize| {
+                let capacity = u64::try_from(signed(sums[given]) - missing_load).unwrap_or(0) / self.part;
+                gains[usize::try_from(capacity).map_or(PARTS, |capacity| capacity.min(PARTS))]
+            };
+            // Shedding every slot maximizes the credit, which gives a pruning bound.
+            let most = gain(slots.len());
+            for given in first.min(slots.len())..=slots.len() {
+                let charge = charge + signed((given - large) as u64);
+                if charge - most >= least {
+                    break;
+                }
+                least = least.min(charge - gain(given));
+            }
+        }
+        least
+    }
+}
+
+/// Cannot fail, because the total load is below 2^53.
+fn signed(load: u64) -> i64 {
+    i64::try_from(load).expect("below 2^54")
+}

@@ -1,0 +1,137 @@
+//! Tightens the lower bound by best-first branch and bound (Land and Doig, 1960).
+//!
+//! Each case fixes the owners of the hottest slots, where the divisible-load relaxations are weakest. Invariant: the
+//! open cases cover every feasible assignment up to symmetry, so their minimum bound holds for every plan.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+use crate::domain::Slot;
+use crate::plan::load::assignment::Assignment;
+use crate::plan::load::bound::Bound;
+use crate::plan::load::bound::input::BoundInput;
+use crate::plan::load::bound::lagrangian::ChargeCache;
+use crate::plan::load::ranking::Ranking;
+use crate::plan::model::index::IndexedInput;
+
+/// The base work budget, in units of about 0.5 µs. A case costs one unit per shard and priced slot, plus the costs
+/// below. Counting work instead of time keeps results deterministic.
+pub(crate) const EFFORT: usize = 200_000;
+const FULL_BOUND_COST: usize = 2_500;
+const CLONE_COST: usize = 60;
+const PLACE_COST: usize = 15;
+
+/// Limits the cases that the verifier has to repeat.
+const CASES_MAX: u32 = 4000;
+
+/// The best lower bound on moves proven so far.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ProvenBound {
+    pub moves: u32,
+    /// The number of cases needed for the proof.
+    pub cases: u32,
+}
+
+/// A subproblem in which some slots are fixed at their final owners.
+#[derive(Clone)]
+struct Table<'a> {
+    indexed: IndexedInput<'a>,
+    ranking: Ranking,
+    /// The number of fixed slots that changed owner.
+    moved: u32,
+}
+
+impl Table<'_> {
+    /// Makes a slot immovable, removes its load and returns its owner.
+    fn remove_slot(&mut self, slot: u16, load: u64) -> u16 {
+        let from = self.indexed.owners[usize::from(slot)];
+        self.indexed.pinned.insert(Slot::at(usize::from(slot)));
+        self.ranking.remove_slot(slot, load, from);
+        from
+    }
+
+    fn place(&mut self, slot: u16, load: u64, to: u16) {
+        let from = self.remove_slot(slot, load);
+        self.ranking.load[usize::from(to)] += load;
+        self.indexed.owners[usize::from(slot)] = to;
+        self.indexed.counts[usize::from(to)] += 1;
+        self.moved += u32::from(from != to && from != self.indexed.no_owner);
+        match self.indexed.counts.get_mut(usize::from(from)) {
+            Some(count) => *count -= 1,
+            None => self.indexed.unassigned -= 1,
+        }
+    }
+}
+
+/// A search node: the owners of the hottest slots and the resulting bound. The lowest bound is popped first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Case {
+    moves: Reverse<u32>,
+    /// False while only the cheaper Lagrangian bound has been computed.
+    has_full_bound: bool,
+    owners: Vec<u16>,
+}
+
+impl ProvenBound {
+    /// Raises the bound until it reaches `enough` or `budget` is spent. `assignment` must be feasible; its move count
+    /// caps the bound.
+    pub fn tighten(&mut self, assignment: &Assignment<'_>, ranking: &Ranking, enough: u32, budget: usize) {
+        let (indexed, loads, bands, found) =
+            (assignment.indexed, assignment.loads, assignment.bands, assignment.moves());
+        let load = |slot: u16| loads[usize::from(slot)];
+        let movable = |slot: &u16| !indexed.pinned.contains(Slot::at(usize::from(*slot)));
+        // Slots without load cannot affect the bound.
+        let hottest: Vec<u16> =
+            ranking.slots.iter().copied().take_while(|&slot| load(slot) > 0).filter(movable).collect();
+        let root = Table { indexed: indexed.clone(), ranking: ranking.clone(), moved: 0 };
+        let mut cases =
+            BinaryHeap::from([Case { moves: Reverse(self.moves), has_full_bound: true, owners: Vec::new() }]);
+        let (mut effort, mut explored) = (0, 0);
+        while let Some(case) = cases.pop() {
+            let Reverse(least) = case.moves;
+            if least > self.moves {
+                *self = Self { moves: least.min(found), cases: explored };
+            }
+            let costs = if case.has_full_bound { indexed.shards.len().pow(2) } else { FULL_BOUND_COST };
+            let next = hottest.get(case.owners.len()).filter(|_| least < enough && effort + costs <= budget);
+            let Some(&slot) = next else { return };
+            effort += CLONE_COST + PLACE_COST * case.owners.len();
+            let mut table = root.clone();
+            hottest.iter().zip(&case.owners).for_each(|(&slot, &owner)| table.place(slot, load(slot), owner));
+            if !case.has_full_bound {
+                effort += FULL_BOUND_COST;
+                let full_bound = table.moved + Bound::without_arrivals(&table.indexed, loads, &table.ranking, bands);
+                cases.push(Case { moves: Reverse(least.max(full_bound)), has_full_bound: true, ..case });
+                continue;
+            }
+            let from = table.remove_slot(slot, load(slot));
+            let cache = ChargeCache::new(&BoundInput::new(&table.indexed, loads, &table.ranking, bands));
+            // Symmetry breaking: slots with equal load and owner are interchangeable, so assign them in shard order.
+            let before = case.owners.len().checked_sub(1).map(|at| hottest[at]);
+            let is_symmetric =
+                |before: &u16| load(*before) == load(slot) && indexed.owners[usize::from(*before)] == from;
+            let first = before.filter(is_symmetric).map_or(0, |_| case.owners[case.owners.len() - 1]);
+            let open = (first..).take_while(|owner| usize::from(*owner) < indexed.shards.len());
+            for owner in open.filter(|owner| assignment.is_weighted(usize::from(*owner))) {
+                let colocated = hottest.iter().zip(&case.owners).filter(|(_, other)| **other == owner);
+                let fixed_load: u64 = colocated.map(|(&slot, _)| load(slot)).sum();
+                if fixed_load + load(slot) > bands.hi[usize::from(owner)] {
+                    continue;
+                }
+                table.ranking.load[usize::from(owner)] += load(slot);
+                let moved = table.moved + u32::from(from != owner && from != indexed.no_owner);
+                // The Lagrangian bound is the cheapest, and usually the tightest for large slots.
+                let input = BoundInput::new(&table.indexed, loads, &table.ranking, bands);
+                let (quick, priced) = cache.total_after_change(&input, usize::from(owner));
+                table.ranking.load[usize::from(owner)] -= load(slot);
+                effort += indexed.shards.len() + priced;
+                if effort > budget || explored == CASES_MAX {
+                    return;
+                }
+                let owners = case.owners.iter().copied().chain([owner]).collect();
+                cases.push(Case { moves: Reverse(least.max(moved + quick)), has_full_bound: false, owners });
+                explored += 1;
+            }
+        }
+    }
+}

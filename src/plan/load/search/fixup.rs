@@ -1,0 +1,263 @@
+//! Local search after greedy levelling: swaps, ejection chains, slot count bounds and removal of redundant moves.
+
+use std::cmp::Reverse;
+
+use crate::plan::load::assignment::{Assignment, FULL_SEARCH_SHARDS_MAX};
+
+/// The breadth of the ejection search.
+const SLOTS_TRIED: usize = 4;
+const RECEIVERS_TRIED: usize = 3;
+const SHARDS_TRIED: usize = 4;
+
+/// The ejection search is skipped if more shards than this are out of band.
+const STUCK_MAX: usize = 100;
+const EJECTIONS_MAX: u32 = 40;
+
+/// Uses swaps and redirected moves to fix shards that no single move can bring into their band.
+pub(crate) fn swaps(assignment: &mut Assignment<'_>) {
+    let (over, under) = assignment.outside();
+    for shard in over {
+        while assignment.excess(shard) > 0
+            && let Some((gives, takes, partner)) = swap(assignment, shard, true)
+        {
+            exchange(assignment, shard, gives, takes, partner);
+        }
+    }
+    for shard in under {
+        while assignment.deficit(shard) > 0 {
+            if let Some(slot) = reroute(assignment, shard) {
+                assignment.transfer(slot, shard);
+            } else if let Some((takes, gives, partner)) = swap(assignment, shard, false) {
+                exchange(assignment, partner, takes, gives, shard);
+            } else {
+                break;
+            }
+        }
+    }
+}
+
+fn exchange(assignment: &mut Assignment<'_>, from: usize, gives: u16, takes: u16, to: usize) {
+    assignment.transfer(gives, to);
+    assignment.transfer(takes, from);
+}
+
+/// Finds the largest moved slot that can be redirected to `to`, which adds no move.
+fn reroute(assignment: &Assignment<'_>, to: usize) -> Option<u16> {
+    let capacity = assignment.may_take(to)?;
+    let moved = assignment.moved.iter().map(|&slot| (slot, usize::from(assignment.owner[usize::from(slot)])));
+    let moved = moved.filter(|(slot, now)| {
+        let before = usize::from(assignment.indexed.owners[usize::from(*slot)]);
+        *now != to && before != to && !is_fixed(assignment, *slot)
+    });
+    let fits = moved.filter(|(slot, now)| {
+        let load = assignment.loads[usize::from(*slot)];
+        (1..=capacity).contains(&load) && assignment.may_give(*now).is_some_and(|most| load <= most)
+    });
+    fits.max_by_key(|(slot, _)| assignment.loads[usize::from(*slot)]).map(|(slot, _)| slot)
+}
+
+pub(crate) fn is_fixed(assignment: &Assignment<'_>, slot: u16) -> bool {
+    assignment.hot[usize::from(slot)]
+}
+
+/// Ejection chains: moves a slot from an overloaded shard to a receiver that lacks capacity, then levels again. A chain
+/// is kept only if it lowers the assignment's cost.
+pub(crate) fn eject(assignment: &mut Assignment<'_>) {
+    let (over, under) = assignment.outside();
+    // Many stuck shards indicate a tolerance finer than the slot sizes. In that case and in large clusters, each trial
+    // is slow, so the work is left to annealing.
+    if over.len() + under.len() <= STUCK_MAX && assignment.load.len() <= FULL_SEARCH_SHARDS_MAX {
+        for _ in 0..EJECTIONS_MAX {
+            if !eject_once(assignment) {
+                break;
+            }
+        }
+    }
+}
+
+/// Returns the receivers with the least load left after shedding their own movable slots.
+fn least_constrained(assignment: &Assignment<'_>, except: usize) -> Vec<usize> {
+    let open = |to: &usize| *to != except && assignment.may_take(*to).is_some();
+    let stays = |to: usize| assignment.load[to] - assignment.own[to].iter().map(|(load, _)| load).sum::<u64>();
+    let mut receivers: Vec<(u64, usize)> = (0..assignment.load.len()).filter(open).map(|to| (stays(to), to)).collect();
+    receivers.sort_unstable();
+    receivers.into_iter().take(RECEIVERS_TRIED).map(|(_, to)| to).collect()
+}
+
+/// Applies the best ejection for the first overloaded shard that has an improving one.
+fn eject_once(assignment: &mut Assignment<'_>) -> bool {
+    for from in assignment.outside().0.into_iter().take(SHARDS_TRIED) {
+        let received =
+            assignment.moved.iter().filter(|&&slot| usize::from(assignment.owner[usize::from(slot)]) == from);
+        let received = received
+            .filter(|&&slot| !is_fixed(assignment, slot))
+            .map(|&slot| (assignment.loads[usize::from(slot)], slot));
+        let mut largest: Vec<(u64, u16)> =
+            received.chain(assignment.own[from].iter().rev().take(SLOTS_TRIED).copied()).collect();
+        largest.sort_unstable_by(|a, b| b.cmp(a));
+        largest.truncate(SLOTS_TRIED);
+        let receivers = least_constrained(assignment, from);
+        let (before, mark) = (assignment.cost(), assignment.journal.len());
+        let mut best = (before, None);
+        for (slot, to) in largest.iter().flat_map(|(_, slot)| receivers.iter().map(|to| (*slot, *to))) {
+            assignment.transfer(slot, to);
+            assignment.level();
+            best = best.min((assignment.cost(), Some((slot, to))));
+            assignment.revert(mark);
+        }
+        if let Some((slot, to)) = best.1 {
+            assignment.transfer(slot, to);
+            assignment.level();
+            return true;
+        }
+    }
+    false
+}
+
+/// Finds the swap that helps `shard` most per added move without pushing its partner out of band. Returns
+/// `(larger slot, smaller slot, partner)`. `shard` owns the larger slot if `sheds` is set.
+fn swap(assignment: &Assignment<'_>, shard: usize, sheds: bool) -> Option<(u16, u16, usize)> {
+    let (need, ours) = if sheds {
+        (assignment.excess(shard), assignment.load[shard].checked_sub(assignment.bands.lo[shard])?)
+    } else {
+        (assignment.deficit(shard), assignment.bands.hi[shard].checked_sub(assignment.load[shard])?)
+    };
+    let is_bound = |shard: usize| {
+        let (count, bounds) = (assignment.count[shard], &assignment.indexed.bounds[shard]);
+        count <= bounds.lb || bounds.ub <= count
+    };
+    let mut best: Option<(u64, u16, u16, usize)> = None;
+    for partner in (0..assignment.load.len()).filter(|&partner| partner != shard && assignment.is_weighted(partner)) {
+        let theirs = if sheds {
+            assignment.bands.hi[partner].saturating_sub(assignment.load[partner])
+        } else {
+            assignment.load[partner].saturating_sub(assignment.bands.lo[partner])
+        };
+        let most = ours.min(theirs);
+        let (large, small) = if sheds { (shard, partner) } else { (partner, shard) };
+        // A shard at a slot count bound needs many swaps. Redirecting a moved slot adds no move, so each moved slot
+        // doubles the score. Otherwise drained slots would stay at their first receiver and displace others.
+        let options = [
+            (&assignment.own[large], &assignment.own[small], 1),
+            (&assignment.own[large], &assignment.received[small], 2),
+            (&assignment.received[large], &assignment.own[small], 2),
+            (&assignment.received[large], &assignment.received[small], 4),
+        ];
+        let options = if is_bound(shard) || is_bound(partner) { &options[..] } else { &options[..1] };
+        for &(larger, smaller, factor) in options.iter().rev() {
+            if most == 0 || best.is_some_and(|(gain, ..)| most.min(need) * factor <= gain) {
+                continue;
+            }
+            if let Some((gain, larger, smaller)) = difference(larger, smaller, most)
+                && best.is_none_or(|(found, ..)| gain.min(need) * factor > found)
+            {
+                best = Some((gain.min(need) * factor, larger, smaller, partner));
+            }
+        }
+    }
+    best.map(|(_, larger, smaller, partner)| (larger, smaller, partner))
+}
+
+/// Finds the pair with the largest load difference up to `most`. Both lists must be ascending.
+fn difference(large: &[(u64, u16)], small: &[(u64, u16)], most: u64) -> Option<(u64, u16, u16)> {
+    let mut best: Option<(u64, u16, u16)> = None;
+    let mut at = 0;
+    for &(load, slot) in large {
+        // Advance to the smallest partner within `most` of this load.
+        while at < small.len() && small[at].0 + most < load {
+            at += 1;
+        }
+        let Some(&(other, partner)) = small.get(at) else { break };
+        if other < load && best.is_none_or(|(found, ..)| load - other > found) {
+            best = Some((load - other, slot, partner));
+        }
+    }
+    best
+}
+
+/// Enforces `min_slots` and `max_slots` by moving the coldest slots, then restores the load balance with swaps, which
+/// preserve the counts.
+pub(crate) fn counts(assignment: &mut Assignment<'_>) {
+    let before = assignment.journal.len();
+    let bounds = &assignment.indexed.bounds;
+    for shard in 0..bounds.len() {
+        while assignment.count[shard] > bounds[shard].ub
+            && let Some((_, slot)) = coldest(assignment, shard)
+        {
+            let open = (0..bounds.len()).filter(|&to| assignment.count[to] < bounds[to].ub);
+            // Prefer a shard below `min_slots`, then the most free capacity, then the lowest relative load.
+            let full =
+                |to: usize| u128::from(assignment.load[to]) * 1_000_000 / u128::from(assignment.bands.mid[to].max(1));
+            let capacity = |to: usize| assignment.bands.hi[to].saturating_sub(assignment.load[to]);
+            let priority = |to: usize| (assignment.count[to] < bounds[to].lb, capacity(to), Reverse(full(to)));
+            let to = open
+                .max_by_key(|&to| (priority(to), Reverse(to)))
+                .expect("feasible bounds have capacity for every slot");
+            assignment.transfer(slot, to);
+        }
+    }
+    for shard in 0..bounds.len() {
+        while assignment.count[shard] < bounds[shard].lb {
+            let open = (0..bounds.len()).filter(|&from| from != shard && assignment.count[from] > bounds[from].lb);
+            let Some((_, slot)) = open.filter_map(|from| coldest(assignment, from)).min() else { break };
+            assignment.transfer(slot, shard);
+        }
+    }
+    if assignment.journal.len() > before {
+        swaps(assignment);
+    }
+}
+
+/// Returns the shard's coldest movable slot, using received slots only if it has no others.
+fn coldest(assignment: &Assignment<'_>, shard: usize) -> Option<(u64, u16)> {
+    let received = || {
+        let here =
+            |slot: &&u16| usize::from(assignment.owner[usize::from(**slot)]) == shard && !is_fixed(assignment, **slot);
+        assignment.moved.iter().filter(here).map(|&slot| (assignment.loads[usize::from(slot)], slot)).min()
+    };
+    assignment.own[shard].first().copied().or_else(received)
+}
+
+/// Reverts moves that neither the donor nor the receiver needs, smallest first.
+pub(crate) fn revert_redundant(assignment: &mut Assignment<'_>) {
+    let mut moved = returnable(assignment);
+    moved.sort_by_key(|&(slot, _)| (assignment.loads[usize::from(slot)], slot));
+    for (slot, origin) in moved {
+        let (load, now) = (assignment.loads[usize::from(slot)], usize::from(assignment.owner[usize::from(slot)]));
+        if assignment.may_take(origin).is_some_and(|capacity| load <= capacity)
+            && assignment.may_give(now).is_some_and(|most| load <= most)
+        {
+            assignment.transfer(slot, origin);
+        }
+    }
+}
+
+/// Replaces each moved slot with the donor's coldest slot that keeps both shards in band. The move count is unchanged.
+pub(crate) fn minimize_moved_load(assignment: &mut Assignment<'_>) {
+    let mut moved = returnable(assignment);
+    moved.sort_by_key(|&(slot, _)| (Reverse(assignment.loads[usize::from(slot)]), slot));
+    for (slot, origin) in moved {
+        let (load, now) = (assignment.loads[usize::from(slot)], usize::from(assignment.owner[usize::from(slot)]));
+        let capacity = assignment.bands.hi[origin].checked_sub(assignment.load[origin]);
+        let spare = assignment.load[now].checked_sub(assignment.bands.lo[now]);
+        let Some(less) = capacity.min(spare) else { continue };
+        let own = &assignment.own[origin];
+        let coldest = own.get(own.partition_point(|(other, _)| *other + less < load)).copied();
+        if let Some((_, colder)) = coldest.filter(|(other, _)| *other < load) {
+            assignment.transfer(slot, origin);
+            assignment.transfer(colder, now);
+        }
+    }
+}
+
+pub(crate) fn revert_all(assignment: &mut Assignment<'_>) {
+    for (slot, origin) in returnable(assignment) {
+        assignment.transfer(slot, origin);
+    }
+}
+
+/// Returns the moves that can be reverted, as `(slot, original owner)`.
+fn returnable(assignment: &Assignment<'_>) -> Vec<(u16, usize)> {
+    let free = assignment.moved.iter().filter(|&&slot| !is_fixed(assignment, slot));
+    free.filter_map(|&slot| Some((slot, assignment.origin(slot)?))).collect()
+}

@@ -1,0 +1,116 @@
+//! Finds the best slot counts within a move budget.
+//!
+//! The objective is lexicographic: slots on lost shards, slots on shards being emptied, then the imbalance. It is
+//! separable and convex, so greedy marginal allocation is optimal (Fox, 1966). Invariant: after `k` iterations, the
+//! counts are the best that `k` moves can reach.
+
+use std::cmp::{Ordering, Reverse};
+use std::collections::BinaryHeap;
+use std::collections::binary_heap::PeekMut;
+
+use super::gain::Urgency;
+use super::index::IndexedInput;
+
+/// The gain from adding or removing one slot, ordered by urgency and then by `num / den`.
+///
+/// Share denominators are at most 1.7·10^8, so numerators stay below 10^13 and cross products fit in 64 bits.
+#[derive(Clone, Copy, Debug)]
+struct MarginalGain {
+    urgency: Urgency,
+    num: i64,
+    den: i64,
+}
+
+impl Ord for MarginalGain {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.urgency.cmp(&other.urgency).then_with(|| (self.num * other.den).cmp(&(other.num * self.den)))
+    }
+}
+
+impl PartialOrd for MarginalGain {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for MarginalGain {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for MarginalGain {}
+
+impl MarginalGain {
+    /// Whether this removal, paired with the addition `taken`, improves the objective.
+    const fn gains_with(&self, taken: &Self) -> bool {
+        !matches!(self.urgency, Urgency::Balance) || self.num * taken.den + taken.num * self.den > 0
+    }
+}
+
+/// Returns the best counts reachable with at most `moves` moves. Assigning an unassigned slot is free.
+pub(crate) fn counts(indexed: &IndexedInput<'_>, moves: u32) -> Vec<u32> {
+    let mut counts = indexed.counts.clone();
+    // Ties favour the lower shard id: it gives last and receives first.
+    let shards = 0..counts.len();
+    let mut donors: BinaryHeap<(MarginalGain, usize)> =
+        shards.clone().filter_map(|shard| Some((indexed.removal_gain(shard, counts[shard])?, shard))).collect();
+    let mut receivers: BinaryHeap<(MarginalGain, Reverse<usize>)> =
+        shards.filter_map(|shard| Some((indexed.addition_gain(shard, counts[shard])?, Reverse(shard)))).collect();
+    for moved in 0..indexed.unassigned + moves {
+        let Some(mut receiver) = receivers.peek_mut() else { break };
+        if moved >= indexed.unassigned {
+            let Some(mut donor) = donors.peek_mut().filter(|donor| donor.0.gains_with(&receiver.0)) else { break };
+            let shard = donor.1;
+            counts[shard] -= 1;
+            match indexed.removal_gain(shard, counts[shard]) {
+                Some(next) => donor.0 = next,
+                None => _ = PeekMut::pop(donor),
+            }
+        }
+        let Reverse(shard) = receiver.1;
+        counts[shard] += 1;
+        match indexed.addition_gain(shard, counts[shard]) {
+            Some(next) => receiver.0 = next,
+            None => _ = PeekMut::pop(receiver),
+        }
+    }
+    counts
+}
+
+impl IndexedInput<'_> {
+    pub fn urgency(&self, shard: usize) -> Urgency {
+        if self.lost[shard] {
+            Urgency::Unserved
+        } else if self.bounds[shard].weight == 0 {
+            Urgency::Empty
+        } else {
+            Urgency::Balance
+        }
+    }
+
+    /// Returns the gain from removing one of `count` slots, or `None` if the shard is at its minimum.
+    fn removal_gain(&self, shard: usize, count: u32) -> Option<MarginalGain> {
+        let num = 2 * self.shares.deviation(shard, count) - self.shares.unit;
+        (count > self.bounds[shard].lb).then(|| MarginalGain {
+            urgency: self.urgency(shard),
+            num,
+            den: self.weight(shard),
+        })
+    }
+
+    /// Returns the gain from adding a slot to `count`, or `None` if the shard is at its maximum.
+    fn addition_gain(&self, shard: usize, count: u32) -> Option<MarginalGain> {
+        let num = -2 * self.shares.deviation(shard, count) - self.shares.unit;
+        (count < self.bounds[shard].ub).then(|| MarginalGain {
+            urgency: Urgency::Balance,
+            num,
+            den: self.weight(shard),
+        })
+    }
+
+    /// Treats weight 0 as 1, because such a shard can still need slots to reach `min_slots`.
+    fn weight(&self, shard: usize) -> i64 {
+        self.bounds[shard].weight.max(1).into()
+    }
+}

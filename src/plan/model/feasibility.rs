@@ -1,0 +1,178 @@
+//! Checks that the shards' slot bounds are satisfiable, and computes a minimal remedy if they are not.
+
+use super::quota::Bounds;
+use crate::domain::{SLOT_COUNT, Shard, ShardState, Weight};
+use crate::plan::PlanError;
+use crate::plan::error::{Change, Remedy, Setting};
+
+impl Remedy {
+    /// Lowers `min_slots` by `excess` in total, largest reduction first. Pins alone cannot exceed the total, because
+    /// pinned slots are already owned.
+    pub(crate) fn lower_min_slots(shards: &[Shard], bounds: &[Bounds], pins: &[u32], excess: u32) -> Self {
+        let free = |i: usize| match shards[i].min_slots {
+            Some(min) if shards[i].state == ShardState::Active => {
+                u32::from(min).saturating_sub(pins[i]).min(bounds[i].lb)
+            }
+            _ => 0,
+        };
+        let mut order: Vec<usize> = (0..shards.len()).filter(|&i| free(i) > 0).collect();
+        order.sort_by_key(|&i| (std::cmp::Reverse(free(i)), i));
+        let (mut left, mut changes) = (excess, Vec::new());
+        for i in order {
+            let less = free(i).min(left);
+            if less > 0 {
+                left -= less;
+                changes.push(Change {
+                    shard: shards[i].id.clone(),
+                    setting: Setting::MinSlots,
+                    to: bounds[i].lb - less,
+                });
+            }
+        }
+        Self(changes)
+    }
+
+    /// Raises `max_slots` of the highest-weight active shard by `missing`. `ub` gives the current upper bounds.
+    pub(crate) fn raise_max_slots(shards: &[Shard], ub: impl Fn(usize) -> u32, missing: u32) -> Self {
+        let grows = |i: &usize| shards[*i].state == ShardState::Active && shards[*i].weight.get() > 0;
+        let heaviest = (0..shards.len()).filter(grows).max_by_key(|&i| (shards[i].weight.get(), std::cmp::Reverse(i)));
+        heaviest.map_or_else(Self::default, |i| Self::one(&shards[i].id, Setting::MaxSlots, ub(i) + missing))
+    }
+
+    /// Gives one active shard a weight of 1, and raises its `max_slots` if the `unplaced` slots require it.
+    pub(crate) fn raise_weight(shards: &[Shard], owned: impl Fn(usize) -> u32, unplaced: u32) -> Self {
+        let active = (0..shards.len()).filter(|&i| shards[i].state == ShardState::Active);
+        let largest = active.max_by_key(|&i| (shards[i].max_slots.unwrap_or(u16::MAX), std::cmp::Reverse(i)));
+        let Some(i) = largest else { return Self::default() };
+        let mut remedy = Self::one(&shards[i].id, Setting::Weight, 1);
+        let needed = owned(i) + unplaced;
+        if shards[i].max_slots.is_some_and(|max| u32::from(max) < needed) {
+            remedy.0.push(Change { shard: shards[i].id.clone(), setting: Setting::MaxSlots, to: needed });
+        }
+        remedy
+    }
+}
+
+/// Extends the remedies for a single shard's conflict so that they also resolve all other conflicts. Keeps the
+/// alternatives with the fewest changes.
+pub(crate) fn complete_remedies(mut error: PlanError, shards: &[Shard], pins: &[u32]) -> PlanError {
+    if let PlanError::MinAboveMax { remedies, .. } | PlanError::PinsAboveMax { remedies, .. } = &mut error {
+        let mut candidates: Vec<Remedy> =
+            remedies.drain(..).filter_map(|remedy| complete(remedy, shards, pins)).collect();
+        let fewest = candidates.iter().map(|remedy| remedy.0.len()).min();
+        candidates.retain(|remedy| Some(remedy.0.len()) == fewest);
+        candidates.dedup();
+        *remedies = candidates;
+    }
+    error
+}
+
+fn complete(mut remedy: Remedy, shards: &[Shard], pins: &[u32]) -> Option<Remedy> {
+    // Each shard has at most two conflicts of its own, and only a few are cluster-wide.
+    for _ in 0..2 * shards.len() + 8 {
+        let Err(next) = check_changes(&remedy.0, shards, pins) else { return Some(minimize(remedy, shards, pins)) };
+        for change in next.remedy()?.0 {
+            remedy.0.retain(|made| (&made.shard, made.setting) != (&change.shard, change.setting));
+            remedy.0.push(change);
+        }
+    }
+    None
+}
+
+/// Checks feasibility with `changes` applied.
+fn check_changes(changes: &[Change], shards: &[Shard], pins: &[u32]) -> Result<(), PlanError> {
+    let (mut shards, mut pins) = (shards.to_vec(), pins.to_vec());
+    for Change { shard, setting, to } in changes {
+        let i = shards.iter().position(|known| known.id == *shard).expect("remedies refer to existing shards");
+        let slots = u16::try_from(*to).ok();
+        match setting {
+            Setting::MinSlots => shards[i].min_slots = slots,
+            Setting::MaxSlots => shards[i].max_slots = slots,
+            Setting::Weight => shards[i].weight = Weight::new(*to).unwrap_or(shards[i].weight),
+            Setting::Pins => pins[i] = *to,
+        }
+    }
+    feasible_bounds(&shards, &pins).map(drop)
+}
+
+/// Drops redundant changes and shrinks the others by binary search.
+fn minimize(mut remedy: Remedy, shards: &[Shard], pins: &[u32]) -> Remedy {
+    let mut at = 0;
+    while at < remedy.0.len() {
+        let change = remedy.0.remove(at);
+        if check_changes(&remedy.0, shards, pins).is_ok() {
+            continue;
+        }
+        let i = shards.iter().position(|known| known.id == change.shard).expect("remedies refer to existing shards");
+        let before = match change.setting {
+            Setting::MinSlots => shards[i].min_slots.map(u32::from),
+            Setting::MaxSlots => shards[i].max_slots.map(u32::from),
+            Setting::Weight => None,
+            Setting::Pins => Some(pins[i]),
+        };
+        let (mut short, mut enough) = (before.unwrap_or(change.to), change.to);
+        while short.abs_diff(enough) > 1 {
+            let to = short.midpoint(enough);
+            remedy.0.insert(at, Change { to, ..change.clone() });
+            *(if check_changes(&remedy.0, shards, pins).is_ok() { &mut enough } else { &mut short }) = to;
+            remedy.0.remove(at);
+        }
+        remedy.0.insert(at, Change { to: enough, ..change });
+        at += 1;
+    }
+    remedy
+}
+
+/// Returns each shard's bounds given its number of pinned slots, or the first conflict.
+pub(crate) fn feasible_bounds(shards: &[Shard], pins: &[u32]) -> Result<Vec<Bounds>, PlanError> {
+    let bounds = shards.iter().zip(pins).map(|(shard, &pins)| bounds_of(shard, pins)).collect::<Result<Vec<_>, _>>()?;
+    check_feasible(shards, &bounds, pins, u32::try_from(SLOT_COUNT).expect("16384"))?;
+    Ok(bounds)
+}
+
+fn bounds_of(shard: &Shard, pins: u32) -> Result<Bounds, PlanError> {
+    let total = u32::try_from(SLOT_COUNT).expect("16384");
+    let max = shard.max_slots.map(u32::from);
+    if let Some(max) = max.filter(|&max| pins > max) {
+        let remedies =
+            [(Setting::Pins, max), (Setting::MaxSlots, pins)].map(|(setting, to)| Remedy::one(&shard.id, setting, to));
+        return Err(PlanError::PinsAboveMax { shard: shard.id.clone(), pinned: pins, max, remedies: remedies.into() });
+    }
+    if shard.state == ShardState::Draining {
+        return Ok(Bounds { weight: 0, lb: pins, ub: pins });
+    }
+    let min = shard.min_slots.map_or(0, u32::from);
+    if let Some(max) = max.filter(|&max| min > max) {
+        let remedies = [(Setting::MaxSlots, min), (Setting::MinSlots, max)]
+            .map(|(setting, to)| Remedy::one(&shard.id, setting, to));
+        return Err(PlanError::MinAboveMax { shard: shard.id.clone(), min, max, remedies: remedies.into() });
+    }
+    let lb = pins.max(min);
+    let ub = if shard.weight.get() == 0 { lb } else { max.unwrap_or(total).min(total).max(lb) };
+    Ok(Bounds { weight: shard.weight.get(), lb, ub })
+}
+
+fn check_feasible(shards: &[Shard], bounds: &[Bounds], pins: &[u32], total: u32) -> Result<(), PlanError> {
+    let required: u32 = bounds.iter().map(|b| b.lb).sum();
+    let named = |of: fn(&Bounds) -> u32| shards.iter().zip(bounds).map(move |(s, b)| (s.id.clone(), of(b)));
+    if required > total {
+        let remedy = Remedy::lower_min_slots(shards, bounds, pins, required - total);
+        let mut bounds: Vec<_> = named(|b| b.lb).filter(|(_, lb)| *lb > 0).collect();
+        bounds.sort_by_key(|(_, lb)| std::cmp::Reverse(*lb));
+        return Err(PlanError::TooManyRequired { required, total, bounds, remedy });
+    }
+    let capacity: u32 = bounds.iter().map(|b| b.ub).sum();
+    if capacity >= total {
+        return Ok(());
+    }
+    if bounds.iter().all(|b| b.weight == 0) {
+        let unplaced = total - required;
+        let remedy = Remedy::raise_weight(shards, |i| bounds[i].lb, unplaced);
+        return Err(PlanError::NoActiveShard { shards: shards.len(), unplaced, remedy });
+    }
+    let remedy = Remedy::raise_max_slots(shards, |i| bounds[i].ub, total - capacity);
+    let active = |(i, _): &(usize, _)| shards[*i].state == ShardState::Active;
+    let mut bounds: Vec<_> = named(|b| b.ub).enumerate().filter(active).map(|(_, bound)| bound).collect();
+    bounds.sort_by_key(|(_, ub)| *ub);
+    Err(PlanError::InsufficientCapacity { capacity, total, bounds, remedy })
+}

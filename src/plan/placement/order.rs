@@ -1,0 +1,102 @@
+//! Orders replica reassignments so that shards keep an in-sync replica where possible.
+//!
+//! A reassigned node needs a full resynchronization. A shard that expects new replicas therefore releases its last
+//! in-sync replica only after one has arrived.
+//!
+//! If shards exchange their only replicas in a cycle, no such order exists and the cycle moves in one wave. A shard
+//! without an active primary still waits, because losing its last active node would mark it as draining.
+
+use std::collections::BTreeMap;
+
+use crate::domain::{ActionKind, NodeId, Shard, ShardId};
+
+/// A node reassignment. `from` and `to` are shard indexes.
+pub(super) struct Move {
+    pub node: NodeId,
+    pub shard: ShardId,
+    pub from: usize,
+    pub to: usize,
+}
+
+/// Groups `(node, new shard)` reassignments into waves that must run sequentially.
+///
+/// Every node and shard in `moves` must be in `shards`, and each node must be a replica when it moves.
+/// `has_active_primary` describes a shard after any preceding promotions.
+#[must_use]
+pub fn order_replica_moves(
+    shards: &[&Shard],
+    is_active: impl Fn(&NodeId) -> bool,
+    has_active_primary: impl Fn(&Shard) -> bool,
+    moves: Vec<(NodeId, ShardId)>,
+) -> Vec<Vec<ActionKind>> {
+    let number: BTreeMap<&ShardId, usize> = shards.iter().enumerate().map(|(at, shard)| (&shard.id, at)).collect();
+    let origin: BTreeMap<&NodeId, usize> =
+        shards.iter().enumerate().flat_map(|(at, shard)| shard.nodes().map(move |node| (node, at))).collect();
+    let led: Vec<bool> = shards.iter().map(|shard| has_active_primary(shard)).collect();
+    // An active primary does not count as a replica.
+    let copies = |(shard, led): (&&Shard, &bool)| {
+        shard.nodes().filter(|node| is_active(node)).count().saturating_sub(usize::from(*led))
+    };
+    let numbered = moves.into_iter().map(|(node, shard)| {
+        let (from, to) = (origin[&node], number[&shard]);
+        Move { node, shard, from, to }
+    });
+    into_waves(shards.iter().zip(&led).map(copies).collect(), |shard| led[shard], numbered.collect())
+}
+
+/// Like [`order_replica_moves`], but by shard index. `in_sync` is each shard's number of in-sync replicas.
+pub(super) fn into_waves(
+    mut in_sync: Vec<usize>,
+    has_active_primary: impl Fn(usize) -> bool,
+    mut left: Vec<Move>,
+) -> Vec<Vec<ActionKind>> {
+    let mut waves = Vec::new();
+    while !left.is_empty() {
+        let (wave, later) = split(&mut in_sync, &has_active_primary, left);
+        waves.push(wave.into_iter().map(|Move { node, shard, .. }| ActionKind::SetReplicaOf { node, shard }).collect());
+        left = later;
+    }
+    waves
+}
+
+/// Splits `left` into the next wave and the deferred moves, and updates `in_sync`.
+fn split(in_sync: &mut [usize], has_active_primary: impl Fn(usize) -> bool, left: Vec<Move>) -> (Vec<Move>, Vec<Move>) {
+    let (mut coming, mut leaving) = (vec![0; in_sync.len()], vec![0; in_sync.len()]);
+    for change in &left {
+        coming[change.to] += 1;
+        leaving[change.from] += 1;
+    }
+    // Prioritize moves into shards that lose all current replicas, because other moves depend on them.
+    let is_awaited = |shard: usize| coming[shard] > 0 && (1..=leaving[shard]).contains(&in_sync[shard]);
+    let mut order: Vec<usize> = (0..left.len()).collect();
+    order.sort_by_key(|&index| !is_awaited(left[index].to));
+    let mut stay = in_sync.to_vec();
+    let mut goes = vec![false; left.len()];
+    for index in order {
+        let from = left[index].from;
+        if stay[from] != 1 || coming[from] == 0 {
+            stay[from] = stay[from].saturating_sub(1);
+            goes[index] = true;
+        }
+    }
+    if !goes.contains(&true) {
+        let (wave, later): (Vec<Move>, Vec<Move>) =
+            left.into_iter().partition(|change| has_active_primary(change.from));
+        for change in &wave {
+            in_sync[change.from] = in_sync[change.from].saturating_sub(1);
+            in_sync[change.to] += 1;
+        }
+        return if wave.is_empty() { (later, wave) } else { (wave, later) };
+    }
+    let (mut wave, mut later) = (Vec::new(), Vec::new());
+    for (change, goes) in left.into_iter().zip(goes) {
+        if goes {
+            stay[change.to] += 1;
+            wave.push(change);
+        } else {
+            later.push(change);
+        }
+    }
+    in_sync.copy_from_slice(&stay);
+    (wave, later)
+}

@@ -1,0 +1,337 @@
+//! Chooses which slots move so that few contiguous ranges remain, given how many slots each shard gives or receives.
+//!
+//! With several receivers the problem is strongly NP-hard, so this is a greedy heuristic:
+//!
+//! 1. Receivers absorb adjacent donor slots. This step repeats after every later transfer.
+//! 2. Entire runs are assigned by best-fit decreasing.
+//! 3. One range across the junction of two donors takes the surplus of both.
+//! 4. The remaining slots are cut from the ends of runs.
+//!
+//! Small tables are then improved by [`local_search`].
+
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, BinaryHeap};
+
+use runs::{OwnerRun, Runs, Segment, Side, Transfers, segments};
+
+mod local_search;
+pub(super) mod runs;
+
+/// Tables with more runs get a single pass, because the variants differ little at that size.
+const MULTI_START_RUNS_MAX: usize = 256;
+
+/// Tables with more runs skip local search, which is quadratic and gains little at that size.
+const LOCAL_SEARCH_RUNS_MAX: usize = 64;
+
+/// Returns the new owner of every slot. Owner `transfers.give.len() - 1` means unassigned.
+///
+/// Requires that `give` and `take` have equal sums, that no shard does both, and that each donor has enough unpinned
+/// slots.
+pub(crate) fn choose(owners: &[u16], pinned: impl Fn(usize) -> bool, transfers: &Transfers) -> Vec<u16> {
+    assert_eq!(transfers.give.iter().sum::<u32>(), transfers.take.iter().sum::<u32>(), "supply must equal demand");
+    let mut after = Vec::with_capacity(owners.len());
+    for (owner, len) in fewest_ranges(&segments(owners, pinned), transfers) {
+        after.resize(after.len() + len as usize, owner);
+    }
+    after
+}
+
+fn fewest_ranges(before: &[Segment], transfers: &Transfers) -> Vec<OwnerRun> {
+    let mut candidates = vec![lay_out(before.iter(), transfers.clone(), Order::AbsorbFirst)];
+    let runs = before.chunk_by(|a, b| a.owner == b.owner).count();
+    if runs <= MULTI_START_RUNS_MAX {
+        candidates.push(lay_out(before.iter(), transfers.clone(), Order::WholeFirst));
+        for order in [Order::AbsorbFirst, Order::WholeFirst] {
+            let mut after = lay_out(before.iter().rev(), transfers.clone(), order);
+            after.reverse();
+            candidates.push(after);
+        }
+    }
+    if runs <= LOCAL_SEARCH_RUNS_MAX && candidates.iter().all(|after| ranges(after) <= MULTI_START_RUNS_MAX) {
+        return local_search::fewest_ranges(before, transfers, &candidates);
+    }
+    candidates.into_iter().min_by_key(|after| ranges(after)).expect("there is at least one candidate")
+}
+
+fn ranges(after: &[OwnerRun]) -> usize {
+    after.chunk_by(|a, b| a.0 == b.0).count()
+}
+
+/// The heuristic step that runs first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Order {
+    AbsorbFirst,
+    WholeFirst,
+}
+
+fn lay_out<'a>(before: impl Iterator<Item = &'a Segment>, transfers: Transfers, order: Order) -> Vec<OwnerRun> {
+    // Pins matter only on donors.
+    let fixed = |segment: &Segment| segment.fixed && transfers.give[usize::from(segment.owner)] > 0;
+    let runs = Runs::new(before.map(|segment| Segment { fixed: fixed(segment), ..*segment }));
+    let mut layout = Layout { runs, transfers, receivers: BTreeSet::new(), queue: BinaryHeap::new() };
+    let receivers = |layout: &Layout| {
+        let left = (0_u16..).zip(&layout.transfers.take).filter(|(_, take)| **take > 0);
+        left.map(|(shard, &take)| (take, Reverse(shard))).collect()
+    };
+    if order == Order::WholeFirst {
+        layout.receivers = receivers(&layout);
+        layout.assign_whole_runs();
+    }
+    layout.queue = layout.runs.alive().filter_map(|run| layout.absorption(run)).map(Reverse).collect();
+    layout.absorb();
+    layout.receivers = receivers(&layout);
+    layout.assign_whole_runs();
+    layout.bridge_junctions();
+    layout.cut_ends();
+    layout.runs.in_order().map(|run| layout.runs.get(run)).map(|run| (run.owner, run.len)).collect()
+}
+
+/// A donor run adjacent to a receiver. Lower values are absorbed first: class 0 joins two runs of the receiver, class 1
+/// moves an entire run and class 2 moves part of one. Within a class, short runs and large parts go first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Absorption {
+    class: u8,
+    size: u32,
+    run: u32,
+}
+
+struct Layout {
+    runs: Runs,
+    transfers: Transfers,
+    /// `(remaining demand, shard)` for each receiver. Not populated until best-fit lookups need it.
+    receivers: BTreeSet<(u32, Reverse<u16>)>,
+    queue: BinaryHeap<Reverse<Absorption>>,
+}
+
+impl Layout {
+    fn give_of(&self, run: u32) -> u32 {
+        let run = self.runs.get(run);
+        if run.len == 0 || run.fixed { 0 } else { self.transfers.give[usize::from(run.owner)] }
+    }
+
+    fn take_of(&self, run: u32) -> u32 {
+        self.transfers.take[usize::from(self.runs.get(run).owner)]
+    }
+
+    /// Returns the adjacent receiver and its remaining demand.
+    fn receiver(&self, run: u32, side: Side) -> Option<(u16, u32)> {
+        let neighbour = self.runs.neighbour(run, side)?;
+        let take = self.take_of(neighbour);
+        (take > 0).then_some((self.runs.get(neighbour).owner, take))
+    }
+
+    fn absorption(&self, run: u32) -> Option<Absorption> {
+        let give = self.give_of(run);
+        if give == 0 {
+            return None;
+        }
+        let len = self.runs.get(run).len;
+        let sides = [self.receiver(run, Side::Left), self.receiver(run, Side::Right)];
+        let most = sides.iter().flatten().map(|(_, take)| *take).max()?;
+        let whole = len <= give && len <= most;
+        let class = match sides {
+            [Some((left, _)), Some((right, _))] if whole && left == right => 0,
+            _ if whole => 1,
+            _ => 2,
+        };
+        Some(Absorption { class, size: if whole { len } else { u32::MAX - give.min(most) }, run })
+    }
+
+    fn enqueue(&mut self, run: Option<u32>) {
+        if let Some(absorption) = run.and_then(|run| self.absorption(run)) {
+            self.queue.push(Reverse(absorption));
+        }
+    }
+
+    /// Extends receivers into adjacent donor runs until none can grow.
+    fn absorb(&mut self) {
+        while let Some(Reverse(cached)) = self.queue.pop() {
+            let Some(current) = self.absorption(cached.run) else { continue };
+            if current > cached {
+                self.queue.push(Reverse(current));
+                continue;
+            }
+            let sides =
+                [Side::Left, Side::Right].map(|side| self.receiver(cached.run, side).map(|receiver| (receiver, side)));
+            let ((owner, take), side) = sides
+                .into_iter()
+                .flatten()
+                .max_by_key(|((_, take), side)| (*take, *side == Side::Left))
+                .expect("the run has an adjacent receiver");
+            let count = self.give_of(cached.run).min(take).min(self.runs.get(cached.run).len);
+            self.transfer(cached.run, side, count, owner);
+        }
+    }
+
+    /// Transfers `count` slots from one end of a run and queues the new neighbours for absorption.
+    fn transfer(&mut self, run: u32, side: Side, count: u32, to: u16) {
+        let old = self.runs.get(run);
+        assert!(0 < count && count <= old.len, "a sub-range must lie within its run");
+        self.transfers.give[usize::from(old.owner)] -= count;
+        let take = &mut self.transfers.take[usize::from(to)];
+        if self.receivers.remove(&(*take, Reverse(to))) && *take > count {
+            self.receivers.insert((*take - count, Reverse(to)));
+        }
+        *take -= count;
+        let sub_range =
+            if count == old.len { self.runs.give_whole(run, to) } else { self.runs.give_end(run, side, count, to) };
+        let (before, after) = (self.runs.neighbour(sub_range, Side::Left), self.runs.neighbour(sub_range, Side::Right));
+        self.enqueue(before);
+        self.enqueue(after);
+        if count < old.len {
+            // The remainder may be adjacent to another receiver on its far side.
+            self.enqueue(Some(run));
+        }
+    }
+
+    /// Returns the receiver with the smallest remaining demand of at least `count`.
+    fn best_fit(&self, count: u32) -> Option<u16> {
+        let (take, _) = *self.receivers.range((count, Reverse(u16::MAX))..).next()?;
+        let lowest = self.receivers.range(..=(take, Reverse(0))).next_back();
+        lowest.map(|(_, Reverse(shard))| *shard)
+    }
+
+    /// Assigns entire runs by best-fit decreasing.
+    fn assign_whole_runs(&mut self) {
+        let is_whole = |&run: &u32| self.runs.get(run).len <= self.give_of(run);
+        let mut whole: Vec<u32> = self.runs.alive().filter(is_whole).collect();
+        whole.sort_by_key(|&run| (Reverse(self.runs.get(run).len), self.runs.get(run).first));
+        for run in whole {
+            let len = self.runs.get(run).len;
+            // A run of length 0 has been merged into a neighbour.
+            if len > 0
+                && self.give_of(run) >= len
+                && let Some(to) = self.best_fit(len)
+            {
+                self.transfer(run, Side::Left, len, to);
+                self.absorb();
+            }
+        }
+    }
+
+    /// Takes the surplus of two adjacent donors as one range. Donors are paired by minimum-degree greedy matching.
+    fn bridge_junctions(&mut self) {
+        let mut junctions = Junctions::new(self);
+        while let Some((left, right)) = junctions.next(self) {
+            let (a, b) = (self.give_of(left), self.give_of(right));
+            let Some(to) = self.best_fit(a + b) else { continue };
+            self.transfer(left, Side::Right, a, to);
+            // The second donor is now adjacent to the receiver, so absorption takes its part.
+            self.absorb();
+        }
+    }
+
+    fn bridgeable(&self, left: u32, right: u32) -> bool {
+        let (a, b) = (self.give_of(left), self.give_of(right));
+        a > 0
+            && b > 0
+            && a < self.runs.get(left).len
+            && b < self.runs.get(right).len
+            && self.runs.neighbour(left, Side::Right) == Some(right)
+            && self.best_fit(a + b).is_some()
+    }
+
+    /// Serves the largest receiver from a donor with an equal surplus, or else from the largest donor.
+    fn cut_ends(&mut self) {
+        let mut owned: Vec<Vec<u32>> = vec![Vec::new(); self.transfers.give.len()];
+        for run in self.runs.in_order().filter(|&run| self.give_of(run) > 0) {
+            owned[usize::from(self.runs.get(run).owner)].push(run);
+        }
+        let left = (0_u16..).zip(&self.transfers.give).filter(|(_, give)| **give > 0);
+        // Entries can be stale, because absorption reduces a donor's surplus.
+        let mut donors: BTreeSet<(u32, Reverse<u16>)> = left.map(|(shard, &give)| (give, Reverse(shard))).collect();
+        while let Some(&(take, Reverse(to))) = self.receivers.last() {
+            let fitting = donors.range((take, Reverse(u16::MAX))..=(take, Reverse(0))).next_back();
+            let donor = *fitting.or_else(|| donors.last()).expect("supply equals demand");
+            donors.remove(&donor);
+            let (give, Reverse(from)) = donor;
+            if self.transfers.give[usize::from(from)] == give {
+                self.cut(&mut owned[usize::from(from)], give, take, to);
+                self.absorb();
+            }
+            let left = self.transfers.give[usize::from(from)];
+            if left > 0 {
+                donors.insert((left, Reverse(from)));
+            }
+        }
+    }
+
+    /// Transfers one sub-range from the donor whose runs are `owned`.
+    fn cut(&mut self, owned: &mut Vec<u32>, give: u32, take: u32, to: u16) {
+        owned.retain(|&run| self.give_of(run) == give);
+        let count = give.min(take);
+        let long_enough = owned.iter().filter(|&&run| self.runs.get(run).len >= count);
+        let choice = long_enough.min_by_key(|&&run| self.runs.get(run).len);
+        let longest = || owned.iter().max_by_key(|&&run| self.runs.get(run).len);
+        let run = *choice.or_else(longest).expect("a donor has runs to give");
+        let count = count.min(self.runs.get(run).len);
+        let other_donor = |side| self.runs.neighbour(run, side).is_some_and(|neighbour| self.give_of(neighbour) > 0);
+        // Cut next to another donor if the receiver needs more slots. Otherwise preserve that junction.
+        let needs_more = take > count;
+        let side = if other_donor(Side::Left) == needs_more { Side::Left } else { Side::Right };
+        self.transfer(run, side, count, to);
+    }
+}
+
+/// The graph of adjacent donors, with a queue ordered by ascending degree.
+struct Junctions {
+    /// Junctions of each donor, as pairs of runs.
+    of: Vec<Vec<(u32, u32)>>,
+    queue: BinaryHeap<Reverse<(usize, u16)>>,
+    /// Donors whose degree may have dropped since the last match.
+    fewer: Vec<u16>,
+}
+
+impl Junctions {
+    fn new(layout: &Layout) -> Self {
+        let mut of = vec![Vec::new(); layout.transfers.give.len()];
+        for left in layout.runs.in_order() {
+            if let Some(right) = layout.runs.neighbour(left, Side::Right)
+                && layout.bridgeable(left, right)
+            {
+                for run in [left, right] {
+                    of[usize::from(layout.runs.get(run).owner)].push((left, right));
+                }
+            }
+        }
+        let queue = (0_u16..).zip(&of).filter(|(_, j)| !j.is_empty()).map(|(d, j)| Reverse((j.len(), d))).collect();
+        Self { of, queue, fewer: Vec::new() }
+    }
+
+    fn next(&mut self, layout: &Layout) -> Option<(u32, u32)> {
+        for donor in std::mem::take(&mut self.fewer) {
+            let degree = self.refresh(layout, donor);
+            if degree > 0 {
+                self.queue.push(Reverse((degree, donor)));
+            }
+        }
+        while let Some(Reverse((degree, donor))) = self.queue.pop() {
+            let current = self.refresh(layout, donor);
+            if current > 0 && current < degree {
+                self.queue.push(Reverse((current, donor)));
+            } else if current > 0 {
+                let partner = |&junction: &(u32, u32)| self.partner_degree(layout, donor, junction);
+                let chosen = self.of[usize::from(donor)].iter().copied().min_by_key(partner)?;
+                for run in [chosen.0, chosen.1] {
+                    let leaving = std::mem::take(&mut self.of[usize::from(layout.runs.get(run).owner)]);
+                    self.fewer.extend(leaving.iter().flat_map(|&(l, r)| [l, r]).map(|run| layout.runs.get(run).owner));
+                }
+                return Some(chosen);
+            }
+        }
+        None
+    }
+
+    /// Drops a donor's unusable junctions and returns its degree.
+    fn refresh(&mut self, layout: &Layout, donor: u16) -> usize {
+        let of = &mut self.of[usize::from(donor)];
+        of.retain(|&(left, right)| layout.bridgeable(left, right));
+        of.len()
+    }
+
+    fn partner_degree(&self, layout: &Layout, donor: u16, (left, right): (u32, u32)) -> usize {
+        let left = layout.runs.get(left).owner;
+        let partner = if left == donor { layout.runs.get(right).owner } else { left };
+        self.of[usize::from(partner)].len()
+    }
+}

@@ -1,0 +1,134 @@
+//! Selects slots for the `ranges` or `bytes` objective. The other objective breaks ties.
+
+use crate::domain::{Cost, Costs, LoadMetric, Objective, Slot, owner_runs};
+use crate::plan::model::goal::TargetCounts;
+use crate::plan::model::index::IndexedInput;
+use crate::plan::model::targets::Bands;
+use crate::plan::schedule;
+use crate::plan::schedule::{moved, ranges};
+
+/// A candidate assignment and its cost.
+struct Choice {
+    desired: TargetCounts,
+    after: Vec<u16>,
+    cost: Cost,
+}
+
+impl Choice {
+    fn new(indexed: &IndexedInput<'_>, desired: TargetCounts, after: Vec<u16>) -> Self {
+        let bytes = moved(indexed, &after, LoadMetric::Bytes).expect("the caller checked the byte statistics");
+        let cost = Cost { ranges: ranges(&after, indexed.no_owner), bytes };
+        Self { desired, after, cost }
+    }
+
+    /// Minimizes bytes moved. Target counts may shift within their bands toward donors with smaller slots.
+    fn cheapest(indexed: &IndexedInput<'_>, mut desired: TargetCounts, bytes: &[u64]) -> Self {
+        let moving = cheapest_slots(indexed, &mut desired, bytes);
+        let after = schedule::owners(indexed, &desired, |slot| moving[slot]);
+        Self::new(indexed, desired, after)
+    }
+
+    /// Returns `other` if its primary cost is no worse and its secondary cost is better, otherwise `self`.
+    fn or(self, other: &Self, costs: impl Fn(&Cost) -> (u64, u64)) -> Self {
+        let (own, theirs) = (costs(&self.cost), costs(&other.cost));
+        if theirs.0 > own.0 || theirs.1 >= own.1 {
+            return self;
+        }
+        Self { desired: other.desired.clone(), after: other.after.clone(), cost: other.cost }
+    }
+}
+
+/// Returns the target counts, the new owners and, if all slot sizes are known, the costs of both objectives. Under the
+/// `ranges` objective, an assignment `restored` from the owner history takes precedence.
+pub(crate) fn choose(
+    indexed: &IndexedInput<'_>,
+    desired: &TargetCounts,
+    objective: Objective,
+    restored: Option<(TargetCounts, Vec<u16>)>,
+) -> (TargetCounts, Vec<u16>, Option<Costs>) {
+    // Skip the per-slot lookup if nothing is pinned.
+    let few_ranges = || {
+        if indexed.pinned.is_empty() {
+            schedule::owners(indexed, desired, |_| true)
+        } else {
+            schedule::owners(indexed, desired, |slot| !indexed.pinned.contains(Slot::at(slot)))
+        }
+    };
+    // Costs need complete statistics, because a missing slot would count as empty.
+    let Ok(bytes) = indexed.slot_metric(LoadMetric::Bytes, "the costs") else {
+        let (desired, after) = restored.unwrap_or_else(|| (desired.clone(), few_ranges()));
+        return (desired, after, None);
+    };
+    let few_ranges = Choice::new(indexed, desired.clone(), few_ranges());
+    let few_bytes = Choice::cheapest(indexed, desired.clone(), bytes);
+    // A tie-break must not change the target counts, so also minimize bytes with those counts fixed.
+    let same_counts = (few_bytes.desired.targets != desired.targets).then(|| {
+        let fixed = Bands { lo: desired.targets.clone(), hi: desired.targets.clone() };
+        let choice = Choice::cheapest(indexed, TargetCounts { bands: fixed, ..desired.clone() }, bytes);
+        Choice { desired: desired.clone(), ..choice }
+    });
+    let for_ranges = |few_ranges: Choice| {
+        few_ranges.or(same_counts.as_ref().unwrap_or(&few_bytes), |cost| (cost.ranges.into(), cost.bytes))
+    };
+    let by_bytes = |cost: &Cost| (cost.bytes, cost.ranges.into());
+    let (chosen, other) = match (objective, restored) {
+        (Objective::Ranges, Some((desired, after))) => {
+            (Choice::new(indexed, desired, after), few_bytes.or(&few_ranges, by_bytes).cost)
+        }
+        (Objective::Ranges, None) => {
+            let chosen = for_ranges(few_ranges);
+            let other = few_bytes.or(&chosen, by_bytes).cost;
+            (chosen, other)
+        }
+        (Objective::Bytes, _) => {
+            let other = for_ranges(few_ranges);
+            (few_bytes.or(&other, by_bytes), other.cost)
+        }
+    };
+    (chosen.desired, chosen.after, Some(Costs { objective, chosen: chosen.cost, other }))
+}
+
+/// Marks the slots that minimize bytes moved for a fixed number of moves, and updates the donors' target counts.
+///
+/// Each donor gives its cheapest slots until it is within its band. The globally cheapest slots supply the rest. The
+/// per-donor and total limits form a laminar matroid, so this greedy choice is optimal (Rado-Edmonds theorem).
+pub(crate) fn cheapest_slots(indexed: &IndexedInput<'_>, desired: &mut TargetCounts, bytes: &[u64]) -> Vec<bool> {
+    let mut moving: Vec<bool> = indexed.owners.iter().map(|&owner| owner == indexed.no_owner).collect();
+    let shards = indexed.counts.iter().zip(&desired.targets).zip(&desired.bands.lo);
+    let most: Vec<u32> = shards
+        .map(|((&count, &target), &lo)| if target > count { 0 } else { count.saturating_sub(lo.min(target)) })
+        .chain([0])
+        .collect();
+    let mut owned: Vec<Vec<(u64, usize)>> = vec![Vec::new(); most.len()];
+    for (owner, slots) in owner_runs(&indexed.owners).filter(|(owner, _)| most[usize::from(*owner)] > 0) {
+        let free = slots.filter(|&slot| !indexed.pinned.contains(Slot::at(slot)));
+        owned[usize::from(owner)].extend(free.map(|slot| (bytes[slot], slot)));
+    }
+    let mut extras: Vec<(u64, usize)> = Vec::new();
+    let mut open = 0;
+    for (shard, slots) in owned.iter_mut().enumerate().filter(|(_, slots)| !slots.is_empty()) {
+        let count = indexed.counts[shard];
+        let forced = count.saturating_sub(desired.bands.hi[shard]);
+        open += count - desired.targets[shard] - forced;
+        let able = cheapest(slots, most[shard]);
+        for &(_, slot) in cheapest(able, forced).iter() {
+            moving[slot] = true;
+        }
+        extras.extend_from_slice(&able[forced as usize..]);
+        desired.targets[shard] = count - forced;
+    }
+    for &(_, slot) in cheapest(&mut extras, open).iter() {
+        moving[slot] = true;
+        desired.targets[usize::from(indexed.owners[slot])] -= 1;
+    }
+    moving
+}
+
+/// Returns the `count` cheapest slots in unspecified order.
+fn cheapest(slots: &mut [(u64, usize)], count: u32) -> &mut [(u64, usize)] {
+    let count = count as usize;
+    if count < slots.len() {
+        slots.select_nth_unstable(count);
+    }
+    &mut slots[..count]
+}

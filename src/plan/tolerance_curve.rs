@@ -1,0 +1,65 @@
+//! The minimum number of moves as a function of the tolerance.
+
+use super::model::index::IndexedInput;
+use crate::domain::{CurvePoint, Goal, Tolerance};
+
+/// Sample points in parts per million.
+pub(super) const TOLERANCES: [u32; 14] =
+    [0, 5_000, 10_000, 20_000, 30_000, 50_000, 75_000, 100_000, 150_000, 200_000, 300_000, 500_000, 750_000, 1_000_000];
+
+/// Returns the curve for goals that balance slot counts. It is empty for other goals and for a balanced table.
+pub(super) fn of(goal: Goal, indexed: &IndexedInput<'_>) -> Vec<CurvePoint> {
+    if matches!(goal, Goal::DrainOnly | Goal::BalanceLoad { .. }) {
+        return Vec::new();
+    }
+    // Shards within their exact band contribute nothing at any tolerance, so filter them out once.
+    let is_within =
+        |shard: usize| (indexed.shares.floor(shard)..=indexed.shares.ceil(shard)).contains(&indexed.counts[shard]);
+    let outside: Vec<usize> = (0..indexed.counts.len()).filter(|&shard| !is_within(shard)).collect();
+    sample(|tolerance| moves(indexed, &outside, tolerance))
+}
+
+/// Samples `moves` up to the first tolerance that needs no move.
+pub(super) fn sample(moves: impl Fn(Tolerance) -> u32) -> Vec<CurvePoint> {
+    let mut curve: Vec<CurvePoint> = Vec::new();
+    for tolerance in TOLERANCES.map(Tolerance) {
+        let moves = moves(tolerance);
+        curve.push(CurvePoint { tolerance, moves });
+        if moves == 0 {
+            break;
+        }
+    }
+    // A bound for a wide tolerance also applies to narrower ones. Raw load bounds are not monotonic, because hot slots
+    // change the shares at narrow tolerances.
+    let mut wider = 0;
+    for point in curve.iter_mut().rev() {
+        wider = point.moves.max(wider);
+        point.moves = wider;
+    }
+    if curve.len() == 1 && curve[0].moves == 0 { Vec::new() } else { curve }
+}
+
+/// Equals `Bands::tolerant(..).lower_bound(..).moves`, but uses 64-bit arithmetic and visits only `outside`.
+fn moves(indexed: &IndexedInput<'_>, outside: &[usize], tolerance: Tolerance) -> u32 {
+    const MILLION: i64 = 1_000_000;
+    let (shares, ppm) = (&indexed.shares, i64::from(tolerance.0));
+    let (mut surplus, mut deficit) = (0_u32, 0_u32);
+    for &shard in outside {
+        let (count, bounds) = (indexed.counts[shard], &indexed.bounds[shard]);
+        let (num, unit) = (shares.nums[shard], shares.unit);
+        // Cannot overflow: there are at most 16384 slots and 16384 shards of weight 10000.
+        if count > shares.ceil(shard) {
+            let wide = num / MILLION * (MILLION + ppm) + num % MILLION * (MILLION + ppm) / MILLION;
+            let wide = u32::try_from(wide / unit).expect("at most twice the total");
+            let hi = if bounds.weight == 0 { shares.floor(shard) } else { wide.max(shares.ceil(shard)).min(bounds.ub) };
+            surplus += count.saturating_sub(hi);
+        } else {
+            let narrow = num / MILLION * (MILLION - ppm) + (num % MILLION * (MILLION - ppm) + MILLION - 1) / MILLION;
+            let narrow = u32::try_from((narrow + unit - 1) / unit).expect("at most the total");
+            let lo =
+                if bounds.weight == 0 { shares.floor(shard) } else { narrow.min(shares.floor(shard)).max(bounds.lb) };
+            deficit += lo.saturating_sub(count);
+        }
+    }
+    surplus.max(deficit.saturating_sub(indexed.unassigned))
+}

@@ -1,0 +1,178 @@
+//! Verifies the key and byte estimates, the objective costs and the tolerance curve.
+
+use super::bands::within;
+use super::share::Share;
+use super::{Input, Replay, Violations, replay};
+use crate::domain::{Costs, CurvePoint, Goal, LoadMetric, Objective, PlanBody, Slot, Statistics};
+
+pub(super) fn check(input: &Input<'_>, replay: &Replay, body: &PlanBody, violations: &mut Violations) {
+    let (summary, costs) = (&body.summary, &body.figures.costs);
+    let Some(statistics) = input.statistics else {
+        if summary.keys_est.is_some() || summary.bytes_est.is_some() || costs.is_some() {
+            violations.add("keys and bytes cannot be checked without the statistics that the plan was made with");
+        }
+        return;
+    };
+    let unknown = |slot: &Slot| !statistics.listed().contains(*slot);
+    let sum = |metric| {
+        let of = statistics.of(metric)?;
+        let all = !moved(input, replay).any(|slot| unknown(&slot));
+        all.then(|| moved(input, replay).map(|slot| of[slot.index()]).sum::<u64>())
+    };
+    for (field, claimed, computed) in [
+        ("summary: keys_est", summary.keys_est, sum(LoadMetric::Keys)),
+        ("summary: bytes_est", summary.bytes_est, sum(LoadMetric::Bytes)),
+    ] {
+        if claimed != computed {
+            let display = |sum: Option<u64>| sum.map_or_else(|| "no value".to_owned(), |sum| sum.to_string());
+            violations.add(format_args!("{field}: the plan has {}, expected {}", display(claimed), display(computed)));
+        }
+    }
+    if let Some(costs) = costs {
+        let left_out = Slot::all().filter(unknown).filter(|slot| input.table.owner(*slot).is_some()).count();
+        if left_out > 0 {
+            violations.add(format_args!("costs: present although the statistics omit {left_out} assigned slots"));
+        }
+        violations.compare("costs: bytes", costs.chosen.bytes, sum(LoadMetric::Bytes).unwrap_or(0));
+        violations.compare("costs: ranges", costs.chosen.ranges as usize, replay.after.range_count());
+    }
+}
+
+fn moved<'a>(input: &'a Input<'_>, replay: &'a Replay) -> impl Iterator<Item = Slot> + 'a {
+    let leaves = |slot: &Slot| {
+        let before = input.table.owner(*slot);
+        before.is_some() && before != replay.after.owner(*slot)
+    };
+    Slot::all().filter(leaves)
+}
+
+/// Verifies the cost reported for the objective that was not selected. That plan is unavailable, so its range count
+/// cannot be recomputed. Its bytes must be minimal (`bytes`) or must not beat the selected plan (`ranges`).
+pub(super) fn other(
+    input: &Input<'_>,
+    replay: &Replay,
+    bands: &[std::ops::RangeInclusive<u32>],
+    costs: &Costs,
+    violations: &mut Violations,
+) {
+    let Some(bytes) = input.statistics.and_then(|statistics| statistics.of(LoadMetric::Bytes)) else { return };
+    let (chosen, other) = (costs.chosen, costs.other);
+    match costs.objective {
+        Objective::Ranges => {
+            violations.compare(
+                "costs: bytes of the other objective",
+                other.bytes,
+                least_bytes(input, replay, bands, bytes),
+            );
+        }
+        Objective::Bytes if (other.bytes, other.ranges) < (chosen.bytes, chosen.ranges) => {
+            violations.add("costs: the other objective costs less, although this plan claims to minimize bytes");
+        }
+        Objective::Bytes => {}
+    }
+}
+
+/// Computes the minimum bytes for the plan's number of moves by bisecting on a size threshold. Each donor gives its
+/// slots below the threshold, as far as its band allows. Every remaining move costs exactly the threshold.
+fn least_bytes(input: &Input<'_>, replay: &Replay, bands: &[std::ops::RangeInclusive<u32>], bytes: &[u64]) -> u64 {
+    let mut slots: Vec<Vec<u64>> = vec![Vec::new(); input.shards.len()];
+    for slot in Slot::all().filter(|slot| !replay::pinned(input, *slot)) {
+        if let Some(owner) = input.table.owner(slot) {
+            slots[usize::from(input.table.index_of(owner).expect("an owner is listed"))].push(bytes[slot.index()]);
+        }
+    }
+    for slots in &mut slots {
+        slots.sort_unstable();
+    }
+    let given = |i: usize, price: u64| {
+        let (count, cheaper) = (replay.count_before[i], slots[i].partition_point(|bytes| *bytes < price));
+        let (least, most) = (count.saturating_sub(*bands[i].end()), count.saturating_sub(*bands[i].start()));
+        cheaper.clamp(least as usize, most as usize).min(slots[i].len())
+    };
+    let all = |price: u64| (0..slots.len()).map(|i| given(i, price)).sum::<usize>();
+    let moved = replay.moved as usize;
+    // Find the highest threshold that selects at most `moved` slots.
+    let price = (0..63).rev().fold(0_u64, |price, bit| {
+        let higher = price | 1 << bit;
+        if all(higher) <= moved { higher } else { price }
+    });
+    let cheaper: u64 = (0..slots.len()).flat_map(|i| &slots[i][..given(i, price)]).sum();
+    cheaper.saturating_add(price.saturating_mul(moved.saturating_sub(all(price)) as u64))
+}
+
+/// Verifies the `bytes` objective. The feasible slot sets are the bases of a matroid, so a set is optimal exactly when
+/// no single exchange makes it cheaper.
+pub(super) fn cheapest(
+    input: &Input<'_>,
+    replay: &Replay,
+    bands: &[std::ops::RangeInclusive<u32>],
+    costs: &Costs,
+    violations: &mut Violations,
+) {
+    let bytes = input.statistics.and_then(|statistics: &Statistics| statistics.of(LoadMetric::Bytes));
+    let (Some(bytes), Objective::Bytes) = (bytes, costs.objective) else { return };
+    let mut costliest: Vec<Option<u64>> = vec![None; input.shards.len()];
+    let mut cheapest: Vec<Option<u64>> = vec![None; input.shards.len()];
+    for slot in Slot::all() {
+        let Some(owner) = input.table.owner(slot) else { continue };
+        let (i, cost) = (usize::from(input.table.index_of(owner).expect("an owner is listed")), bytes[slot.index()]);
+        if replay.after.owner(slot) != Some(owner) {
+            costliest[i] = costliest[i].max(Some(cost));
+        } else if !replay::pinned(input, slot) {
+            cheapest[i] = Some(cheapest[i].map_or(cost, |c| c.min(cost)));
+        }
+    }
+    let is_costlier = |moves: Option<u64>, stays: Option<u64>| matches!((moves, stays), (Some(m), Some(s)) if m > s);
+    let (mut less, mut more) = (Vec::new(), Vec::new());
+    for (i, shard) in input.shards.iter().enumerate() {
+        if is_costlier(costliest[i], cheapest[i]) {
+            violations.add(format_args!("{} keeps a slot with fewer bytes than one it gives", shard.id));
+        }
+        let after = replay.count_after[i];
+        if replay.gave[i] > 0 && after < *bands[i].end() {
+            less.push(costliest[i]);
+        }
+        if after <= replay.count_before[i] && after > *bands[i].start() {
+            more.push(cheapest[i]);
+        }
+    }
+    if is_costlier(less.into_iter().max().flatten(), more.into_iter().flatten().min()) {
+        violations.add("a shard gives a slot with more bytes than one that another could give instead");
+    }
+}
+
+/// Verifies the tolerance curve of a plan that balances slot counts.
+pub(super) fn curve(goal: Goal, replay: &Replay, shares: &[Share], curve: &[CurvePoint], violations: &mut Violations) {
+    if matches!(goal, Goal::DrainOnly | Goal::BalanceLoad { .. }) {
+        if goal == Goal::DrainOnly && !curve.is_empty() {
+            violations.add("curve: must be empty for drain_only");
+        }
+        return;
+    }
+    let owned: u32 = replay.count_before.iter().sum();
+    let bound = |ppm: u32| {
+        let (mut above, mut below) = (0, 0);
+        for (share, &count) in shares.iter().zip(&replay.count_before) {
+            let band = within(share, ppm);
+            above += count.saturating_sub(*band.end());
+            below += band.start().saturating_sub(count);
+        }
+        above.max(below.saturating_sub(16384 - owned))
+    };
+    points(curve, bound, violations);
+}
+
+/// Verifies that tolerances ascend from 0 and that each point is the maximum of `bound` at that or any wider tolerance.
+pub(super) fn points(curve: &[CurvePoint], bound: impl Fn(u32) -> u32, violations: &mut Violations) {
+    if !curve.is_sorted_by(|a, b| a.tolerance < b.tolerance) || curve.first().is_some_and(|p| p.tolerance.0 > 0) {
+        violations.add("curve: tolerances must ascend from 0");
+    }
+    let mut wider = 0;
+    for point in curve.iter().rev() {
+        wider = wider.max(bound(point.tolerance.0));
+        violations.compare(format!("curve: moves at {} %", point.tolerance.percent()), point.moves, wider);
+    }
+    if curve.is_empty() && bound(0) > 0 {
+        violations.add("curve: missing");
+    }
+}

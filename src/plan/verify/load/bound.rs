@@ -1,0 +1,298 @@
+//! Recomputes the lower bound of a load plan directly from its definition, evaluating each slot's price against every
+//! receiver. See `plan/load/bound/mod.rs` for the terms and the proof.
+
+use super::large_slots::{Donor, PricedSlot};
+use super::{Bands, LoadInput, ShardLoads, lagrangian, large_slots};
+use crate::domain::{SLOT_COUNT, ShardState};
+use crate::plan::verify::Input;
+
+/// Caps arrival prices. Departure prices are capped at the largest movable slot count of any receiver, clamped to
+/// `PRICE_MAX..=LEAVING_PRICE_MAX`.
+const PRICE_MAX: usize = 40;
+const LEAVING_PRICE_MAX: usize = 2000;
+const ROUNDS: usize = 2;
+
+/// The per-shard departure and arrival charges, and the resulting bound on moves.
+pub(super) struct Bound {
+    pub shed: Vec<u32>,
+    pub fill: Vec<u32>,
+    pub moves: u32,
+}
+
+pub(super) fn bound(problem: &LoadInput<'_>, bands: &Bands) -> Bound {
+    let current = ShardLoads::new(problem, bands);
+    let total = |of: &[u32]| of.iter().sum::<u32>();
+    let mut shed = current.shed(&vec![0; SLOT_COUNT], true);
+    let mut fill = current.fill(&vec![0; SLOT_COUNT], true);
+    let (mut leaving, mut arriving) = (vec![0; SLOT_COUNT], vec![0; SLOT_COUNT]);
+    for _ in 0..ROUNDS {
+        leaving = current.prices_to_leave(&leaving);
+        arriving = current.prices_to_arrive(&arriving);
+    }
+    let larger = |a: Vec<u32>, b: Vec<u32>| if total(&b) > total(&a) { b } else { a };
+    shed = larger(shed, lagrangian::charges(&current));
+    if leaving.iter().any(|price| *price > 0) {
+        shed = larger(shed, current.shed(&leaving, false));
+    }
+    if arriving.iter().any(|price| *price > 0) {
+        fill = larger(fill, current.fill(&arriving, false));
+    }
+    let moves = total(&shed).max(total(&fill).saturating_sub(current.unowned.0));
+    Bound { shed, fill, moves }
+}
+
+/// Computes the bound for the tolerance curve, which omits departure and arrival prices.
+pub(super) fn fast(problem: &LoadInput<'_>, bands: &Bands) -> u32 {
+    let current = ShardLoads::new(problem, bands);
+    let total = |of: Vec<u32>| of.iter().sum::<u32>();
+    let (shed, fill) =
+        (total(current.shed(&vec![0; SLOT_COUNT], true)), total(current.fill(&vec![0; SLOT_COUNT], true)));
+    shed.max(total(lagrangian::charges(&current))).max(fill.saturating_sub(current.unowned.0))
+}
+
+impl<'a> ShardLoads<'a> {
+    pub fn new(problem: &'a LoadInput<'a>, bands: &'a Bands) -> Self {
+        let shards = problem.weights.len();
+        let owner: Vec<Option<usize>> = (0..SLOT_COUNT).map(|slot| problem.owner(slot)).collect();
+        let (mut load, mut count, mut pinned) = (vec![0; shards], vec![0; shards], vec![0; shards]);
+        let mut unowned = (0, 0);
+        for slot in 0..SLOT_COUNT {
+            if let Some(owner) = owner[slot] {
+                load[owner] += problem.loads[slot];
+                count[owner] += 1;
+                pinned[owner] += u32::from(!problem.movable[slot]);
+            } else {
+                unowned = (unowned.0 + 1, unowned.1 + problem.loads[slot]);
+            }
+        }
+        Self { problem, bands, owner, load, count, pinned, unowned }
+    }
+
+    pub fn shards(&self) -> std::ops::Range<usize> {
+        0..self.load.len()
+    }
+
+    fn capacity(&self, shard: usize) -> u64 {
+        self.bands.hi[shard].saturating_sub(self.load[shard])
+    }
+
+    fn spare_load(&self, shard: usize) -> u64 {
+        self.load[shard].saturating_sub(self.bands.lo[shard])
+    }
+
+    fn excess(&self, shard: usize) -> u64 {
+        self.load[shard].saturating_sub(self.bands.hi[shard])
+    }
+
+    fn deficit(&self, shard: usize) -> u64 {
+        self.bands.lo[shard].saturating_sub(self.load[shard])
+    }
+
+    fn is_draining(&self, shard: usize) -> bool {
+        self.problem.input.shards[shard].state == ShardState::Draining
+    }
+
+    /// Returns the shard's minimum and maximum slot count.
+    fn counts(&self, shard: usize) -> (u32, u32) {
+        let Input { shards, .. } = self.problem.input;
+        let pins = self.pinned[shard];
+        let least = shards[shard].min_slots.map_or(0, u32::from).max(pins);
+        match (self.is_draining(shard), self.problem.weights[shard]) {
+            (true, _) => (pins, pins),
+            (false, 0) => (least, least),
+            (false, _) => (least, shards[shard].max_slots.map_or(16384, u32::from)),
+        }
+    }
+
+    /// Returns each shard's movable slots by descending load.
+    pub fn leaving(&self) -> Vec<Vec<usize>> {
+        let mut of = vec![Vec::new(); self.load.len()];
+        for &slot in &self.problem.hottest {
+            if let Some(owner) = self.owner[slot] {
+                of[owner].push(slot);
+            }
+        }
+        of
+    }
+
+    /// Splits a slot's load into `price + 1` equal parts, rounded up.
+    fn parts(&self, slot: usize, price: usize) -> impl Iterator<Item = u64> + use<> {
+        let load = self.problem.loads[slot];
+        let parts = if load == 0 { 0 } else { price + 1 };
+        (0..parts).map(move |_| load.div_ceil(price as u64 + 1))
+    }
+
+    fn parts_of(&self, slots: &[usize], prices: &[usize]) -> Vec<u64> {
+        let mut parts: Vec<u64> = slots.iter().flat_map(|&slot| self.parts(slot, prices[slot])).collect();
+        parts.sort_by(|a, b| b.cmp(a));
+        parts
+    }
+
+    /// Prices each slot at the fewest parts that any receiver must shed to fit it, beyond the parts that the receiver's
+    /// own excess requires.
+    fn prices_to_leave(&self, old: &[usize]) -> Vec<usize> {
+        let leaving = self.leaving();
+        let mut receivers: Vec<usize> = self.shards().filter(|&i| self.problem.weights[i] > 0).collect();
+        receivers.sort_by_key(|&receiver| std::cmp::Reverse(self.capacity(receiver)));
+        let most = receivers.iter().map(|&receiver| leaving[receiver].len()).max().unwrap_or(0);
+        let most = most.clamp(PRICE_MAX, LEAVING_PRICE_MAX);
+        let sums = |&receiver: &usize| {
+            let parts = self.parts_of(&leaving[receiver], old);
+            let mut sum = 0;
+            let sums: Vec<u64> = parts.into_iter().map(|part| (sum, sum += part).0 + part).collect();
+            let excess = self.excess(receiver);
+            let forced = if excess == 0 { 0 } else { sums.partition_point(|sum| *sum < excess) + 1 };
+            (sums, forced)
+        };
+        let sums: Vec<(Vec<u64>, usize)> = receivers.iter().map(sums).collect();
+        let mut prices = old.to_vec();
+        for &slot in leaving.iter().flatten().filter(|&&slot| self.problem.loads[slot] > 0 && !receivers.is_empty()) {
+            let mut least = most;
+            for (receiver, (sums, forced)) in
+                receivers.iter().zip(&sums).filter(|(receiver, _)| self.owner[slot] != Some(**receiver))
+            {
+                let load = self.problem.loads[slot] + self.excess(*receiver);
+                let Some(above) = load.checked_sub(self.capacity(*receiver)) else {
+                    least = 0;
+                    break;
+                };
+                let impossible = above > sums.last().copied().unwrap_or(0);
+                let given = sums.partition_point(|sum| *sum <= above);
+                least = least.min(if impossible { most } else { given.saturating_sub(*forced) });
+                if least == 0 {
+                    break;
+                }
+            }
+            prices[slot] = prices[slot].max(least);
+        }
+        prices
+    }
+
+    /// Prices each slot whose departure leaves its owner below the band. The price is the number of largest parts that
+    /// fit into the gap, beyond the parts that the owner's existing deficit requires.
+    fn prices_to_arrive(&self, old: &[usize]) -> Vec<usize> {
+        let parts = self.arriving(old);
+        let mut prices = old.to_vec();
+        for &slot in &self.problem.hottest {
+            let gap =
+                |owner: usize| self.problem.loads[slot].checked_sub(self.spare_load(owner)).filter(|gap| *gap > 0);
+            let Some((owner, gap)) = self.owner[slot].and_then(|owner| Some((owner, gap(owner)?))) else {
+                continue;
+            };
+            let (deficit, mut covered) = (self.deficit(owner), 0);
+            let (mut sum, mut count) = (0, 0);
+            for part in self.for_shard(&parts, owner) {
+                if covered < deficit {
+                    covered += part;
+                    continue;
+                }
+                sum += part;
+                if covered - deficit + sum > gap || count == PRICE_MAX {
+                    break;
+                }
+                count += 1;
+            }
+            prices[slot] = prices[slot].max(count);
+        }
+        prices
+    }
+
+    fn arriving(&self, prices: &[usize]) -> Vec<(u64, usize)> {
+        let slots = self.problem.hottest.iter();
+        let mut parts: Vec<(u64, usize)> =
+            slots.flat_map(|&slot| self.parts(slot, prices[slot]).map(move |part| (part, slot))).collect();
+        parts.sort_by_key(|(part, _)| std::cmp::Reverse(*part));
+        parts
+    }
+
+    /// Returns the parts that `shard` could receive from other owners.
+    fn for_shard<'b>(&'b self, parts: &'b [(u64, usize)], shard: usize) -> impl Iterator<Item = u64> + 'b {
+        parts.iter().filter(move |(_, slot)| self.owner[*slot] != Some(shard)).map(|(part, _)| *part)
+    }
+
+    fn shed(&self, prices: &[usize], counts: bool) -> Vec<u32> {
+        let leaving = self.leaving();
+        let total_deficit: u64 = self.shards().map(|i| self.deficit(i)).sum();
+        let at_price = |&slot: &usize| PricedSlot { load: self.problem.loads[slot], price: prices[slot] };
+        let mut offers: Vec<usize> = leaving.iter().flatten().copied().filter(|&slot| prices[slot] > 0).collect();
+        large_slots::sort_by_price_density(&mut offers, at_price);
+        let large_slot_charge = |i: usize| {
+            let slots: Vec<PricedSlot> = leaving[i].iter().map(at_price).collect();
+            let others = offers.iter().filter(|&&slot| self.owner[slot] != Some(i)).map(at_price);
+            let donor = Donor { excess: self.excess(i), slots: &slots, offers: &others.collect::<Vec<_>>() };
+            large_slots::least(&donor, |rest| self.parts_of(&leaving[i][leaving[i].len() - rest.len()..], prices))
+        };
+        let demand = |i: usize| {
+            let all: usize = leaving[i].iter().map(|&slot| prices[slot] + 1).sum();
+            let least = match (counts, self.is_draining(i)) {
+                (true, _) => self.count[i].saturating_sub(self.counts(i).1),
+                (false, true) => u32::try_from(all).expect("at most 2001 parts of 16384 slots"),
+                (false, false) => large_slot_charge(i),
+            };
+            let own = self.excess(i);
+            Demand { least, own, most: self.spare_load(i), parts: self.parts_of(&leaving[i], prices) }
+        };
+        fewest(&self.shards().map(demand).collect::<Vec<_>>(), total_deficit.saturating_sub(self.unowned.1))
+    }
+
+    fn fill(&self, prices: &[usize], counts: bool) -> Vec<u32> {
+        let all = self.arriving(prices);
+        let above: u64 = self.shards().map(|i| self.excess(i)).sum();
+        let demand = |i: usize| {
+            let least = if counts { self.counts(i).0.saturating_sub(self.count[i]) } else { 0 };
+            let (own, most) = (self.deficit(i), self.capacity(i));
+            // `fewest` never reads past this prefix.
+            let (mut sum, mut count) = (0, 0);
+            let wanted = |part: &u64| {
+                let more = sum < most.max(own) || count < least;
+                (sum, count) = (sum + part, count + 1);
+                more
+            };
+            Demand { least, own, most, parts: self.for_shard(&all, i).take_while(wanted).collect() }
+        };
+        fewest(&self.shards().map(demand).collect::<Vec<_>>(), above + self.unowned.1)
+    }
+}
+
+/// One shard's covering constraint: at least `least` parts totalling at least `own`. At most `most` of that total
+/// counts toward the shared demand.
+struct Demand {
+    least: u32,
+    own: u64,
+    most: u64,
+    parts: Vec<u64>,
+}
+
+/// Satisfies each shard's own constraint, then greedily adds the largest gains until `need` is covered.
+fn fewest(demands: &[Demand], need: u64) -> Vec<u32> {
+    let mut counts = Vec::with_capacity(demands.len());
+    let (mut covered, mut gains) = (0_u64, Vec::new());
+    for (shard, demand) in demands.iter().enumerate() {
+        let (mut sum, mut count) = (0_u64, 0_u32);
+        let mut rest = demand.parts.iter();
+        while (sum < demand.own || count < demand.least)
+            && let Some(part) = rest.next()
+        {
+            (sum, count) = (sum + part, count + 1);
+        }
+        covered += sum.min(demand.most);
+        counts.push(count.max(demand.least));
+        for part in rest {
+            let gain = (sum + part).min(demand.most) - sum.min(demand.most);
+            sum += part;
+            if gain == 0 {
+                break;
+            }
+            gains.push((gain, shard));
+        }
+    }
+    gains.sort_by(|a, b| b.0.cmp(&a.0).then(a.1.cmp(&b.1)));
+    for (gain, shard) in gains {
+        if covered >= need {
+            break;
+        }
+        covered += gain;
+        counts[shard] += 1;
+    }
+    counts
+}
