@@ -19,7 +19,10 @@ pub enum PlanError {
         needed_by: &'static str,
     },
     /// The statistics lack the required metric.
-    #[error("{needed_by} requires per-slot {}, but the statistics have no column {}", .metric.as_str(), .metric.as_str())]
+    #[error(
+        "{needed_by} requires per-slot {}, but the statistics have no column {}",
+        .metric.as_str(), .metric.as_str()
+    )]
     ColumnMissing {
         /// The required metric.
         metric: LoadMetric,

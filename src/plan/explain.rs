@@ -198,9 +198,9 @@ impl<'a> Explainer<'a> {
     /// Returns the hot slots, each with a description of its load.
     fn hot_slots(&self) -> impl Iterator<Item = (&'a HotSlot, String)> {
         self.plan.body.figures.load.iter().flat_map(|load| {
-            let (metric, asked) = (load.metric.as_str(), load.asked.percent());
+            let (metric, tolerance) = (load.metric.as_str(), load.asked.percent());
             let description = move |hot: &HotSlot| {
-                format!("{} {metric}, which exceeds every shard's band at {asked} % tolerance", hot.load)
+                format!("{} {metric}, which exceeds every shard's band at {tolerance} % tolerance", hot.load)
             };
             load.hot.iter().map(move |hot| (hot, description(hot)))
         })
@@ -406,43 +406,7 @@ impl<'a> Explainer<'a> {
             summary.slots, summary.lower_bound, certificate.surplus, certificate.deficit, certificate.unassigned
         )
     }
-}
 
-/// With hot slots, the bound applies only to plans that place them on the same shards.
-fn hot_slot_qualifier(load: Option<&LoadFigures>) -> &'static str {
-    if load.is_some_and(|load| !load.hot.is_empty()) { " with the same hot slot placement" } else { "" }
-}
-
-pub(super) fn no_load_message(load: &LoadFigures) -> String {
-    format!("the statistics report 0 {} for every slot", load.metric.as_str())
-}
-
-fn constraints(change: &ShardChange) -> String {
-    let bounds = &change.bounds;
-    let pinned: usize = bounds.pinned.iter().map(|range| range.count()).sum();
-    let limits = [
-        bounds.min_slots.map(|least| format!("min_slots {least}")),
-        bounds.max_slots.map(|most| format!("max_slots {most}")),
-        (pinned > 0).then(|| format!("{pinned} pinned slots")),
-    ];
-    let limits: Vec<String> = limits.into_iter().flatten().collect();
-    if limits.is_empty() { String::new() } else { format!("; it is constrained by {}", limits.join(", ")) }
-}
-
-fn goal(goal: Goal) -> String {
-    match goal {
-        Goal::Balance { tolerance: Tolerance(0) } => "exact balance".to_owned(),
-        Goal::Balance { tolerance } => format!("balance within {} %", tolerance.percent()),
-        Goal::BalanceAbove { trigger } => format!("balance above {} %", trigger.percent()),
-        Goal::DrainOnly => "drain_only".to_owned(),
-        Goal::Budget { max_moves } => format!("these counts (the best reachable in {max_moves} moves)"),
-        Goal::BalanceLoad { metric, tolerance } => {
-            format!("balance of {} within {} %", metric.as_str(), tolerance.percent())
-        }
-    }
-}
-
-impl Explainer<'_> {
     /// Explains why a shard gives or receives more slots than its own band requires.
     fn extra_moves(&self, change: &ShardChange) -> Option<String> {
         if self.plan.reverts.is_none()
@@ -497,5 +461,39 @@ impl Explainer<'_> {
         } else {
             format!("it is within its band, but compensates for the min_slots or max_slots of {}", bound.join(", "))
         })
+    }
+}
+
+/// With hot slots, the bound applies only to plans that place them on the same shards.
+fn hot_slot_qualifier(load: Option<&LoadFigures>) -> &'static str {
+    if load.is_some_and(|load| !load.hot.is_empty()) { " with the same hot slot placement" } else { "" }
+}
+
+pub(super) fn no_load_message(load: &LoadFigures) -> String {
+    format!("the statistics report 0 {} for every slot", load.metric.as_str())
+}
+
+fn constraints(change: &ShardChange) -> String {
+    let bounds = &change.bounds;
+    let pinned: usize = bounds.pinned.iter().map(|range| range.count()).sum();
+    let limits = [
+        bounds.min_slots.map(|least| format!("min_slots {least}")),
+        bounds.max_slots.map(|most| format!("max_slots {most}")),
+        (pinned > 0).then(|| format!("{pinned} pinned slots")),
+    ];
+    let limits: Vec<String> = limits.into_iter().flatten().collect();
+    if limits.is_empty() { String::new() } else { format!("; it is constrained by {}", limits.join(", ")) }
+}
+
+fn goal(goal: Goal) -> String {
+    match goal {
+        Goal::Balance { tolerance: Tolerance(0) } => "exact balance".to_owned(),
+        Goal::Balance { tolerance } => format!("balance within {} %", tolerance.percent()),
+        Goal::BalanceAbove { trigger } => format!("balance above {} %", trigger.percent()),
+        Goal::DrainOnly => "drain_only".to_owned(),
+        Goal::Budget { max_moves } => format!("these counts (the best reachable in {max_moves} moves)"),
+        Goal::BalanceLoad { metric, tolerance } => {
+            format!("balance of {} within {} %", metric.as_str(), tolerance.percent())
+        }
     }
 }

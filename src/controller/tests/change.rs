@@ -96,7 +96,7 @@ async fn an_empty_plan_says_why() {
     let log = stage.local.log().len();
     let changed = stage.change(Vec::new(), balance()).await.unwrap();
     assert!(changed.plan.is_none() && changed.receipt.is_none());
-    assert_eq!(changed.empty_because.as_deref(), Some("every shard owns its exact share already"));
+    assert_eq!(changed.empty_because.as_deref(), Some("every shard already owns its exact share"));
     assert_eq!(stage.local.log().len(), log);
     let replica = Change::AddNode { node: node("node-r", 7400), place: Place::ReplicaOf { shard: id("a") } };
     let changed = stage.change(vec![replica], balance()).await.unwrap();

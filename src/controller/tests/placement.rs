@@ -50,7 +50,7 @@ async fn copies_are_placed_over_zones_with_the_fewest_changes_and_a_revert_bring
     }
     let again = stage.change(Vec::new(), one_replica()).await.unwrap();
     assert_eq!(
-        Some("every shard owns its exact share already, and every copy is where it is asked for"),
+        Some("every shard already owns its exact share, and every copy is where it is asked for"),
         again.empty_because.as_deref()
     );
     let revert = Propose { reverts: Some(record.plan.id.clone()), ..balance() };

@@ -110,7 +110,7 @@ async fn a_slot_is_explained() {
             "it is pinned there: no plan moves it while the shard owns it".to_owned(),
             format!("plan {} is proposed:", plan.id),
             "slot 3 stays with a".to_owned(),
-            "it is pinned: no plan moves it while a owns it".to_owned()
+            "the slot is pinned to a, so plans do not move it".to_owned()
         ]
     );
     let moved = plan.body.moved_slots().iter().next().unwrap();
@@ -124,7 +124,8 @@ async fn a_slot_is_explained() {
     let given: usize = given.sum();
     let before = stage.cluster().table.count_of(owner.as_ref().unwrap()) as usize;
     let (owner, kept) = (owner.unwrap(), before - given);
-    let expected = format!("{owner} keeps {kept} of its {before} slots; which ones go is chosen for few ranges");
+    let expected =
+        format!("{owner} keeps {kept} of its {before} slots; the slots to move are selected to minimize ranges");
     assert!(given > 0 && said[2].starts_with(&expected), "{said:#?}");
     let of_shard = stage.controller.explain_plan(&main(), &plan.id, &Subject::Shard(id("d"))).unwrap();
     assert_eq!("d has weight 1: its share is 4096 of 16384 slots, its band 4096..=4096", of_shard[0]);
@@ -147,7 +148,7 @@ async fn a_finished_plan_is_explained_by_its_own_time() {
     let explain =
         |plan: &PlanId, slot| stage.controller.explain_plan(&main(), plan, &Subject::Slot(Slot::at(slot))).unwrap();
     let said = explain(&plans[1], 5000);
-    let home = "this slot and not another: b owned it before, and taking it back costs no move more";
+    let home = "this slot was selected because b previously owned it and returning it adds no move";
     assert!(said.iter().any(|sentence| sentence == home), "{said:#?}");
     let said = explain(&plans[0], 0);
     assert_eq!("slot 0 stays with a", said[0]);

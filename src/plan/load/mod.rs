@@ -92,7 +92,7 @@ fn check_unweighted_shards(indexed: &IndexedInput<'_>) -> Result<(), PlanError> 
 fn figures(
     indexed: &IndexedInput<'_>,
     metric: LoadMetric,
-    [asked, floor]: [Tolerance; 2],
+    [tolerance, floor]: [Tolerance; 2],
     loads: &[u64],
     bands: &LoadBands,
     bound: &Bound,
@@ -116,7 +116,7 @@ fn figures(
     let mut figures = LoadFigures {
         metric,
         total: loads.iter().sum(),
-        asked,
+        asked: tolerance,
         before: bands.farthest(before).0,
         reached,
         floor,
@@ -126,21 +126,21 @@ fn figures(
         shards: (0..indexed.shards.len()).map(shard).collect(),
     };
     // Compare with the unclamped shares, because pins and hot slots may have shifted the bands.
-    if reached > asked {
+    if reached > tolerance {
         figures.unreached = Some(unreached_reason(indexed, &figures, farthest));
     }
     figures
 }
 
 fn unreached_reason(indexed: &IndexedInput<'_>, figures: &LoadFigures, farthest: usize) -> String {
-    let (metric, asked, floor) = (figures.metric.as_str(), figures.asked.percent(), figures.floor.percent());
+    let (metric, tolerance, floor) = (figures.metric.as_str(), figures.asked.percent(), figures.floor.percent());
     if let Some(hot) = figures.hot.first() {
         let more = match figures.hot.len() {
             1 => String::new(),
             count => format!(" ({count} slots exceed a band)"),
         };
         return format!(
-            "slot {} alone has {} of {} {metric}, which exceeds every shard's band at {asked} % tolerance{more}; no \
+            "slot {} alone has {} of {} {metric}, which exceeds every shard's band at {tolerance} % tolerance{more}; no \
              assignment can reach a tolerance below {floor} %; read the slot's keys from replicas or split its \
              hottest key",
             hot.slot, hot.load, figures.total
@@ -156,7 +156,7 @@ fn unreached_reason(indexed: &IndexedInput<'_>, figures: &LoadFigures, farthest:
         );
     }
     format!(
-        "the planner found no assignment within {asked} %: the slots are too few or too unequal, or min_slots and \
+        "the planner found no assignment within {tolerance} %: the slots are too few or too unequal, or min_slots and \
          max_slots are too restrictive; the least balanced shard, {shard}, ends {reached} % from its share"
     )
 }

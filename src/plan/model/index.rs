@@ -1,7 +1,6 @@
 //! Validates the planner's input and converts it to arrays indexed by shard or slot.
 
-use super::feasibility;
-use super::feasibility::feasible_bounds;
+use super::feasibility::{complete_remedies, feasible_bounds};
 use super::quota::{Bounds, Shares, water_fill};
 use crate::domain::{
     LoadMetric, SLOT_COUNT, Shard, ShardId, ShardState, Slot, SlotSet, Statistics, UNASSIGNED, owner_runs,
@@ -62,7 +61,7 @@ impl<'a> IndexedInput<'a> {
         }
         let total = u32::try_from(SLOT_COUNT).expect("16384");
         let bounds = feasible_bounds(input.shards, &pins_of)
-            .map_err(|error| feasibility::complete_remedies(error, input.shards, &pins_of))?;
+            .map_err(|error| complete_remedies(error, input.shards, &pins_of))?;
         let shares = water_fill(&bounds, total);
         Ok(Self {
             shards: input.shards,

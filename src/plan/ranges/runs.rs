@@ -131,10 +131,10 @@ impl Runs {
             }
             return neighbour;
         }
-        self.insert_beside(run, side, old, count, owner)
+        self.insert_adjacent(run, side, old, count, owner)
     }
 
-    fn insert_beside(&mut self, run: u32, side: Side, old: Run, count: u32, owner: u16) -> u32 {
+    fn insert_adjacent(&mut self, run: u32, side: Side, old: Run, count: u32, owner: u16) -> u32 {
         let inserted = index(self.runs.len());
         let (first, prev, next) = match side {
             Side::Left => (old.first, old.prev, run),

@@ -87,7 +87,9 @@ proptest! {
         let shares = water_fill(&case.bounds, case.total);
         let growing: Vec<usize> = (0..case.bounds.len()).filter(|&i| case.bounds[i].weight > 0).collect();
         // All weights divide 60, so Σ t²·(60/w) is an integer.
-        let cost = |of: &dyn Fn(usize) -> i64| growing.iter().map(|&i| of(i).pow(2) * 60 / i64::from(case.bounds[i].weight)).sum::<i64>();
+        let cost = |of: &dyn Fn(usize) -> i64| {
+            growing.iter().map(|&i| of(i).pow(2) * 60 / i64::from(case.bounds[i].weight)).sum::<i64>()
+        };
         let best = cost(&|i| shares.nums[i]);
         for counts in compositions(case.total, case.counts.len()) {
             if counts.iter().zip(&case.bounds).all(|(t, b)| (b.lb..=b.ub).contains(t)) {
@@ -97,9 +99,13 @@ proptest! {
     }
 
     #[test]
-    fn targets_minimize_moves_then_deviation(case in small(), ppm in prop::sample::select(vec![0, 5_000, 100_000, 500_000, 1_000_000])) {
+    fn targets_minimize_moves_then_deviation(
+        case in small(),
+        ppm in prop::sample::select(vec![0, 5_000, 100_000, 500_000, 1_000_000]),
+    ) {
         let shares = water_fill(&case.bounds, case.total);
-        let bands = if ppm == 0 { Bands::exact(&shares) } else { Bands::tolerant(&shares, &case.bounds, Tolerance(ppm)) };
+        let bands =
+            if ppm == 0 { Bands::exact(&shares) } else { Bands::tolerant(&shares, &case.bounds, Tolerance(ppm)) };
         let targets = choose(&case.counts, &bands, &shares, case.unassigned(), case.total, |_| 0);
         let all: Vec<Vec<u32>> =
             compositions(case.total, case.counts.len()).into_iter().filter(|t| in_bands(&bands, t)).collect();
@@ -123,7 +129,9 @@ proptest! {
         let total = u32::try_from(owners.len()).unwrap();
         let count = |shard: u16| u32::try_from(owners.iter().filter(|&&o| o == shard).count()).unwrap();
         let pinned = |slot: usize| pins[slot] && owners[slot] < 3;
-        let pin_counts: Vec<u32> = (0..3).map(|shard| u32::try_from((0..owners.len()).filter(|&s| owners[s] == shard && pinned(s)).count()).unwrap()).collect();
+        let pin_counts: Vec<u32> = (0..3)
+            .map(|shard| u32::try_from((0..owners.len()).filter(|&s| owners[s] == shard && pinned(s)).count()).unwrap())
+            .collect();
         let mut targets = pin_counts.clone();
         let mut left = total - pin_counts.iter().sum::<u32>();
         for (target, more) in targets.iter_mut().zip(&shift) {
@@ -147,7 +155,14 @@ proptest! {
         }
         let ranges = |table: &[u16]| table.chunk_by(|a, b| a == b).count();
         let best = fewest_ranges(&owners, &pinned, &give, &take);
-        prop_assert!(ranges(&after) <= best + 1, "{:?} -> {:?}: {} ranges, {} are possible", owners, after, ranges(&after), best);
+        prop_assert!(
+            ranges(&after) <= best + 1,
+            "{:?} -> {:?}: {} ranges, {} are possible",
+            owners,
+            after,
+            ranges(&after),
+            best
+        );
     }
 
     #[test]

@@ -60,13 +60,20 @@ proptest! {
     ) {
         let sum: u32 = weights.iter().sum();
         let mut owned: Vec<i64> =
-            weights.iter().zip(&deviation).map(|(w, deviation)| (i64::from(16384 * w / sum) + deviation).max(0)).collect();
+            weights
+                .iter()
+                .zip(&deviation)
+                .map(|(w, deviation)| (i64::from(16384 * w / sum) + deviation).max(0))
+                .collect();
         // Adjust the largest shard so that the counts sum to 16384.
         let largest = (0..weights.len()).max_by_key(|&i| weights[i]).unwrap();
         owned[largest] += 16384 - owned.iter().sum::<i64>();
         let cluster = cluster(&weights, &owned);
         let is_exact = |counts: &[i64]| {
-            weights.iter().zip(counts).all(|(w, count)| (count * i64::from(sum) - 16384 * i64::from(*w)).abs() < i64::from(sum))
+            weights
+                .iter()
+                .zip(counts)
+                .all(|(w, count)| (count * i64::from(sum) - 16384 * i64::from(*w)).abs() < i64::from(sum))
         };
         for max_moves in 0..=5 {
             let states = reached(&owned, max_moves);
@@ -78,7 +85,15 @@ proptest! {
                 break;
             }
             let best = states.iter().map(|state| distance(&weights, state)).min().unwrap();
-            prop_assert_eq!(distance(&weights, &after), best, "{:?} {:?} after {}: {:?}", weights, owned, max_moves, after);
+            prop_assert_eq!(
+                distance(&weights, &after),
+                best,
+                "{:?} {:?} after {}: {:?}",
+                weights,
+                owned,
+                max_moves,
+                after
+            );
         }
     }
 
@@ -96,7 +111,8 @@ proptest! {
             indexed.lost[i] = state == 0;
             let lb = if state == 0 { 0 } else if state == 1 { lb.min(indexed.counts[i]) } else { lb };
             let weight = if state <= 1 { 0 } else { weight };
-            indexed.bounds[i] = Bounds { weight, lb, ub: if weight == 0 { lb } else { (lb + capacity).min(indexed.total) } };
+            indexed.bounds[i] =
+                Bounds { weight, lb, ub: if weight == 0 { lb } else { (lb + capacity).min(indexed.total) } };
         }
         let sum = |of: fn(&Bounds) -> u32| indexed.bounds.iter().map(of).sum::<u32>();
         prop_assume!(sum(|b| b.lb) <= indexed.total && indexed.total <= sum(|b| b.ub));
@@ -108,7 +124,9 @@ proptest! {
                 emptied.map(|i| state[i].saturating_sub(indexed.bounds[i].lb)).sum::<u32>()
             };
             let others = (0..4).filter(|&i| indexed.bounds[i].weight > 0 || state[i] < indexed.bounds[i].lb);
-            let square = |i: usize| indexed.shares.deviation(i, state[i]).pow(2) * 12 / i64::from(indexed.bounds[i].weight.max(1));
+            let square = |i: usize| {
+                indexed.shares.deviation(i, state[i]).pow(2) * 12 / i64::from(indexed.bounds[i].weight.max(1))
+            };
             (left(true), left(false), others.map(square).sum::<i64>())
         };
         let moves = |of: &[u32]| indexed.counts.iter().zip(of).map(|(c, t)| c.saturating_sub(*t)).sum::<u32>();

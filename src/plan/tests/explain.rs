@@ -331,10 +331,10 @@ fn explains_hot_slots_and_bounds_in_load_plan() {
     let hot = "the slot alone has 20000 ops, which exceeds every shard's band at 5 % tolerance: no shard has capacity \
         for it";
     assert_eq!(["slot 7000 stays with s-0001", hot], slot(&cluster, &plan, 7000)[..2]);
-    let beside = "its slot 7000 alone has 20000 ops, which exceeds every shard's band at 5 % tolerance: the shard keeps little \
-         other load";
+    let expected = "its slot 7000 alone has 20000 ops, which exceeds every shard's band at 5 % tolerance: \
+                    the shard keeps little other load";
     let lines = |shard| explain_shard(&plan, &id(shard)).unwrap();
-    assert_eq!((lines(1)[2].as_str(), lines(0).iter().any(|sentence| sentence.contains("7000"))), (beside, false));
+    assert_eq!((lines(1)[2].as_str(), lines(0).iter().any(|sentence| sentence.contains("7000"))), (expected, false));
     cluster.shards[0].min_slots = Some(6000);
     let plan = plan_with(&mut cluster, 2);
     assert_eq!(plan.body.shards[0].after, 6000);

@@ -236,11 +236,11 @@ fn revert_restores_the_original_table() {
     cluster.apply(&back);
     assert_eq!(cluster.table, before.table);
     // The revert fails after the source is removed.
-    let mut gone = before;
-    gone.apply(&body);
-    gone.table.remove_shard(&id(4)).unwrap();
-    gone.shards.remove(4);
-    let text = revert(&gone.input(), &body, &limits()).unwrap_err().to_string();
+    let mut without_source = before;
+    without_source.apply(&body);
+    without_source.table.remove_shard(&id(4)).unwrap();
+    without_source.shards.remove(4);
+    let text = revert(&without_source.input(), &body, &limits()).unwrap_err().to_string();
     assert!(text.contains("slots cannot be returned to s-0004, which is no longer in the cluster"), "{text}");
 }
 

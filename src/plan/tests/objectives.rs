@@ -112,8 +112,12 @@ proptest! {
         }
         let mut desired = TargetCounts::of(Goal::Balance { tolerance: Tolerance(ppm) }, &indexed).unwrap();
         let fewest = desired.bands.lower_bound(&indexed.counts, indexed.unassigned).moves;
-        let returned = |after: &[u16]| (0..owners.len()).filter(|&s| after[s] != owners[s] && previous_owner[s] == Some(after[s])).count();
-        let moved = |after: &[u16]| (0..owners.len()).filter(|&s| after[s] != owners[s] && owners[s] != indexed.no_owner).count();
+        let returned = |after: &[u16]| {
+            (0..owners.len()).filter(|&s| after[s] != owners[s] && previous_owner[s] == Some(after[s])).count()
+        };
+        let moved = |after: &[u16]| {
+            (0..owners.len()).filter(|&s| after[s] != owners[s] && owners[s] != indexed.no_owner).count()
+        };
         let within = |after: &[u16]| (0..3_u16).all(|shard| {
             let count = u32::try_from(after.iter().filter(|owner| **owner == shard).count()).unwrap();
             (desired.bands.lo[usize::from(shard)]..=desired.bands.hi[usize::from(shard)]).contains(&count)
@@ -122,7 +126,8 @@ proptest! {
         let all = (0..choices).map(|mut choice| -> Vec<u16> {
             owners.iter().map(|_| { let owner = u16::try_from(choice % 3).unwrap(); choice /= 3; owner }).collect()
         });
-        let best = all.filter(|after| within(after) && moved(after) == fewest as usize).map(|after| returned(&after)).max();
+        let best =
+            all.filter(|after| within(after) && moved(after) == fewest as usize).map(|after| returned(&after)).max();
         let bands = desired.bands.clone();
         match affinity::owners(&indexed, &mut desired, &history) {
             None => prop_assert_eq!(best, Some(0)),
@@ -143,7 +148,9 @@ proptest! {
         let owners: Vec<u16> = owners;
         let shards = shards(&weights);
         let indexed = indexed(&shards, &owners, SlotSet::new());
-        let cost = |of: &[u32]| (0..3).map(|i| indexed.shares.deviation(i, of[i]).pow(2) * 12 / i64::from(weights[i])).sum::<i64>();
+        let cost = |of: &[u32]| {
+            (0..3).map(|i| indexed.shares.deviation(i, of[i]).pow(2) * 12 / i64::from(weights[i])).sum::<i64>()
+        };
         let moves = |of: &[u32]| indexed.counts.iter().zip(of).map(|(c, t)| c.saturating_sub(*t)).sum::<u32>();
         let all = counts(12, 3);
         let mut before: Option<Vec<u32>> = None;

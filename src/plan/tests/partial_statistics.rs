@@ -23,11 +23,11 @@ fn warning(cluster: &Cluster, body: &PlanBody) -> Option<String> {
 
 #[test]
 fn incomplete_statistics_omit_totals() {
-    let whole = halves(|_| true);
-    let body = whole.plan(BALANCE);
+    let complete = halves(|_| true);
+    let body = complete.plan(BALANCE);
     assert_eq!((body.summary.keys_est, body.summary.bytes_est), (Some(8192 * 3), Some(8192 * 5)));
     assert_eq!(body.figures.costs.unwrap().chosen.bytes, 8192 * 5);
-    assert_eq!(warning(&whole, &body), None);
+    assert_eq!(warning(&complete, &body), None);
 
     let every_other = halves(|slot| slot.index() % 2 == 0);
     let partial = every_other.plan(BALANCE);

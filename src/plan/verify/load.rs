@@ -317,12 +317,78 @@ impl<'a> LoadInput<'a> {
 }
 
 /// Each shard's load and slot count before any further move.
-pub(super) struct ShardLoads<'a> {
-    pub problem: &'a LoadInput<'a>,
-    pub bands: &'a Bands,
+struct ShardLoads<'a> {
+    problem: &'a LoadInput<'a>,
+    bands: &'a Bands,
     owner: Vec<Option<usize>>,
-    pub load: Vec<u64>,
+    load: Vec<u64>,
     count: Vec<u32>,
     pinned: Vec<u32>,
     unowned: (u32, u64),
+}
+
+impl<'a> ShardLoads<'a> {
+    fn new(problem: &'a LoadInput<'a>, bands: &'a Bands) -> Self {
+        let shards = problem.weights.len();
+        let owner: Vec<Option<usize>> = (0..SLOT_COUNT).map(|slot| problem.owner(slot)).collect();
+        let (mut load, mut count, mut pinned) = (vec![0; shards], vec![0; shards], vec![0; shards]);
+        let mut unowned = (0, 0);
+        for slot in 0..SLOT_COUNT {
+            if let Some(owner) = owner[slot] {
+                load[owner] += problem.loads[slot];
+                count[owner] += 1;
+                pinned[owner] += u32::from(!problem.movable[slot]);
+            } else {
+                unowned = (unowned.0 + 1, unowned.1 + problem.loads[slot]);
+            }
+        }
+        Self { problem, bands, owner, load, count, pinned, unowned }
+    }
+
+    fn shards(&self) -> std::ops::Range<usize> {
+        0..self.load.len()
+    }
+
+    fn capacity(&self, shard: usize) -> u64 {
+        self.bands.hi[shard].saturating_sub(self.load[shard])
+    }
+
+    fn spare_load(&self, shard: usize) -> u64 {
+        self.load[shard].saturating_sub(self.bands.lo[shard])
+    }
+
+    fn excess(&self, shard: usize) -> u64 {
+        self.load[shard].saturating_sub(self.bands.hi[shard])
+    }
+
+    fn deficit(&self, shard: usize) -> u64 {
+        self.bands.lo[shard].saturating_sub(self.load[shard])
+    }
+
+    fn is_draining(&self, shard: usize) -> bool {
+        self.problem.input.shards[shard].state == ShardState::Draining
+    }
+
+    /// Returns the shard's minimum and maximum slot count.
+    fn counts(&self, shard: usize) -> (u32, u32) {
+        let Input { shards, .. } = self.problem.input;
+        let pins = self.pinned[shard];
+        let least = shards[shard].min_slots.map_or(0, u32::from).max(pins);
+        match (self.is_draining(shard), self.problem.weights[shard]) {
+            (true, _) => (pins, pins),
+            (false, 0) => (least, least),
+            (false, _) => (least, shards[shard].max_slots.map_or(16384, u32::from)),
+        }
+    }
+
+    /// Returns each shard's movable slots by descending load.
+    fn leaving(&self) -> Vec<Vec<usize>> {
+        let mut of = vec![Vec::new(); self.load.len()];
+        for &slot in &self.problem.hottest {
+            if let Some(owner) = self.owner[slot] {
+                of[owner].push(slot);
+            }
+        }
+        of
+    }
 }

@@ -50,7 +50,7 @@ fn a_placement_is_planned_shown_and_checked() {
     std::fs::write(&file, damaged).unwrap();
     let checked = run(&["plan", "check", file.to_str().unwrap(), "--nodes", &path]);
     assert_eq!(checked.code, 1, "{}", checked.stdout);
-    assert!(checked.stdout.contains("placement: lower_bound: the plan says 1, but it is 2"), "{}", checked.stdout);
+    assert!(checked.stdout.contains("placement: lower_bound: the plan has 1, expected 2"), "{}", checked.stdout);
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn a_placement_that_cannot_be_is_refused_by_name() {
     let said = hosts.stdout.split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(said.contains("every copy is where it is asked for"), "{}", hosts.stdout);
     let few = run(&["plan", "create", "--offline", &path, "--replicas", "4", "--spread", "host"]);
-    assert!(few.stderr.contains("5 copies of a shard need as many hosts"), "{}", few.stderr);
+    assert!(few.stderr.contains("5 nodes per shard require as many hosts"), "{}", few.stderr);
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn a_plan_from_a_file_is_explained_within_the_screen() {
     let lines: Vec<&str> = said.stdout.lines().collect();
     assert!(lines[0].starts_with("slot 4000 moves from shard-b to shard-e in action a-"), "{lines:#?}");
     assert_eq!("  shard-b owns 4257 slots, 980 above its band 3276..=3277, and gives 980", lines[1]);
-    assert_eq!("  shard-e owns 0 slots, 3276 below its band 3276..=3277, and takes 3276", lines[2]);
+    assert_eq!("  shard-e owns 0 slots, 3276 below its band 3276..=3277, and receives 3276", lines[2]);
     assert!(lines.iter().all(|line| line.chars().count() <= 94), "{lines:#?}");
 
     let shard = run(&[&create[..], &["--explain-shard", "shard-e", "-o", "json"]].concat());

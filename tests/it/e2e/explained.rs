@@ -46,10 +46,10 @@ async fn plans_by_load_and_by_bytes_are_explained_in_the_same_words_everywhere()
     assert!(said[0].starts_with(&format!("slot {moved} moves from {FIRST} to ")), "{said:#?}");
     let has = format!("{FIRST} has 64510 ops, 6018 above its band 57335..=58492, and gives ");
     assert!(said[1].starts_with(&has), "{said:#?}");
-    assert!(said.contains(&format!("this slot and not another of {FIRST}: chosen by its ops")), "{said:#?}");
+    assert!(said.contains(&format!("this slot of {FIRST} was selected by ops")), "{said:#?}");
     let bound = said.last().unwrap();
     let slots = plan["summary"]["slots"].as_u64().unwrap();
-    assert!(bound.starts_with(&format!("{slots} slots move in all; no plan for ")), "{said:#?}");
+    assert!(bound.starts_with(&format!("{slots} slots move in total; no plan for ")), "{said:#?}");
     let said = because(m, id, "shard", LAST).await;
     assert_eq!(said[0], format!("{LAST} has weight 1: its band is 57335..=58492 of 173740 ops"));
     let said = because(m, id, "slot", "16383").await;
@@ -71,11 +71,11 @@ async fn plans_by_load_and_by_bytes_are_explained_in_the_same_words_everywhere()
     let said = because(m, id, "slot", "3").await;
     assert!(said[0].starts_with(&format!("slot 3 moves from {FIRST} to new-1 in action a-")), "{said:#?}");
     // 4096 slots, ten of them with one byte.
-    let why = format!("this slot and not another of {FIRST}: chosen for few bytes (408610 move in all)");
+    let why = format!("this slot of {FIRST} was selected to minimize bytes moved (408610 in total)");
     assert!(said.contains(&why), "{said:#?}");
     let said = because(m, id, "shard", "new-1").await;
     assert_eq!(said[0], "new-1 has weight 1: its share is 4096 of 16384 slots, its band 4096..=4096");
-    assert!(said[1].ends_with("and takes 4096"), "{said:#?}");
+    assert!(said[1].ends_with("and receives 4096"), "{said:#?}");
 
     for query in ["", "?slot=16384", "?slot=3&shard=new-1", "?slot=03", "?slot=-1", "?slot=3&slot=4", "?shard="] {
         let answer = m.get(&format!("{CLUSTER}/plans/{id}/explain{query}")).await;

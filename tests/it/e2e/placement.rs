@@ -45,7 +45,7 @@ async fn copies_come_into_different_zones_and_primaries_onto_different_hosts() {
     let refused = m.cli(&["plan", "create", "--replicas", "3"]);
     assert_eq!(refused.status.code(), Some(2));
     let refused = String::from_utf8(refused.stderr).unwrap();
-    assert!(refused.contains("4 copies of a shard need as many hosts, and the active nodes are on 3"), "{refused}");
+    assert!(refused.contains("4 nodes per shard require as many hosts, but the active nodes are on 3"), "{refused}");
     let plan = told(m, &create)["plan"].clone();
     let placement = &plan["placement"];
     assert_eq!((&placement["changes"], &placement["failovers"]), (&json!(2), &json!(1)), "{placement}");
@@ -62,12 +62,12 @@ async fn copies_come_into_different_zones_and_primaries_onto_different_hosts() {
     let path = format!("{CLUSTER}/plans/{id_of}/explain?shard={shard}");
     let because = m.get(&path).await.expect(200)["because"].clone();
     let because: Vec<&str> = because.as_array().unwrap().iter().map(|said| said.as_str().unwrap()).collect();
-    let bound = "2 nodes change shard and 1 shards fail over in all; no placement of 1 replicas apart by zone changes \
+    let bound = "2 nodes change shard and 1 shards fail over in total; no placement of 1 replicas spread by zone changes \
                  fewer than 2 nodes";
     assert!(because.contains(&bound), "{because:#?}");
     assert!(because.iter().any(|said| said.contains("becomes a replica of") && said.contains(&shard)), "{because:#?}");
     let said = m.cli_ok(&["plan", "show", id_of, "--shard", &shard]);
-    assert!(said.contains("2 nodes change shard and 1 shards fail over in all"), "{said}");
+    assert!(said.contains("2 nodes change shard and 1 shards fail over in total"), "{said}");
 
     review_and_carry_out(m, &plan);
     let topology = topology(m).await;

@@ -26,7 +26,7 @@ async fn a_primary_with_a_replica_is_drained_by_a_promotion_and_no_slot_moves() 
     let promotion = (&actions[0]["kind"], &actions[0]["from"], &actions[0]["to"]);
     assert_eq!(promotion, (&json!("promote"), &json!(primary), &json!(replica)));
     let said = member.cli_ok(&["plan", "show", plan["id"].as_str().unwrap(), "--shard", &primary, "-o", "wide"]);
-    assert!(said.contains("becomes the primary of") && said.contains("no slot moves for that"), "{said}");
+    assert!(said.contains("becomes the primary of") && said.contains("this moves no slots"), "{said}");
 
     review_and_carry_out(member, &plan);
     stage.cluster.until_agreed();

@@ -484,11 +484,11 @@ impl Candidate {
 
     /// Returns the cost of covering `load` with the slots whose prefix sums are `sums`.
     fn count(&self, sums: &[u64], load: u64) -> i64 {
-        let whole = sums.partition_point(|sum| *sum < load) - 1;
-        let slot = sums.get(whole + 1).map_or(self.grain, |sum| sum - sums[whole]);
-        let part = (load - sums[whole]).saturating_mul(MOVE.unsigned_abs()) / slot;
+        let full_slots = sums.partition_point(|sum| *sum < load) - 1;
+        let slot = sums.get(full_slots + 1).map_or(self.grain, |sum| sum - sums[full_slots]);
+        let part = (load - sums[full_slots]).saturating_mul(MOVE.unsigned_abs()) / slot;
         OUT_OF_BAND_PENALTY
-            + MOVE * i64::try_from(whole).expect("at most 16384")
+            + MOVE * i64::try_from(full_slots).expect("at most 16384")
             + i64::try_from(part.min(PART_MAX)).expect("PART_MAX fits in i64")
     }
 

@@ -87,7 +87,12 @@ proptest! {
             for (shard, in_sync) in in_sync.iter_mut().enumerate() {
                 let leave = wave.iter().filter(|(node, _)| origin(*node) == shard).count();
                 if leave > 0 && leave == *in_sync && to_come(shard) > 0 {
-                    prop_assert_eq!(at + 1, waves.len(), "shard {} loses its last replica before the final wave", shard);
+                    prop_assert_eq!(
+                        at + 1,
+                        waves.len(),
+                        "shard {} loses its last replica before the final wave",
+                        shard
+                    );
                     prop_assert_eq!((leave, to_come(shard)), (1, 1), "shard {} is not in a cycle", shard);
                 }
                 *in_sync -= leave;

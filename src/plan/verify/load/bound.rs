@@ -3,8 +3,7 @@
 
 use super::large_slots::{Donor, PricedSlot};
 use super::{Bands, LoadInput, ShardLoads, lagrangian, large_slots};
-use crate::domain::{SLOT_COUNT, ShardState};
-use crate::plan::verify::Input;
+use crate::domain::SLOT_COUNT;
 
 /// Caps arrival prices. Departure prices are capped at the largest movable slot count of any receiver, clamped to
 /// `PRICE_MAX..=LEAVING_PRICE_MAX`.
@@ -50,71 +49,7 @@ pub(super) fn fast(problem: &LoadInput<'_>, bands: &Bands) -> u32 {
     shed.max(total(lagrangian::charges(&current))).max(fill.saturating_sub(current.unowned.0))
 }
 
-impl<'a> ShardLoads<'a> {
-    pub fn new(problem: &'a LoadInput<'a>, bands: &'a Bands) -> Self {
-        let shards = problem.weights.len();
-        let owner: Vec<Option<usize>> = (0..SLOT_COUNT).map(|slot| problem.owner(slot)).collect();
-        let (mut load, mut count, mut pinned) = (vec![0; shards], vec![0; shards], vec![0; shards]);
-        let mut unowned = (0, 0);
-        for slot in 0..SLOT_COUNT {
-            if let Some(owner) = owner[slot] {
-                load[owner] += problem.loads[slot];
-                count[owner] += 1;
-                pinned[owner] += u32::from(!problem.movable[slot]);
-            } else {
-                unowned = (unowned.0 + 1, unowned.1 + problem.loads[slot]);
-            }
-        }
-        Self { problem, bands, owner, load, count, pinned, unowned }
-    }
-
-    pub fn shards(&self) -> std::ops::Range<usize> {
-        0..self.load.len()
-    }
-
-    fn capacity(&self, shard: usize) -> u64 {
-        self.bands.hi[shard].saturating_sub(self.load[shard])
-    }
-
-    fn spare_load(&self, shard: usize) -> u64 {
-        self.load[shard].saturating_sub(self.bands.lo[shard])
-    }
-
-    fn excess(&self, shard: usize) -> u64 {
-        self.load[shard].saturating_sub(self.bands.hi[shard])
-    }
-
-    fn deficit(&self, shard: usize) -> u64 {
-        self.bands.lo[shard].saturating_sub(self.load[shard])
-    }
-
-    fn is_draining(&self, shard: usize) -> bool {
-        self.problem.input.shards[shard].state == ShardState::Draining
-    }
-
-    /// Returns the shard's minimum and maximum slot count.
-    fn counts(&self, shard: usize) -> (u32, u32) {
-        let Input { shards, .. } = self.problem.input;
-        let pins = self.pinned[shard];
-        let least = shards[shard].min_slots.map_or(0, u32::from).max(pins);
-        match (self.is_draining(shard), self.problem.weights[shard]) {
-            (true, _) => (pins, pins),
-            (false, 0) => (least, least),
-            (false, _) => (least, shards[shard].max_slots.map_or(16384, u32::from)),
-        }
-    }
-
-    /// Returns each shard's movable slots by descending load.
-    pub fn leaving(&self) -> Vec<Vec<usize>> {
-        let mut of = vec![Vec::new(); self.load.len()];
-        for &slot in &self.problem.hottest {
-            if let Some(owner) = self.owner[slot] {
-                of[owner].push(slot);
-            }
-        }
-        of
-    }
-
+impl ShardLoads<'_> {
     /// Splits a slot's load into `price + 1` equal parts, rounded up.
     fn parts(&self, slot: usize, price: usize) -> impl Iterator<Item = u64> + use<> {
         let load = self.problem.loads[slot];
