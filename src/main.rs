@@ -1,4 +1,4 @@
-//! The `slotkeeper` binary: reads the arguments and hands over to `cli` or `app`.
+//! The `slotkeeper` binary: parses the arguments and dispatches to `cli` or `app`.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -8,30 +8,30 @@ use slotkeeper::raft::{Made, OpenError};
 use slotkeeper::wire::SnapshotSummary;
 use slotkeeper::{app, cli};
 
-// Every request makes and frees small things from two threads; see docs/benchmarks.md.
+// Requests allocate and free many small objects across two threads; see docs/benchmarks.md.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Coordinates the slots of sharded clusters: exact plans, reviewed, carried out, and seen by every client at once.
+/// Plan, review and roll out slot migrations for sharded clusters
 #[derive(Parser)]
 #[command(name = "slotkeeper", version, max_term_width = 100)]
 struct Arguments {
     #[command(flatten)]
     global: cli::GlobalArgs,
     #[command(subcommand)]
-    command: Top,
+    command: Command,
 }
 
 #[derive(Subcommand)]
-enum Top {
-    /// Run a controller: alone, or as a member of a group
+enum Command {
+    /// Run a controller, standalone or as a member of a Raft group
     Serve(app::ServeArgs),
-    /// Run one controller on loopback for trying things out; no token needed
+    /// Run a development controller on loopback, without authentication
     Dev(app::DevArgs),
-    /// Snapshots: backups of a controller, and what is made of them
+    /// Back up and restore controller state
     #[command(subcommand)]
     Snapshot(Snapshot),
-    /// Make the stopped member that is left the first of a new group; the old group ends
+    /// Force a new single-member group from a stopped member's data directory
     ForceNewGroup(app::ForceNewGroupArgs),
     #[command(hide = true)]
     Tether(app::TetherArgs),
@@ -41,60 +41,57 @@ enum Top {
 
 #[derive(Subcommand)]
 enum Snapshot {
-    /// Save a snapshot of a running controller, of everything committed before
+    /// Save a snapshot of all committed state from a running controller
     Save(cli::SaveArgs),
-    /// Check a snapshot file and show what it holds
+    /// Verify a snapshot file and summarize its contents
     Status(cli::StatusArgs),
-    /// Make a data directory from a snapshot: a member of a new group
+    /// Create a data directory for a new group from a snapshot
     Restore(app::RestoreArgs),
 }
 
 fn main() -> ExitCode {
     let Arguments { global, command } = Arguments::parse();
     match command {
-        Top::Serve(args) => app::serve(args),
-        Top::Dev(args) => app::dev(args),
-        Top::Snapshot(Snapshot::Save(args)) => cli::save_snapshot(&global, &args, inspect),
-        Top::Snapshot(Snapshot::Status(args)) => cli::snapshot_status(&global, &args, inspect),
-        Top::Snapshot(Snapshot::Restore(args)) => cli::make_group(&global, || made(app::restore(args))),
-        Top::Tether(args) => app::tether(&args),
-        Top::ForceNewGroup(args) => cli::make_group(&global, || made(app::force_new_group(args))),
-        Top::Other(command) => cli::run(&global, command, Arguments::command()),
+        Command::Serve(args) => app::serve(args),
+        Command::Dev(args) => app::dev(args),
+        Command::Snapshot(Snapshot::Save(args)) => cli::save_snapshot(&global, &args, inspect),
+        Command::Snapshot(Snapshot::Status(args)) => cli::snapshot_status(&global, &args, inspect),
+        Command::Snapshot(Snapshot::Restore(args)) => cli::create_group(&global, || format_restore(app::restore(args))),
+        Command::Tether(args) => app::tether(&args),
+        Command::ForceNewGroup(args) => cli::create_group(&global, || format_restore(app::force_new_group(args))),
+        Command::Other(command) => cli::run(&global, command, Arguments::command()),
     }
 }
 
-fn inspect(file: &Path) -> Result<SnapshotSummary, cli::Refusal> {
-    let found = app::inspect(file).map_err(|error| (error.exit_code(), error.to_string()))?;
+fn inspect(file: &Path) -> Result<SnapshotSummary, cli::SnapshotError> {
+    let snapshot = app::inspect(file).map_err(|error| (error.exit_code(), error.to_string()))?;
     Ok(SnapshotSummary {
-        written_by: found.written_by,
-        group_id: found.group_id,
-        index: found.index,
-        term: found.term,
-        members: found.members,
-        clusters: found.clusters.iter().map(|(name, version)| (name.to_string(), version.to_string())).collect(),
-        audit: found.audit,
-        state_hash: found.state_hash,
-        sha256: found.sha256,
-        bytes: found.bytes,
+        written_by: snapshot.written_by,
+        group_id: snapshot.group_id,
+        index: snapshot.index,
+        term: snapshot.term,
+        members: snapshot.members,
+        clusters: snapshot.clusters.iter().map(|(name, version)| (name.to_string(), version.to_string())).collect(),
+        audit: snapshot.audit,
+        state_hash: snapshot.state_hash,
+        sha256: snapshot.sha256,
+        bytes: snapshot.bytes,
     })
 }
 
-fn made(outcome: Result<Made, OpenError>) -> Result<(Vec<String>, serde_json::Value), cli::Refusal> {
-    let made = outcome.map_err(|error| (error.exit_code(), error.to_string()))?;
-    let members: Vec<String> = made.members.iter().map(|(id, address)| format!("{id}={address}")).collect();
+fn format_restore(outcome: Result<Made, OpenError>) -> Result<(Vec<String>, serde_json::Value), cli::SnapshotError> {
+    let report = outcome.map_err(|error| (error.exit_code(), error.to_string()))?;
+    let members: Vec<String> = report.members.iter().map(|(id, address)| format!("{id}={address}")).collect();
     let mut lines = vec![
-        format!(
-            "This is member {} of the new group {}, which begins at index {}.",
-            made.member_id, made.group_id, made.index
-        ),
-        format!("Members: {}. Members of the old group {} are refused.", members.join(", "), made.old_group_id),
+        format!("Created member {} of new group {} at index {}.", report.member_id, report.group_id, report.index),
+        format!("Members: {}. Members of the old group {} are rejected.", members.join(", "), report.old_group_id),
     ];
-    lines.extend(made.clusters.iter().map(|(name, version)| format!("Cluster {name} is at version {version} now.")));
+    lines.extend(report.clusters.iter().map(|(name, version)| format!("Cluster {name} is now at version {version}.")));
     let clusters: Vec<_> =
-        made.clusters.iter().map(|(name, version)| (name.to_string(), version.to_string())).collect();
+        report.clusters.iter().map(|(name, version)| (name.to_string(), version.to_string())).collect();
     let value = serde_json::json!({
-        "group_id": made.group_id, "old_group_id": made.old_group_id, "member_id": made.member_id,
-        "members": made.members, "index": made.index, "clusters": clusters,
+        "group_id": report.group_id, "old_group_id": report.old_group_id, "member_id": report.member_id,
+        "members": report.members, "index": report.index, "clusters": clusters,
     });
     Ok((lines, value))
 }

@@ -1,77 +1,71 @@
-//! A controller, as the settings name it, and what its refusals mean for the exit code.
+//! A blocking wrapper around the controller client, and the mapping from API errors to exit codes.
 
 use std::fmt::Write as _;
 use std::future::Future;
 use std::time::Duration;
 
+use secrecy::ExposeSecret as _;
 use tokio::runtime::Runtime;
 
-use super::fault::{Exit, Fault};
-use super::pick;
-use super::settings::Settings;
+use crate::cli::error::{CliError, Exit};
+use crate::cli::settings::Settings;
+use crate::cli::term::short_ids::resolve_prefix;
 use crate::client::{Client, ClientError, Cluster};
 use crate::domain::{ClusterName, NodeId, ShardId};
 use crate::wire::Problem;
 
-/// Longest detail that is printed where its parts are listed too.
+/// A longer problem detail is replaced by the title if the changes are listed separately.
 const DETAIL_MAX: usize = 200;
-/// Most changes listed under a refusal.
+/// Maximum number of changes listed below an error.
 const CHANGES_MAX: usize = 5;
 
-/// A controller and the cluster meant. Commands are sequences of calls, so each is waited for.
+/// A blocking client for the controller and the selected cluster.
 pub struct Api {
     runtime: Runtime,
-    /// What belongs to no cluster.
     pub client: Client,
-    /// The cluster meant.
     pub cluster: Cluster,
 }
 
 impl Api {
-    /// A client of the endpoints in the settings. Asks nothing yet.
-    ///
-    /// # Errors
-    /// Invalid settings.
-    pub fn open(settings: &Settings) -> Result<Self, Fault> {
+    /// Builds a client for the configured endpoints without connecting.
+    pub fn open(settings: &Settings) -> Result<Self, CliError> {
         let mut builder = Client::builder(settings.endpoints.clone());
         if settings.timeout_given {
             builder = builder.timeout(settings.timeout);
         }
         if let Some(token) = &settings.token {
-            builder = builder.token(token.0.clone());
+            builder = builder.token(token.expose_secret().to_owned());
         }
-        let client = settings.tls.apply(builder).build().map_err(|error| settings.tls.name(error))?;
+        let client = settings.tls.apply(builder).build().map_err(|error| settings.tls.annotate(error))?;
         if settings.verbose {
-            settings.output.note(&format!("asking {} about {}", client.endpoints().join(", "), settings.cluster));
+            settings.output.note(&format!(
+                "using endpoints {} for cluster {}",
+                client.endpoints().join(", "),
+                settings.cluster
+            ));
         }
         let cluster = client.cluster(&ClusterName::new(&settings.cluster)?);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         Ok(Self { runtime, client, cluster })
     }
 
-    /// Waits for an answer.
-    ///
-    /// # Errors
-    /// The refusal with its exit code.
-    pub fn call<T>(&self, answer: impl Future<Output = Result<T, ClientError>>) -> Result<T, Fault> {
-        self.runtime.block_on(answer).map_err(Fault::from)
+    /// Blocks on a request and maps its error to an exit code.
+    pub fn call<T>(&self, request: impl Future<Output = Result<T, ClientError>>) -> Result<T, CliError> {
+        self.runtime.block_on(request).map_err(CliError::from)
     }
 
-    /// Lets some time pass. The timer is made inside the runtime: outside of one there is no clock to ask.
+    /// Sleeps. The timer is created inside the async block because it needs a runtime context.
     pub fn pause(&self, time: Duration) {
         self.runtime.block_on(async { tokio::time::sleep(time).await });
     }
 
-    /// Waits for something that is no single answer.
+    /// Blocks on any future.
     pub fn wait<T>(&self, work: impl Future<Output = T>) -> T {
         self.runtime.block_on(work)
     }
 
-    /// The node a person means by its id, a unique beginning of it, or its `host:port`.
-    ///
-    /// # Errors
-    /// Not found, or invalid when it could be several.
-    pub fn node(&self, text: &str) -> Result<NodeId, Fault> {
+    /// Resolves a node id, unique id prefix or `host:port`.
+    pub fn node(&self, text: &str) -> Result<NodeId, CliError> {
         let nodes = self.call(self.cluster.nodes())?;
         let address = |host: &str, port: u16| {
             if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
@@ -79,30 +73,29 @@ impl Api {
         if let Some(node) = nodes.iter().find(|node| address(node.host.as_str(), node.port) == text) {
             return Ok(node.id.clone());
         }
-        pick::one("node", text, nodes.iter().map(|node| node.id.as_str()), Exit::NotFound)?.parse().map_err(Fault::from)
+        resolve_prefix("node", text, nodes.iter().map(|node| node.id.as_str()), Exit::NotFound)?
+            .parse()
+            .map_err(CliError::from)
     }
 
-    /// The shard a person means by its id or a unique beginning of it.
-    ///
-    /// # Errors
-    /// Not found, or invalid when it could be several.
-    pub fn shard(&self, text: &str) -> Result<ShardId, Fault> {
-        // No name has a colon: the shard of the node at this address.
+    /// Resolves a shard id, unique id prefix or the `host:port` of one of the shard's nodes.
+    pub fn shard(&self, text: &str) -> Result<ShardId, CliError> {
+        // Ids cannot contain a colon, so this is an address.
         if text.contains(':') {
             return Ok(self.call(self.cluster.node(&self.node(text)?))?.shard);
         }
         let shards = self.call(self.cluster.shards())?;
-        pick::one("shard", text, shards.iter().map(|shard| shard.id.as_str()), Exit::NotFound)?
+        resolve_prefix("shard", text, shards.iter().map(|shard| shard.id.as_str()), Exit::NotFound)?
             .parse()
-            .map_err(Fault::from)
+            .map_err(CliError::from)
     }
 }
 
-impl From<ClientError> for Fault {
+impl From<ClientError> for CliError {
     fn from(error: ClientError) -> Self {
         let exit = match &error {
             ClientError::Problem(problem) if problem.code == "node-unreachable" => Exit::Unavailable,
-            ClientError::Problem(problem) => of_status(problem.status),
+            ClientError::Problem(problem) => exit_for_status(problem.status),
             ClientError::Unreachable { .. } | ClientError::Timeout { .. } => Exit::Unavailable,
             ClientError::Config { .. } => Exit::Invalid,
             ClientError::Protocol { .. } => Exit::Error,
@@ -115,21 +108,25 @@ impl From<ClientError> for Fault {
     }
 }
 
-/// A refusal, with the command that helps where there is one.
-pub fn refused(error: ClientError, settings: &Settings, next: impl FnOnce(&Problem) -> Option<String>) -> Fault {
+/// Converts an API error and appends the follow-up command that `next` suggests, if any.
+pub fn with_next_command(
+    error: ClientError,
+    settings: &Settings,
+    next: impl FnOnce(&Problem) -> Option<String>,
+) -> CliError {
     let next = match &error {
         ClientError::Problem(problem) => next(problem),
         _ => None,
     };
-    match (Fault::from(error), next) {
-        (Fault::Exit(exit, why), Some(next)) => {
-            Fault::Exit(exit, format!("{why}\n  next: slotkeeper{} {next}", settings.globals()))
+    match (CliError::from(error), next) {
+        (CliError::Exit(exit, message), Some(next)) => {
+            CliError::Exit(exit, format!("{message}\n  next: slotkeeper{} {next}", settings.global_flags()))
         }
-        (fault, _) => fault,
+        (other, _) => other,
     }
 }
 
-const fn of_status(status: u16) -> Exit {
+const fn exit_for_status(status: u16) -> Exit {
     match status {
         400 | 405 | 406 | 413 | 414 | 415 | 422 | 431 => Exit::Invalid,
         401 | 403 => Exit::Denied,
@@ -140,7 +137,7 @@ const fn of_status(status: u16) -> Exit {
     }
 }
 
-/// What happened, what changed, and what to do about it.
+/// Formats a problem document for the terminal.
 fn describe(problem: &Problem) -> String {
     let mut text = String::new();
     if let Some(field) = problem.field.as_ref().filter(|field| !problem.detail.starts_with(field.as_str())) {
@@ -152,18 +149,20 @@ fn describe(problem: &Problem) -> String {
         &problem.detail
     };
     let _ = write!(text, "{detail} ({})", problem.code);
-    let told = |change: &&String| !detail.contains(change.as_str());
-    for change in problem.changes.iter().filter(told).take(CHANGES_MAX) {
+    let is_unlisted = |change: &&String| !detail.contains(change.as_str());
+    for change in problem.changes.iter().filter(is_unlisted).take(CHANGES_MAX) {
         let _ = write!(text, "\n  changed since: {change}");
     }
-    if let Some(more) = problem.changes.iter().filter(told).count().checked_sub(CHANGES_MAX).filter(|more| *more > 0) {
+    if let Some(more) =
+        problem.changes.iter().filter(is_unlisted).count().checked_sub(CHANGES_MAX).filter(|more| *more > 0)
+    {
         let _ = write!(text, "\n  … and {more} more changes");
     }
     for missing in problem.missing.iter().filter(|missing| !problem.detail.contains(missing.as_str())) {
         let _ = write!(text, "\n  missing: {missing}");
     }
     if problem.status == 401 {
-        text += "\n  give a token with --token-file FILE or SLOTKEEPER_TOKEN";
+        text += "\n  pass a token with --token-file FILE or SLOTKEEPER_TOKEN";
     }
     text
 }

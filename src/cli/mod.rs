@@ -1,33 +1,11 @@
-//! The command line: arguments, one file per group of commands, rendering. Talks to a controller only through `client`.
+//! The command line interface. It reaches controllers only through `client`.
 
-mod advice;
-mod api;
-mod audit;
-mod cluster;
-mod compare;
-mod config;
-mod fault;
-mod input;
-mod member;
-mod node;
-mod output;
-mod pick;
-mod plan;
-mod policy;
-mod prompt;
-mod proposed;
-mod reason;
-mod rollout;
+mod error;
+mod term;
 mod settings;
-mod shard;
-mod slot;
-mod snapshot;
-mod status;
-mod table;
-mod tls;
-mod token;
-mod topology;
-mod zones;
+mod api;
+mod shared;
+mod commands;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -35,78 +13,82 @@ use std::process::ExitCode;
 use clap::Subcommand;
 use clap_complete::Shell;
 
-pub use self::settings::GlobalArgs;
-pub use self::snapshot::{
-    Refusal, SaveArgs, StatusArgs, make as make_group, save as save_snapshot, status as snapshot_status,
+pub use self::commands::snapshot::{
+    SaveArgs, SnapshotError, StatusArgs, create_group, save as save_snapshot, status as snapshot_status,
 };
+pub use self::settings::GlobalArgs;
 
-use self::fault::Fault;
+use self::commands::{
+    audit, cluster, compare, config, member, node, plan, rollout, shard, slot, status, token, topology,
+};
+use self::error::CliError;
 use self::settings::Settings;
+use self::term::output::report_error;
 
-/// Commands that talk to a controller, or need none.
+/// Client and offline commands.
 #[derive(Subcommand, Clone, Debug)]
 pub enum Command {
-    /// Show the controller that answers, its group and its clusters
+    /// Show the status of a controller, its Raft group and its clusters
     Status,
-    /// Clusters: named slot tables
+    /// Manage clusters
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
-    /// Nodes of a cluster
+    /// Manage the nodes of a cluster
     #[command(subcommand)]
     Node(node::NodeCommand),
-    /// Shards of a cluster
+    /// Manage the shards of a cluster
     #[command(subcommand)]
     Shard(shard::ShardCommand),
-    /// Plans: what is to change, reviewed before it does
+    /// Propose, review and start plans
     #[command(subcommand)]
     Plan(plan::PlanCommand),
-    /// Rollouts: plans being carried out
+    /// Monitor and control rollouts
     #[command(subcommand)]
     Rollout(rollout::RolloutCommand),
-    /// What clients see of a cluster
+    /// Show the topology that is published to clients
     #[command(subcommand)]
     Topology(topology::TopologyCommand),
-    /// Single slots and keys
+    /// Look up slots and keys
     #[command(subcommand)]
     Slot(slot::SlotCommand),
-    /// Compare what a scale event costs under each hash family; works without any controller
+    /// Compare the cost of a scaling event across hash families (no controller needed)
     Compare(Box<compare::CompareArgs>),
-    /// Members of the raft group
+    /// Manage Raft group members
     #[command(subcommand)]
     Member(member::MemberCommand),
-    /// Bearer tokens
+    /// Manage bearer tokens
     #[command(subcommand)]
     Token(token::TokenCommand),
-    /// Who did what, when and why
+    /// Read the audit log
     #[command(subcommand)]
     Audit(audit::AuditCommand),
-    /// Settings of this command line
+    /// Inspect the client configuration
     #[command(subcommand)]
     Config(config::ConfigCommand),
-    /// Print a completion script
+    /// Print a shell completion script
     Completions {
-        /// For which shell
+        /// Target shell
         #[arg(value_enum)]
         shell: Shell,
     },
-    /// Write a manual page of every command
+    /// Generate man pages for all commands
     Man {
-        /// The folder to write them to; made when it is not there
+        /// Output directory, created if missing
         #[arg(value_name = "DIR")]
-        folder: PathBuf,
+        dir: PathBuf,
     },
     /// Print the version
     Version,
 }
 
-/// Carries out a command and gives the process's exit code. `program` is the whole command line, for completions and manual pages.
+/// Runs a command and returns its exit code. `program` is the root command, used for completions and man pages.
 #[must_use]
 pub fn run(global: &GlobalArgs, command: Command, program: clap::Command) -> ExitCode {
     let outcome = Settings::resolve(global).and_then(|settings| dispatch(command, &settings, program));
-    outcome.map_or_else(Fault::report, |()| ExitCode::SUCCESS)
+    outcome.map_or_else(report_error, |()| ExitCode::SUCCESS)
 }
 
-fn dispatch(command: Command, settings: &Settings, program: clap::Command) -> Result<(), Fault> {
+fn dispatch(command: Command, settings: &Settings, program: clap::Command) -> Result<(), CliError> {
     match command {
         Command::Status => status::run(settings),
         Command::Cluster(command) => cluster::run(command, settings),
@@ -122,10 +104,10 @@ fn dispatch(command: Command, settings: &Settings, program: clap::Command) -> Re
         Command::Audit(command) => audit::run(&command, settings),
         Command::Config(command) => config::run(&command, settings),
         Command::Completions { shell } => completions(shell, program, settings),
-        Command::Man { folder } => man(&folder, program),
+        Command::Man { dir } => man(&dir, program),
         Command::Version => {
             let version = env!("CARGO_PKG_VERSION");
-            if settings.output.is_for_people() {
+            if settings.output.is_human_readable() {
                 settings.output.text(&format!("slotkeeper {version}"))
             } else {
                 settings.output.json(&serde_json::json!({"version": version}))
@@ -134,13 +116,13 @@ fn dispatch(command: Command, settings: &Settings, program: clap::Command) -> Re
     }
 }
 
-fn completions(shell: Shell, mut program: clap::Command, settings: &Settings) -> Result<(), Fault> {
+fn completions(shell: Shell, mut program: clap::Command, settings: &Settings) -> Result<(), CliError> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut program, "slotkeeper", &mut script);
     settings.output.text(&String::from_utf8_lossy(&script))
 }
 
-fn man(folder: &Path, program: clap::Command) -> Result<(), Fault> {
-    let written = std::fs::create_dir_all(folder).and_then(|()| clap_mangen::generate_to(program, folder));
-    written.map_err(|fault| Fault::error(fault.to_string()).about(folder.display()))
+fn man(dir: &Path, program: clap::Command) -> Result<(), CliError> {
+    let written = std::fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(program, dir));
+    written.map_err(|error| CliError::error(error.to_string()).context(dir.display()))
 }

@@ -1,55 +1,55 @@
-//! `slotkeeper compare`, without any controller.
+//! `slotkeeper compare` without a controller.
 
 use super::*;
 
 #[test]
-fn the_screen_is_94_columns_wide_and_ends_with_the_choice() {
+fn output_fits_the_width_and_has_a_recommendation() {
     let screen = run(&["compare", "--nodes", "10", "--to", "11", "--sample", "5000"]);
     assert_eq!(screen.code, 0, "{}", screen.stderr);
-    let broad = screen.stdout.lines().find(|line| line.chars().count() > 94);
-    assert_eq!(broad, None, "the screen is 94 columns wide");
-    assert!(
-        screen
-            .stdout
-            .starts_with("Event: 10 -> 11 nodes; add node-11\nKeys: 5000, 5000 requests at 10000/s; 455 keys have to move for even shares")
-    );
+    let too_wide = screen.stdout.lines().find(|line| line.chars().count() > 94);
+    assert_eq!(too_wide, None, "the screen is 94 columns wide");
+    assert!(screen.stdout.starts_with(
+        "Event: 10 -> 11 nodes; add node-11\nKeys: 5000, 5000 requests at 10000/s; balance requires moving 455 keys"
+    ));
     assert!(screen.stdout.contains("\nWhich to choose: slots, because it moves"), "{}", screen.stdout);
     assert!(screen.stdout.contains("chi2/df"));
 }
 
-/// The clients of anchor have to agree on who left in which order: somebody tells them.
+/// Anchor needs a coordinator, because its clients must agree on the order of removals.
 #[test]
-fn beside_slots_a_family_is_named_that_needs_no_coordinator() {
+fn recommendation_includes_a_coordinator_free_family() {
     let args = ["compare", "--nodes", "10", "--to", "11", "--sample", "5000", "--family", "slots,anchor,modulo"];
-    let said = run(&args).stdout.split_whitespace().collect::<Vec<_>>().join(" ");
-    assert!(said.contains("Which to choose: slots, ") && said.contains("; without a coordinator modulo, "), "{said}");
+    let output = run(&args).stdout.split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(
+        output.contains("Which to choose: slots, ") && output.contains("; without a coordinator modulo, "),
+        "{output}"
+    );
 }
 
-/// Whoever asks again with other keys, or fewer, is told the same.
 #[test]
-fn the_choice_does_not_depend_on_which_keys_were_drawn() {
+fn recommendation_is_independent_of_the_sample() {
     let families = "vnodes,ketama,rendezvous,maglev,bounded-load,slots";
-    let told = |sample: &str, seed: &str| {
+    let check = |sample: &str, seed: &str| {
         let args = ["compare", "--nodes", "10", "--to", "11", "--family", families, "--sample", sample, "--seed", seed];
-        let said = run(&args).stdout.split_whitespace().collect::<Vec<_>>().join(" ");
-        let (_, choice) = said.split_once("Which to choose: ").unwrap_or_else(|| panic!("{said}"));
+        let output = run(&args).stdout.split_whitespace().collect::<Vec<_>>().join(" ");
+        let (_, choice) = output.split_once("Which to choose: ").unwrap_or_else(|| panic!("{output}"));
         assert!(choice.starts_with("slots, ") && choice.contains("; without a coordinator rendezvous, "), "{choice}");
     };
     for (sample, seed) in [("5000", "1"), ("5000", "2"), ("5000", "3"), ("20000", "4"), ("20000", "5")] {
-        told(sample, seed);
+        check(sample, seed);
     }
 }
 
 #[test]
-fn an_anchor_says_how_many_nodes_have_no_room() {
-    let refused = run(&["compare", "--nodes", "10", "--to", "100", "--sample", "500", "--family", "anchor"]);
-    assert!(refused.stdout.contains("anchor has room for 64 nodes, there are 100"), "{}", refused.stdout);
+fn anchor_reports_exceeded_capacity() {
+    let rejected = run(&["compare", "--nodes", "10", "--to", "100", "--sample", "500", "--family", "anchor"]);
+    assert!(rejected.stdout.contains("anchor has room for 64 nodes, there are 100"), "{}", rejected.stdout);
 }
 
 #[test]
-fn figures_as_json_and_a_chart() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let chart = folder.path().join("costs.svg");
+fn writes_json_and_an_svg_chart() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let chart = dir.path().join("costs.svg");
     let nodes = "a=1@x,b=1@y,c=2@z";
     let args = [
         "compare",
@@ -80,7 +80,7 @@ fn figures_as_json_and_a_chart() {
 }
 
 #[test]
-fn keys_come_from_a_file_and_repeated_ones_are_requests() {
+fn repeated_keys_in_a_file_count_as_requests() {
     let keys = b"a\nb\0c\n\xff\xfe\na\na\n";
     let run = run_with_stdin(
         &["compare", "--nodes", "2", "--to", "3", "--keys", "-", "--family", "slots,ring", "-o", "json"],
@@ -91,16 +91,16 @@ fn keys_come_from_a_file_and_repeated_ones_are_requests() {
     assert_eq!(comparison["hot"]["hottest"], 0.6);
 }
 
-/// One key has half of the requests: its node serves more than half, whatever the family.
+/// One key gets half of the requests, so its node serves more than half in every family.
 #[test]
-fn the_busiest_node_is_told_where_requests_are_uneven() {
+fn skewed_requests_show_the_busiest_node() {
     let keys: Vec<String> = (0..10_000).map(|number| format!("key:{number}\nhot\n")).collect();
     let screen = run_with_stdin(&["compare", "--nodes", "10", "--to", "11", "--keys", "-"], keys.concat().as_bytes());
     assert_eq!(screen.code, 0, "{}", screen.stderr);
     assert_eq!(screen.stdout.lines().find(|line| line.chars().count() > 94), None);
     let row = |name: &str| screen.stdout.lines().find(|line| line.starts_with(name)).unwrap().split_whitespace();
     assert_eq!(row("FAMILY").nth(6), Some("BUSY"));
-    // Half of all on one of eleven nodes is 5.5 shares, and half a share comes with the other keys.
+    // Half of all requests on one of 11 nodes is 5.5 shares. The other keys add half a share.
     let busy: f64 = row("slots").nth(6).unwrap().parse().unwrap();
     assert!((5.9..6.1).contains(&busy), "{busy}");
     let last =
@@ -109,23 +109,23 @@ fn the_busiest_node_is_told_where_requests_are_uneven() {
 }
 
 #[test]
-fn the_chart_goes_to_stdout_alone() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn svg_to_stdout_prints_only_the_chart() {
+    let dir = tempfile::tempdir().expect("a folder");
     let args = ["compare", "--nodes", "3", "--to", "4", "--sample", "500", "--svg", "-"];
-    let chart = finish(command(&args).current_dir(folder.path()).output().expect("the binary runs"));
+    let chart = finish(command(&args).current_dir(dir.path()).output().expect("the binary runs"));
     assert_eq!((chart.code, chart.stderr.as_str()), (0, ""));
     let document = roxmltree::Document::parse(&chart.stdout).expect("nothing but the chart");
     assert_eq!(document.root_element().tag_name().name(), "svg");
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "no file of that name");
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "no file of that name");
     let both = run(&[&args[..], &["-o", "json"]].concat());
     assert_eq!(both.code, 2);
-    assert!(both.stderr.contains("give the chart a file"), "{}", both.stderr);
+    assert!(both.stderr.contains("write the chart to a file"), "{}", both.stderr);
 }
 
 #[test]
-fn what_cannot_be_is_refused_by_name() {
+fn invalid_arguments_are_named_in_the_error() {
     for (args, expected) in [
-        (&["--nodes", "0", "--to", "2"][..], "--nodes \"0\" is not in 1..=1024"),
+        (&["--nodes", "0", "--to", "2"][..], "--nodes \"0\": expected a count in 1..=1024"),
         (&["--nodes", "3", "--to", "0"], "nodes after the event: 0 is not in 1..=1024"),
         (&["--nodes", "3", "--to", "3"], "event: changes nothing"),
         (&["--nodes", "3"], "event: changes nothing"),
@@ -134,18 +134,18 @@ fn what_cannot_be_is_refused_by_name() {
         (&["--nodes", "a,b", "--add", "b"], "add: b is there already"),
         (&["--nodes", "a,b", "--drain", "x"], "drain: x is not one of the nodes"),
         (&["--nodes", "a,b", "--weight", "x=2"], "weights: x is not one of the nodes"),
-        (&["--nodes", "a,b", "--weight", "a"], "--weight \"a\" is not NAME=W"),
-        (&["--nodes", "a=x", "--to", "2"], "the weight is not a number in 0..=10000"),
+        (&["--nodes", "a,b", "--weight", "a"], "--weight \"a\": expected NAME=W"),
+        (&["--nodes", "a=x", "--to", "2"], "weight must be an integer in 0..=10000"),
         (&["--nodes", "3", "--to", "4", "--family", "crc"], "family: \"crc\" is unknown; there are modulo, ring"),
-        (&["--nodes", "3", "--to", "4", "--sample", "0"], "--sample 0 is not in 1..="),
+        (&["--nodes", "3", "--to", "4", "--sample", "0"], "--sample 0: expected a count in 1..="),
         (&["--nodes", "3", "--to", "4", "--keys", "/dev/null"], "/dev/null: keys: there is none"),
         (&["--nodes", "3", "--to", "4", "--keys", "/dev/zero"], "/dev/zero: key 1 is longer than 65536 bytes"),
         (&["--nodes", "3", "--to", "4", "--keys", "/nowhere"], "/nowhere: No such file"),
         (&["--nodes", "3", "--to", "4", "--epsilon", "x"], "--epsilon \"x\": "),
         (&["--nodes", "3", "--to", "4", "--view-part", "0"], "view_part: 0 is not in 1..=100"),
     ] {
-        let refused = run(&[&["compare"], args].concat());
-        assert_eq!(refused.code, 2, "{args:?}: {}", refused.stderr);
-        assert!(refused.stderr.contains(expected), "{args:?}: {}", refused.stderr);
+        let rejected = run(&[&["compare"], args].concat());
+        assert_eq!(rejected.code, 2, "{args:?}: {}", rejected.stderr);
+        assert!(rejected.stderr.contains(expected), "{args:?}: {}", rejected.stderr);
     }
 }

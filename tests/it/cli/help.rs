@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Every command that has its own help, beside `serve` and `dev`.
+/// The commands covered by the help snapshot.
 const COMMANDS: &[&str] = &[
     "status",
     "cluster",
@@ -75,24 +75,24 @@ const COMMANDS: &[&str] = &[
 
 #[test]
 fn help_of_every_command() {
-    let mut whole = String::new();
+    let mut all_help = String::new();
     for name in COMMANDS {
         let mut args: Vec<&str> = name.split(' ').collect();
         args.push("-h");
         let run = run(&args);
         assert_eq!(run.code, 0, "{name}: {}", run.stderr);
-        // The same everywhere: shown once, with the first command.
+        // Global options are identical for all commands, so include them only once.
         let own = run.stdout.split("\nGlobal options:").next().unwrap();
-        let shown = if whole.is_empty() { run.stdout.as_str() } else { own };
-        whole.extend(["$ slotkeeper ", name, " -h\n", shown.trim_end(), "\n\n"]);
+        let shown = if all_help.is_empty() { run.stdout.as_str() } else { own };
+        all_help.extend(["$ slotkeeper ", name, " -h\n", shown.trim_end(), "\n\n"]);
     }
-    insta::assert_snapshot!(whole);
+    insta::assert_snapshot!(all_help);
 }
 
 #[test]
-fn a_manual_page_of_every_command() {
-    let folder = tempfile::tempdir().unwrap();
-    let pages = folder.path().join("man");
+fn man_writes_a_page_per_command() {
+    let dir = tempfile::tempdir().unwrap();
+    let pages = dir.path().join("man");
     assert_eq!(run(&["man", pages.to_str().unwrap()]).code, 0);
     for name in COMMANDS {
         let page = pages.join(format!("slotkeeper-{}.1", name.replace(' ', "-")));
@@ -100,15 +100,23 @@ fn a_manual_page_of_every_command() {
         assert!(text.contains(".SH OPTIONS"), "{name}");
     }
     assert!(pages.join("slotkeeper.1").is_file());
-    let file = folder.path().join("file");
+    let file = dir.path().join("file");
     std::fs::write(&file, "").unwrap();
-    let refused = run(&["man", file.to_str().unwrap()]);
-    assert_eq!(refused.code, 1);
-    assert!(refused.stderr.contains(file.to_str().unwrap()), "{}", refused.stderr);
+    let rejected = run(&["man", file.to_str().unwrap()]);
+    assert_eq!(rejected.code, 1);
+    assert!(rejected.stderr.contains(file.to_str().unwrap()), "{}", rejected.stderr);
 }
 
 #[test]
-fn the_version_and_completions() {
+fn aliases_resolve_to_their_commands() {
+    for (group, alias, name) in [("rollout", "status", "show"), ("topology", "show", "get"), ("node", "ls", "list")] {
+        let help = run(&[group, alias, "-h"]);
+        assert_eq!((help.code, help.stdout), (0, run(&[group, name, "-h"]).stdout), "{group} {alias}");
+    }
+}
+
+#[test]
+fn prints_version_and_completions() {
     assert_eq!(run(&["version"]).stdout, format!("slotkeeper {}\n", env!("CARGO_PKG_VERSION")));
     for shell in ["bash", "zsh", "fish"] {
         let run = run(&["completions", shell]);

@@ -1,11 +1,11 @@
-//! The command line as a person runs it: the real binary, without any controller.
+//! Tests that run the real binary without a controller.
 
-mod checked;
+mod plan_files;
 mod compare;
 mod help;
 mod offline;
 mod placement;
-mod refused;
+mod invalid_input;
 mod settings;
 
 use std::io::Write as _;
@@ -14,8 +14,8 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-/// Nobody listens there.
-const NOWHERE: &str = "http://127.0.0.1:1";
+/// An endpoint that refuses connections.
+const CLOSED_ENDPOINT: &str = "http://127.0.0.1:1";
 
 struct Run {
     code: i32,
@@ -28,7 +28,7 @@ fn command(args: &[&str]) -> Command {
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("SLOTKEEPER_")) {
         command.env_remove(name);
     }
-    command.env("SLOTKEEPER_ENDPOINT", NOWHERE).env("HOME", "/nonexistent").env_remove("XDG_CONFIG_HOME");
+    command.env("SLOTKEEPER_ENDPOINT", CLOSED_ENDPOINT).env("HOME", "/nonexistent").env_remove("XDG_CONFIG_HOME");
     command.env("COLUMNS", "100").args(args).stdin(Stdio::null());
     command
 }
@@ -44,7 +44,7 @@ fn run_with_stdin(args: &[&str], stdin: &[u8]) -> Run {
         .stderr(Stdio::piped())
         .spawn()
         .expect("the binary runs");
-    // The child may refuse before it has read everything.
+    // The child may exit before reading all input.
     let _ = child.stdin.take().expect("piped").write_all(stdin);
     finish(child.wait_with_output().expect("it ends"))
 }
@@ -66,25 +66,25 @@ fn json(run: &Run) -> Value {
 }
 
 fn fixtures() -> Vec<PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/redis");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/redis");
     let mut paths: Vec<PathBuf> =
-        std::fs::read_dir(folder).expect("there are fixtures").map(|entry| entry.unwrap().path()).collect();
+        std::fs::read_dir(dir).expect("there are fixtures").map(|entry| entry.unwrap().path()).collect();
     paths.retain(|path| path.to_string_lossy().ends_with(".nodes.txt"));
     paths.sort();
     assert!(paths.len() >= 12, "{paths:?}");
     paths
 }
 
-/// A file with this text in a folder of its own.
+/// Writes `text` to a file in a new temporary directory.
 fn file(text: impl AsRef<[u8]>) -> (tempfile::TempDir, String) {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("input");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("input");
     std::fs::write(&path, text).unwrap();
     let path = path.to_str().unwrap().to_owned();
-    (folder, path)
+    (dir, path)
 }
 
-/// The design's example: shards at 0-3999, 4000-8256, 8257-12229 and 12230-16383.
+/// Topology JSON with shards at 0-3999, 4000-8256, 8257-12229 and 12230-16383.
 fn example() -> String {
     let shard = |letter: char, first: u16, last: u16| {
         format!(

@@ -1,10 +1,9 @@
-//! Plans from a file.
+//! `plan create --offline`.
 
 use super::*;
 
-/// `docs/planner.md` shows what this prints, line by line.
 #[test]
-fn the_example_of_the_planner_s_page_is_what_is_printed() {
+fn planner_doc_example_matches_the_output() {
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
     let page = std::fs::read_to_string(root.join("docs/planner.md")).unwrap();
     let example = page.split("\n## ").find(|part| part.starts_with("One example")).unwrap();
@@ -18,8 +17,8 @@ fn the_example_of_the_planner_s_page_is_what_is_printed() {
 }
 
 #[test]
-fn the_example_of_the_design_has_its_figures() {
-    let (_folder, path) = file(example());
+fn adding_a_fifth_shard_gives_the_expected_moves() {
+    let (_dir, path) = file(example());
     let plan = json(&run(&[
         "plan",
         "create",
@@ -58,12 +57,12 @@ fn the_example_of_the_design_has_its_figures() {
     let screen = run(&["plan", "create", "--offline", &path, "--add", "shard-e=1", "--slots-per-move", "4"]);
     assert_eq!(screen.code, 0);
     assert!(screen.stdout.contains("3276 of 16384 slots move (20.0%), ranges 4 -> 6 | lower bound 3276: MINIMAL"));
-    let broad = screen.stdout.lines().find(|line| line.chars().count() > 94);
-    assert_eq!(broad, None, "the screen is 94 columns wide");
+    let too_wide = screen.stdout.lines().find(|line| line.chars().count() > 94);
+    assert_eq!(too_wide, None, "the screen is 94 columns wide");
 }
 
 #[test]
-fn every_fixture_is_planned_and_its_plan_checks() {
+fn every_fixture_produces_a_valid_plan() {
     for path in fixtures() {
         let path = path.to_str().unwrap();
         let created = run(&["plan", "create", "--offline", path, "--add", "2", "-o", "json"]);
@@ -83,28 +82,28 @@ fn every_fixture_is_planned_and_its_plan_checks() {
         let after: u64 = plan["shards"].as_array().unwrap().iter().map(|shard| shard["after"].as_u64().unwrap()).sum();
         assert_eq!(after, 16384, "{path}");
 
-        let (_folder, file) = file(&created.stdout);
+        let (_dir, file) = file(&created.stdout);
         let checked = run(&["plan", "check", &file, "--nodes", path]);
         assert_eq!(checked.code, 0, "{path}: {}{}", checked.stdout, checked.stderr);
         assert!(checked.stdout.contains("MINIMAL"), "{}", checked.stdout);
     }
 }
 
-/// A controller that asks its nodes puts them into plans that were made without statistics.
+/// The controller adds estimates from live nodes to plans created without statistics.
 #[test]
-fn estimates_are_not_held_against_a_plan() {
+fn estimates_do_not_fail_verification() {
     let (_nodes_folder, nodes) = file(example());
     let mut plan = json(&run(&["plan", "create", "--offline", &nodes, "--add", "shard-e=1", "-o", "json"]));
     plan["summary"]["keys_est"] = Value::from(7);
     plan["summary"]["bytes_est"] = Value::from(900);
-    let (_folder, path) = file(plan.to_string());
+    let (_dir, path) = file(plan.to_string());
     let checked = run(&["plan", "check", &path, "--nodes", &nodes]);
     assert_eq!(checked.code, 0, "{}{}", checked.stdout, checked.stderr);
     assert!(checked.stdout.contains("note  7 keys and 900 bytes move: estimates, not checked"), "{}", checked.stdout);
 }
 
 #[test]
-fn a_plan_is_checked_with_the_statistics_it_was_made_with_however_old_they_are() {
+fn check_requires_statistics_but_accepts_old_ones() {
     let (_nodes_folder, nodes) = file(example());
     let row = |slot: u32| format!("{slot},{}\n", slot % 7);
     let rows = "slot,bytes\n".to_owned() + &(0..16384).map(row).collect::<String>();
@@ -113,8 +112,8 @@ fn a_plan_is_checked_with_the_statistics_it_was_made_with_however_old_they_are()
     let create = |stats: &str| {
         run(&["plan", "create", "--offline", &nodes, "--add", "shard-e=1", "--stats", stats, "-o", "json"])
     };
-    assert_eq!(create(&old).code, 2, "too old to plan by");
-    let (_folder, path) = file(create(&new).stdout);
+    assert_eq!(create(&old).code, 2, "stale statistics must be rejected for planning");
+    let (_dir, path) = file(create(&new).stdout);
     let checked = run(&["plan", "check", &path, "--nodes", &nodes, "--stats", &old]);
     assert_eq!(checked.code, 0, "{}{}", checked.stdout, checked.stderr);
     let without = run(&["plan", "check", &path, "--nodes", &nodes]);
@@ -126,7 +125,7 @@ fn a_plan_is_checked_with_the_statistics_it_was_made_with_however_old_they_are()
 fn draining_one_node_of_a_shard_is_a_promotion() {
     let fixtures = fixtures();
     let path = fixtures[0].to_str().unwrap();
-    // A beginning of 256f8fad…, the primary of 58f6a492….
+    // 256f is a prefix of 256f8fad, the primary of 58f6a492.
     let created = run(&["plan", "create", "--offline", path, "--drain", "256f", "-o", "json"]);
     let plan = json(&created);
     assert_eq!(plan["summary"]["slots"], 0);
@@ -135,19 +134,20 @@ fn draining_one_node_of_a_shard_is_a_promotion() {
         (&action["kind"], &action["to"]),
         (&Value::from("promote"), &Value::from("58f6a492148a6f0d4cd4f1d33908e7e44750ffd6"))
     );
-    let (_folder, file) = file(&created.stdout);
+    let (_dir, file) = file(&created.stdout);
     assert_eq!(run(&["plan", "check", &file, "--nodes", path]).code, 0);
 
-    let whole = json(&run(&["plan", "create", "--offline", path, "--drain", "256f", "--drain", "58f6", "-o", "json"]));
-    assert_eq!(whole["summary"]["slots"], 5461);
-    assert_eq!(whole["intent"]["drain"], serde_json::json!(["256f8fad71da49fc9bd8d75955ece32c6c0cd817"]));
+    let both_nodes =
+        json(&run(&["plan", "create", "--offline", path, "--drain", "256f", "--drain", "58f6", "-o", "json"]));
+    assert_eq!(both_nodes["summary"]["slots"], 5461);
+    assert_eq!(both_nodes["intent"]["drain"], serde_json::json!(["256f8fad71da49fc9bd8d75955ece32c6c0cd817"]));
     let shard = json(&run(&["plan", "create", "--offline", path, "--drain-shard", "256f", "-o", "json"]));
-    assert_eq!(shard["moves"], whole["moves"]);
+    assert_eq!(shard["moves"], both_nodes["moves"]);
 }
 
 #[test]
 fn goals_bounds_and_pins_reach_the_planner() {
-    let (_folder, path) = file(example());
+    let (_dir, path) = file(example());
     let slots = |args: &[&str]| {
         let all = [&["plan", "create", "--offline", &path, "-o", "json"], args].concat();
         json(&run(&all))["summary"]["slots"].as_u64().unwrap()
@@ -160,9 +160,9 @@ fn goals_bounds_and_pins_reach_the_planner() {
     assert_eq!(slots(&["--max-slots", "shard-a=1000"]), 3000);
     assert_eq!(slots(&["--min-slots", "shard-a=8000"]), 4000);
     assert_eq!(slots(&["--pin", "0-3999", "--drain-shard", "shard-a", "--drain-only"]), 0);
-    // The others share 12384 slots, 4128 each: 129 + 26 are too many.
+    // The other shards share 12384 slots, 4128 each, which leaves a surplus of 129 + 26.
     assert_eq!(slots(&["--pin", "0-3999", "--drain-shard", "shard-a"]), 155);
-    // 16384 / 8 each, shard-a five of them: 10240.
+    // shard-a gets 5/8 of 16384 slots: 10240.
     assert_eq!(slots(&["--weight", "shard-a=5"]), 6240);
     let named = json(&run(&["plan", "create", "--offline", &path, "--add", "2", "--add", "big=3", "-o", "json"]));
     let add = serde_json::json!([
@@ -172,29 +172,29 @@ fn goals_bounds_and_pins_reach_the_planner() {
 }
 
 #[test]
-fn the_same_text_in_other_clothes() {
+fn crlf_and_bom_do_not_change_the_plan() {
     let text = std::fs::read_to_string(&fixtures()[0]).unwrap();
     let plain =
         json(&run_with_stdin(&["plan", "create", "--offline", "-", "--add", "1", "-o", "json"], text.as_bytes()));
-    for dressed in [text.replace('\n', "\r\n"), format!("\u{feff}{text}")] {
+    for variant in [text.replace('\n', "\r\n"), format!("\u{feff}{text}")] {
         let args = ["plan", "create", "--offline", "-", "--add", "1", "-o", "json"];
-        let other = json(&run_with_stdin(&args, dressed.as_bytes()));
+        let other = json(&run_with_stdin(&args, variant.as_bytes()));
         assert_eq!(other["digest"], plain["digest"]);
     }
 }
 
 #[test]
-fn detailed_exit_codes_tell_whether_there_is_something_to_do() {
-    let (_folder, path) = file(example());
+fn detailed_exitcode_is_10_for_a_non_empty_plan() {
+    let (_dir, path) = file(example());
     assert_eq!(run(&["plan", "create", "--offline", &path, "--add", "1", "--detailed-exitcode"]).code, 10);
     assert_eq!(run(&["plan", "create", "--offline", &path, "--tolerance", "10", "--detailed-exitcode"]).code, 0);
 }
 
 #[test]
-fn plans_from_files_are_compared() {
-    let (folder, nodes) = file(example());
+fn diff_compares_plan_files() {
+    let (dir, nodes) = file(example());
     let make = |name: &str, add: &str| {
-        let path = folder.path().join(name).to_str().unwrap().to_owned();
+        let path = dir.path().join(name).to_str().unwrap().to_owned();
         let plan = run(&["plan", "create", "--offline", &nodes, "--add", add, "-o", "json"]);
         std::fs::write(&path, &plan.stdout).unwrap();
         path
@@ -211,8 +211,8 @@ fn plans_from_files_are_compared() {
     let ends =
         diff.stdout.lines().find(|line| line.starts_with("shard-e ")).unwrap_or_else(|| panic!("{}", diff.stdout));
     assert_eq!(ends.split_whitespace().collect::<Vec<_>>(), ["shard-e", "3276", "5461"]);
-    assert!(run(&["plan", "diff", &one, &one]).stdout.contains("nothing differs"));
+    assert!(run(&["plan", "diff", &one, &one]).stdout.contains("identical inputs and moves"));
     let damaged = std::fs::read_to_string(&two).unwrap().replace("shard-e", "shard-f");
     std::fs::write(&two, damaged).unwrap();
-    assert_eq!(run(&["plan", "diff", &one, &two]).code, 3, "its digest is not that of its contents");
+    assert_eq!(run(&["plan", "diff", &one, &two]).code, 3, "a digest mismatch must be rejected");
 }

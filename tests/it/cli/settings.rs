@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn without_a_terminal_nothing_destructive_happens() {
+fn destructive_commands_need_a_terminal_or_yes() {
     for args in [
         &["cluster", "delete", "x"][..],
         &["node", "drain", "x"],
@@ -21,7 +21,7 @@ fn without_a_terminal_nothing_destructive_happens() {
 }
 
 #[test]
-fn without_a_controller_it_says_so_with_6() {
+fn unreachable_controller_exits_with_6() {
     for args in [
         &["status"][..],
         &["cluster", "list"],
@@ -41,18 +41,18 @@ fn without_a_controller_it_says_so_with_6() {
 }
 
 #[test]
-fn a_time_that_is_given_holds_for_what_nodes_are_asked_for_too() {
-    // It takes connections and never answers.
+fn explicit_timeout_applies_to_node_queries() {
+    // This listener accepts connections but never responds.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = format!("http://{}", silent.local_addr().unwrap());
-    let begun = std::time::Instant::now();
+    let start = std::time::Instant::now();
     let run = run(&["--endpoint", &endpoint, "--timeout", "300ms", "plan", "refresh", "p-1"]);
     assert_eq!(run.code, 6, "{}", run.stderr);
-    assert!(begun.elapsed().as_secs() < 10, "{:?}", begun.elapsed());
+    assert!(start.elapsed().as_secs() < 10, "{:?}", start.elapsed());
 }
 
 #[test]
-fn a_closed_pipe_is_no_panic() {
+fn closed_stdout_exits_cleanly() {
     let path = fixtures()[0].to_str().unwrap().to_owned();
     for args in [
         &["plan", "create", "--offline", &path, "--add", "900", "-o", "json"][..],
@@ -69,7 +69,7 @@ fn a_closed_pipe_is_no_panic() {
 
 #[test]
 fn settings_come_from_flag_then_environment_then_file() {
-    let (_folder, path) = file("cluster = 'from-file'\ntimeout = '3s'\nendpoints = ['http://127.0.0.1:2']\n");
+    let (_dir, path) = file("cluster = 'from-file'\ntimeout = '3s'\nendpoints = ['http://127.0.0.1:2']\n");
     let show = |envs: &[(&str, &str)], args: &[&str]| {
         let mut command = command(&[&["config", "show", "-o", "json", "--client-config", &path], args].concat());
         command.env_remove("SLOTKEEPER_ENDPOINT").envs(envs.iter().copied());
@@ -89,7 +89,7 @@ fn settings_come_from_flag_then_environment_then_file() {
         ("output = 'xml'", "output"),
         ("x", ""),
     ] {
-        let (_folder, path) = file(text);
+        let (_dir, path) = file(text);
         let run = run(&["--client-config", &path, "config", "check"]);
         assert_eq!(run.code, 2, "{text}: {}", run.stderr);
         assert!(run.stderr.contains(expected), "{text}: {}", run.stderr);
@@ -97,8 +97,8 @@ fn settings_come_from_flag_then_environment_then_file() {
 }
 
 #[test]
-fn a_token_is_never_shown() {
-    let (_folder, path) = file("sk_abc_canary\n");
+fn token_is_never_printed() {
+    let (_dir, path) = file("sk_abc_canary\n");
     std::fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
     for args in [&["config", "show"][..], &["-v", "status", "--timeout", "1s"], &["config", "show", "-o", "json"]] {
         let run = run(&[&["--token-file", &path], args].concat());
@@ -107,7 +107,7 @@ fn a_token_is_never_shown() {
 }
 
 #[test]
-fn keys_are_hashed_as_redis_does() {
+fn key_slots_match_redis() {
     // From redis-server: CLUSTER KEYSLOT.
     for (key, slot) in [("foo", "12182"), ("{user1000}.following", "3443"), ("foo{}{bar}", "8363"), ("", "0")] {
         let run = run(&["slot", "of-key", key]);
@@ -118,7 +118,7 @@ fn keys_are_hashed_as_redis_does() {
 }
 
 #[test]
-fn many_keys_are_hashed_at_once_from_arguments_or_stdin() {
+fn of_key_hashes_multiple_arguments_or_stdin() {
     let several = run(&["slot", "of-key", "foo", "{user1000}.following", ""]);
     assert_eq!((several.code, several.stdout.as_str()), (0, "12182  foo\n 3443  {user1000}.following\n    0  \n"));
     let listed = json(&run(&["slot", "of-key", "foo", "bar", "-o", "json"]));
@@ -128,7 +128,7 @@ fn many_keys_are_hashed_at_once_from_arguments_or_stdin() {
     assert_eq!(lines.stdout, "12182  foo\n 5061  bar\n");
     assert_eq!(run_with_stdin(&["slot", "of-key", "-"], b"foo").stdout, "12182  foo\n");
     assert_eq!(run_with_stdin(&["slot", "of-key", "-"], b"").stdout.trim(), "");
-    // A key may hold any byte, a line end too.
+    // Keys may contain any byte, including a newline.
     let bytes = run_with_stdin(&["slot", "of-key", "-0", "-"], b"\xff\x00a\nb\x00");
     assert_eq!(bytes.stdout.lines().count(), 2, "{}", bytes.stdout);
     let raw = json(&run_with_stdin(&["slot", "of-key", "--null", "-", "-o", "json"], b"\xff{\xfe}\x00"));

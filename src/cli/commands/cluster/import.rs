@@ -1,0 +1,78 @@
+//! `slotkeeper cluster import`: imports the topology of a running cluster.
+
+use std::fmt::Write as _;
+
+use clap::Args;
+
+use crate::cli::api::Api;
+use crate::cli::error::CliError;
+use crate::cli::settings::Settings;
+use crate::cli::shared::args::ReasonArgs;
+use crate::cli::shared::prompt::confirm;
+use crate::cli::shared::zones::ZoneArgs;
+use crate::cli::term::output::plural;
+use crate::cli::term::{input, table};
+use crate::domain::{Address, DriverKind, Host};
+use crate::wire::ImportRequest;
+
+#[derive(Args, Clone, Debug)]
+pub struct ImportArgs {
+    /// File with CLUSTER NODES output (- for stdin)
+    #[arg(value_name = "FILE", required_unless_present = "seed", conflicts_with = "seed")]
+    pub file: Option<String>,
+    /// Any node of the running cluster; it and all primaries must report the same topology
+    #[arg(long, value_name = "HOST:PORT", conflicts_with = "default_host")]
+    pub seed: Option<Address>,
+    /// Host to use for nodes that FILE lists without one
+    #[arg(long, value_name = "HOST")]
+    pub default_host: Option<String>,
+    /// Replace the existing topology; clients switch to the imported one
+    #[arg(long)]
+    pub replace: bool,
+    #[command(flatten)]
+    pub zones: ZoneArgs,
+    #[command(flatten)]
+    pub reason: ReasonArgs,
+}
+
+pub fn import(args: &ImportArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
+    input::ensure_single_stdin("FILE and --zones", [args.file.as_ref(), args.zones.zones.as_ref()])?;
+    let zones = args.zones.read()?;
+    let body = ImportRequest {
+        nodes_text: args.file.as_deref().map(input::read_utf8).transpose()?,
+        dialled: args.default_host.as_deref().map(Host::new).transpose()?,
+        seed: args.seed.clone(),
+        zones: zones.named,
+        zone_pattern: zones.pattern,
+        replace: args.replace,
+        reason: args.reason.text()?,
+    };
+    if args.replace {
+        let name = api.cluster.name();
+        confirm(settings, &format!("Replace the topology of cluster {name} with the imported one?"))?;
+    }
+    let response = api.call(api.cluster.import(&body))?;
+    if !settings.output.is_human_readable() {
+        return settings.output.json(&response);
+    }
+    let cluster = &response.cluster;
+    let mut text = format!(
+        "Cluster {} imported: {} in {}, {} unassigned; epoch {}.\n",
+        cluster.name,
+        plural(cluster.nodes, "node"),
+        plural(cluster.shards, "shard"),
+        plural(cluster.unassigned, "slot"),
+        response.epoch
+    );
+    if cluster.driver == DriverKind::Flip && args.file.is_some() {
+        let _ = writeln!(
+            text,
+            "The flip driver only updates the slot table and sends nothing to the servers. To migrate their \
+             slots, run:\n  slotkeeper{} cluster configure {} --driver redis",
+            settings.global_flags(),
+            cluster.name
+        );
+    }
+    text += &table::notes(&response.notes);
+    settings.output.prose(&text)
+}

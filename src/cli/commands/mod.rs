@@ -1,0 +1,16 @@
+//! One module per top-level command.
+
+pub mod rollout;
+pub mod plan;
+pub mod cluster;
+pub mod compare;
+pub mod audit;
+pub mod config;
+pub mod member;
+pub mod node;
+pub mod shard;
+pub mod slot;
+pub mod snapshot;
+pub mod status;
+pub mod token;
+pub mod topology;

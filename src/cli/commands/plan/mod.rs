@@ -1,0 +1,105 @@
+//! `slotkeeper plan`: proposing, reviewing and checking plans.
+
+mod args;
+mod check;
+mod diff;
+mod explain;
+mod offline;
+mod online;
+mod screen;
+mod curve;
+mod cluster_file;
+mod statistics;
+
+pub use args::PlanCommand;
+
+use self::args::{CreateArgs, ShowArgs};
+use self::screen::Screen;
+use crate::cli::error::{CliError, Exit};
+use crate::cli::settings::Settings;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use crate::domain::Instant;
+use crate::wire::plan::{PlanLife, PlanView};
+
+pub fn run(command: PlanCommand, settings: &Settings) -> Result<(), CliError> {
+    match command {
+        PlanCommand::Create(args) => match &args.offline {
+            Some(file) => create_offline(file, &args, settings),
+            None => online::create(&args, settings),
+        },
+        PlanCommand::List(args) => online::list(&args, settings),
+        PlanCommand::Show(args) if args::is_file(&args.plan) => show_file(&args.plan, &args, settings),
+        PlanCommand::Show(args) => online::show_one(&args, settings),
+        PlanCommand::Diff(args) => diff::run(&args, settings),
+        PlanCommand::Check(args) => check::run(&args, settings.output),
+        PlanCommand::Approve(args) => online::approve(&args, settings),
+        PlanCommand::Reject(args) => online::end(&args, false, settings),
+        PlanCommand::Withdraw(args) => online::end(&args, true, settings),
+        PlanCommand::Refresh(args) => online::refresh(&args, settings),
+        PlanCommand::Start(args) => online::start(&args, settings),
+    }
+}
+
+fn create_offline(file: &str, args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
+    let offline::OfflinePlan { plan, table, members } = offline::create(file, args)?;
+    if args.explain_slot.is_some() || args.explain_shard.is_some() {
+        let explanation = explain::offline(&plan, &table, args.explain_slot, args.explain_shard.as_deref())?;
+        explain::show(&explanation, settings.output)?;
+        return detailed_exit(args.detailed_exitcode && !plan.body.actions.is_empty());
+    }
+    let view = PlanView::new(&plan, PlanLife { members, ..PlanLife::proposed(&plan) });
+    if settings.output.is_human_readable() && args.curve {
+        settings.output.text(&curve::draw(&view))?;
+    } else if settings.output.is_human_readable() {
+        let options = ShowOptions { cluster: cluster_file::OFFLINE, full: args.full, stored: true, file: None };
+        show(&view, &options, settings)?;
+    } else {
+        settings.output.json(&view)?;
+    }
+    detailed_exit(args.detailed_exitcode && !view.actions.is_empty())
+}
+
+/// Shows a plan file without verifying its summary; `plan check` does that.
+fn show_file(file: &str, args: &ShowArgs, settings: &Settings) -> Result<(), CliError> {
+    if args.slot.is_some() || args.shard.is_some() {
+        return Err(CliError::invalid(
+            "explaining a plan file requires its topology: run slotkeeper plan check FILE --nodes NODES with \
+             --explain-slot N or --explain-shard S",
+        ));
+    }
+    let (view, _) = check::read_verified(file)?;
+    if !settings.output.is_human_readable() {
+        return settings.output.json(&view);
+    }
+    if args.curve {
+        return settings.output.text(&curve::draw(&view));
+    }
+    let cluster = view.base.cluster_id.as_str();
+    show(&view, &ShowOptions { cluster, full: args.full, stored: true, file: Some(file) }, settings)
+}
+
+/// Implements `--detailed-exitcode`.
+fn detailed_exit(not_empty: bool) -> Result<(), CliError> {
+    if not_empty { Err(CliError::Exit(Exit::NotEmpty, String::new())) } else { Ok(()) }
+}
+
+fn show(plan: &PlanView, options: &ShowOptions<'_>, settings: &Settings) -> Result<(), CliError> {
+    let wide = settings.output.format == crate::cli::term::output::Format::Wide;
+    let (global_flags, output) = (settings.global_flags(), settings.output);
+    let ShowOptions { cluster, full, stored, file } = *options;
+    let screen = Screen { plan, cluster, global_flags: &global_flags, now: now(), full, wide, stored, file, output };
+    output.text(&screen.render())
+}
+
+struct ShowOptions<'a> {
+    cluster: &'a str,
+    full: bool,
+    stored: bool,
+    file: Option<&'a str>,
+}
+
+fn now() -> Instant {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    Instant(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+}

@@ -1,0 +1,342 @@
+//! Plan commands that use a controller.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use super::args::{ApproveArgs, CreateArgs, EndArgs, ListArgs, ObjectiveArg, PlanArgs, ShowArgs, StartArgs};
+use super::screen::fit;
+use super::{ShowOptions, curve, detailed_exit, offline, show, statistics};
+use crate::cli::api::{self, Api};
+use crate::cli::commands::rollout;
+use crate::cli::error::CliError;
+use crate::cli::settings::Settings;
+use crate::cli::shared::args::{limits_patch, parse_reason};
+use crate::cli::shared::node_spec::{parse_spec, parse_weight};
+use crate::cli::shared::prompt::{confirm, require_interactive};
+use crate::cli::term::output::{Format, escape};
+use crate::cli::term::table::{left, render, right};
+use crate::client::{ClientError, PlanHandle};
+use crate::domain::{Address, Digest, PlanId, PlanState, Slot};
+use crate::wire::plan::GoalView;
+use crate::wire::{
+    ApprovalRequest, EndRequest, NodeSpec, PlanAnswer, PlanItem, PlanRequest, ReasonRequest, StatisticsView, Text,
+    Timestamp,
+};
+
+const REASON_SHOWN: usize = 30;
+
+pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
+    reject_offline_flags(args)?;
+    let goal = offline::goal(args)?;
+    let statistics = args.stats.as_deref().map(statistics::read).transpose()?;
+    let add = args.add.iter().map(|text| parse_spec(text).map_err(|error| error.context("--add")));
+    let (add, primary_address): (Vec<NodeSpec>, Vec<Option<Address>>) =
+        add.collect::<Result<Vec<_>, _>>()?.into_iter().unzip();
+    let mut body = PlanRequest {
+        add,
+        repair: args.repair,
+        goal: if args.revert.is_some() || args.repair { None } else { Some(GoalView::from(goal)) },
+        objective: args.objective.map(ObjectiveArg::objective),
+        statistics: statistics.map(|statistics| StatisticsView::new(&statistics, Timestamp(super::now()))),
+        limits: limits_patch(&args.limits),
+        placement: args.placement().map(Into::into),
+        revert: args.revert.as_deref().map(PlanId::new).transpose()?,
+        reason: parse_reason(args.reason.as_deref())?,
+        ..PlanRequest::default()
+    };
+    let api = Api::open(settings)?;
+    for (node, primary_address) in body.add.iter_mut().zip(primary_address) {
+        node.replica_of = match primary_address {
+            Some(primary_address) => {
+                Some(api.shard(&primary_address.to_string()).map_err(|error| error.context("--add"))?)
+            }
+            // An unknown shard may be one that this plan adds.
+            None => node.replica_of.take().map(|shard| api.shard(shard.as_str()).unwrap_or(shard)),
+        };
+    }
+    body.drain = args.drain.iter().map(|text| api.node(text)).collect::<Result<_, _>>()?;
+    body.drain_shards = args.drain_shard.iter().map(|text| api.shard(text)).collect::<Result<_, _>>()?;
+    body.reweight = reweight(&args.weight, &api)?;
+    body.validate().map_err(|error| CliError::invalid(error.to_string()))?;
+    let response = api.wait(api.cluster.propose(&body, args.dry_run));
+    let has_changes = |plan: &PlanId| has_staged_changes(&api, plan);
+    let response = response.map_err(|error| revert_error(error, body.revert.as_ref(), has_changes, settings))?;
+    let not_empty = response.plan.as_ref().is_some_and(|plan| !plan.actions.is_empty());
+    // Show the plan even with `--curve`: it is now stored and needs review.
+    show_response(&response, args.full, !args.dry_run, settings)?;
+    if let Some(plan) = response.plan.as_ref().filter(|_| args.curve && settings.output.is_human_readable()) {
+        settings.output.text(&format!("\n{}", curve::draw(plan)))?;
+    }
+    detailed_exit(args.detailed_exitcode && not_empty)
+}
+
+/// Rejects flags that require `--offline`, naming the equivalent controller command.
+fn reject_offline_flags(args: &CreateArgs) -> Result<(), CliError> {
+    let offline_flags = [
+        (!args.pin.is_empty(), "--pin", "slotkeeper shard set SHARD --pin RANGES"),
+        (!args.max_slots.is_empty(), "--max-slots", "slotkeeper shard set SHARD --max-slots N"),
+        (!args.min_slots.is_empty(), "--min-slots", "slotkeeper shard set SHARD --min-slots N"),
+        (args.driver.is_some(), "--driver", "slotkeeper cluster configure --driver DRIVER"),
+        (!args.zones.is_empty(), "--zones and --zone-pattern", "slotkeeper node set NODE --zone ZONE"),
+        (args.explain_slot.is_some(), "--explain-slot", "slotkeeper plan show PLAN --slot SLOT, once it is proposed"),
+        (
+            args.explain_shard.is_some(),
+            "--explain-shard",
+            "slotkeeper plan show PLAN --shard SHARD, once it is proposed",
+        ),
+    ];
+    match offline_flags.into_iter().find(|(given, ..)| *given) {
+        Some((_, flag, instead)) => {
+            Err(CliError::invalid(format!("{flag}: requires --offline FILE. With a controller, run: {instead}")))
+        }
+        None => Ok(()),
+    }
+}
+
+fn reweight(values: &[String], api: &Api) -> Result<BTreeMap<crate::domain::ShardId, crate::domain::Weight>, CliError> {
+    let mut weights = BTreeMap::new();
+    for value in values {
+        let (shard, number) = value
+            .rsplit_once('=')
+            .ok_or_else(|| CliError::invalid(format!("--weight {value:?}: expected SHARD=NUMBER")))?;
+        let number = parse_weight(number).map_err(|error| error.context("--weight"))?;
+        weights.insert(api.shard(shard)?, number);
+    }
+    Ok(weights)
+}
+
+fn show_response(response: &PlanAnswer, full: bool, stored: bool, settings: &Settings) -> Result<(), CliError> {
+    if !settings.output.is_human_readable() {
+        return settings.output.json(response);
+    }
+    if let Some(plan) = &response.plan {
+        return show(plan, &ShowOptions { cluster: &settings.cluster, full, stored, file: None }, settings);
+    }
+    let message = response.empty_because.as_deref().unwrap_or("no slots need to move");
+    settings.output.text(&format!("No plan is needed: {}.", escape(message)))
+}
+
+pub fn list(args: &ListArgs, settings: &Settings) -> Result<(), CliError> {
+    let api = Api::open(settings)?;
+    let mut plans = api.call(api.cluster.plans())?;
+    if let Some(state) = &args.state {
+        plans.retain(|plan| plan.state.as_str() == state);
+    }
+    plans.sort_by_key(|plan| std::cmp::Reverse(plan.created_at));
+    if !settings.output.is_human_readable() {
+        return settings.output.json_list(&plans);
+    }
+    let max_width = if settings.output.format == Format::Wide { usize::MAX } else { REASON_SHOWN };
+    let row = |plan: &PlanItem| {
+        vec![
+            plan.id.to_string(),
+            plan.rollout_state
+                .filter(|_| plan.state == PlanState::Running)
+                .map_or(plan.state.as_str(), |state| state.as_str())
+                .to_owned(),
+            plan.slots.to_string(),
+            format!("{}/{}", plan.approvals, plan.approvals_required),
+            plan.base_epoch.to_string(),
+            plan.author.to_string(),
+            plan.created_at.to_string(),
+            fit(&plan.reason, max_width),
+        ]
+    };
+    let columns = [
+        left("PLAN"),
+        left("STATE"),
+        right("SLOTS"),
+        right("APPROVALS"),
+        right("EPOCH"),
+        left("AUTHOR"),
+        left("PROPOSED"),
+        left("REASON"),
+    ];
+    settings.output.text(&render(&columns, &plans.iter().map(row).collect::<Vec<_>>()))
+}
+
+pub fn show_one(args: &ShowArgs, settings: &Settings) -> Result<(), CliError> {
+    let api = Api::open(settings)?;
+    let handle = api.cluster.plan(&PlanId::new(&args.plan)?);
+    if args.slot.is_some() || args.shard.is_some() {
+        let slot = args.slot.map(Slot::new).transpose()?;
+        let shard = args.shard.as_deref().map(|text| api.shard(text)).transpose()?;
+        let response = api.call(handle.explain(slot, shard.as_ref()))?;
+        if !settings.output.is_human_readable() {
+            return settings.output.json(&response);
+        }
+        return super::explain::show(&response.because, settings.output);
+    }
+    let plan = api.call(handle.show())?;
+    if args.curve && settings.output.is_human_readable() {
+        settings.output.text(&curve::draw(&plan))
+    } else if settings.output.is_human_readable() {
+        show(&plan, &ShowOptions { cluster: &settings.cluster, full: args.full, stored: true, file: None }, settings)
+    } else {
+        settings.output.json(&plan)
+    }
+}
+
+pub fn approve(args: &ApproveArgs, settings: &Settings) -> Result<(), CliError> {
+    let digest: Digest = args.digest.parse().map_err(|error| CliError::from(error).context("--digest"))?;
+    let acks = args.ack.iter().map(|ack| Text::new(ack)).collect::<Result<_, _>>()?;
+    let body = ApprovalRequest { digest, acks, reason: parse_reason(args.reason.as_deref())? };
+    let api = Api::open(settings)?;
+    let plan = api.cluster.plan(&PlanId::new(&args.plan)?);
+    let response = api.wait(plan.approve(&body)).map_err(|error| review_error(error, &plan, settings))?;
+    show_state(&response, false, settings)
+}
+
+/// Converts a failed approval or start into an error with a follow-up command.
+fn review_error(error: ClientError, plan: &PlanHandle, settings: &Settings) -> CliError {
+    api::with_next_command(error, settings, |problem| match (problem.code.as_str(), problem.state.as_deref()) {
+        // A reviewer who refreshes the plan becomes its author.
+        ("plan-stale", _) => Some(format!(
+            "plan refresh {}    # the author should run this: refreshing makes you the author, and the policy \
+             may forbid approving your own plan",
+            plan.id()
+        )),
+        // `plan show` prints the approval command with the digest and required acknowledgements.
+        ("plan-state", Some("proposed")) => Some(format!("plan show {}", plan.id())),
+        // A plan keeps the policy that it was created under, so it must be refreshed.
+        ("approval-refused", _) if problem.detail.ends_with("is its author") => Some(format!(
+            "cluster configure --author-may-approve true && slotkeeper{} plan refresh {}    # only if no other \
+             approver is available: requires an admin and applies to all later plans",
+            settings.global_flags(),
+            plan.id()
+        )),
+        _ => None,
+    })
+}
+
+/// Converts a failed revert, rejection or withdrawal. If the plan was rolled back and its staged changes remain, points
+/// to the command that lists them.
+fn revert_error(
+    error: ClientError,
+    plan: Option<&PlanId>,
+    has_changes: impl FnOnce(&PlanId) -> bool,
+    settings: &Settings,
+) -> CliError {
+    api::with_next_command(error, settings, |problem| {
+        let is_rolled_back = problem.code == "plan-state" && problem.state.as_deref() == Some("rolled_back");
+        let plan = plan.filter(|&plan| is_rolled_back && has_changes(plan))?;
+        Some(format!("rollout show {plan}    # lists the remaining staged changes and how to revert them"))
+    })
+}
+
+fn has_staged_changes(api: &Api, plan: &PlanId) -> bool {
+    api.wait(api.cluster.plan(plan).show()).is_ok_and(|plan| !plan.still_wanted.is_empty())
+}
+
+pub fn end(args: &EndArgs, withdraw: bool, settings: &Settings) -> Result<(), CliError> {
+    let body = EndRequest { revert_intent: args.revert_intent, reason: parse_reason(args.reason.as_deref())? };
+    let api = Api::open(settings)?;
+    let plan = api.cluster.plan(&PlanId::new(&args.plan)?);
+    let response = if withdraw { api.wait(plan.withdraw(&body)) } else { api.wait(plan.reject(&body)) };
+    let has_changes = |plan: &PlanId| has_staged_changes(&api, plan);
+    let response = response.map_err(|error| revert_error(error, Some(plan.id()), has_changes, settings))?;
+    show_state(&response, args.revert_intent, settings)
+}
+
+/// Prints a plan's state after a review, and the next command.
+fn show_state(response: &PlanAnswer, reverting: bool, settings: &Settings) -> Result<(), CliError> {
+    if !settings.output.is_human_readable() {
+        return settings.output.json(response);
+    }
+    let Some(plan) = &response.plan else { return settings.output.text("Done.") };
+    let mut text = format!("Plan {} is {}", plan.id, plan.state.as_str());
+    if matches!(plan.state, PlanState::Proposed | PlanState::Approved) {
+        let _ = write!(text, " ({} of {} approvals)", plan.approvals.len(), plan.approvals_required);
+    }
+    text += ".\n";
+    if let Some(ended) = &plan.ended {
+        for (title, changes) in [("Reverted", &ended.reverted), ("Kept", &ended.kept)] {
+            for change in changes {
+                let _ = writeln!(text, "{title}: {}.", escape(&settings.output.shorten_ids(change)));
+            }
+        }
+        if reverting && ended.reverted.is_empty() && ended.kept.is_empty() {
+            text += "The plan had no staged changes to revert.\n";
+        }
+        if !reverting && ended.still_desired {
+            text += "warning: the plan's staged changes remain and the next plan will include them. Revert them with \
+             node drain/undrain/remove or shard drain/undrain/set; --revert-intent does this when ending a \
+             plan.\n";
+        }
+    }
+    for line in super::screen::next(plan, &settings.global_flags()) {
+        let _ = writeln!(text, "{line}");
+    }
+    settings.output.text(&text)
+}
+
+pub fn refresh(args: &PlanArgs, settings: &Settings) -> Result<(), CliError> {
+    let api = Api::open(settings)?;
+    let plan = api.cluster.plan(&PlanId::new(&args.plan)?);
+    let response = api.call(plan.refresh(&ReasonRequest::default()))?;
+    show_response(&response, false, true, settings)?;
+    if response.plan.is_some() || !settings.output.is_human_readable() {
+        return Ok(());
+    }
+    // No new plan superseded this one, so it stays open and would block an import or a driver change.
+    if matches!(api.call(plan.show())?.state, PlanState::Proposed | PlanState::Approved) {
+        settings.output.text(&format!("Next: slotkeeper{} plan withdraw {}", settings.global_flags(), plan.id()))?;
+    }
+    Ok(())
+}
+
+pub fn start(args: &StartArgs, settings: &Settings) -> Result<(), CliError> {
+    require_interactive(settings)?;
+    let api = Api::open(settings)?;
+    let handle = api.cluster.plan(&PlanId::new(&args.plan)?);
+    let body = ReasonRequest { reason: parse_reason(args.reason.as_deref())? };
+    if !settings.yes {
+        let plan = api.call(handle.show())?;
+        let slots = plan.summary.slots + plan.summary.assigned;
+        confirm(settings, &format!("Start {} and move {slots} slots in cluster {}?", plan.id, settings.cluster))?;
+    }
+    let response = api.wait(handle.start(&body)).or_else(|error| {
+        rollout::retry::already_started(&error, &api, &handle, settings)?
+            .ok_or_else(|| review_error(error, &handle, settings))
+    })?;
+    if args.watch {
+        return rollout::watch(&api, &handle, settings);
+    }
+    if !settings.output.is_human_readable() {
+        return settings.output.json(&response);
+    }
+    let (plan, global_flags) = (handle.id(), settings.global_flags());
+    settings.output.text(&format!(
+        "The rollout of {plan} is {}.\nNext: slotkeeper{global_flags} rollout watch {plan}",
+        response.rollout.state.as_str()
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::cli::settings::GlobalArgs;
+
+    #[test]
+    fn revert_after_rollback_points_to_staged_changes() {
+        let settings = Settings::resolve_offline(&GlobalArgs::default()).unwrap();
+        let error_for = |state: &str, has_changes: bool| {
+            let problem = serde_json::from_value(json!({
+                "type": "urn:slotkeeper:problem:plan-state", "title": "t", "status": 409, "code": "plan-state",
+                "detail": "no", "request_id": "r", "plan": "p-1", "state": state,
+            }));
+            let error = ClientError::Problem(Box::new(problem.unwrap()));
+            let plan = PlanId::new("p-1").unwrap();
+            match revert_error(error, Some(&plan), |_| has_changes, &settings) {
+                CliError::Exit(_, message) => message,
+                other @ CliError::ClosedPipe => panic!("{other:?}"),
+            }
+        };
+        let text = error_for("rolled_back", true);
+        assert!(text.contains("\n  next: slotkeeper rollout show p-1 "), "{text}");
+        assert!(!error_for("rolled_back", false).contains("next:"), "no staged changes remain");
+        assert!(!error_for("proposed", true).contains("next:"));
+    }
+}

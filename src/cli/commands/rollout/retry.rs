@@ -1,0 +1,62 @@
+//! Makes rollout commands idempotent: a retry after a lost response succeeds if the rollout is already in the requested
+//! state.
+
+use crate::cli::api::Api;
+use crate::cli::error::CliError;
+use crate::cli::settings::Settings;
+use crate::client::{ClientError, PlanHandle, Steer};
+use crate::domain::RolloutState;
+use crate::wire::RolloutAnswer;
+
+/// Returns the rollout if `error` means that it has already started, unless it was since aborted or rolled back.
+pub fn already_started(
+    error: &ClientError,
+    api: &Api,
+    plan: &PlanHandle,
+    settings: &Settings,
+) -> Result<Option<RolloutAnswer>, CliError> {
+    let ClientError::Problem(problem) = error else { return Ok(None) };
+    if problem.code != "rollout-active" || problem.plan.as_deref() != Some(plan.id().as_str()) {
+        return Ok(None);
+    }
+    let is_started = |response: &RolloutAnswer| {
+        use RolloutState::{Blocked, Paused, Running, Succeeded};
+        matches!(response.rollout.state, Running | Paused | Blocked | Succeeded)
+    };
+    Ok(Some(fetch(api, plan)?).filter(is_started).inspect(|response| note_unchanged(response, settings)))
+}
+
+/// Returns the rollout if `error` means that it is already in the state that `verb` requests.
+pub fn already_applied(
+    error: &ClientError,
+    verb: Steer,
+    api: &Api,
+    plan: &PlanHandle,
+    settings: &Settings,
+) -> Result<Option<RolloutAnswer>, CliError> {
+    let ClientError::Problem(problem) = error else { return Ok(None) };
+    let state = problem.state.as_deref().filter(|_| problem.code == "rollout-state");
+    let is_in_state = match verb {
+        Steer::Pause => state == Some("paused"),
+        Steer::Resume => state == Some("running"),
+        Steer::Abort => matches!(state, Some("aborting" | "aborted")),
+        Steer::RollBack => matches!(state, Some("rolling_back" | "rolled_back")),
+    };
+    if !is_in_state {
+        return Ok(None);
+    }
+    // A resume must also retry failed actions, so it is not a no-op while there are any.
+    let is_done = |response: &RolloutAnswer| verb != Steer::Resume || response.rollout.progress.actions_failed == 0;
+    Ok(Some(fetch(api, plan)?).filter(is_done).inspect(|response| note_unchanged(response, settings)))
+}
+
+fn fetch(api: &Api, plan: &PlanHandle) -> Result<RolloutAnswer, CliError> {
+    let rollout = api.call(plan.rollout())?;
+    let cluster = api.call(api.cluster.show())?;
+    Ok(RolloutAnswer { generation: cluster.generation, epoch: cluster.epoch, rollout })
+}
+
+fn note_unchanged(response: &RolloutAnswer, settings: &Settings) {
+    let (plan, state) = (&response.rollout.plan, response.rollout.state.as_str().replace('_', " "));
+    settings.output.note(&format!("the rollout of {plan} is already {state}; nothing changed"));
+}

@@ -1,0 +1,351 @@
+//! `rollout watch`: shows a progress bar on a terminal, and otherwise one line or JSONL document per change.
+
+use std::collections::BTreeSet;
+use std::io::IsTerminal;
+use std::time::{Duration, Instant};
+
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+
+use super::{format_warning, is_failed, line, outcome};
+use crate::cli::api::Api;
+use crate::cli::error::{CliError, Exit};
+use crate::cli::settings::Settings;
+use crate::cli::shared::hints;
+use crate::cli::term::output::{Format, Output, escape, warn_line, wrap};
+use crate::client::{ClientError, PlanHandle};
+use crate::domain::RolloutState;
+use crate::wire::plan::ActionKindView;
+use crate::wire::{RolloutAction, RolloutView};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Poll interval for the first [`FAST_POLL_PERIOD`] after the last actions start, to detect completion promptly.
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(15);
+const FAST_POLL_PERIOD: Duration = Duration::from_secs(1);
+/// How long to retry while no controller responds. The rollout is not affected.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Minimum observation time before estimating an ETA.
+const MIN_SAMPLE_PERIOD: Duration = Duration::from_secs(10);
+/// Assumed terminal width; the progress bar does not expose the real one.
+const COLUMNS: usize = 80;
+
+/// Watches until the rollout ends or is blocked.
+///
+/// # Errors
+/// [`Exit::RolloutStopped`] if the rollout did not succeed, [`Exit::Interrupted`] on Ctrl-C, and [`Exit::Unavailable`]
+/// if no controller responds for a minute.
+pub fn watch(api: &Api, handle: &PlanHandle, settings: &Settings) -> Result<(), CliError> {
+    api.wait(async {
+        tokio::select! {
+            ended = follow(handle, settings) => ended,
+            _ = tokio::signal::ctrl_c() => {
+                let message = format!("the rollout continues; slotkeeper{} rollout watch {}", settings.global_flags(), handle.id());
+                Err(CliError::Exit(Exit::Interrupted, message))
+            }
+        }
+    })
+}
+
+async fn follow(handle: &PlanHandle, settings: &Settings) -> Result<(), CliError> {
+    let mut view = View::new(settings);
+    let mut last_response = Instant::now();
+    let mut finishing_since: Option<Instant> = None;
+    loop {
+        match handle.rollout().await {
+            Ok(rollout) => {
+                last_response = Instant::now();
+                finishing_since = is_finishing(&rollout).then(|| finishing_since.unwrap_or(last_response));
+                view.update(&rollout)?;
+                if let Some(outcome) = outcome(rollout.state) {
+                    view.end(&rollout)?;
+                    return outcome;
+                }
+            }
+            Err(error) if is_transient(&error) && last_response.elapsed() < RETRY_TIMEOUT => view.unreachable(&error),
+            Err(error) => return Err(CliError::from(error)),
+        }
+        let ends_soon = finishing_since.is_some_and(|since| since.elapsed() < FAST_POLL_PERIOD);
+        tokio::time::sleep(if ends_soon { FAST_POLL_INTERVAL } else { POLL_INTERVAL }).await;
+    }
+}
+
+/// Returns whether all remaining slots are in flight.
+fn is_finishing(rollout: &RolloutView) -> bool {
+    let progress = &rollout.progress;
+    rollout.state == RolloutState::Running && progress.slots_done + progress.slots_in_flight >= progress.slots_total
+}
+
+fn is_transient(error: &ClientError) -> bool {
+    match error {
+        ClientError::Unreachable { .. } | ClientError::Timeout { .. } => true,
+        ClientError::Problem(problem) => matches!(problem.status, 429 | 502 | 503 | 504),
+        ClientError::Protocol { .. } | ClientError::Config { .. } => false,
+    }
+}
+
+struct View<'a> {
+    settings: &'a Settings,
+    output: Output,
+    bar: Option<ProgressBar>,
+    estimator: EtaEstimator,
+    /// The most recently printed state.
+    last: Option<RolloutView>,
+    /// Failures already printed, as (action id, attempt).
+    reported: BTreeSet<(u32, u32)>,
+    /// Whether the current controller outage has been reported.
+    unreachable: bool,
+}
+
+impl<'a> View<'a> {
+    fn new(settings: &'a Settings) -> Self {
+        let output = settings.output;
+        let on_terminal = output.is_human_readable() && !output.quiet && std::io::stderr().is_terminal();
+        let bar = on_terminal.then(|| {
+            let style = ProgressStyle::with_template("{bar:30} {pos}/{len} slots\n{msg}");
+            let bar = ProgressBar::with_draw_target(Some(0), ProgressDrawTarget::stderr());
+            if let Ok(style) = style {
+                bar.set_style(style.progress_chars("=> "));
+            }
+            bar
+        });
+        Self {
+            settings,
+            output,
+            bar,
+            estimator: EtaEstimator::default(),
+            last: None,
+            reported: BTreeSet::new(),
+            unreachable: false,
+        }
+    }
+
+    fn update(&mut self, rollout: &RolloutView) -> Result<(), CliError> {
+        self.unreachable = false;
+        for action in rollout.actions.iter().filter(|action| is_failed(action.state)) {
+            if self.reported.insert((action.action.id.0.0, action.attempts)) && self.output.is_human_readable() {
+                self.print(&self.output.shorten_ids(&action_line(action)))?;
+                // Skip the hint if the rollout line repeats it.
+                self.print_hint(action.advice.as_deref().filter(|_| action.advice != rollout.advice))?;
+            }
+        }
+        let is_new = |warning: &&String| self.last.as_ref().is_none_or(|last| !last.warnings.contains(warning));
+        for warning in rollout.warnings.iter().filter(|_| self.output.is_human_readable()).filter(is_new) {
+            self.print(self.output.shorten_ids(&format_warning(warning, self.settings)).trim_end())?;
+        }
+        let eta_ms = rollout.eta_ms.or(self.estimator.eta_ms(rollout, Instant::now()));
+        let timed = RolloutView { eta_ms, ..rollout.clone() };
+        if let Some(bar) = &self.bar {
+            bar.set_length(u64::from(rollout.progress.slots_total));
+            bar.set_position(u64::from(rollout.progress.slots_done));
+            bar.set_message(message(&timed));
+        }
+        if self.last.as_ref().is_some_and(|last| displays_same(last, rollout)) {
+            return Ok(());
+        }
+        match self.output.format {
+            Format::Jsonl => self.output.json(rollout)?,
+            Format::Json => {}
+            Format::Table | Format::Wide if self.bar.is_none() => {
+                self.output.prose(&line(&timed))?;
+                self.print_hint(rollout.advice.as_deref())?;
+            }
+            Format::Table | Format::Wide => {
+                if should_announce(self.last.as_ref(), rollout) {
+                    self.print(&self.output.shorten_ids(&line(&timed)))?;
+                    self.print_hint(rollout.advice.as_deref())?;
+                }
+            }
+        }
+        self.last = Some(rollout.clone());
+        Ok(())
+    }
+
+    /// Prints above the progress bar, or to stdout if there is none.
+    fn print(&self, text: &str) -> Result<(), CliError> {
+        if let Some(bar) = &self.bar {
+            bar.println(wrap_lines(text));
+            return Ok(());
+        }
+        self.output.text(text)
+    }
+
+    fn print_hint(&self, advice: Option<&str>) -> Result<(), CliError> {
+        if advice.is_none() { Ok(()) } else { self.print(hints::line(advice, self.settings).trim_end()) }
+    }
+
+    fn unreachable(&mut self, error: &ClientError) {
+        if !std::mem::replace(&mut self.unreachable, true) && !self.output.quiet {
+            let text = escape(&format!("request failed, retrying: {error}"));
+            match &self.bar {
+                Some(bar) => bar.println(wrap_lines(&text)),
+                None => warn_line(&text),
+            }
+        }
+    }
+
+    fn end(&self, rollout: &RolloutView) -> Result<(), CliError> {
+        if let Some(bar) = &self.bar {
+            bar.finish_and_clear();
+        }
+        match self.output.format {
+            Format::Json => self.output.json(rollout),
+            Format::Table | Format::Wide if self.bar.is_some() => {
+                let advice = hints::line(rollout.advice.as_deref(), self.settings);
+                self.output.prose(&(line(rollout) + "\n" + &advice))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// The state, time and remaining slots at the start of the current period of steady progress.
+#[derive(Default)]
+struct EtaEstimator(Option<(RolloutState, Instant, u32)>);
+
+impl EtaEstimator {
+    /// Extrapolates the observed throughput. Used when there is no rate limit, so the controller gives no ETA.
+    fn eta_ms(&mut self, rollout: &RolloutView, now: Instant) -> Option<u64> {
+        let progress = &rollout.progress;
+        let left = match rollout.state {
+            _ if rollout.eta_ms.is_some() || rollout.waits_until.is_some() => 0,
+            // A cause means that a running rollout is stalled. A rollback always has a cause.
+            RolloutState::Running if rollout.cause.is_some() => 0,
+            RolloutState::Running => progress.slots_total.saturating_sub(progress.slots_done),
+            RolloutState::RollingBack => progress.slots_done.saturating_add(progress.slots_in_flight),
+            _ => 0,
+        };
+        if left == 0 {
+            self.0 = None;
+            return None;
+        }
+        let baseline = self.0.filter(|(state, _, first)| *state == rollout.state && *first >= left);
+        let (_, since, first) = *self.0.insert(baseline.unwrap_or((rollout.state, now, left)));
+        let (elapsed, moved) = (now.duration_since(since), first - left);
+        if elapsed < MIN_SAMPLE_PERIOD || moved == 0 {
+            return None;
+        }
+        Some(u64::try_from(elapsed.as_millis()).ok()? * u64::from(left) / u64::from(moved))
+    }
+}
+
+/// Returns whether to print a change of state or cause above the bar. [`View::end`] prints the final state.
+fn should_announce(last: Option<&RolloutView>, rollout: &RolloutView) -> bool {
+    let differs = |last: &RolloutView| {
+        last.state != rollout.state || last.cause != rollout.cause || last.advice != rollout.advice
+    };
+    let is_notable = rollout.state != RolloutState::Running || rollout.cause.is_some();
+    is_notable && outcome(rollout.state).is_none() && last.is_none_or(differs)
+}
+
+/// Wraps each line, except for hints, which contain commands to paste.
+fn wrap_lines(text: &str) -> String {
+    let fitted = |line: &str| {
+        let is_hint = line.trim_start().starts_with("hint: ");
+        if is_hint { line.to_owned() } else { wrap(line, COLUMNS - 4).join("\n    ") }
+    };
+    text.lines().map(fitted).collect::<Vec<_>>().join("\n")
+}
+
+/// Formats the status line below the bar, without the slot counts and the cause.
+fn message(rollout: &RolloutView) -> String {
+    let status = line(&RolloutView { cause: None, ..rollout.clone() });
+    let (state, rest) = status.split_once(", ").unwrap_or((&status, ""));
+    let rest = rest.split_once(", ").map_or("", |(_, rest)| rest);
+    wrap_lines(&format!("{state}, {rest}"))
+}
+
+/// Compares only the displayed fields.
+fn displays_same(a: &RolloutView, b: &RolloutView) -> bool {
+    a.state == b.state
+        && a.waits_until == b.waits_until
+        && a.progress == b.progress
+        && a.cause == b.cause
+        && a.advice == b.advice
+        && a.warnings == b.warnings
+        && a.slots_per_second == b.slots_per_second
+}
+
+pub(super) fn action_line(action: &RolloutAction) -> String {
+    let ranges =
+        |ranges: &[crate::domain::SlotRange]| ranges.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+    let description = match &action.action.kind {
+        ActionKindView::MoveSlots { from, to, ranges: slots } => format!("{from} -> {to} {}", ranges(slots)),
+        ActionKindView::AssignSlots { from, to, ranges: slots } => {
+            let from = from.as_ref().map_or("(unassigned)", |from| from.as_str());
+            format!("{from} => {to} {}", ranges(slots))
+        }
+        ActionKindView::Promote { shard, to, .. } => format!("promote {to} in {shard}"),
+        ActionKindView::SetReplicaOf { node, shard } => format!("{node} replica of {shard}"),
+        ActionKindView::RepairSlot { slot, owner } => format!("repair slot {slot} at {owner}"),
+    };
+    let state = serde_json::to_value(action.state).ok();
+    let state = state.as_ref().and_then(serde_json::Value::as_str).unwrap_or("?").to_owned();
+    let attempts = if action.attempts > 1 { format!(", attempt {}", action.attempts) } else { String::new() };
+    let error = action.error.as_ref().map(|error| format!(": {}", escape(error))).unwrap_or_default();
+    format!("{} {description}: {state}{attempts}{error}", action.action.id.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn rollout(state: &str, done: u32) -> RolloutView {
+        serde_json::from_value(json!({
+            "plan": "p-1", "state": state, "started_by": {"name": "ops", "role": "operator"},
+            "started_at": "2026-03-02T14:05:00Z",
+            "progress": {"actions_total": 32, "actions_done": 7, "actions_in_flight": 1, "actions_failed": 0,
+                         "slots_total": 4096, "slots_done": done, "slots_in_flight": 128},
+            "actions": [],
+        }))
+        .unwrap()
+    }
+
+    #[test]
+    fn eta_uses_observed_throughput_without_a_rate_limit() {
+        let (mut estimator, start) = (EtaEstimator::default(), Instant::now());
+        let mut after =
+            |seconds, rollout: &RolloutView| estimator.eta_ms(rollout, start + Duration::from_secs(seconds));
+        assert_eq!(after(0, &rollout("running", 960)), None);
+        assert_eq!(after(5, &rollout("running", 1088)), None, "too early");
+        // 640 slots in 20 s is 32 slots/s, with 2496 remaining.
+        assert_eq!(after(20, &rollout("running", 1600)), Some(78_000));
+        assert_eq!(after(21, &rollout("paused", 1600)), None);
+        assert_eq!(after(100, &rollout("running", 1600)), None, "a pause resets the estimate");
+        let stalled = RolloutView { cause: Some("h:1 is unreachable".to_owned()), ..rollout("running", 1600) };
+        assert_eq!(after(105, &stalled), None);
+        assert_eq!(after(110, &rollout("running", 1600)), None);
+        // 320 slots in the 10 s since the stall, with 2176 remaining.
+        assert_eq!(after(120, &rollout("running", 1920)), Some(68_000));
+        assert_eq!(after(120, &rollout("rolling_back", 1600)), None);
+        // 432 of 1728 slots remain to be rolled back.
+        assert_eq!(after(180, &rollout("rolling_back", 304)), Some(20_000));
+        assert_eq!(after(181, &RolloutView { eta_ms: Some(7), ..rollout("rolling_back", 304) }), None);
+    }
+
+    #[test]
+    fn new_stall_cause_is_printed_above_the_bar() {
+        let runs = rollout("running", 960);
+        let stuck = RolloutView { cause: Some("h:1 is unreachable".to_owned()), ..runs.clone() };
+        let with_hint = RolloutView { advice: Some("start it".to_owned()), ..stuck.clone() };
+        assert!(!should_announce(None, &runs) && should_announce(None, &stuck) && should_announce(Some(&runs), &stuck));
+        assert!(should_announce(Some(&stuck), &with_hint) && !should_announce(Some(&with_hint), &with_hint));
+        assert!(!should_announce(Some(&stuck), &runs) && should_announce(Some(&runs), &rollout("paused", 960)));
+        assert!(!should_announce(Some(&runs), &rollout("blocked", 960)), "the final state is printed separately");
+        assert_eq!(message(&stuck), "running, 128 in flight");
+    }
+
+    #[test]
+    fn lines_wrap_at_words_except_for_hints() {
+        let (words, hint_line) = ("a-word-of-15-ch ".repeat(9), format!("      hint: {}", "typed ".repeat(30)));
+        let text = wrap_lines(&format!("{}\n{hint_line}", words.trim_end()));
+        let lines: Vec<&str> = text.lines().collect();
+        // Four words take 63 columns and five take 79. Continuation lines are indented.
+        assert_eq!(
+            lines.iter().map(|line| line.chars().count()).collect::<Vec<_>>(),
+            [63, 67, 19, hint_line.len()],
+            "{text}"
+        );
+        assert_eq!(lines[3], hint_line);
+    }
+}

@@ -1,0 +1,101 @@
+//! `slotkeeper token`: manages bearer tokens.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use clap::{Args, Subcommand};
+
+use crate::cli::api::Api;
+use crate::cli::error::CliError;
+use crate::cli::settings::{Settings, duration};
+use crate::cli::shared::args::ReasonArgs;
+use crate::cli::shared::prompt::confirm;
+use crate::cli::term::table::{left, render};
+use crate::domain::{Instant, PrincipalName, Role, TokenId};
+use crate::wire::{Timestamp, TokenCreate, TokenView};
+
+#[derive(Subcommand, Clone, Debug)]
+pub enum TokenCommand {
+    /// Create a token; its secret is shown only once
+    Create(CreateArgs),
+    /// List tokens
+    #[command(alias = "ls")]
+    List,
+    /// Revoke a token
+    Revoke(RevokeArgs),
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct CreateArgs {
+    /// Name of the user or service
+    #[arg(value_name = "NAME")]
+    pub name: PrincipalName,
+    /// client, mover, viewer, operator, approver or admin
+    #[arg(long, value_name = "ROLE")]
+    pub role: Role,
+    /// Token lifetime, such as 720h [default: no expiry]
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    pub expires_in: Option<Duration>,
+    #[command(flatten)]
+    pub reason: ReasonArgs,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct RevokeArgs {
+    /// Token id
+    #[arg(value_name = "TOKEN")]
+    pub token: TokenId,
+}
+
+pub fn run(command: TokenCommand, settings: &Settings) -> Result<(), CliError> {
+    let api = Api::open(settings)?;
+    let output = settings.output;
+    match command {
+        TokenCommand::Create(args) => {
+            let expires_at = args.expires_in.map(|after| Timestamp(Instant(now_ms()).plus_ms(ms(after))));
+            let body = TokenCreate { name: args.name, role: args.role, expires_at, reason: args.reason.text()? };
+            let created = api.call(api.client.create_token(&body))?;
+            if !output.is_human_readable() {
+                return output.json(&created);
+            }
+            output.note(&format!(
+                "Token {} for {}; its secret is not shown again:",
+                created.token.id, created.token.name
+            ));
+            output.text(&created.secret)
+        }
+        TokenCommand::List => {
+            let tokens = api.call(api.client.tokens())?;
+            if !output.is_human_readable() {
+                return output.json_list(&tokens);
+            }
+            let row = |token: &TokenView| {
+                vec![
+                    token.id.to_string(),
+                    token.name.to_string(),
+                    token.role.to_string(),
+                    token.created_at.to_string(),
+                    token.expires_at.map_or_else(|| "never".to_owned(), |at| at.to_string()),
+                ]
+            };
+            let columns = [left("TOKEN"), left("NAME"), left("ROLE"), left("CREATED"), left("EXPIRES")];
+            output.text(&render(&columns, &tokens.iter().map(row).collect::<Vec<_>>()))
+        }
+        TokenCommand::Revoke(args) => {
+            confirm(settings, &format!("Revoke token {}?", args.token))?;
+            let response = api.call(api.client.revoke_token(&args.token))?;
+            if output.is_human_readable() {
+                output.text(&format!("Token {} revoked.", response.revoked))
+            } else {
+                output.json(&response)
+            }
+        }
+    }
+}
+
+fn now_ms() -> u64 {
+    ms(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
+}
+
+fn ms(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}

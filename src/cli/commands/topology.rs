@@ -1,0 +1,148 @@
+//! `slotkeeper topology`: shows the topology that is published to clients.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use clap::Subcommand;
+
+use crate::cli::api::Api;
+use crate::cli::error::CliError;
+use crate::cli::settings::Settings;
+use crate::cli::term::output::Format;
+use crate::cli::term::short_ids::ShortIds;
+use crate::cli::term::table::{left, render, right};
+use crate::client::{CacheError, CacheOptions, TopologyCache};
+use crate::domain::{ShardState, Topology};
+use crate::wire::TopologyBody;
+
+#[derive(Subcommand, Clone, Debug)]
+pub enum TopologyCommand {
+    /// Print the topology
+    #[command(visible_alias = "show")]
+    Get,
+    /// Print each new epoch until Ctrl-C
+    Watch,
+}
+
+pub fn run(command: &TopologyCommand, settings: &Settings) -> Result<(), CliError> {
+    let api = Api::open(settings)?;
+    match command {
+        TopologyCommand::Get => {
+            if settings.output.is_human_readable() {
+                let topology = api.call(api.cluster.topology())?;
+                settings.output.text(&table(&topology, settings.output.format == Format::Wide))
+            } else {
+                settings.output.json(&api.call(api.cluster.topology_body())?)
+            }
+        }
+        TopologyCommand::Watch => watch(&api, settings),
+    }
+}
+
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Follows the topology through the SDK cache, so that versions only increase across leader changes and restarts.
+fn watch(api: &Api, settings: &Settings) -> Result<(), CliError> {
+    api.wait(async {
+        let cache = TopologyCache::start(&api.client, api.cluster.name(), CacheOptions::default());
+        let mut versions = cache.watch();
+        cache.ready(settings.timeout).await.map_err(cache_error)?;
+        let mut is_healthy = true;
+        loop {
+            // Mark before reading, so that a version that arrives in between still wakes the loop below.
+            versions.mark_unchanged();
+            let routes = cache.routes().ok_or_else(|| CliError::error("the topology cache is empty"))?;
+            print(routes.topology(), settings)?;
+            loop {
+                tokio::select! {
+                    changed = versions.changed() => {
+                        changed.map_err(|_| CliError::error("the topology cache stopped"))?;
+                        break;
+                    }
+                    () = tokio::time::sleep(HEALTH_CHECK_INTERVAL) => {
+                        let error = cache.status().error;
+                        if let Some(error) = error.as_ref().filter(|_| is_healthy) {
+                            settings.output.note(&format!("topology refresh failed, retrying: {error}"));
+                        }
+                        is_healthy = error.is_none();
+                    }
+                }
+            }
+        }
+    })
+}
+
+fn cache_error(error: CacheError) -> CliError {
+    match error {
+        CacheError::Client(error) => error.into(),
+        CacheError::OtherCluster { .. } => CliError::conflict(error.to_string()),
+        CacheError::NotNewer { .. } => CliError::error(error.to_string()),
+    }
+}
+
+fn print(topology: &Topology, settings: &Settings) -> Result<(), CliError> {
+    if settings.output.is_human_readable() {
+        settings.output.text(&one_line(topology))
+    } else {
+        settings.output.json(&TopologyBody::from(topology))
+    }
+}
+
+fn one_line(topology: &Topology) -> String {
+    let slots_moving: usize = topology.moving.iter().map(|moving| moving.range.count()).sum();
+    let counts = topology.table.counts();
+    let shards: Vec<String> =
+        topology.table.shards().iter().zip(counts).map(|(shard, count)| format!("{shard}:{count}")).collect();
+    let ids = ShortIds::of(topology.table.shards().iter().map(crate::domain::ShardId::as_str));
+    let shards: Vec<String> = shards
+        .iter()
+        .map(|entry| entry.split_once(':').map_or(entry.clone(), |(id, count)| format!("{}:{count}", ids.show(id))))
+        .collect();
+    format!(
+        "epoch {} generation {}  {} ranges  {slots_moving} slots moving  {}",
+        topology.version.epoch,
+        topology.version.generation,
+        topology.table.range_count(),
+        shards.join(" ")
+    )
+}
+
+fn table(topology: &Topology, wide: bool) -> String {
+    let ids = topology.shards.iter().map(|shard| shard.id.as_str());
+    let names = if wide { ShortIds::full() } else { ShortIds::of(ids) };
+    let counts = topology.table.counts();
+    let rows: Vec<Vec<String>> = topology
+        .shards
+        .iter()
+        .zip(counts)
+        .map(|(shard, count)| {
+            let ranges: Vec<String> = topology.table.ranges_of(&shard.id).iter().map(ToString::to_string).collect();
+            let shown = if wide { ranges.len() } else { ranges.len().min(3) };
+            let more = if shown < ranges.len() { format!(",… {} more", ranges.len() - shown) } else { String::new() };
+            let state = if shard.state == ShardState::Draining { "draining" } else { "active" };
+            vec![
+                names.show(shard.id.as_str()).to_owned(),
+                state.to_owned(),
+                shard.primary.to_string(),
+                shard.replicas.len().to_string(),
+                count.to_string(),
+                format!("{}{more}", ranges[..shown].join(",")),
+            ]
+        })
+        .collect();
+    let columns = [left("SHARD"), left("STATE"), left("PRIMARY"), right("REPLICAS"), right("SLOTS"), left("RANGES")];
+    let mut text = format!(
+        "cluster {} generation {} epoch {}\n",
+        topology.cluster_id, topology.version.generation, topology.version.epoch
+    );
+    text += &render(&columns, &rows);
+    let unassigned = topology.table.unassigned();
+    if !unassigned.is_empty() {
+        let _ = writeln!(text, "{} slots unassigned", unassigned.len());
+    }
+    for moving in &topology.moving {
+        let (from, to) = (names.show(moving.from.as_str()), names.show(moving.to.as_str()));
+        let _ = writeln!(text, "moving {} {from} -> {to}", moving.range);
+    }
+    text
+}

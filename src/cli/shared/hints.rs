@@ -1,0 +1,60 @@
+//! Formats hints from the controller so that the commands in them can be pasted into a shell.
+
+use std::collections::BTreeSet;
+use std::sync::LazyLock;
+
+use clap::Subcommand as _;
+
+use crate::cli::settings::Settings;
+use crate::cli::term::output::escape;
+
+/// All two-word commands, such as `rollout resume`.
+static COMMANDS: LazyLock<BTreeSet<(String, String)>> = LazyLock::new(|| {
+    let program = crate::cli::Command::augment_subcommands(clap::Command::new("slotkeeper"));
+    let groups = program.get_subcommands();
+    let pairs = groups.flat_map(|group| group.get_subcommands().map(|verb| (group.get_name(), verb.get_name())));
+    pairs.map(|(group, verb)| (group.to_owned(), verb.to_owned())).collect()
+});
+
+/// Formats a hint as an indented line. Returns an empty string for `None`.
+#[must_use]
+pub fn line(hint: Option<&str>, settings: &Settings) -> String {
+    hint.map_or_else(String::new, |hint| {
+        format!("      hint: {}\n", escape(&qualify_commands(hint, &settings.global_flags())))
+    })
+}
+
+/// Prefixes each CLI command in `hint` with the program name and the global flags.
+fn qualify_commands(hint: &str, global_flags: &str) -> String {
+    let words: Vec<&str> = hint.split(' ').collect();
+    let is_command = |index: usize| {
+        let group = words[index].trim_start_matches('(');
+        let verb = words.get(index + 1).map_or("", |verb| verb.trim_end_matches(|c: char| !c.is_ascii_alphanumeric()));
+        COMMANDS.contains(&(group.to_owned(), verb.to_owned()))
+    };
+    let word = |(index, word): (usize, &&str)| {
+        let rest = word.trim_start_matches('(');
+        let before = &word[..word.len() - rest.len()];
+        if is_command(index) { format!("{before}slotkeeper{global_flags} {rest}") } else { (*word).to_owned() }
+    };
+    words.iter().enumerate().map(word).collect::<Vec<_>>().join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::qualify_commands;
+
+    #[test]
+    fn only_cli_commands_get_the_global_flags() {
+        let hint = "redis-cli --cluster check h:1 (cluster check), then rollout resume; or keep the cluster as it is: rollout abort";
+        assert_eq!(
+            qualify_commands("CLUSTER RESET it, then rollout resume", ""),
+            "CLUSTER RESET it, then slotkeeper rollout resume"
+        );
+        assert_eq!(
+            qualify_commands(hint, " --cluster b"),
+            "redis-cli --cluster check h:1 (slotkeeper --cluster b cluster check), then slotkeeper --cluster b rollout resume; \
+             or keep the cluster as it is: slotkeeper --cluster b rollout abort"
+        );
+    }
+}

@@ -1,0 +1,8 @@
+//! Arguments, prompts and messages used by several commands.
+
+pub mod prompt;
+pub mod hints;
+pub mod proposal;
+pub mod args;
+pub mod node_spec;
+pub mod zones;

@@ -1,0 +1,81 @@
+//! Summarizes the plan that a node or shard change proposed.
+
+use std::fmt::Write as _;
+
+use crate::cli::api::Api;
+use crate::cli::settings::Settings;
+use crate::cli::term::output::{Format, WIDTH, escape, plural, wrap};
+use crate::domain::CheckLevel;
+use crate::wire::PlanRef;
+use crate::wire::plan::CheckView;
+
+/// Describes the proposed plan and its failing checks, or why no plan is needed. Empty if no plan was requested.
+#[must_use]
+pub fn summary(plan: Option<&PlanRef>, empty_because: Option<&str>, settings: &Settings) -> String {
+    match (plan, empty_because) {
+        (Some(plan), _) => format!(
+            "Plan {} is proposed: {}.\n{}Next: slotkeeper{} plan show {}\n",
+            plan.id,
+            moves(plan.slots),
+            failing(&checks(plan, settings), settings.output.format),
+            settings.global_flags(),
+            plan.id
+        ),
+        (None, Some(message)) => format!("No plan is needed: {}.\n", escape(message)),
+        (None, None) => String::new(),
+    }
+}
+
+fn moves(slots: u32) -> String {
+    format!("{} {}", plural(slots, "slot"), if slots == 1 { "moves" } else { "move" })
+}
+
+/// Fetches the plan's checks. Errors are ignored because the change has already been applied, and `plan show` lists the
+/// checks too.
+fn checks(plan: &PlanRef, settings: &Settings) -> Vec<CheckView> {
+    let result = Api::open(settings).and_then(|api| api.call(api.cluster.plan(&plan.id).show()));
+    result.map(|plan| plan.checks).unwrap_or_default()
+}
+
+fn failing(checks: &[CheckView], format: Format) -> String {
+    let failing: Vec<&CheckView> = checks.iter().filter(|check| check.level == CheckLevel::Fail).collect();
+    let mut text = match failing.len() {
+        0 => return String::new(),
+        1 => "1 check FAILS; the plan cannot be approved:\n".to_owned(),
+        more => format!("{more} checks FAIL; the plan cannot be approved:\n"),
+    };
+    let max_width = if format == Format::Wide { usize::MAX } else { WIDTH - 4 };
+    for check in failing {
+        let message = escape(&format!("{}: {}", check.name, check.text));
+        let _ = writeln!(text, "  {}", wrap(&message, max_width).join("\n    "));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn summary_lists_only_failing_checks() {
+        let check = |name: &str, level, text: &str| {
+            let (code, name, text) = ("X1".to_owned(), name.to_owned(), text.to_owned());
+            CheckView { code, name, level, text, needs_ack: false }
+        };
+        let passing = [check("reachable", CheckLevel::Ok, "all"), check("durability", CheckLevel::Warn, "lossy")];
+        assert_eq!(failing(&passing, Format::Table), "");
+        let [ok, warning] = passing;
+        let one = [ok, check("memory", CheckLevel::Fail, "h:1 is\u{1b} full"), warning];
+        let expected = "1 check FAILS; the plan cannot be approved:\n  memory: h:1 is\\u{1b} full\n";
+        assert_eq!(failing(&one, Format::Table), expected);
+
+        let two = [check("a", CheckLevel::Fail, &"word ".repeat(40)), check("b", CheckLevel::Fail, "c")];
+        let message = failing(&two, Format::Table);
+        assert!(message.starts_with("2 checks FAIL; the plan cannot be approved:\n  a: word "), "{message}");
+        assert!(
+            message.ends_with("\n  b: c\n") && message.lines().all(|line| line.chars().count() <= WIDTH),
+            "{message}"
+        );
+        assert_eq!(failing(&two, Format::Wide).lines().count(), 3);
+    }
+}
