@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 
 use md5::{Digest as _, Md5};
 use slotkeeper::domain::{Comparison, Family, Outcome, PlacedNode};
-use slotkeeper::hashing::{Key, Member, Question, Sample, Terms, Tuning, build, conclude, generate, numbered, study};
+use slotkeeper::hashing::{
+    Key, Member, Options, Sample, Scenario, Tuning, build, evaluate, generate, numbered, summarize,
+};
 
 const KEYS: u64 = 1_000_000;
 
@@ -31,7 +33,7 @@ fn whole_comparison() {
     });
     let sample = Sample::of_generated(keys, false).expect("some");
     let nodes = |count| numbered(count, 11).expect("few");
-    let question = Question::new(nodes(10), nodes(11), Terms::default(), None).expect("an event");
+    let question = Scenario::new(nodes(10), nodes(11), Options::default(), None).expect("an event");
     let hashed = started.elapsed();
     let clock = || u64::try_from(started.elapsed().as_nanos()).expect("not that long");
     let next = AtomicUsize::new(0);
@@ -39,7 +41,7 @@ fn whole_comparison() {
     let work = || {
         let mut done = Vec::new();
         while let Some(&family) = order.get(next.fetch_add(1, Ordering::Relaxed)) {
-            done.push(study(&question, &sample, family, &clock));
+            done.push(evaluate(&question, &sample, family, &clock));
         }
         done
     };
@@ -47,7 +49,7 @@ fn whole_comparison() {
         let threads: Vec<_> = (0..processors).map(|_| scope.spawn(work)).collect();
         threads.into_iter().flat_map(|thread| thread.join().expect("no panic")).collect()
     });
-    let comparison = conclude(&question, &sample, outcomes);
+    let comparison = summarize(&question, &sample, outcomes);
     let total = started.elapsed();
     println!(
         "{KEYS} keys, 10 -> 11 nodes, {processors} processors: hashed in {hashed:.2?}, compared in {total:.2?} in all"

@@ -1,8 +1,6 @@
-//! Points on a circle of hashes: the part that the rings share.
+//! The sorted hash ring shared by the ring-based families.
 
-use super::placement::bytes_of;
-
-/// Sorted points and whose they are. The owner of a hash is the first point at or after it, clockwise, wrapping.
+/// Ring points and their owners. A hash belongs to the first point at or after it, wrapping around.
 #[derive(Clone, Debug, Default)]
 pub struct Circle {
     points: Vec<u64>,
@@ -10,7 +8,7 @@ pub struct Circle {
 }
 
 impl Circle {
-    /// Sorts the points. Of equal points the one of the lower node comes first, and so wins.
+    /// Sorts the points. If two are equal, the lower node id wins.
     #[must_use]
     pub fn new(mut points: Vec<(u64, u16)>) -> Self {
         points.sort_unstable();
@@ -25,72 +23,66 @@ impl Circle {
         if index == self.points.len() { 0 } else { index }
     }
 
-    /// Number of points.
     #[must_use]
     pub const fn len(&self) -> usize {
         self.points.len()
     }
 
-    /// The node of the point with this index.
     #[must_use]
     pub fn node(&self, index: usize) -> u16 {
         self.owners[index]
     }
 
-    /// The node of a hash.
     #[must_use]
     pub fn owner(&self, hash: u64) -> u16 {
         self.owners[self.first(hash)]
     }
 
-    /// How far the first point at or after a hash is, clockwise, and its node.
+    /// Returns the clockwise distance to the next point, and that point's node.
     #[must_use]
     pub fn distance(&self, hash: u64) -> (u64, u16) {
         let index = self.first(hash);
         (self.points[index].wrapping_sub(hash), self.owners[index])
     }
 
-    /// The nodes of all points clockwise from a hash.
     pub fn clockwise(&self, hash: u64) -> impl Iterator<Item = u16> + '_ {
         let first = self.first(hash);
         self.owners[first..].iter().chain(&self.owners[..first]).copied()
     }
 
-    /// The point after this one, wrapping.
     #[must_use]
     pub fn next(&self, index: usize) -> usize {
         if index + 1 == self.points.len() { 0 } else { index + 1 }
     }
 
-    /// The arcs in ascending order: the hash that each ends before, up to 2⁶⁴, and whose it is. Only the points of some nodes count.
-    pub fn arcs<'a>(&'a self, counts: impl Fn(u16) -> bool + Copy + 'a) -> impl Iterator<Item = (u128, u16)> + 'a {
+    /// Yields each arc as (exclusive end, owner) in ascending order up to 2⁶⁴, using only nodes that `include` accepts.
+    pub fn arcs<'a>(&'a self, include: impl Fn(u16) -> bool + Copy + 'a) -> impl Iterator<Item = (u128, u16)> + 'a {
         let point = |(&point, &node): (&u64, &u16)| (u128::from(point) + 1, node);
-        let arcs = self.points.iter().zip(&self.owners).map(point).filter(move |&(_, node)| counts(node));
+        let arcs = self.points.iter().zip(&self.owners).map(point).filter(move |&(_, node)| include(node));
         let first = arcs.clone().next();
         arcs.chain(first.map(|(_, node)| (1 << 64, node)))
     }
 
-    /// How long the arcs of each node are together, by its number; the whole circle is 2⁶⁴.
-    pub fn lengths(&self, counts: impl Fn(u16) -> bool + Copy) -> Vec<u128> {
+    /// Returns the total arc length per node id. The full ring is 2⁶⁴.
+    pub fn lengths(&self, include: impl Fn(u16) -> bool + Copy) -> Vec<u128> {
         let mut lengths = vec![0; self.owners.iter().max().map_or(0, |&node| usize::from(node) + 1)];
         let mut start = 0;
-        for (end, node) in self.arcs(counts) {
+        for (end, node) in self.arcs(include) {
             lengths[usize::from(node)] += end - start;
             start = end;
         }
         lengths
     }
 
-    /// A circle of 32 bits as one of 64.
+    /// Scales a 32-bit ring to 64 bits.
     #[must_use]
     pub fn widened(&self) -> Self {
         let points = self.points.iter().map(|point| point << 32 | 0xffff_ffff).collect();
         Self { points, owners: self.owners.clone() }
     }
 
-    /// Bytes of the points.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        bytes_of(&self.points) + bytes_of(&self.owners)
+        (size_of_val(self.points.as_slice()) + size_of_val(self.owners.as_slice())) as u64
     }
 }

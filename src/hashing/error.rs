@@ -1,62 +1,60 @@
-//! Why something cannot be compared: every refusal names what, where, and what would do.
+//! Errors of hash family comparisons.
 
 use crate::domain::{Family, Invalid, NodeId};
 use crate::plan::PlanError;
 
-/// Why a question cannot be answered, or a family cannot carry an event.
+/// The scenario is invalid, or a family does not support it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HashingError {
-    /// The family treats all nodes alike.
+    /// The family requires equal weights.
     #[error(
-        "{family} has no weights, but {heavier} has {heaviest} and {lighter} has {lightest}; give all nodes one weight, \
-         or use vnodes, rendezvous, maglev or slots"
+        "{family} does not support weights, but {heavier} has {heaviest} and {lighter} has {lightest}; use \
+         equal weights, or vnodes, rendezvous, maglev or slots"
     )]
-    NoWeights {
+    WeightsUnsupported {
         /// The family.
         family: Family,
-        /// A node with more.
+        /// A node with the higher weight.
         heavier: NodeId,
         /// Its weight.
         heaviest: u32,
-        /// A node with less.
+        /// A node with the lower weight.
         lighter: NodeId,
         /// Its weight.
         lightest: u32,
     },
-    /// Jump can take only the last bucket away.
-    #[error("with jump only the last node can leave: {last}, not {leaving}")]
-    OnlyTheLastLeaves {
-        /// Who was to leave.
+    /// Jump can remove only the last bucket.
+    #[error("jump can only remove the last node ({last}), not {leaving}")]
+    NotLastNode {
+        /// The node to remove.
         leaving: NodeId,
-        /// Who could.
+        /// The last node.
         last: NodeId,
     },
-    /// More points than are kept.
-    #[error(
-        "{family} would need {points} points, more than {max}: lower the weights or the points of a unit of weight"
-    )]
+    /// The ring would exceed the point limit.
+    #[error("{family} would need {points} points, more than {max}: lower the weights or the points per unit of weight")]
     TooManyPoints {
         /// The family.
         family: Family,
-        /// Points it would need.
+        /// The required number of points.
         points: u64,
-        /// Most that are kept.
+        /// The limit.
         max: u64,
     },
-    /// A table or list that all the nodes do not fit in.
-    #[error("{family} has room for {room} nodes, there are {nodes}")]
-    NoRoom {
+    /// The family's table is too small for the nodes.
+    #[error("{family} supports at most {capacity} nodes, got {nodes}")]
+    CapacityExceeded {
         /// The family.
         family: Family,
-        /// Nodes it has room for.
-        room: usize,
-        /// Nodes there are.
+        /// The maximum node count.
+        capacity: usize,
+        /// The requested node count.
         nodes: usize,
     },
-    /// A value of the question cannot be.
+    /// An input value is invalid.
     #[error("{0}")]
     Invalid(#[from] Invalid),
-    /// The planner refuses the event.
+    /// The planner rejected the event.
     #[error("slots: {0}")]
     Plan(#[from] PlanError),
 }

@@ -1,20 +1,20 @@
-//! A scale event: nodes join, leave or change their weight.
+//! Scaling events.
 
 use crate::domain::{Invalid, NodeId, PlacedNode, Weight};
 
-/// What changes.
+/// Node additions, removals and weight changes that are applied together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Event {
-    /// Nodes that join, after those in the list.
+    /// Nodes to append to the list.
     pub add: Vec<PlacedNode>,
-    /// Nodes that leave.
+    /// Nodes to remove.
     pub drain: Vec<NodeId>,
-    /// Nodes with another weight.
+    /// New weights.
     pub reweight: Vec<(NodeId, Weight)>,
 }
 
 impl Event {
-    /// The nodes after the event.
+    /// Returns the nodes after the event.
     ///
     /// # Errors
     /// [`Invalid`] for `add`, `drain` or `weights`, naming the node.
@@ -40,7 +40,7 @@ impl Event {
         }
         for node in &self.add {
             if before.iter().chain(&after).any(|other| other.name == node.name) {
-                return Err(Invalid::new("add", format!("{} is there already", node.name)));
+                return Err(Invalid::new("add", format!("{} already exists", node.name)));
             }
             after.push(node.clone());
         }
@@ -48,24 +48,25 @@ impl Event {
     }
 }
 
-fn unknown(what: &'static str, name: &NodeId, nodes: &[PlacedNode]) -> Invalid {
-    // Numbered nodes have leading zeros, which are forgotten easily.
-    let meant = |text: &str| {
+fn unknown(field: &'static str, name: &NodeId, nodes: &[PlacedNode]) -> Invalid {
+    // Suggest the zero-padded name if the user omitted the padding.
+    let split_number = |text: &str| {
         text.rsplit_once('-').and_then(|(before, digits)| Some((before.to_owned(), digits.parse::<u32>().ok()?)))
     };
-    let like =
-        nodes.iter().find(|node| meant(name.as_str()).is_some() && meant(node.name.as_str()) == meant(name.as_str()));
-    let like = like.map_or_else(String::new, |node| format!(" ({} is)", node.name));
-    Invalid::new(what, format!("{name} is not one of the nodes{like}"))
+    let suggestion = nodes.iter().find(|node| {
+        split_number(name.as_str()).is_some() && split_number(node.name.as_str()) == split_number(name.as_str())
+    });
+    let suggestion = suggestion.map_or_else(String::new, |node| format!(" (did you mean {}?)", node.name));
+    Invalid::new(field, format!("unknown node {name}{suggestion}"))
 }
 
-/// So many nodes of weight 1, named by number: `node-01` and on, all with as many digits as `widest` has.
+/// Returns `count` nodes of weight 1, named `node-1` and so on, zero-padded to the width of `max(count, widest)`.
 ///
 /// # Errors
 /// [`Invalid`] above [`super::NODES_MAX`].
 pub fn numbered(count: usize, widest: usize) -> Result<Vec<PlacedNode>, Invalid> {
     if count > super::NODES_MAX {
-        return Err(Invalid::new("nodes", format!("{count} are more than {}", super::NODES_MAX)));
+        return Err(Invalid::new("nodes", format!("{count} exceeds the limit of {}", super::NODES_MAX)));
     }
     let digits = widest.max(count).to_string().len();
     let node = |number| {
@@ -75,7 +76,7 @@ pub fn numbered(count: usize, widest: usize) -> Result<Vec<PlacedNode>, Invalid>
     (1..=count).map(node).collect()
 }
 
-/// The event in words: what differs between two lists.
+/// Summarizes the difference between two node lists.
 #[must_use]
 pub fn describe(before: &[PlacedNode], after: &[PlacedNode]) -> String {
     let names = |nodes: Vec<&PlacedNode>| -> String {
@@ -87,7 +88,7 @@ pub fn describe(before: &[PlacedNode], after: &[PlacedNode]) -> String {
     let joined: Vec<&PlacedNode> = after.iter().filter(|node| !is_in(before, &node.name)).collect();
     let left: Vec<&PlacedNode> = before.iter().filter(|node| !is_in(after, &node.name)).collect();
     let weight = |node: &PlacedNode| before.iter().find(|other| other.name == node.name).map(|other| other.weight);
-    let changed: Vec<String> = after
+    let reweighted: Vec<String> = after
         .iter()
         .filter_map(|node| Some((node, weight(node)?)))
         .filter(|(node, weight)| node.weight != *weight)
@@ -100,15 +101,15 @@ pub fn describe(before: &[PlacedNode], after: &[PlacedNode]) -> String {
     if !left.is_empty() {
         parts.push(format!("drain {}", names(left)));
     }
-    if !changed.is_empty() {
-        let rest = changed.len().saturating_sub(4);
+    if !reweighted.is_empty() {
+        let rest = reweighted.len().saturating_sub(4);
         let more = if rest == 0 { String::new() } else { format!(" and {rest} more") };
-        parts.push(format!("weight {}{more}", changed[..changed.len().min(4)].join(", ")));
+        parts.push(format!("weight {}{more}", reweighted[..reweighted.len().min(4)].join(", ")));
     }
     parts.join("; ")
 }
 
-/// The list with so many nodes: the last leave, or nodes of weight 1 join, named by number.
+/// Truncates the list to `to` nodes, or extends it with numbered nodes of weight 1.
 ///
 /// # Errors
 /// [`Invalid`] when a name is taken, or above [`super::NODES_MAX`].

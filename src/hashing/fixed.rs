@@ -1,11 +1,10 @@
-//! Fractions from 0 to 1 in fixed point: the same on every machine.
+//! Fixed-point fractions in `0..=1`, for identical results on all platforms.
 
-/// Binary digits behind the point.
+/// Number of fractional bits.
 pub const BITS: u32 = 62;
-/// 1.
 pub const ONE: u128 = 1 << BITS;
 
-/// `base^exponent`, the base from 0 to [`ONE`].
+/// Computes `base^exponent` for `base` in `0..=ONE`.
 #[must_use]
 pub const fn power(mut base: u128, mut exponent: u64) -> u128 {
     let mut power = ONE;

@@ -1,4 +1,4 @@
-//! A key as the families see it: its hashes, computed once.
+//! Precomputed key hashes and hash primitives.
 
 use md5::{Digest as _, Md5};
 use twox_hash::XxHash3_64;
@@ -8,16 +8,16 @@ use crate::domain::Slot;
 /// The hashes of one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Key {
-    /// XXH3 of 64 bits, seed 0: for every family but two.
+    /// 64-bit XXH3 with seed 0, used by all families except ketama and slots.
     pub hash: u64,
-    /// The first word of MD5, little-endian: ketama's.
+    /// The first little-endian word of the MD5 digest, used by ketama.
     pub ketama: u32,
-    /// The slot of Redis Cluster: CRC16 of the hash tag.
+    /// The Redis Cluster hash slot.
     pub slot: u16,
 }
 
 impl Key {
-    /// Hashes the bytes of a key; any bytes.
+    /// Hashes a binary key.
     #[must_use]
     pub fn of(bytes: &[u8]) -> Self {
         let digest = Md5::digest(bytes);
@@ -25,35 +25,35 @@ impl Key {
         Self { hash: XxHash3_64::oneshot(bytes), ketama: u32::from_le_bytes(*word), slot: Slot::of_key(bytes).get() }
     }
 
-    /// Another position of the same key, as if it were another key; the key itself for 0.
+    /// Derives an independent set of hashes for probe `number`. Probe 0 is the key itself.
     #[must_use]
-    pub fn again(self, number: u64) -> Self {
+    pub fn rehash(self, number: u64) -> Self {
         if number == 0 {
             return self;
         }
-        let hash = with(self.hash, number);
+        let hash = combine(self.hash, number);
         let (low, slot) = (hash & 0xffff_ffff, hash >> 32 & 0x3fff);
         let fits = "masked to fit";
         Self { hash, ketama: u32::try_from(low).expect(fits), slot: u16::try_from(slot).expect(fits) }
     }
 }
 
-/// So many keys that nobody has: for what is a family's own, whatever keys are asked about.
+/// Returns `count` deterministic pseudo-random keys, for metrics that must not depend on the user's sample.
 #[must_use]
-pub fn drawn(count: usize) -> Vec<Key> {
+pub fn synthetic_keys(count: usize) -> Vec<Key> {
     let none = Key { hash: 0, ketama: 0, slot: 0 };
-    (1..).take(count).map(|number| none.again(number)).collect()
+    (1..).take(count).map(|number| none.rehash(number)).collect()
 }
 
-/// The hash of a node's name; `number` tells its points apart.
+/// Hashes a node name to its ring point with index `number`.
 #[must_use]
 pub fn point(name: &str, number: u64) -> u64 {
     XxHash3_64::oneshot_with_seed(number, name.as_bytes())
 }
 
-/// One hash of two: the finaliser of `SplitMix64` (Steele, Lea and Flood 2014) over both.
+/// Combines two hashes with the `SplitMix64` finalizer (Steele, Lea and Flood 2014).
 #[must_use]
-pub const fn with(hash: u64, other: u64) -> u64 {
+pub const fn combine(hash: u64, other: u64) -> u64 {
     mix(hash ^ mix(other.wrapping_add(0x9e37_79b9_7f4a_7c15)))
 }
 
@@ -65,30 +65,28 @@ pub const fn mix(mut hash: u64) -> u64 {
     hash ^ hash >> 31
 }
 
-/// Numbers that look random and are the same everywhere: `SplitMix64`.
+/// A deterministic pseudo-random number generator.
 #[derive(Clone, Copy, Debug)]
-pub struct Numbers(u64);
+pub struct SplitMix64(u64);
 
-impl Numbers {
-    /// Starts a sequence.
+impl SplitMix64 {
     #[must_use]
     pub const fn seeded(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// The next 64 bits.
     pub const fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         mix(self.0)
     }
 
-    /// A number below a bound that is not 0 (Lemire 2019, the bias below 2⁻³² for small bounds).
+    /// Returns a number in `0..bound` (Lemire 2019). The bias is below 2⁻³² for small bounds.
     pub fn below(&mut self, bound: u64) -> u64 {
         scale(self.next(), bound)
     }
 }
 
-/// `hash · bound / 2⁶⁴`: a hash to a number below the bound.
+/// Maps a hash to `0..bound` as `hash · bound / 2⁶⁴`.
 #[must_use]
 pub fn scale(hash: u64, bound: u64) -> u64 {
     u64::try_from((u128::from(hash) * u128::from(bound)) >> 64).expect("below the bound")

@@ -1,76 +1,63 @@
-//! The hash families that people place keys with, side by side: what one scale event costs under each. Pure: no clock, no
-//! IO, no randomness; floats only where a family's definition has them (`rendezvous`, `jump`).
+//! Compares the cost of a scaling event across hash families. The module is deterministic and does no I/O. Only
+//! rendezvous and jump use floating point, as their definitions require.
 //!
-//! In reading order: `key` (hashes, computed once), `placement` and `division` (what every family can do), a file per family; `event`,
-//! `sample` and `question` (what is asked), `measure`, `takeover`, `misses` and `hot` (what is counted), `study`, `advice`, and `chart`.
+//! Build a [`Scenario`] and a [`Sample`], call [`evaluate()`] for each family, and pass the outcomes to [`summarize`].
+//! [`chart()`] renders the result as SVG.
 
+mod error;
 mod key;
 mod fixed;
-mod placement;
-mod division;
 mod circle;
-mod modulo;
-mod ring;
-mod ketama;
-mod rendezvous;
-mod jump;
-mod maglev;
-mod bounded;
-mod anchor;
-mod probes;
-mod slots;
+mod ownership;
+mod placement;
+mod families;
 mod event;
 mod sample;
-mod question;
-mod measure;
-mod takeover;
-mod misses;
-mod hot;
-mod study;
-mod advice;
-mod svg;
-mod curves;
+mod scenario;
+mod metrics;
+mod recommendation;
+mod evaluate;
 mod chart;
-mod error;
 
 pub use chart::chart;
 pub use error::HashingError;
+pub use evaluate::{evaluate, summarize};
 pub use event::{Event, numbered, resized};
 pub use key::Key;
 pub use placement::{Member, Placement, preference};
-pub use question::{NODES_MAX, Question, Terms};
 pub use sample::{KEYS_MAX, Sample, generate};
-pub use study::{conclude, study};
+pub use scenario::{NODES_MAX, Options, Scenario};
 
+use self::families::{anchor, bounded_load, jump, ketama, maglev, modulo, multi_probe, rendezvous, ring, slots};
 use crate::domain::{Family, Millionths, SlotTable};
 
-/// Most points that one ring keeps, unless fewer are asked for.
+/// Default limit on the number of points in a ring.
 pub const POINTS_MAX: u64 = 1_000_000;
 
-/// What the families can be tuned by.
+/// Parameters of individual families.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tuning {
-    /// Points for a unit of weight: virtual nodes and bounded load.
+    /// Ring points per unit of weight (vnodes and bounded-load).
     pub points: u32,
-    /// Most points of one ring.
+    /// Maximum number of points in a ring.
     pub points_max: u64,
-    /// Probes of a key: multi-probe.
+    /// Probes per key (multi-probe).
     pub probes: u32,
-    /// How far above its share a node may go: bounded load.
+    /// Allowed load above a node's share (bounded-load).
     pub epsilon: Millionths,
 }
 
 impl Default for Tuning {
-    /// nginx's 160 points, the paper's 21 probes, a quarter above the share.
+    /// 160 points as in nginx, 21 probes as in the multi-probe paper, and ε = 0.25.
     fn default() -> Self {
         Self { points: 160, points_max: POINTS_MAX, probes: 21, epsilon: Millionths(250_000) }
     }
 }
 
-/// Places keys on these nodes by one family; fixed slots start from the table, where one is given.
+/// Builds a family's placement over `members`. Only [`Family::Slots`] uses `table`, as its initial slot table.
 ///
 /// # Errors
-/// [`HashingError`] when the family cannot work with these nodes.
+/// [`HashingError`] if the family does not support the members' weights or number.
 pub fn build(
     family: Family,
     members: &[Member],
@@ -85,9 +72,9 @@ pub fn build(
         Family::Rendezvous => Box::new(rendezvous::Rendezvous::new(members)),
         Family::Jump => Box::new(jump::Jump::new(members)?),
         Family::Maglev => Box::new(maglev::Maglev::new(members)?),
-        Family::BoundedLoad => Box::new(bounded::BoundedLoad::new(members, tuning)?),
+        Family::BoundedLoad => Box::new(bounded_load::BoundedLoad::new(members, tuning)?),
         Family::Anchor => Box::new(anchor::Anchor::new(members)?),
-        Family::MultiProbe => Box::new(probes::MultiProbe::new(members, tuning.probes)?),
+        Family::MultiProbe => Box::new(multi_probe::MultiProbe::new(members, tuning.probes)?),
         Family::Slots => Box::new(slots::Slots::new(members, table)?),
     })
 }

@@ -1,85 +1,85 @@
-//! What every family can do, and the nodes as the families see them.
+//! The interface that every hash family implements.
 
-use super::division::Division;
 use super::error::HashingError;
 use super::key::Key;
+use super::ownership::Ownership;
 use crate::domain::{Family, PlacedNode, Zone};
 
 /// A node of one comparison.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Its number among all nodes before or after the event, in the order of their names.
+    /// Index in the sorted names of all nodes before and after the event.
     pub id: u16,
-    /// What it is called and how much it bears.
+    /// Name, weight and zone.
     pub node: PlacedNode,
 }
 
 impl Member {
-    /// Its name.
+    /// Returns the node name.
     #[must_use]
     pub fn name(&self) -> &str {
         self.node.name.as_str()
     }
 }
 
-/// Keys placed on nodes by one family.
+/// A mapping from keys to node ids.
 pub trait Placement: Send + Sync {
-    /// The node of a key. Of the family that bounds loads: as long as no node is full.
+    /// Returns a key's node. For bounded-load, assumes that no node is full.
     fn owner(&self, key: &Key) -> u16;
 
-    /// The nodes of keys that come in this order.
+    /// Returns the node of each key, inserting the keys in order.
     fn place(&self, keys: &[Key]) -> Vec<u16> {
         keys.iter().map(|key| self.owner(key)).collect()
     }
 
-    /// The same family after an event.
+    /// Returns the placement after the node list changes to `members`.
     ///
     /// # Errors
-    /// When the family cannot carry it.
-    fn changed(&self, members: &[Member]) -> Result<Box<dyn Placement>, HashingError>;
+    /// If the family does not support the change.
+    fn with_members(&self, members: &[Member]) -> Result<Box<dyn Placement>, HashingError>;
 
-    /// The same family as a client sees it that knows these nodes only.
+    /// Returns the placement computed by a client that knows only `members`.
     ///
     /// # Errors
-    /// When the family cannot work with them.
-    fn seen(&self, members: &[Member]) -> Result<Box<dyn Placement>, HashingError> {
-        self.changed(members)
+    /// If the family does not support these members.
+    fn client_view(&self, members: &[Member]) -> Result<Box<dyn Placement>, HashingError> {
+        self.with_members(members)
     }
 
-    /// The nodes of keys as clients see them that know some nodes each. A client that cannot place keys on what it knows has no list.
-    fn seen_by(&self, clients: &[Vec<Member>], keys: &[Key]) -> Vec<Vec<u16>> {
-        clients.iter().filter_map(|known| self.seen(known).ok()).map(|seen| seen.place(keys)).collect()
+    /// Places `keys` once per client node list. Omits clients for which [`Self::client_view`] fails.
+    fn place_by_clients(&self, clients: &[Vec<Member>], keys: &[Key]) -> Vec<Vec<u16>> {
+        clients.iter().filter_map(|known| self.client_view(known).ok()).map(|view| view.place(keys)).collect()
     }
 
-    /// Whose all keys are that there could be; none where it would take too long to tell.
-    fn division(&self) -> Option<Division>;
+    /// Returns exact ownership of the key space, or `None` if it is too costly to compute.
+    fn ownership(&self) -> Option<Ownership>;
 
-    /// Shows the nodes of a key in order of preference, until `visit` has enough; nodes may come again.
+    /// Visits a key's nodes in preference order until `visit` returns false. Nodes may repeat.
     fn walk(&self, key: &Key, visit: &mut dyn FnMut(u16) -> bool) {
         const TRIES: u64 = 4096;
         for number in 0..TRIES {
-            if !visit(self.owner(&key.again(number))) {
+            if !visit(self.owner(&key.rehash(number))) {
                 return;
             }
         }
     }
 
-    /// The slots whose owner the last event changed, in the order of the moves; families without slots change at once.
+    /// Returns the slots moved by the last change, in migration order. Empty for families without slots.
     fn moved_slots(&self) -> &[u16] {
         &[]
     }
 
-    /// Bytes of what a client holds to look keys up.
+    /// Returns the size of a client's lookup structures.
     fn memory_bytes(&self) -> u64;
 
-    /// Bytes that clients have to be told beside the list of nodes.
+    /// Returns the size of the state that clients must receive in addition to the node list.
     fn metadata_bytes(&self) -> u64 {
         0
     }
 }
 
-/// The first nodes of a key's preference list (Dynamo): distinct nodes, distinct zones as long as there are some.
-/// `zones` gives each node's zone by its number, `zone_count` how many zones the members have.
+/// Returns the first `copies` distinct nodes of a key's Dynamo preference list, in distinct zones where possible.
+/// `zones` is indexed by node id, and `zone_count` is the number of distinct zones.
 #[must_use]
 pub fn preference(
     placement: &dyn Placement,
@@ -109,14 +109,13 @@ pub fn preference(
     chosen
 }
 
-/// Refuses weights that are not all the same.
-pub fn one_weight(family: Family, members: &[Member]) -> Result<(), HashingError> {
+pub fn require_equal_weights(family: Family, members: &[Member]) -> Result<(), HashingError> {
     let first = &members[0].node;
     let Some(other) = members.iter().map(|member| &member.node).find(|node| node.weight != first.weight) else {
         return Ok(());
     };
     let (heavier, lighter) = if first.weight > other.weight { (first, other) } else { (other, first) };
-    Err(HashingError::NoWeights {
+    Err(HashingError::WeightsUnsupported {
         family,
         heavier: heavier.name.clone(),
         heaviest: heavier.weight,
@@ -125,7 +124,6 @@ pub fn one_weight(family: Family, members: &[Member]) -> Result<(), HashingError
     })
 }
 
-/// Bytes of a slice.
 pub fn bytes_of<T>(slice: &[T]) -> u64 {
     u64::try_from(size_of_val(slice)).expect("fits in memory")
 }

@@ -1,12 +1,12 @@
-//! The keys of a comparison: distinct ones, and how often each is asked for.
+//! The keys of a comparison and their request counts.
 
 use super::key::Key;
 use crate::domain::Invalid;
 
-/// Most keys of a sample.
+/// Maximum number of keys in a sample.
 pub const KEYS_MAX: usize = 10_000_000;
 
-/// Distinct keys in the order in which they came first, with the number of their requests.
+/// Distinct keys in order of first occurrence, with their request counts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sample {
     pub(super) keys: Vec<Key>,
@@ -15,10 +15,10 @@ pub struct Sample {
 }
 
 impl Sample {
-    /// Keys as they were asked for: repeated ones are requests. Keys are told apart by 112 bits of their hashes.
+    /// Builds a sample from a trace with one entry per request. Keys are compared by their hashes.
     ///
     /// # Errors
-    /// [`Invalid`] when there is none, or more than [`KEYS_MAX`].
+    /// [`Invalid`] if the trace is empty or longer than [`KEYS_MAX`].
     pub fn of_trace(trace: &[Key]) -> Result<Self, Invalid> {
         check_count(trace.len())?;
         let mut order: Vec<u32> = (0..).take(trace.len()).collect();
@@ -27,7 +27,7 @@ impl Sample {
             (key.hash, key.ketama, key.slot, index)
         };
         order.sort_unstable_by_key(identity);
-        // The first of each run of equal keys, then back into the order in which they came.
+        // Keep the first of each run of equal keys, then restore trace order.
         let mut firsts: Vec<(u32, u64)> = order
             .chunk_by(|&a, &b| trace[a as usize] == trace[b as usize])
             .map(|run| (run[0], u64::try_from(run.len()).expect("fits in memory")))
@@ -38,7 +38,7 @@ impl Sample {
         Ok(Self { keys, counts: firsts.into_iter().map(|(_, count)| count).collect(), requests })
     }
 
-    /// Generated keys, each asked for once; or with `skewed` as Zipf's law has it: the k-th key ⌈n/k⌉ times.
+    /// Builds a sample with one request per key or, if `skewed`, ⌈n/k⌉ requests for the k-th key (Zipf).
     ///
     /// # Errors
     /// As [`Self::of_trace`].
@@ -57,27 +57,27 @@ impl Sample {
         self.keys.len()
     }
 
-    /// Never: a sample has keys.
+    /// Always false: empty samples are rejected.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty()
     }
 
-    /// At most so many keys, evenly from the whole.
-    pub(super) fn thinned(&self, most: usize) -> Vec<Key> {
-        let step = self.keys.len().div_ceil(most).max(1);
+    /// Returns at most `max` evenly spaced keys.
+    pub(super) fn subsample(&self, max: usize) -> Vec<Key> {
+        let step = self.keys.len().div_ceil(max).max(1);
         self.keys.iter().step_by(step).copied().collect()
     }
 }
 
-/// A part of a generated sample: the keys `key:SEED:FIRST` and on.
+/// Hashes the key `key:{seed}:{n}` for each `n` in `numbers`.
 #[must_use]
 pub fn generate(seed: u64, numbers: std::ops::Range<u64>) -> Vec<Key> {
     use std::io::Write as _;
     let mut text = Vec::with_capacity(48);
     let key = |number| {
         text.clear();
-        write!(text, "key:{seed}:{number}").expect("a vector takes all");
+        write!(text, "writing to a Vec cannot fail").expect("a vector takes all");
         Key::of(&text)
     };
     numbers.map(key).collect()
@@ -85,8 +85,8 @@ pub fn generate(seed: u64, numbers: std::ops::Range<u64>) -> Vec<Key> {
 
 fn check_count(count: usize) -> Result<(), Invalid> {
     match count {
-        0 => Err(Invalid::new("keys", "there is none".to_owned())),
+        0 => Err(Invalid::new("keys", "must not be empty".to_owned())),
         1..=KEYS_MAX => Ok(()),
-        _ => Err(Invalid::new("keys", format!("{count} are more than {KEYS_MAX}"))),
+        _ => Err(Invalid::new("keys", format!("{count} exceeds the limit of {KEYS_MAX}"))),
     }
 }

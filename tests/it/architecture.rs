@@ -42,7 +42,7 @@ const IMPURE: &[&str] = &[
 const PURE_ROOMS: &[&str] = &["domain", "nodes_text", "plan", "hashing", "state"];
 
 /// Pure files that may have floats, since what they implement is defined with them.
-const FLOATS: &[&str] = &["hashing/rendezvous.rs", "hashing/jump.rs"];
+const FLOATS: &[&str] = &["hashing/families/rendezvous.rs", "hashing/families/jump.rs"];
 
 /// What floats must not be given to: the platform's own functions, which differ in the last digit.
 const INEXACT: &[&str] = &[".ln()", ".log(", ".log2()", ".log10()", ".exp()", ".powf(", ".sin()", ".cos()", ".tan()"];

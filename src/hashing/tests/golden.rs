@@ -3,11 +3,12 @@
 use md5::{Digest as _, Md5};
 use serde_json::Value;
 
-use super::super::key::{Numbers, point};
-use super::super::maglev::{Turn, fill};
-use super::super::{bounded, circle::Circle, jump, ring};
 use super::*;
 use crate::domain::Millionths;
+use crate::hashing::circle::Circle;
+use crate::hashing::families::maglev::{Backend, fill};
+use crate::hashing::families::{bounded_load, jump, ring};
+use crate::hashing::key::{SplitMix64, point};
 
 /// A key whose hash is this number.
 fn numbered(hash: u64) -> Key {
@@ -18,7 +19,7 @@ fn slots_as_keys() -> Vec<Key> {
     (0..16384).map(numbered).collect()
 }
 
-/// Closed form; the table of reference figures in the planner's design.
+/// The expected values follow from the closed form.
 #[test]
 fn modulo_moves_nearly_every_slot() {
     let by_modulo = |members: &[Member]| placed(Family::Modulo, members);
@@ -36,23 +37,24 @@ fn modulo_moves_nearly_every_slot() {
     assert_eq!(15_639, moved(&*by_modulo(&all[..20]), &*by_modulo(&without(22, 4)), &slots), "20: add 2, drain 1");
     let steps = (4..20).map(|n| moved(&*by_modulo(&all[..n]), &*by_modulo(&all[..=n]), &slots));
     assert_eq!(237_241, steps.sum::<usize>(), "4→20 one at a time");
-    // Twice the machines move half: 819 of each 1638, but for the 4 slots at the end.
+    // Doubling the nodes moves half of the slots, excluding the last 4.
     assert_eq!(8190, moved(&*by_modulo(&all[..10]), &*by_modulo(&equal(20)), &slots), "10→20");
 }
 
-/// Of keys n/(n+1): 99.9 % for 1000→1001.
+/// 99.9 % for 1000→1001.
 #[test]
-fn modulo_moves_n_of_n_and_one_keys() {
+fn modulo_moves_n_over_n_plus_1_keys() {
     let all = equal(1001);
     let (before, after) = (placed(Family::Modulo, &all[..1000]), placed(Family::Modulo, &all));
     let moved = moved(&*before, &*after, &keys(100_000));
     assert!((99_840..=99_950).contains(&moved), "{moved}");
 }
 
-/// `OpenStack` Swift, `ring_background.rst`: 99.01 %, 49.02 % and 0.90 % of 10 million ids for 100→101. Here 300 000 ids with a
-/// tolerance of four standard deviations; `benches/hashing.rs` counts all 10 million and compares the exact numbers.
+/// `OpenStack` Swift, `ring_background.rst`: 99.01 %, 49.02 % and 0.90 % of 10 million ids for 100→101. Here 300 000
+/// ids with a tolerance of four standard deviations; `benches/hashing.rs` counts all 10 million and compares the exact
+/// numbers.
 #[test]
-fn swifts_documentation() {
+fn moved_fractions_match_the_swift_documentation() {
     const IDS: u64 = 10_000_000;
     let word = |id: u64| u64::from(u32::from_be_bytes(*Md5::digest(id.to_string()).first_chunk().unwrap()));
     let ids: Vec<u64> = (0..300_000).map(word).collect();
@@ -91,11 +93,10 @@ fn jump_agrees_with_other_implementations() {
     }
 }
 
-/// The paper gives 0.00000000764 as the standard error at 1000 buckets. It draws 31 bits, so the exact chance of each bucket
-/// can be computed: the standard error of those chances is 0.000000244, still far below that of any ring; the paper's
-/// smaller figure cannot be had from 31 bits.
+/// The paper reports a standard error of 7.64e-9 at 1000 buckets. The algorithm draws 31 bits, so the exact bucket
+/// probabilities can be computed. Their standard error is 2.44e-7, still far below that of any ring.
 #[test]
-fn the_chances_of_jumps_buckets_are_even() {
+fn jump_bucket_probabilities_are_uniform() {
     const DRAWS: u64 = 1 << 31;
     let buckets = 1000_u64;
     let (mut reached, mut ends) = (vec![0.0_f64; 1000], vec![0.0_f64; 1000]);
@@ -109,15 +110,15 @@ fn the_chances_of_jumps_buckets_are_even() {
         }
         ends[at] = reached[at] * draws(buckets) as f64 / DRAWS as f64;
     }
-    let squares: f64 = ends.iter().map(|chance| (chance * 1000.0 - 1.0).powi(2)).sum();
+    let squares: f64 = ends.iter().map(|probability| (probability * 1000.0 - 1.0).powi(2)).sum();
     let error = (squares / 1000.0).sqrt();
     assert!((2.4e-7..2.5e-7).contains(&error), "{error:e}");
 }
 
-/// The paper measured 0.9979, 0.3150, 0.09968 and 0.03158 at 1000 machines with 1, 10, 100 and 1000 points; the closed form is
-/// √((n−1)/(n·v+1)).
+/// The paper measured 0.9979, 0.3150, 0.09968 and 0.03158 at 1000 machines with 1, 10, 100 and 1000 points; the closed
+/// form is √((n−1)/(n·v+1)).
 #[test]
-fn the_error_of_a_ring_is_that_of_its_number_of_points() {
+fn ring_standard_error_matches_the_closed_form() {
     for (points, measured, rings) in [(1_u32, 0.998, 24), (10, 0.315, 24), (100, 0.0997, 6), (1000, 0.0316, 1)] {
         let closed = (999.0 / (1000.0 * f64::from(points) + 1.0)).sqrt();
         assert!((closed / measured - 1.0).abs() < 0.005, "{points}: {closed} against the paper's {measured}");
@@ -146,25 +147,25 @@ fn arc_error(points: u32, ring: u32) -> f64 {
 /// The paper's worked example, table 1.
 #[test]
 fn maglev_fills_the_table_of_the_paper() {
-    let turn = |id: u16, offset, skip| Turn { offset, skip, weight: 1, id };
-    let turns = [turn(0, 3, 4), turn(1, 0, 2), turn(2, 3, 1)];
-    assert_eq!(vec![1, 0, 1, 0, 2, 2, 0], fill(&turns, 7));
-    assert_eq!(vec![0, 0, 0, 0, 2, 2, 2], fill(&[turns[0], turns[2]], 7), "without backend 1");
+    let backend = |id: u16, offset, skip| Backend { offset, skip, weight: 1, id };
+    let backends = [backend(0, 3, 4), backend(1, 0, 2), backend(2, 3, 1)];
+    assert_eq!(vec![1, 0, 1, 0, 2, 2, 0], fill(&backends, 7));
+    assert_eq!(vec![0, 0, 0, 0, 2, 2, 2], fill(&[backends[0], backends[2]], 7), "without backend 1");
 }
 
-/// The rule as it is told, every node asked in every round.
-fn round_by_round(turns: &[Turn], size: u32) -> Vec<u16> {
-    let heaviest = turns.iter().map(|turn| turn.weight).max().unwrap();
-    let (mut entries, mut taken) = (vec![None; size as usize], vec![0_u32; turns.len()]);
+/// Reference implementation that visits every node in every round.
+fn round_by_round(backends: &[Backend], size: u32) -> Vec<u16> {
+    let heaviest = backends.iter().map(|backend| backend.weight).max().unwrap();
+    let (mut entries, mut taken) = (vec![None; size as usize], vec![0_u32; backends.len()]);
     let mut round = 0_u32;
     while entries.contains(&None) {
         round += 1;
-        for (turn, taken) in turns.iter().zip(&mut taken) {
-            let mut along = (0..size).map(|step| ((turn.offset + step * turn.skip) % size) as usize);
-            if (*taken + 1) * heaviest <= round * turn.weight
+        for (backend, taken) in backends.iter().zip(&mut taken) {
+            let mut along = (0..size).map(|step| ((backend.offset + step * backend.skip) % size) as usize);
+            if (*taken + 1) * heaviest <= round * backend.weight
                 && let Some(free) = along.find(|&entry| entries[entry].is_none())
             {
-                entries[free] = Some(turn.id);
+                entries[free] = Some(backend.id);
                 *taken += 1;
             }
         }
@@ -174,21 +175,21 @@ fn round_by_round(turns: &[Turn], size: u32) -> Vec<u16> {
 
 #[test]
 fn maglev_nodes_take_turns_by_weight() {
-    let mut numbers = Numbers::seeded(1);
-    let mut below = |bound: u64| u32::try_from(numbers.below(bound)).unwrap();
+    let mut rng = SplitMix64::seeded(1);
+    let mut below = |bound: u64| u32::try_from(rng.below(bound)).unwrap();
     for _ in 0..300 {
         let nodes = 1 + u16::try_from(below(7)).unwrap();
-        let most = [1, 3, 20, 200][below(4) as usize];
-        let turn = |id| Turn { offset: below(101), skip: 1 + below(100), weight: 1 + below(most), id };
-        let turns: Vec<Turn> = (0..nodes).map(turn).collect();
-        assert_eq!(round_by_round(&turns, 101), fill(&turns, 101), "{turns:?}");
+        let max = [1, 3, 20, 200][below(4) as usize];
+        let backend = |id| Backend { offset: below(101), skip: 1 + below(100), weight: 1 + below(max), id };
+        let backends: Vec<Backend> = (0..nodes).map(backend).collect();
+        assert_eq!(round_by_round(&backends, 101), fill(&backends, 101), "{backends:?}");
     }
     // 596,432 rounds: each of the light nodes takes an entry in every 10,000th.
     let weight = |id: u16| if id == 500 { 10_000 } else { 1 };
-    let turn = |id: u16| Turn { offset: u32::from(id) * 61, skip: u32::from(id) + 1, weight: weight(id), id };
-    let turns: Vec<Turn> = (0..1000).map(turn).collect();
+    let backend = |id: u16| Backend { offset: u32::from(id) * 61, skip: u32::from(id) + 1, weight: weight(id), id };
+    let backends: Vec<Backend> = (0..1000).map(backend).collect();
     let mut counts = vec![0_u32; 1000];
-    for &node in &fill(&turns, 655_373) {
+    for &node in &fill(&backends, 655_373) {
         counts[usize::from(node)] += 1;
     }
     let mut expected = vec![59_u32; 1000];
@@ -196,12 +197,12 @@ fn maglev_nodes_take_turns_by_weight() {
     assert_eq!(expected, counts);
 }
 
-/// The paper's figure 12: 1000 backends need 29.7 % and 49.5 % more capacity with a ring and with rendezvous at a table of 65537,
-/// 10.3 % and 12.3 % at 655373; Maglev next to none. One draw each, and its ring is not described, so within a half; here it has
-/// twice as many points as the table entries. Rendezvous at the large table is 655 million hashes: `benches/hashing.rs` does
-/// that.
+/// Figure 12 of the Maglev paper: with 1000 backends, a ring and rendezvous need 29.7 % and 49.5 % spare capacity at
+/// table size 65537, and 10.3 % and 12.3 % at 655373. The tolerance is 50 % because these are single samples and the
+/// paper does not describe its ring; ours has two points per table entry. `benches/hashing.rs` covers rendezvous on the
+/// large table, which takes 655 million hashes.
 #[test]
-fn over_provisioning_of_ring_and_rendezvous_beside_maglev() {
+fn overprovisioning_matches_the_maglev_paper() {
     let all = equal(1000);
     for (table, of_ring, of_rendezvous) in [(65_537_u32, 0.297, Some(0.495)), (655_373, 0.103, None)] {
         let entries: Vec<Key> = (0..u64::from(table)).map(|entry| numbered(point("entry", entry))).collect();
@@ -222,40 +223,41 @@ fn over_provisioning_of_ring_and_rendezvous_beside_maglev() {
             assert!(within(over, of_rendezvous), "rendezvous at {table}: {over}");
         }
     }
-    let turns: Vec<Turn> =
-        (0..1000_u16).map(|id| Turn { offset: u32::from(id) * 61, skip: u32::from(id) + 1, weight: 1, id }).collect();
+    let backends: Vec<Backend> = (0..1000_u16)
+        .map(|id| Backend { offset: u32::from(id) * 61, skip: u32::from(id) + 1, weight: 1, id })
+        .collect();
     let mut counts = vec![0_u32; 1000];
-    for &node in &fill(&turns, 65_537) {
+    for &node in &fill(&backends, 65_537) {
         counts[usize::from(node)] += 1;
     }
-    assert!(counts.iter().all(|count| (65..=66).contains(count)), "by turns every backend has ⌊M/n⌋ or ⌈M/n⌉");
+    assert!(counts.iter().all(|count| (65..=66).contains(count)), "every backend has ⌊M/n⌋ or ⌈M/n⌉");
 }
 
-/// Appleton and O'Reilly: 1 + 1/ε probes for a peak of 1 + ε; 21 for 1.05. Over the paper's many nodes, keys without noise.
+/// Appleton and O'Reilly: 1 + 1/ε probes give a peak load of 1 + ε, so 21 probes give 1.05.
 #[test]
-fn multi_probe_has_the_peak_of_its_probes() {
+fn multi_probe_peak_load_matches_the_paper() {
     for (probes, bound) in [(21, 1.05), (6, 1.2)] {
         let all = equal(50);
         let placement = build(Family::MultiProbe, &all, Tuning { probes, ..Tuning::default() }, None).unwrap();
         let peak = peak(&*placement, &keys(200_000), 50);
-        // The bound is of the mean over rings, a key's noise is 1.6 %: a twentieth of play for both.
+        // The bound is a mean over rings and sampling noise is 1.6 %, so allow 0.05.
         assert!(peak < bound + 0.05, "{probes} probes: {peak}");
         assert!(peak > 1.0 + (bound - 1.0) / 4.0, "{probes} probes: {peak} is too good to be true");
     }
 }
 
-/// `tests/fixtures/hashing/make_ketama.py` wrote what uhashring 2.5 says in its ketama mode.
+/// `tests/fixtures/hashing/make_ketama.py` recorded the output of uhashring 2.5 in ketama mode.
 #[test]
 fn ketama_agrees_with_uhashring() {
     let recorded: Value = serde_json::from_str(include_str!("../../../tests/fixtures/hashing/ketama.json")).unwrap();
     for case in recorded.as_array().unwrap() {
         let weights = case["weights"].as_object().unwrap();
-        // Names with a port are not names of nodes here; the points are made from the text alone.
+        // Names with a port are not valid node ids, so build the ring from strings.
         let mut nodes: Vec<(&str, u32)> =
             weights.iter().map(|(name, w)| (name.as_str(), u32::try_from(w.as_u64().unwrap()).unwrap())).collect();
         nodes.sort_unstable();
         let texts: Vec<(u16, &str, u32)> = (0..).zip(&nodes).map(|(id, (name, weight))| (id, *name, *weight)).collect();
-        let ring = super::super::ketama::Ketama::of(&texts).unwrap();
+        let ring = crate::hashing::families::ketama::Ketama::of(&texts).unwrap();
         assert_eq!(case["points"].as_u64().unwrap() * 10, ring.memory_bytes(), "{}", case["name"]);
         for (pair, hash) in case["owners"].as_array().unwrap().iter().zip(case["hashes"].as_array().unwrap()) {
             let key = Key::of(pair[0].as_str().unwrap().as_bytes());
@@ -265,14 +267,14 @@ fn ketama_agrees_with_uhashring() {
     }
 }
 
-/// XXH3's own test vectors (`xxHash`, `cli/xsum_sanity_check.c`), so that points and keys are where other programs put them.
+/// Test vectors from `cli/xsum_sanity_check.c` in `xxHash`.
 #[test]
 fn the_hash_is_xxh3() {
     assert_eq!(0x2d06_8005_38d3_94c2, Key::of(b"").hash);
     assert_eq!(0x2d06_8005_38d3_94c2, point("", 0));
 }
 
-/// 1000 machines and one more: about 0.1 % move.
+/// Adding one node to 1000 moves about 0.1 % of the keys.
 #[test]
 fn a_ring_with_virtual_nodes_moves_a_thousandth() {
     let all = equal(1001);
@@ -288,8 +290,11 @@ fn bounded_load_keeps_its_bound() {
     let keys = keys(100_000);
     for epsilon in [50_000, 250_000] {
         let build = |members: &[Member]| {
-            bounded::BoundedLoad::new(members, Tuning { points: 1, epsilon: Millionths(epsilon), ..Tuning::default() })
-                .unwrap()
+            bounded_load::BoundedLoad::new(
+                members,
+                Tuning { points: 1, epsilon: Millionths(epsilon), ..Tuning::default() },
+            )
+            .unwrap()
         };
         let (before, after) = (build(&all[..10]), build(&all));
         for (placement, nodes) in [(&before, 10), (&after, 11)] {
@@ -304,9 +309,8 @@ fn bounded_load_keeps_its_bound() {
     }
 }
 
-/// Weighted families give each node its share.
 #[test]
-fn weights_are_kept() {
+fn weighted_families_give_each_node_its_share() {
     let nodes = weighted(&[("a", 1), ("b", 1), ("c", 2), ("d", 4), ("e", 8)]);
     let keys = keys(100_000);
     for family in [Family::VirtualNodes, Family::Ketama, Family::Rendezvous, Family::Maglev, Family::Slots] {
@@ -319,8 +323,8 @@ fn weights_are_kept() {
             assert!((share - 1.0).abs() < tolerance, "{family}: {} has {share} of its share", member.name());
         }
     }
-    let mut numbers = Numbers::seeded(1);
-    assert!((0..1000).all(|_| numbers.below(7) < 7));
+    let mut rng = SplitMix64::seeded(1);
+    assert!((0..1000).all(|_| rng.below(7) < 7));
     let heavy = weighted(&[("a", 10_000)]);
     let tuning = Tuning { points: 101, ..Tuning::default() };
     let error = ring::Ring::weighted(&heavy, tuning).unwrap_err().to_string();

@@ -1,17 +1,17 @@
-//! Tests of the room: golden values with their sources, the rulings where sources differ, and the measures.
+//! Shared fixtures for the hashing tests.
 
-mod figures;
+mod metrics;
 mod golden;
-mod rulings;
+mod semantics;
 mod takeover;
 mod trees;
 
 use super::{Key, Member, Placement, Tuning, build};
 use crate::domain::{Family, NodeId, PlacedNode};
 
-/// Members of these names and weights, in this order; names must ascend.
+/// Builds members from names and weights. Names must be sorted.
 fn weighted(nodes: &[(&str, u32)]) -> Vec<Member> {
-    assert!(nodes.is_sorted_by(|a, b| a.0 < b.0), "numbers follow names");
+    assert!(nodes.is_sorted_by(|a, b| a.0 < b.0), "ids must follow name order");
     let member = |(id, &(name, weight)): (u16, &(&str, u32))| Member {
         id,
         node: PlacedNode { name: NodeId::new(name).unwrap(), weight, zone: None },
@@ -19,7 +19,7 @@ fn weighted(nodes: &[(&str, u32)]) -> Vec<Member> {
     (0..).zip(nodes).map(member).collect()
 }
 
-/// `node-0000` and so on, all alike.
+/// Builds `count` members of weight 1.
 fn equal(count: usize) -> Vec<Member> {
     let names: Vec<String> = (0..count).map(|number| format!("node-{number:04}")).collect();
     weighted(&names.iter().map(|name| (name.as_str(), 1)).collect::<Vec<_>>())
@@ -33,12 +33,12 @@ fn keys(count: usize) -> Vec<Key> {
     (0..count).map(|number| Key::of(format!("key:{number}").as_bytes())).collect()
 }
 
-/// Keys whose owners differ.
+/// Counts keys whose owner differs.
 fn moved(before: &dyn Placement, after: &dyn Placement, keys: &[Key]) -> usize {
     before.place(keys).iter().zip(after.place(keys)).filter(|(a, b)| **a != *b).count()
 }
 
-/// The heaviest node over the mean.
+/// Returns the ratio of maximum to mean keys per node.
 fn peak(placement: &dyn Placement, keys: &[Key], nodes: usize) -> f64 {
     let mut counts = vec![0_u32; nodes];
     placement.place(keys).iter().for_each(|&node| counts[usize::from(node)] += 1);

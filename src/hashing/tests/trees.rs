@@ -1,10 +1,10 @@
-//! Random trees: no machine serves more than a logarithmic multiple of its fair share, whatever the hot set.
+//! With random cache trees, no node serves more than a logarithmic multiple of its share, for any set of hot keys.
 
 use proptest::prelude::*;
 
-use super::super::hot::play;
 use super::*;
 use crate::domain::{Slot, tree::Tree};
+use crate::hashing::metrics::hot::simulate;
 
 #[test]
 fn a_tree_is_complete() {
@@ -22,23 +22,23 @@ fn a_tree_is_complete() {
 
 /// One hot key over 100 nodes.
 #[test]
-fn climbing_nodes_bear_a_burst_and_climbing_clients_do_not() {
-    let hot = play(&equal(100), 4, &keys(1), &[1]);
+fn only_node_forwarding_absorbs_a_cold_burst() {
+    let hot = simulate(&equal(100), 4, &keys(1), &[1]);
     assert_eq!(100_000_000, hot.owner_alone.0, "all requests on one of a hundred");
-    assert_eq!(hot.clients_climb_cold, hot.owner_alone, "every climbing client of a cold burst reaches the owner");
+    assert_eq!(hot.clients_climb_cold, hot.owner_alone, "in a cold burst every client reaches the owner");
     assert!(hot.nodes_climb <= hot.bound && hot.clients_climb_warm <= hot.bound, "{hot:?}");
-    // log2(100) has 7 digits.
+    // 100 has 7 binary digits.
     assert_eq!(14_000_000, hot.bound.0);
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
     #[test]
-    fn the_bound_is_logarithmic_whatever_is_hot(
+    fn load_bound_holds_for_any_hot_set(
         nodes in 2_usize..300, arity in 2_u32..9, seed: u64, counts in prop::collection::vec(1_u64..1000, 1..20),
     ) {
         let hot: Vec<Key> = (0..counts.len()).map(|n| Key::of(format!("{seed}:{n}").as_bytes())).collect();
-        let relief = play(&equal(nodes), arity, &hot, &counts);
-        prop_assert!(relief.nodes_climb <= relief.bound, "{relief:?}");
+        let result = simulate(&equal(nodes), arity, &hot, &counts);
+        prop_assert!(result.nodes_climb <= result.bound, "{result:?}");
     }
 }

@@ -7,7 +7,7 @@ use tokio::sync::Semaphore;
 
 use super::WriteHeaders;
 use crate::domain::{Family, Invalid, Millionths, PlacedNode};
-use crate::hashing::{self, Event, Key, Question, Sample, Terms, Tuning};
+use crate::hashing::{self, Event, Key, Options, Sample, Scenario, Tuning};
 use crate::server::error::ApiError;
 use crate::server::input::{Input, Json as Body};
 use crate::wire::{ComparisonRequest, ComparisonView};
@@ -41,7 +41,7 @@ pub async fn compare_families(input: Input<Body<ComparisonRequest>>) -> Result<J
     compared.await.map_err(|_| ApiError::internal("a comparison broke off"))?.map(Json)
 }
 
-fn compare(request: &ComparisonRequest, question: &Question, keys: usize) -> Result<ComparisonView, ApiError> {
+fn compare(request: &ComparisonRequest, question: &Scenario, keys: usize) -> Result<ComparisonView, ApiError> {
     let sample = if request.keys.is_empty() {
         let generated = hashing::generate(request.seed.unwrap_or(1), 0..keys as u64);
         Sample::of_generated(generated, request.zipf)
@@ -51,13 +51,13 @@ fn compare(request: &ComparisonRequest, question: &Question, keys: usize) -> Res
     let sample = sample.map_err(|invalid| refuse(request, &invalid))?;
     let started = Instant::now();
     let clock = || u64::try_from(started.elapsed().as_nanos()).unwrap_or(u64::MAX);
-    let study = |&family: &Family| hashing::study(question, &sample, family, &clock);
-    let outcomes = question.families().iter().map(study).collect();
-    Ok(ComparisonView::from(&hashing::conclude(question, &sample, outcomes)))
+    let evaluate = |&family: &Family| hashing::evaluate(question, &sample, family, &clock);
+    let outcomes = question.families().iter().map(evaluate).collect();
+    Ok(ComparisonView::from(&hashing::summarize(question, &sample, outcomes)))
 }
 
 /// How many keys are looked at.
-fn key_count(request: &ComparisonRequest, question: &Question) -> Result<usize, ApiError> {
+fn key_count(request: &ComparisonRequest, question: &Scenario) -> Result<usize, ApiError> {
     let (field, keys) = match (request.keys.len(), request.sample) {
         (0, None) => ("sample", DEFAULT_KEYS),
         (0, Some(sample)) => ("sample", sample as usize),
@@ -81,9 +81,9 @@ fn key_count(request: &ComparisonRequest, question: &Question) -> Result<usize, 
     Ok(keys)
 }
 
-fn question(request: &ComparisonRequest) -> Result<Question, ApiError> {
+fn question(request: &ComparisonRequest) -> Result<Scenario, ApiError> {
     let (before, after) = nodes(request)?;
-    let default = Terms::default();
+    let default = Options::default();
     let views = request.views.unwrap_or(default.views);
     if views > VIEWS_MAX {
         return Err(ApiError::invalid("views", &format!("{views} is not in 1..={VIEWS_MAX}")));
@@ -92,7 +92,7 @@ fn question(request: &ComparisonRequest) -> Result<Question, ApiError> {
         [] => default.families.clone(),
         some => some.iter().map(|&family| family.into()).collect(),
     };
-    let terms = Terms {
+    let terms = Options {
         families,
         tuning: tuning(request)?,
         copies: request.copies.unwrap_or(default.copies),
@@ -102,7 +102,7 @@ fn question(request: &ComparisonRequest) -> Result<Question, ApiError> {
         slots_per_second: request.slots_per_second.unwrap_or(default.slots_per_second),
         arity: request.arity.unwrap_or(default.arity),
     };
-    Question::new(before, after, terms, None).map_err(|invalid| refuse(request, &invalid))
+    Scenario::new(before, after, terms, None).map_err(|invalid| refuse(request, &invalid))
 }
 
 /// What the families are tuned by, as far as a request may ask for it.
@@ -193,11 +193,11 @@ mod tests {
             (r#"{"count":3,"to":3}"#, "body", "changes nothing"),
             (r#"{"count":3,"nodes":[{"name":"a"}],"to":2}"#, "count", "beside nodes"),
             (r#"{"count":3,"to":4,"drain":["node-1"]}"#, "to", "beside add, drain or weights"),
-            (r#"{"count":3,"drain":["x"]}"#, "drain", "x is not one of the nodes"),
+            (r#"{"count":3,"drain":["x"]}"#, "drain", "unknown node x"),
             (r#"{"count":1,"drain":["node-1"]}"#, "drain", "0 is not in"),
-            (r#"{"count":3,"weights":{"x":2}}"#, "weights", "x is not one of the nodes"),
+            (r#"{"count":3,"weights":{"x":2}}"#, "weights", "unknown node x"),
             (r#"{"count":1,"weights":{"node-1":0}}"#, "weights", "no node has a weight above 0"),
-            (r#"{"count":3,"add":[{"name":"node-1"}]}"#, "add", "node-1 is there already"),
+            (r#"{"count":3,"add":[{"name":"node-1"}]}"#, "add", "node-1 already exists"),
             (r#"{"nodes":[{"name":"a"},{"name":"a"}],"to":1}"#, "nodes", "a is given twice"),
             (r#"{"nodes":[{"name":"a","weight":0}],"to":2}"#, "nodes", "no node has a weight above 0"),
             (r#"{"count":3,"to":4,"families":["ring","ring"]}"#, "families", "ring is given twice"),

@@ -11,7 +11,7 @@ fn output_fits_the_width_and_has_a_recommendation() {
     assert!(screen.stdout.starts_with(
         "Event: 10 -> 11 nodes; add node-11\nKeys: 5000, 5000 requests at 10000/s; balance requires moving 455 keys"
     ));
-    assert!(screen.stdout.contains("\nWhich to choose: slots, because it moves"), "{}", screen.stdout);
+    assert!(screen.stdout.contains("\nRecommendation: slots, because it moves"), "{}", screen.stdout);
     assert!(screen.stdout.contains("chi2/df"));
 }
 
@@ -21,7 +21,7 @@ fn recommendation_includes_a_coordinator_free_family() {
     let args = ["compare", "--nodes", "10", "--to", "11", "--sample", "5000", "--family", "slots,anchor,modulo"];
     let output = run(&args).stdout.split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(
-        output.contains("Which to choose: slots, ") && output.contains("; without a coordinator modulo, "),
+        output.contains("Recommendation: slots, ") && output.contains("; without a coordinator modulo, "),
         "{output}"
     );
 }
@@ -32,7 +32,7 @@ fn recommendation_is_independent_of_the_sample() {
     let check = |sample: &str, seed: &str| {
         let args = ["compare", "--nodes", "10", "--to", "11", "--family", families, "--sample", sample, "--seed", seed];
         let output = run(&args).stdout.split_whitespace().collect::<Vec<_>>().join(" ");
-        let (_, choice) = output.split_once("Which to choose: ").unwrap_or_else(|| panic!("{output}"));
+        let (_, choice) = output.split_once("Recommendation: ").unwrap_or_else(|| panic!("{output}"));
         assert!(choice.starts_with("slots, ") && choice.contains("; without a coordinator rendezvous, "), "{choice}");
     };
     for (sample, seed) in [("5000", "1"), ("5000", "2"), ("5000", "3"), ("20000", "4"), ("20000", "5")] {
@@ -43,7 +43,7 @@ fn recommendation_is_independent_of_the_sample() {
 #[test]
 fn anchor_reports_exceeded_capacity() {
     let rejected = run(&["compare", "--nodes", "10", "--to", "100", "--sample", "500", "--family", "anchor"]);
-    assert!(rejected.stdout.contains("anchor has room for 64 nodes, there are 100"), "{}", rejected.stdout);
+    assert!(rejected.stdout.contains("anchor supports at most 64 nodes, got 100"), "{}", rejected.stdout);
 }
 
 #[test]
@@ -103,8 +103,7 @@ fn skewed_requests_show_the_busiest_node() {
     // Half of all requests on one of 11 nodes is 5.5 shares. The other keys add half a share.
     let busy: f64 = row("slots").nth(6).unwrap().parse().unwrap();
     assert!((5.9..6.1).contains(&busy), "{busy}");
-    let last =
-        screen.stdout.split("Which to choose: ").nth(1).unwrap().split_whitespace().collect::<Vec<_>>().join(" ");
+    let last = screen.stdout.split("Recommendation: ").nth(1).unwrap().split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(last.contains("one key alone gets 50.0 % of the requests"), "{last}");
 }
 
@@ -129,16 +128,16 @@ fn invalid_arguments_are_named_in_the_error() {
         (&["--nodes", "3", "--to", "0"], "nodes after the event: 0 is not in 1..=1024"),
         (&["--nodes", "3", "--to", "3"], "event: changes nothing"),
         (&["--nodes", "3"], "event: changes nothing"),
-        (&["--nodes", "3", "--to", "2000"], "2000 are more than 1024"),
+        (&["--nodes", "3", "--to", "2000"], "2000 exceeds the limit of 1024"),
         (&["--nodes", "a,b,a", "--to", "2"], "nodes: a is given twice"),
-        (&["--nodes", "a,b", "--add", "b"], "add: b is there already"),
-        (&["--nodes", "a,b", "--drain", "x"], "drain: x is not one of the nodes"),
-        (&["--nodes", "a,b", "--weight", "x=2"], "weights: x is not one of the nodes"),
+        (&["--nodes", "a,b", "--add", "b"], "add: b already exists"),
+        (&["--nodes", "a,b", "--drain", "x"], "drain: unknown node x"),
+        (&["--nodes", "a,b", "--weight", "x=2"], "weights: unknown node x"),
         (&["--nodes", "a,b", "--weight", "a"], "--weight \"a\": expected NAME=W"),
         (&["--nodes", "a=x", "--to", "2"], "weight must be an integer in 0..=10000"),
         (&["--nodes", "3", "--to", "4", "--family", "crc"], "family: \"crc\" is unknown; there are modulo, ring"),
         (&["--nodes", "3", "--to", "4", "--sample", "0"], "--sample 0: expected a count in 1..="),
-        (&["--nodes", "3", "--to", "4", "--keys", "/dev/null"], "/dev/null: keys: there is none"),
+        (&["--nodes", "3", "--to", "4", "--keys", "/dev/null"], "/dev/null: keys: must not be empty"),
         (&["--nodes", "3", "--to", "4", "--keys", "/dev/zero"], "/dev/zero: key 1 is longer than 65536 bytes"),
         (&["--nodes", "3", "--to", "4", "--keys", "/nowhere"], "/nowhere: No such file"),
         (&["--nodes", "3", "--to", "4", "--epsilon", "x"], "--epsilon \"x\": "),

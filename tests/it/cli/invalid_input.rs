@@ -126,7 +126,7 @@ fn errors_suggest_a_correction() {
     for (args, expected) in [
         (vec!["compare", "--nodes", "3", "--add", "2"], "expected a node name; use --to to set the final node count"),
         (vec!["compare", "--nodes", "3", "--to", "4", "--epsilon", "0.05"], "expected a percentage in 0.1..=100"),
-        (vec!["compare", "--nodes", "10", "--drain", "node-3"], "node-3 is not one of the nodes (node-03 is)"),
+        (vec!["compare", "--nodes", "10", "--drain", "node-3"], "unknown node node-3 (did you mean node-03?)"),
         ([&["plan", "create", "--offline", &path], &many_shards[..]].concat(), "too many shards (limit 16384)"),
     ] {
         let rejected = run(&args);

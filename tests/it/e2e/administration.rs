@@ -119,7 +119,7 @@ async fn an_audit_that_begins_later_says_where_and_stays_one_chain_over_backup_a
 
     let listed = member.cli(&["audit", "list"]);
     let said = String::from_utf8_lossy(&listed.stderr).into_owned();
-    assert!(said.contains("records 1 to 12 are not kept any more; the chain goes on from 13"), "{said}");
+    assert!(said.contains("records 1 to 12 are no longer retained; the log starts at 13"), "{said}");
     let records = member.get("/v1/audit?limit=1000").await.expect(200);
     let numbers: Vec<u64> = records["items"].as_array().unwrap().iter().map(|r| r["seq"].as_u64().unwrap()).collect();
     assert!(numbers.len() > 9 && numbers.iter().copied().eq(13..13 + numbers.len() as u64), "{numbers:?}");
@@ -140,5 +140,5 @@ async fn an_audit_that_begins_later_says_where_and_stays_one_chain_over_backup_a
     let young = Member::dev(folder.path());
     young.ready().await;
     let said = young.cli(&["audit", "list"]);
-    assert!(!String::from_utf8_lossy(&said.stderr).contains("not kept"), "{said:?}");
+    assert!(!String::from_utf8_lossy(&said.stderr).contains("no longer retained"), "{said:?}");
 }

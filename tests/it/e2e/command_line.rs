@@ -132,9 +132,9 @@ async fn adopted(folder: &std::path::Path) -> Member {
     let file = folder.join("nodes.txt");
     std::fs::write(&file, fixture("01-3m3r.nodes.txt")).unwrap();
     let said = says(&member, &["cluster", "import", file.to_str().unwrap()], &["6 nodes in 3 shards"]);
-    assert!(said.contains("0 slots without an owner"), "{said}");
+    assert!(said.contains("0 slots unassigned"), "{said}");
     // Published too, once a linearizable read has seen it.
-    says(&member, &["cluster", "check"], &["3 shards, 3 ranges, 16384 of 16384 slots have an owner"]);
+    says(&member, &["cluster", "check"], &["3 shards, 3 ranges, 16384 of 16384 slots assigned"]);
     member
 }
 
@@ -143,7 +143,7 @@ async fn clusters_members_tokens_and_settings() {
     let folder = tempfile::tempdir().unwrap();
     let member = adopted(folder.path()).await;
     let m = &member;
-    says(m, &["status"], &["ready", "you are", "default"]);
+    says(m, &["status"], &["ready", "authenticated as", "default"]);
     assert_eq!(json(m, &["status"])["role"], "leader");
     assert_eq!(json(m, &["member", "list"]).as_array().unwrap().len(), 1);
     says(m, &["member", "list"], &["PEER ADDRESS", "leader"]);
@@ -169,7 +169,7 @@ async fn clusters_members_tokens_and_settings() {
     let exported = folder.path().join("exported.txt");
     std::fs::write(&exported, m.cli_ok(&["cluster", "export"])).unwrap();
     says(m, &["--cluster", "other", "cluster", "import", exported.to_str().unwrap()], &["6 nodes in 3 shards"]);
-    says(m, &["cluster", "check", "other"], &["cluster other, epoch ", "16384 of 16384 slots have an owner"]);
+    says(m, &["cluster", "check", "other"], &["cluster other, epoch ", "16384 of 16384 slots assigned"]);
     let owners = |cluster| json(m, &["--cluster", cluster, "topology", "get"])["shards"].clone();
     assert_eq!(owners("other"), owners("default"));
     std::fs::write(&exported, "").unwrap();
@@ -192,7 +192,7 @@ async fn clusters_members_tokens_and_settings() {
     ends(m, &[&["cluster", "create", "mine"][..], &alice].concat(), 4);
     assert!(names(&json(m, &["token", "list"]), "name").contains(&"alice"));
     assert!(ends(m, &["token", "revoke", id], 8).contains("--yes"));
-    says(m, &["token", "revoke", id, "-y"], &["is revoked"]);
+    says(m, &["token", "revoke", id, "-y"], &[" revoked."]);
     ends(m, &[&["status"][..], &alice].concat(), 4);
     ends(m, &["token", "revoke", "nobody", "-y"], 5);
 
@@ -226,7 +226,7 @@ async fn nodes_and_shards_change_what_is_desired() {
     assert!(ends(m, &["node", "add", "127.0.0.1:21003"], 3).contains("21003"));
     assert_eq!(json(m, &["node", "list"]).as_array().unwrap().len(), 8);
     says(m, &["node", "list"], &["NODE", "new-1", &FIRST[..8]]);
-    says(m, &["node", "set", "new-1", "--zone", "b"], &["is changed"]);
+    says(m, &["node", "set", "new-1", "--zone", "b"], &[" updated; epoch"]);
     // By a beginning of the id, by address.
     assert_eq!(json(m, &["node", "show", "new-1"])["zone"], "b");
     assert_eq!(json(m, &["node", "show", "127.0.0.1:21000"])["id"], FIRST);
@@ -305,12 +305,12 @@ async fn plans_are_proposed_compared_and_reviewed() {
     let file = folder.path().join("plan.json");
     std::fs::write(&file, json(m, &["plan", "show", id]).to_string()).unwrap();
     let check = ["plan", "check", file.to_str().unwrap(), "--nodes", nodes.to_str().unwrap()];
-    says(m, &check, &["is what it says it is"]);
+    says(m, &check, &["passed verification"]);
 
     // The same again, and one that asks for something else.
     let same = propose_by_hand(m, &["--reason", "more"]);
     let said = m.cli_ok(&["plan", "diff", id, text(&same, "id")]);
-    assert!(said.contains("nothing differs") && !said.contains("0 moves"), "{said}");
+    assert!(said.contains("identical inputs and moves") && !said.contains("0 moves"), "{said}");
     let slower = propose_by_hand(m, &["--reason", "slower", "--slots-per-second", "9"]);
     let differs = ["reason            more   slower", "slots per second  64     9", "Both move the same slots."];
     says(m, &["plan", "diff", id, text(&slower, "id")], &differs);
@@ -327,7 +327,7 @@ async fn plans_are_proposed_compared_and_reviewed() {
     assert!(ends(m, &["plan", "approve", last, "--digest", &wrong], 3).contains("digest"));
     assert_eq!(json(m, &["plan", "show", last])["state"], "proposed");
     let said = says(m, &["plan", "reject", last, "--revert-intent", "--reason", "not now"], &["is rejected"]);
-    assert!(said.contains("Taken back: ") || said.contains("Left as it is: "), "{said}");
+    assert!(said.contains("Reverted: ") || said.contains("Kept: "), "{said}");
     assert_eq!(json(m, &["shard", "show", LAST])["state"], "active");
     assert!(ends(m, &["plan", "start", last, "--yes"], 3).contains(last));
     let listed = json(m, &["plan", "list", "--state", "rejected"]);
@@ -335,7 +335,7 @@ async fn plans_are_proposed_compared_and_reviewed() {
 
     // A change of the cluster makes a plan stale; refreshed it can be taken back.
     let stale = propose_by_hand(m, &["--weight", &format!("{}=2", &FIRST[..8])]);
-    says(m, &["shard", "set", FIRST, "--weight", "3", "--no-propose"], &["is changed"]);
+    says(m, &["shard", "set", FIRST, "--weight", "3", "--no-propose"], &[" updated; epoch"]);
     let refused = ends(m, &["plan", "approve", text(&stale, "id"), "--digest", text(&stale, "digest")], 3);
     assert!(refused.contains("plan refresh"), "{refused}");
     let fresh = json(m, &["plan", "refresh", text(&stale, "id")])["plan"].clone();
@@ -409,6 +409,6 @@ async fn rollouts_are_watched_and_steered() {
     approve(m, &json(m, &["plan", "show", text(&drain, "id")]));
     m.cli_ok(&["plan", "start", text(&drain, "id"), "--yes", "--watch"]);
     let fill = json(m, &["node", "undrain", "new-1"])["plan"].clone();
-    says(m, &["plan", "withdraw", text(&fill, "id")], &["is withdrawn", "stays desired", "node drain"]);
+    says(m, &["plan", "withdraw", text(&fill, "id")], &["is withdrawn", "staged changes remain", "node drain"]);
     assert_eq!(json(m, &["plan", "show", text(&fill, "id")])["ended"]["still_desired"], true);
 }

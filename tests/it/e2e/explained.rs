@@ -55,8 +55,8 @@ async fn plans_by_load_and_by_bytes_are_explained_in_the_same_words_everywhere()
     let said = because(m, id, "slot", "16383").await;
     assert_eq!(said[0], format!("slot 16383 stays with {LAST}"));
     let curve = m.cli_ok(&["plan", "show", id, "--curve"]);
-    assert!(curve.starts_with("CURVE   no fewer moves can bring every shard's ops so near its share\n"), "{curve}");
-    let asked = curve.lines().find(|line| line.ends_with("<- asked")).unwrap();
+    assert!(curve.starts_with("CURVE   lower bound on moves to balance ops within each tolerance\n"), "{curve}");
+    let asked = curve.lines().find(|line| line.ends_with("<- target")).unwrap();
     assert!(
         asked.trim_start().starts_with("1 %  ") && curve.contains(&format!("Plan {id} moves {slots} slots and")),
         "{curve}"

@@ -88,7 +88,8 @@ pub(super) fn joiner(folder: &Path, name: &str, through: &str, token: &str, port
 /// Adds a member as a voter through the command line, the process started as soon as its token is there.
 pub(super) async fn add_voter(asked: &Member, joining: &mut Member, peer: &str) -> u64 {
     let token_file = joining.argument("--join-token-file");
-    let args = ["member", "add", "--voter", "--peer-address", peer, "-o", "json", "--join-token-file", &token_file];
+    let args =
+        ["member", "add", "--voter", "--advertise-peer-address", peer, "-o", "json", "--join-token-file", &token_file];
     let adding = asked.command(&args).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     eventually("the join token", || async { std::fs::read_to_string(&token_file).ok().filter(|t| t.contains('\n')) })
         .await;
@@ -96,7 +97,7 @@ pub(super) async fn add_voter(asked: &Member, joining: &mut Member, peer: &str) 
     let output = tokio::task::spawn_blocking(move || adding.wait_with_output().unwrap()).await.unwrap();
     let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "{}\n{out}\n{err}", output.status);
-    assert!(err.contains("has a vote"), "{err}");
+    assert!(err.contains("is now a voter"), "{err}");
     serde_json::from_str::<Value>(&out).unwrap()["member_id"].as_u64().unwrap()
 }
 

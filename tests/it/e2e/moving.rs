@@ -12,7 +12,7 @@ async fn a_member_that_was_started_at_another_address_is_heard_once_the_group_is
     let (moved, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let id = (moved + 1).to_string();
     let address = format!("127.0.0.1:{}", free_port());
-    let update = ["member", "update", &id, "--peer-address", &address, "--reason", "another rack"];
+    let update = ["member", "update", &id, "--advertise-peer-address", &address, "--reason", "another rack"];
 
     // Nobody is there yet, and nothing changes.
     let refused = group.members[other].cli(&update);
@@ -21,7 +21,10 @@ async fn a_member_that_was_started_at_another_address_is_heard_once_the_group_is
     assert!(group.members[moved].terminate().success());
     group.members[moved].set_argument("--peer-listen", &address);
     group.members[moved].start();
-    assert_eq!(group.members[other].cli(&["member", "update", "9", "--peer-address", &address]).status.code(), Some(5));
+    assert_eq!(
+        group.members[other].cli(&["member", "update", "9", "--advertise-peer-address", &address]).status.code(),
+        Some(5)
+    );
     eventually("it answers there", || async { group.members[other].cli(&update).status.success().then_some(()) }).await;
     group.members[moved].ready().await;
     let peers = group.members[moved].get("/v1/members").await.expect(200);

@@ -34,7 +34,7 @@ async fn every_rollout_is_paused_at_once_and_the_clusters_say_why_theirs_stand()
     let folder = tempfile::tempdir().unwrap();
     let member = Member::dev(folder.path());
     member.ready().await;
-    assert_eq!(member.cli_ok(&["rollout", "pause", "--all"]), "No rollout is under way.\n");
+    assert_eq!(member.cli_ok(&["rollout", "pause", "--all"]), "No active rollouts.\n");
     let [east, west] = two_rollouts(&member, folder.path());
     assert!(member.cli_ok(&["cluster", "list"]).contains(&format!("  {east} running\n")));
     let paused = format!("east: {east} is paused\nwest: {west} is paused\n");
@@ -59,9 +59,9 @@ async fn every_rollout_is_paused_at_once_and_the_clusters_say_why_theirs_stand()
     let (code, out, err) = said(&member, &["rollout", "pause", "--all"]);
     assert_eq!(code, Some(3), "{out}{err}");
     assert!(out.contains(&format!("east: {east} is NOT paused: ")), "{out}");
-    let abort = format!("--cluster east rollout abort {east}    # ends it where it is\n");
+    let abort = format!("--cluster east rollout abort {east}    # stops the rollback\n");
     assert!(out.contains(&abort) && out.ends_with(&format!("west: {west} is paused\n")), "{out}");
-    assert!(err.contains("not every rollout is paused"), "{err}");
+    assert!(err.contains("failed to pause some rollouts"), "{err}");
     let (_, out, _) = said(&member, &["rollout", "pause", "--all", "-o", "json"]);
     let outcomes: Value = serde_json::from_str(&out).unwrap();
     assert!(outcomes[0]["refused"].is_string() && outcomes[1]["state"] == "paused", "{outcomes}");
@@ -109,7 +109,7 @@ async fn a_stale_plan_whose_work_another_one_did_is_left_to_its_proposer_and_the
     let (id, digest) = (first["id"].as_str().unwrap(), first["digest"].as_str().unwrap());
     let (code, _, err) = said(&member, &["plan", "approve", id, "--digest", digest]);
     assert_eq!(code, Some(3), "{err}");
-    assert!(err.contains(&format!("plan refresh {id}    # leave it to its proposer")), "{err}");
+    assert!(err.contains(&format!("plan refresh {id}    # the author should run this")), "{err}");
     let refreshed = member.cli_ok(&["plan", "refresh", id]);
     assert!(refreshed.starts_with("No plan is needed: "), "{refreshed}");
     let next = refreshed.lines().find_map(|line| line.strip_prefix("Next: slotkeeper ")).unwrap();
@@ -136,7 +136,7 @@ async fn a_command_whose_answer_was_lost_is_given_again_and_succeeds() {
         member.cli_ok(args);
         let (code, out, err) = said(&member, args);
         assert_eq!(code, Some(0), "{args:?}: {out}{err}");
-        assert!(out.contains(state) && err.contains(&format!("was {state} already")), "{args:?}: {out}{err}");
+        assert!(out.contains(state) && err.contains(&format!("is already {state}")), "{args:?}: {out}{err}");
     };
     twice(&["plan", "start", ids[0], "--yes"], "running");
     let (code, _, err) = said(&member, &["plan", "start", ids[1], "--yes"]);

@@ -53,7 +53,7 @@ async fn copies_come_into_different_zones_and_primaries_onto_different_hosts() {
     let id_of = plan["id"].as_str().unwrap();
     let screen = m.cli_ok(&["plan", "show", id_of]);
     assert!(
-        screen.contains("2 nodes change shard (bound 2), 1 failover (bound 1): 1 replica a shard, apart by zone"),
+        screen.contains("2 nodes change shard (bound 2), 1 failover (bound 1): 1 replica per shard, spread by zone"),
         "{screen}"
     );
 

@@ -46,9 +46,9 @@ async fn a_removal_by_force_that_leaves_no_majority_says_so_and_is_done_when_the
 
     let removal = ["member", "remove", &number(other), "--yes", "--force", "--reason", "in doubt"];
     let (code, said) = refused(&group.members[leader], &removal);
-    let consequence = "1 of the 2 voters that stay answers, 2 are needed: until they do the group takes no writes";
+    let consequence = "1 of 2 remaining voters reachable, 2 required; writes and the removal";
     assert!(said.contains(&format!("warning: {consequence}")), "before it is sent: {said}");
-    assert!(code == 6 && said.contains(&format!("begun, and not done: {consequence}")), "{code}: {said}");
+    assert!(code == 6 && said.contains(&format!("removal started but not completed: {consequence}")), "{code}: {said}");
     // As it was told: nobody takes a write, and nobody is gone.
     for index in [leader, other] {
         let body = json!({"name": "meanwhile", "driver": "flip"});

@@ -75,12 +75,12 @@ async fn what_nobody_ordered_is_told_and_repaired() {
     let shown = stage.member.cli_ok(&["plan", "show", plan["id"].as_str().unwrap()]);
     assert!(
         shown.contains("\"repair 4 slots\"")
-            && shown.contains("close slot 866 at")
+            && shown.contains("repair slot 866 at")
             && shown.contains("close slots 16000-16002 at"),
         "{shown}"
     );
     let said = stage.checked(folder.path(), &plan).await;
-    assert!(said.contains("repair: 4 slots are closed at their owners"), "{said}");
+    assert!(said.contains("repair: 4 slots are restored to their table owners"), "{said}");
     stage.carry_out(&plan).await;
     assert_eq!(stage.until_drift(&[]).await, Vec::<serde_json::Value>::new());
     assert_eq!(servers[0].ask(&["GET", "hello"]).text(), "world");

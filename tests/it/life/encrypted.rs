@@ -56,7 +56,7 @@ async fn over_tls_and_with_a_user_a_cluster_is_adopted_and_its_slots_move() {
     assert_eq!((held[0], held.iter().sum::<i64>()), (0, KEYS), "{held:?}");
     assert_eq!(stage.until_drift(&[]).await, Vec::<Value>::new());
     let removed = stage.member.cli_ok(&["node", "remove", &drained, "--reason", "the host goes", "--yes"]);
-    assert!(removed.contains("is removed"), "{removed}");
+    assert!(removed.contains(" removed; epoch"), "{removed}");
     let (mut told, mut after) = (String::new(), 0);
     loop {
         let page = stage.member.get(&format!("/v1/audit?after={after}&limit=100")).await.expect(200);

@@ -61,7 +61,7 @@ async fn slots_of_nobody_that_a_node_was_given_are_taken_into_the_table_with_the
     let said = check(&plan, "repair")["text"].as_str().unwrap().to_owned();
     assert!(said.contains("10 that the table gives to nobody"), "{said}");
     let said = stage.checked(folder.path(), &plan).await;
-    assert!(said.contains("which gave 10 of them to nobody"), "{said}");
+    assert!(said.contains("(10 previously unassigned)"), "{said}");
     assert_eq!(owner(&stage.topology().await, 0), None, "nobody wins before it is reviewed");
     stage.carry_out(&plan).await;
     let topology = stage.topology().await;

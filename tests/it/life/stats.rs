@@ -56,7 +56,7 @@ async fn keys_and_bytes_of_each_slot_are_what_the_servers_hold() {
     let refused = stage.member.cli(&["cluster", "stats", "--over", "1"]);
     assert_eq!(refused.status.code(), Some(3));
     let why = String::from_utf8_lossy(&refused.stderr);
-    assert!(why.contains("do not count the load of slots 0-16383"), "{why}");
+    assert!(why.contains("no CPU statistics for slots 0-16383"), "{why}");
     // One of them lets nobody in any more: a part of the figures is none.
     let mut connection = stage.cluster.servers[2].connect().unwrap();
     let shut: [&[&[u8]]; 2] =

@@ -36,7 +36,7 @@ async fn a_slot_in_flight_that_a_third_node_got_is_shown_and_does_not_hold_an_ab
     let checked = stage.member.cli(&["cluster", "check"]);
     let said = String::from_utf8_lossy(&checked.stdout).into_owned();
     assert_eq!(checked.status.code(), Some(3), "{said}");
-    assert!(said.contains(&blamed) && said.contains(&format!("do: {back}")), "{said}");
+    assert!(said.contains(&blamed) && said.contains(&format!("hint: {back}")), "{said}");
     let blocked = eventually("blocked", || async {
         let rollout = stage.member.get(&path).await.expect(200);
         (rollout["state"] == "blocked").then_some(rollout)
@@ -46,7 +46,7 @@ async fn a_slot_in_flight_that_a_third_node_got_is_shown_and_does_not_hold_an_ab
     assert!(cause.contains(&format!("slot {slot}: ")) && cause.contains(&format!("{blamed} owns it")), "{blocked}");
     assert!(blocked["advice"].as_str().unwrap().starts_with(&back), "{blocked}");
     let shown = stage.member.cli_ok(&["rollout", "show"]);
-    assert!(shown.contains(&format!("\n      do: {back}")), "{shown}");
+    assert!(shown.contains(&format!("\n      hint: {back}")), "{shown}");
 
     stage.member.post(&format!("{path}/abort"), json!({})).await.expect(200);
     let ended = eventually("aborted", || async {

@@ -18,7 +18,7 @@ use crate::domain::{
     Comparison, Family, Invalid, Millionths, NodeId, Outcome, PlacedNode, ShardState, SlotTable, Tolerance, Weight,
     Zone,
 };
-use crate::hashing::{self, Event, Question, Sample, Terms, Tuning};
+use crate::hashing::{self, Event, Options, Sample, Scenario, Tuning};
 use crate::wire::ComparisonView;
 
 /// Column legend for `--help`.
@@ -70,7 +70,7 @@ pub struct CompareArgs {
     #[command(flatten)]
     pub keys: KeyArgs,
     #[command(flatten)]
-    pub terms: ModelArgs,
+    pub options: ModelArgs,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -130,9 +130,9 @@ pub fn run(args: &CompareArgs, settings: &Settings) -> Result<(), CliError> {
     if only_chart && !settings.output.is_human_readable() {
         return Err(CliError::invalid("--svg - conflicts with JSON output on stdout; write the chart to a file"));
     }
-    let question = question(args, settings)?;
+    let scenario = scenario(args, settings)?;
     let sample = keys::sample(&args.keys)?;
-    let comparison = compare(&question, &sample);
+    let comparison = compare(&scenario, &sample);
     if only_chart {
         return settings.output.text(&hashing::chart(&comparison));
     }
@@ -149,9 +149,9 @@ pub fn run(args: &CompareArgs, settings: &Settings) -> Result<(), CliError> {
 }
 
 /// Evaluates the families in parallel, slowest first, on one thread per CPU.
-fn compare(question: &Question, sample: &Sample) -> Comparison {
+fn compare(scenario: &Scenario, sample: &Sample) -> Comparison {
     let slowest_first = |family: &Family| !matches!(family, Family::MultiProbe | Family::Rendezvous | Family::Anchor);
-    let mut families = question.families().to_vec();
+    let mut families = scenario.families().to_vec();
     families.sort_by_key(slowest_first);
     let next = AtomicUsize::new(0);
     let started = Instant::now();
@@ -159,7 +159,7 @@ fn compare(question: &Question, sample: &Sample) -> Comparison {
     let work = || {
         let mut done = Vec::new();
         while let Some(&family) = families.get(next.fetch_add(1, Ordering::Relaxed)) {
-            done.push(hashing::study(question, sample, family, &clock));
+            done.push(hashing::evaluate(scenario, sample, family, &clock));
         }
         done
     };
@@ -167,11 +167,11 @@ fn compare(question: &Question, sample: &Sample) -> Comparison {
         let threads: Vec<_> = (0..keys::processors()).map(|_| scope.spawn(work)).collect();
         threads.into_iter().flat_map(|thread| thread.join().expect("evaluation thread panicked")).collect()
     });
-    hashing::conclude(question, sample, outcomes)
+    hashing::summarize(scenario, sample, outcomes)
 }
 
-fn question(args: &CompareArgs, settings: &Settings) -> Result<Question, CliError> {
-    let terms = terms(args)?;
+fn scenario(args: &CompareArgs, settings: &Settings) -> Result<Scenario, CliError> {
+    let options = options(args)?;
     let mut event = event(args)?;
     let (before, mut after, table) = if let Some(nodes) = &args.nodes {
         let before = parse_nodes(nodes, args.to)?;
@@ -185,7 +185,7 @@ fn question(args: &CompareArgs, settings: &Settings) -> Result<Question, CliErro
         Some(to) => hashing::resized(&after, to)?,
         None => event.apply(&after)?,
     };
-    Ok(Question::new(before, after, terms, table)?)
+    Ok(Scenario::new(before, after, options, table)?)
 }
 
 /// Parses `--nodes`: a count or a list of nodes.
@@ -268,32 +268,32 @@ fn resolve_prefixes(event: Event, shards: &[PlacedNode], active: &[PlacedNode]) 
     Ok(Event { reweight: reweight.collect::<Result<_, CliError>>()?, drain, add: event.add })
 }
 
-fn terms(args: &CompareArgs) -> Result<Terms, CliError> {
+fn options(args: &CompareArgs) -> Result<Options, CliError> {
     let families: Vec<Family> = args.family.iter().map(|name| name.parse()).collect::<Result<_, Invalid>>()?;
-    let terms = &args.terms;
-    let epsilon = Tolerance::from_percent(&terms.epsilon)
-        .map_err(|error| CliError::invalid(format!("--epsilon {:?}: {}", terms.epsilon, error.why)))?;
+    let options = &args.options;
+    let epsilon = Tolerance::from_percent(&options.epsilon)
+        .map_err(|error| CliError::invalid(format!("--epsilon {:?}: {}", options.epsilon, error.why)))?;
     if epsilon.0 < 1000 {
-        return Err(CliError::invalid(format!("--epsilon {:?}: expected a percentage in 0.1..=100", terms.epsilon)));
+        return Err(CliError::invalid(format!("--epsilon {:?}: expected a percentage in 0.1..=100", options.epsilon)));
     }
     let tuning = Tuning {
-        points: terms.points,
-        probes: terms.probes,
+        points: options.points,
+        probes: options.probes,
         epsilon: Millionths(epsilon.0.into()),
         ..Tuning::default()
     };
-    let terms = Terms {
+    let options = Options {
         families: if families.is_empty() { Family::ALL.to_vec() } else { families },
         tuning,
-        copies: terms.copies,
-        views: terms.views,
-        view_part: terms.view_part,
-        requests_per_second: terms.requests_per_second,
-        slots_per_second: terms.slots_per_second,
-        arity: terms.arity,
+        copies: options.copies,
+        views: options.views,
+        view_part: options.view_part,
+        requests_per_second: options.requests_per_second,
+        slots_per_second: options.slots_per_second,
+        arity: options.arity,
     };
-    terms.validate()?;
-    Ok(terms)
+    options.validate()?;
+    Ok(options)
 }
 
 type Baseline = (Vec<PlacedNode>, Vec<PlacedNode>, Option<SlotTable>);

@@ -1,30 +1,26 @@
-//! The ring as libketama and many clients of memcached make it: MD5, four points a digest.
+//! The libketama ring used by many memcached clients: MD5, with four points per digest.
 
 use md5::{Digest as _, Md5};
 
-use super::POINTS_MAX;
-use super::circle::Circle;
-use super::division::Division;
-use super::error::HashingError;
-use super::key::Key;
-use super::placement::{Member, Placement};
 use crate::domain::Family;
+use crate::hashing::POINTS_MAX;
+use crate::hashing::circle::Circle;
+use crate::hashing::error::HashingError;
+use crate::hashing::key::Key;
+use crate::hashing::ownership::Ownership;
+use crate::hashing::placement::{Member, Placement};
 
-/// Digests of a node of mean weight.
+/// Number of digests for a node of mean weight.
 const DIGESTS: u64 = 40;
 
-/// A circle of 32 bits: `⌊40 · n · w / Σw⌋` digests of `name-number` a node, each four little-endian words.
+/// A 32-bit ring. Each node has `⌊40 · n · w / Σw⌋` digests of `name-number`, read as four little-endian words.
 #[derive(Clone, Debug)]
 pub struct Ketama {
     circle: Circle,
 }
 
 impl Ketama {
-    /// Computes the points. Since each node's number depends on all weights, other nodes' points come and go with an
-    /// event: weighted ketama is not monotone.
-    ///
-    /// # Errors
-    /// When there would be too many points.
+    /// Builds the ring. Each node's point count depends on all weights, so weighted ketama is not monotone.
     pub fn new(members: &[Member]) -> Result<Self, HashingError> {
         let node = |member| -> (u16, &str, u32) {
             let m: &Member = member;
@@ -33,13 +29,13 @@ impl Ketama {
         Self::of(&members.iter().map(node).collect::<Vec<_>>())
     }
 
-    /// The same from numbers, texts and weights.
-    pub(super) fn of(nodes: &[(u16, &str, u32)]) -> Result<Self, HashingError> {
-        let count = u64::try_from(nodes.len()).expect("few nodes");
+    /// Builds the ring from (id, name, weight) tuples.
+    pub fn of(nodes: &[(u16, &str, u32)]) -> Result<Self, HashingError> {
+        let count = u64::try_from(nodes.len()).expect("node count is bounded");
         let total: u64 = nodes.iter().map(|(_, _, weight)| u64::from(*weight)).sum();
-        let most = count * DIGESTS * 4;
-        if most > POINTS_MAX {
-            return Err(HashingError::TooManyPoints { family: Family::Ketama, points: most, max: POINTS_MAX });
+        let max = count * DIGESTS * 4;
+        if max > POINTS_MAX {
+            return Err(HashingError::TooManyPoints { family: Family::Ketama, points: max, max: POINTS_MAX });
         }
         let mut points = Vec::new();
         for &(id, name, weight) in nodes {
@@ -58,7 +54,7 @@ impl Placement for Ketama {
         self.circle.owner(key.ketama.into())
     }
 
-    fn changed(&self, members: &[Member]) -> Result<Box<dyn Placement>, HashingError> {
+    fn with_members(&self, members: &[Member]) -> Result<Box<dyn Placement>, HashingError> {
         Ok(Box::new(Self::new(members)?))
     }
 
@@ -66,8 +62,8 @@ impl Placement for Ketama {
         let _ = self.circle.clockwise(key.ketama.into()).all(visit);
     }
 
-    fn division(&self) -> Option<Division> {
-        Some(Division::Circle(self.circle.widened(), Vec::new()))
+    fn ownership(&self) -> Option<Ownership> {
+        Some(Ownership::Circle(self.circle.widened(), Vec::new()))
     }
 
     fn memory_bytes(&self) -> u64 {

@@ -1,41 +1,36 @@
-//! Fixed slots: a key has its slot for ever, a table says whose the slot is, and this project's planner changes the table
-//! with the fewest moves.
+//! Fixed slots: keys hash to slots, a table maps slots to shards, and the planner updates it with the fewest moves.
 
 use std::collections::BTreeSet;
 
-use super::division::Division;
-use super::error::HashingError;
-use super::key::Key;
-use super::placement::{Member, Placement, bytes_of};
 use crate::domain::{
     DriverKind, Goal, NodeId, SLOT_COUNT, Shard, ShardId, ShardState, Slot, SlotTable, Tolerance, Weight,
 };
+use crate::hashing::error::HashingError;
+use crate::hashing::key::Key;
+use crate::hashing::ownership::Ownership;
+use crate::hashing::placement::{Member, Placement, bytes_of};
 use crate::plan::{Input, plan};
 
-/// A slot table and the numbers of its owners.
 #[derive(Clone, Debug)]
 pub struct Slots {
     table: SlotTable,
     owners: Vec<u16>,
-    /// The members that own a slot, ascending.
-    bearing: Vec<u16>,
+    /// Ids of the members that own slots, sorted.
+    active: Vec<u16>,
     moved: Vec<u16>,
 }
 
 impl Slots {
-    /// A table that the planner fills, or the one of a cluster whose shards have the members' names.
-    ///
-    /// # Errors
-    /// When the planner refuses the weights, or the table's shards are not the members.
+    /// Uses `table`, whose shards must be named after the members, or plans a balanced table.
     pub fn new(members: &[Member], table: Option<&SlotTable>) -> Result<Self, HashingError> {
         match table {
-            None => Self::from(&SlotTable::new(), members),
+            None => Self::rebalance(&SlotTable::new(), members),
             Some(table) => Ok(Self::of(table.clone(), members, Vec::new())),
         }
     }
 
-    /// The table after a plan that brings it to these members.
-    fn from(table: &SlotTable, members: &[Member]) -> Result<Self, HashingError> {
+    /// Rebalances `table` over `members`.
+    fn rebalance(table: &SlotTable, members: &[Member]) -> Result<Self, HashingError> {
         let mut after = table.clone();
         let mut shards = Vec::new();
         for member in members {
@@ -69,16 +64,16 @@ impl Slots {
     }
 
     fn of(table: SlotTable, members: &[Member], moved: Vec<u16>) -> Self {
-        let owners = numbers(&table, members);
-        let mut bearing = owners.clone();
-        bearing.sort_unstable();
-        bearing.dedup();
-        Self { table, owners, bearing, moved }
+        let owners = owner_ids(&table, members);
+        let mut active = owners.clone();
+        active.sort_unstable();
+        active.dedup();
+        Self { table, owners, active, moved }
     }
 }
 
-/// The member of each slot.
-fn numbers(table: &SlotTable, members: &[Member]) -> Vec<u16> {
+/// Returns the member id of each slot's owner.
+fn owner_ids(table: &SlotTable, members: &[Member]) -> Vec<u16> {
     let number_of = |id: &ShardId| {
         let member = members.iter().find(|member| member.name() == id.as_str());
         member.expect("the table has the members' shards").id
@@ -92,15 +87,15 @@ impl Placement for Slots {
         self.owners[usize::from(key.slot)]
     }
 
-    fn changed(&self, members: &[Member]) -> Result<Box<dyn Placement>, HashingError> {
-        Ok(Box::new(Self::from(&self.table, members)?))
+    fn with_members(&self, members: &[Member]) -> Result<Box<dyn Placement>, HashingError> {
+        Ok(Box::new(Self::rebalance(&self.table, members)?))
     }
 
-    /// The owner's shard, then those that follow it by id: copies belong to shards, not to slots.
+    /// Visits the owner and then the following shards by id, because replication is per shard rather than per slot.
     fn walk(&self, key: &Key, visit: &mut dyn FnMut(u16) -> bool) {
         let owner = self.owner(key);
-        let first = self.bearing.partition_point(|&id| id < owner);
-        let (before, from) = self.bearing.split_at(first);
+        let first = self.active.partition_point(|&id| id < owner);
+        let (before, from) = self.active.split_at(first);
         let _ = from.iter().chain(before).copied().all(visit);
     }
 
@@ -108,18 +103,18 @@ impl Placement for Slots {
         &self.moved
     }
 
-    fn division(&self) -> Option<Division> {
-        Some(Division::Table(self.owners.clone()))
+    fn ownership(&self) -> Option<Ownership> {
+        Some(Ownership::Table(self.owners.clone()))
     }
 
     fn memory_bytes(&self) -> u64 {
         bytes_of(&self.owners)
     }
 
-    /// First, last and owner of each range.
+    /// Each range takes three 16-bit values: first slot, last slot and owner.
     fn metadata_bytes(&self) -> u64 {
         6 * u64::try_from(self.table.range_count()).expect("at most one range a slot")
     }
 }
 
-const _: () = assert!(SLOT_COUNT == 1 << 14, "the mask of `Key::again`");
+const _: () = assert!(SLOT_COUNT == 1 << 14, "the mask of `Key::rehash`");

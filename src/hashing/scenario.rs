@@ -1,36 +1,36 @@
-//! What is compared: the nodes before and after, and on which terms.
+//! The validated input of a comparison.
 
 use super::Tuning;
 use super::placement::Member;
 use crate::domain::{Family, Invalid, PlacedNode, SlotTable, Weight};
 
-/// Most nodes of a comparison.
+/// Maximum number of nodes before or after the event.
 pub const NODES_MAX: usize = 1024;
-/// Most stale views.
+/// Maximum number of stale client views.
 pub const VIEWS_MAX: u32 = 64;
 
-/// How it is measured.
+/// Parameters of a comparison.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Terms {
-    /// The families, each once.
+pub struct Options {
+    /// The families to compare, without duplicates.
     pub families: Vec<Family>,
-    /// What they are tuned by.
+    /// Parameters of individual families.
     pub tuning: Tuning,
-    /// Copies of each key, for the preference list.
+    /// Replication factor, including the primary.
     pub copies: u32,
-    /// Stale views.
+    /// Number of clients with a stale node list.
     pub views: u32,
-    /// Each view holds at least 1/t of the nodes.
+    /// Each stale list contains at least `1 / view_part` of the nodes.
     pub view_part: u32,
     /// Requests per second of all clients.
     pub requests_per_second: u64,
     /// Slots per second that a rollout moves.
     pub slots_per_second: u64,
-    /// Children of a position in the tree of a hot key.
+    /// Fan-out of the cache tree for a hot key.
     pub arity: u32,
 }
 
-impl Default for Terms {
+impl Default for Options {
     fn default() -> Self {
         Self {
             families: Family::ALL.to_vec(),
@@ -45,17 +45,17 @@ impl Default for Terms {
     }
 }
 
-impl Terms {
-    /// Checks every bound.
+impl Options {
+    /// Checks that all values are in range.
     ///
     /// # Errors
     /// [`Invalid`] naming the value.
     pub fn validate(&self) -> Result<(), Invalid> {
-        let within = |what, value: u64, least: u64, most: u64| {
-            if (least..=most).contains(&value) {
+        let within = |field, value: u64, min: u64, max: u64| {
+            if (min..=max).contains(&value) {
                 Ok(())
             } else {
-                Err(Invalid::new(what, format!("{value} is not in {least}..={most}")))
+                Err(Invalid::new(field, format!("{value} is not in {min}..={max}")))
             }
         };
         within("points", self.tuning.points.into(), 1, 10_000)?;
@@ -71,37 +71,36 @@ impl Terms {
         }
         let twice = |family: &&Family| self.families.iter().filter(|other| other == family).count() > 1;
         match (self.families.iter().find(twice), self.families.is_empty()) {
-            (_, true) => Err(Invalid::new("families", "there is none".to_owned())),
+            (_, true) => Err(Invalid::new("families", "must not be empty".to_owned())),
             (Some(family), _) => Err(Invalid::new("families", format!("{family} is given twice"))),
             (None, false) => Ok(()),
         }
     }
 }
 
-/// A question that can be answered.
+/// The nodes before and after a scaling event, with the options for comparing it.
 #[derive(Clone, Debug)]
-pub struct Question {
+pub struct Scenario {
     pub(super) before: Vec<Member>,
     pub(super) after: Vec<Member>,
-    pub(super) terms: Terms,
+    pub(super) options: Options,
     pub(super) table: Option<SlotTable>,
-    /// Nodes before or after: their numbers are below this.
-    pub(super) universe: usize,
+    /// Number of distinct nodes in `before` and `after`. All ids are below it.
+    pub(super) node_count: usize,
 }
 
-impl Question {
-    /// Checks both lists of nodes. The slots of `table`, where one is given, belong to shards with the names of the nodes
-    /// before.
+impl Scenario {
+    /// Validates a scenario. If `table` is given, it must assign every slot to a shard named after a node in `before`.
     ///
     /// # Errors
-    /// [`Invalid`] naming what cannot be.
+    /// [`Invalid`] if an input is out of range or inconsistent, or if the event changes nothing.
     pub fn new(
         before: Vec<PlacedNode>,
         after: Vec<PlacedNode>,
-        terms: Terms,
+        options: Options,
         table: Option<SlotTable>,
     ) -> Result<Self, Invalid> {
-        terms.validate()?;
+        options.validate()?;
         check(&before, "nodes")?;
         check(&after, "nodes after the event")?;
         if before == after {
@@ -115,41 +114,41 @@ impl Question {
         names.dedup();
         let member = |node: PlacedNode| {
             let id = names.binary_search(&node.name).expect("every name is listed");
-            Member { id: u16::try_from(id).expect("few nodes"), node }
+            Member { id: u16::try_from(id).expect("node count is bounded"), node }
         };
-        let universe = names.len();
+        let node_count = names.len();
         let before = before.into_iter().map(member).collect();
         let after = after.into_iter().map(member).collect();
-        Ok(Self { before, after, terms, table, universe })
+        Ok(Self { before, after, options, table, node_count })
     }
 
-    /// Nodes before or after the event.
+    /// Returns the number of distinct nodes before and after the event.
     #[must_use]
     pub const fn nodes(&self) -> usize {
-        self.universe
+        self.node_count
     }
 
-    /// The families to study.
+    /// Returns the families to compare.
     #[must_use]
     pub fn families(&self) -> &[Family] {
-        &self.terms.families
+        &self.options.families
     }
 }
 
-fn check(nodes: &[PlacedNode], what: &'static str) -> Result<(), Invalid> {
+fn check(nodes: &[PlacedNode], field: &'static str) -> Result<(), Invalid> {
     if nodes.is_empty() || nodes.len() > NODES_MAX {
-        return Err(Invalid::new(what, format!("{} is not in 1..={NODES_MAX}", nodes.len())));
+        return Err(Invalid::new(field, format!("{} is not in 1..={NODES_MAX}", nodes.len())));
     }
     let mut names: Vec<_> = nodes.iter().map(|node| &node.name).collect();
     names.sort_unstable();
     if let Some([name, _]) = names.windows(2).find(|pair| pair[0] == pair[1]) {
-        return Err(Invalid::new(what, format!("{name} is given twice")));
+        return Err(Invalid::new(field, format!("{name} is given twice")));
     }
     if let Some(node) = nodes.iter().find(|node| node.weight > Weight::MAX.get()) {
-        return Err(Invalid::new(what, format!("{} has the weight {}, above 10000", node.name, node.weight)));
+        return Err(Invalid::new(field, format!("{} has weight {} (limit 10000)", node.name, node.weight)));
     }
     if nodes.iter().all(|node| node.weight == 0) {
-        return Err(Invalid::new(what, "no node has a weight above 0".to_owned()));
+        return Err(Invalid::new(field, "no node has a weight above 0".to_owned()));
     }
     Ok(())
 }
@@ -157,11 +156,11 @@ fn check(nodes: &[PlacedNode], what: &'static str) -> Result<(), Invalid> {
 fn check_table(table: &SlotTable, before: &[PlacedNode]) -> Result<(), Invalid> {
     let is_node = |name: &str| before.iter().any(|node| node.name.as_str() == name);
     if let Some(shard) = table.shards().iter().find(|shard| !is_node(shard.as_str())) {
-        return Err(Invalid::new("slots", format!("{shard} is not one of the nodes")));
+        return Err(Invalid::new("slots", format!("unknown node {shard}")));
     }
-    let homeless = table.unassigned().iter().count();
-    if homeless > 0 {
-        return Err(Invalid::new("slots", format!("{homeless} slots have no owner; assign them first")));
+    let unassigned = table.unassigned().iter().count();
+    if unassigned > 0 {
+        return Err(Invalid::new("slots", format!("{unassigned} slots have no owner; assign them first")));
     }
     Ok(())
 }

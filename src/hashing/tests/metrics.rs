@@ -1,74 +1,75 @@
-//! The figures of a comparison, against values worked out by hand or by another way.
+//! Checks comparison metrics against independently computed values.
 
-use super::super::{Event, Question, Sample, Terms, chart, conclude, generate, numbered, study};
 use super::*;
 use crate::domain::{Comparison, FamilyFigures, Millionths, Weight, Zone};
+use crate::hashing::{Event, Options, Sample, Scenario, chart, evaluate, generate, numbered, summarize};
 
 fn sample(count: u64) -> Sample {
     Sample::of_generated(generate(7, 0..count), false).unwrap()
 }
 
-fn compare(question: &Question, sample: &Sample) -> Comparison {
-    let outcomes = question.families().iter().rev().map(|&family| study(question, sample, family, &|| 0)).collect();
-    conclude(question, sample, outcomes)
+fn compare(scenario: &Scenario, sample: &Sample) -> Comparison {
+    let outcomes = scenario.families().iter().rev().map(|&family| evaluate(scenario, sample, family, &|| 0)).collect();
+    summarize(scenario, sample, outcomes)
 }
 
-fn grow(from: usize, to: usize) -> Question {
-    Question::new(numbered(from, to).unwrap(), numbered(to, to).unwrap(), Terms::default(), None).unwrap()
+fn grow(from: usize, to: usize) -> Scenario {
+    Scenario::new(numbered(from, to).unwrap(), numbered(to, to).unwrap(), Options::default(), None).unwrap()
 }
 
-fn of(comparison: &Comparison, family: Family) -> &FamilyFigures {
+fn metrics_of(comparison: &Comparison, family: Family) -> &FamilyFigures {
     comparison.outcomes.iter().find(|outcome| outcome.family == family).unwrap().figures.as_ref().unwrap()
 }
 
 #[test]
-fn ten_nodes_and_one_more() {
+fn scaling_from_10_to_11_matches_expected_metrics() {
     let comparison = compare(&grow(10, 11), &sample(100_000));
     assert_eq!(Family::ALL.to_vec(), comparison.outcomes.iter().map(|outcome| outcome.family).collect::<Vec<_>>());
-    // One of eleven.
+    // 1/11 of the keys.
     assert_eq!(9091, comparison.least_keys);
-    let modulo = of(&comparison, Family::Modulo);
+    let modulo = metrics_of(&comparison, Family::Modulo);
     // n/(n+1) of the keys, of which one in eleven goes to the new node.
     assert!(modulo.keys_moved.abs_diff(90_909) < 500 && modulo.stray_moves.abs_diff(81_818) < 500, "{modulo:?}");
-    let slots = of(&comparison, Family::Slots);
+    let slots = metrics_of(&comparison, Family::Slots);
     // 1489 of 16384 slots.
     assert!(slots.keys_moved.abs_diff(9088) < 300 && slots.stray_moves == 0, "{slots:?}");
-    // A table of two bytes a slot; 15 ranges of six bytes, and eleven names of seven letters with three bytes each.
+    // Memory: 2 bytes per slot. Metadata: 15 ranges of 6 bytes, and 11 nodes of 7 + 3 bytes.
     assert_eq!((32_768, 15 * 6 + 11 * 10), (slots.memory_bytes, slots.metadata_bytes));
     for family in Family::ALL {
-        let figures = of(&comparison, family);
-        assert!(figures.balance.lightest <= Millionths::ONE && Millionths::ONE <= figures.balance.heaviest);
-        assert!(figures.views.spread_mean >= Millionths::ONE && figures.views.spread_max >= 1);
-        assert_eq!(Millionths::ONE, figures.copies.distinct_nodes, "{family}");
+        let metrics = metrics_of(&comparison, family);
+        assert!(metrics.balance.lightest <= Millionths::ONE && Millionths::ONE <= metrics.balance.heaviest);
+        assert!(metrics.views.spread_mean >= Millionths::ONE && metrics.views.spread_max >= 1);
+        assert_eq!(Millionths::ONE, metrics.copies.distinct_nodes, "{family}");
     }
-    // The plain ring: one heir that takes all; the others spread it over the nine that stay.
-    let ring = of(&comparison, Family::Ring).takeover.unwrap();
+    // On a plain ring one node receives all keys. The other families spread them over the remaining nine.
+    let ring = metrics_of(&comparison, Family::Ring).takeover.unwrap();
     assert_eq!(1, ring.heirs);
     for family in [Family::VirtualNodes, Family::Rendezvous, Family::Anchor, Family::Slots] {
-        let takeover = of(&comparison, family).takeover.unwrap();
+        let takeover = metrics_of(&comparison, family).takeover.unwrap();
         assert_eq!(9, takeover.heirs, "{family}");
         assert!(
             takeover.heir_growth < ring.heir_growth && takeover.heir_growth > Some(Millionths(1_080_000)),
             "{family}"
         );
     }
-    // Modulo under unequal views is the counter-example.
-    let spread = |family| of(&comparison, family).views.spread_mean;
+    // Modulo is not consistent, so stale views spread a key much further.
+    let spread = |family| metrics_of(&comparison, family).views.spread_mean;
     assert!(spread(Family::Modulo) > Millionths(spread(Family::VirtualNodes).0 * 3 / 2));
-    assert!(comparison.advice.last().unwrap().starts_with("Which to choose: "), "{:?}", comparison.advice);
+    assert!(comparison.advice.last().unwrap().starts_with("Recommendation: "), "{:?}", comparison.advice);
 }
 
-/// O(t·log C): over t, and over n, spread and load stay below a small multiple of t times the logarithm.
+/// Spread and load are O(t · log n).
 #[test]
 fn spread_and_load_grow_with_t_and_the_logarithm() {
     let sample = sample(5_000);
     for nodes in [8_usize, 64, 256] {
         for part in [2, 4] {
-            let terms = Terms { view_part: part, views: 20, families: vec![Family::VirtualNodes], ..Terms::default() };
-            let question =
-                Question::new(numbered(nodes - 1, nodes).unwrap(), numbered(nodes, nodes).unwrap(), terms, None)
+            let options =
+                Options { view_part: part, views: 20, families: vec![Family::VirtualNodes], ..Options::default() };
+            let scenario =
+                Scenario::new(numbered(nodes - 1, nodes).unwrap(), numbered(nodes, nodes).unwrap(), options, None)
                     .unwrap();
-            let views = of(&compare(&question, &sample), Family::VirtualNodes).views;
+            let views = metrics_of(&compare(&scenario, &sample), Family::VirtualNodes).views;
             let bound = u64::from(part) * u64::from(nodes.ilog2() + 1);
             assert!(u64::from(views.spread_max) <= 2 * bound, "{nodes} nodes, 1/{part}: {views:?}");
             assert!(views.load_max.0 <= 2_000_000 * bound, "{nodes} nodes, 1/{part}: {views:?}");
@@ -80,44 +81,43 @@ fn spread_and_load_grow_with_t_and_the_logarithm() {
 fn moves_between_nodes_that_did_not_change_are_strays() {
     let before = numbered(3, 3).unwrap();
     let event = Event { reweight: vec![(before[2].name.clone(), Weight::new(4).unwrap())], ..Event::default() };
-    let terms = Terms { families: vec![Family::Ketama, Family::Rendezvous, Family::Ring], ..Terms::default() };
-    let question = Question::new(before.clone(), event.apply(&before).unwrap(), terms, None).unwrap();
-    let comparison = compare(&question, &sample(20_000));
-    assert_eq!(0, of(&comparison, Family::Rendezvous).stray_moves);
-    assert!(of(&comparison, Family::Ketama).stray_moves > 0, "weighted ketama is not monotone");
+    let options = Options { families: vec![Family::Ketama, Family::Rendezvous, Family::Ring], ..Options::default() };
+    let scenario = Scenario::new(before.clone(), event.apply(&before).unwrap(), options, None).unwrap();
+    let comparison = compare(&scenario, &sample(20_000));
+    assert_eq!(0, metrics_of(&comparison, Family::Rendezvous).stray_moves);
+    assert!(metrics_of(&comparison, Family::Ketama).stray_moves > 0, "weighted ketama is not monotone");
     // From 1/3 to 4/6: a third of all keys.
     assert_eq!(6667, comparison.least_keys);
     let ring = comparison.outcomes.iter().find(|outcome| outcome.family == Family::Ring).unwrap();
-    let why = ring.figures.as_ref().unwrap_err();
-    assert!(why.contains("ring has no weights, but node-3 has 4 and node-1 has 1"), "{why}");
-    assert!(comparison.advice[0].contains("Cannot carry this event: ring."), "{:?}", comparison.advice);
+    let message = ring.figures.as_ref().unwrap_err();
+    assert!(message.contains("ring does not support weights, but node-3 has 4 and node-1 has 1"), "{message}");
+    assert!(comparison.advice[0].contains("Event not supported by: ring."), "{:?}", comparison.advice);
 }
 
-/// All keys equal in request: misses/s at time s are rate · moved/keys · e^(−rate·s/keys), by the textbook.
+/// With uniform requests, the miss rate at time s is rate · moved/keys · e^(−rate·s/keys).
 #[test]
-fn the_curve_of_misses_decays_as_keys_are_asked_for() {
-    let question = grow(10, 11);
-    let comparison = compare(&question, &sample(100_000));
-    let figures = of(&comparison, Family::Modulo);
-    let step_s = figures.misses.step_ms as f64 / 1000.0;
-    let curve = |s: f64| 10_000.0 * figures.keys_moved as f64 / 100_000.0 * (-10_000.0 * s / 100_000.0).exp();
-    for (index, &misses) in figures.misses.misses.iter().enumerate() {
+fn miss_rate_decays_exponentially() {
+    let scenario = grow(10, 11);
+    let comparison = compare(&scenario, &sample(100_000));
+    let metrics = metrics_of(&comparison, Family::Modulo);
+    let step_s = metrics.misses.step_ms as f64 / 1000.0;
+    let curve = |s: f64| 10_000.0 * metrics.keys_moved as f64 / 100_000.0 * (-10_000.0 * s / 100_000.0).exp();
+    for (index, &misses) in metrics.misses.misses.iter().enumerate() {
         let expected = curve((index as f64 + 0.5) * step_s) * step_s;
         assert!((misses as f64 / expected - 1.0).abs() < 0.01, "{index}: {misses} against {expected}");
     }
-    let slots = &of(&comparison, Family::Slots).misses;
-    assert!(slots.peak_per_second < figures.misses.peak_per_second / 10, "{slots:?}");
+    let slots = &metrics_of(&comparison, Family::Slots).misses;
+    assert!(slots.peak_per_second < metrics.misses.peak_per_second / 10, "{slots:?}");
     assert!(slots.misses[0] < slots.misses[5], "slots go cold one after another: {slots:?}");
     let total = |misses: &[u64]| misses.iter().sum::<u64>();
-    let moved = of(&comparison, Family::Slots).keys_moved;
+    let moved = metrics_of(&comparison, Family::Slots).keys_moved;
     assert!(total(&slots.misses) <= moved);
-    // Each key that moved is watched for as long, whenever it did: as large a part of them is missed in every family.
+    // Every moved key is counted over the same window, so all families miss the same fraction.
     let part = |misses: u64, moved: u64| misses as f64 / moved as f64;
-    let expected = part(figures.misses.total, figures.keys_moved);
+    let expected = part(metrics.misses.total, metrics.keys_moved);
     assert!((part(slots.total, moved) / expected - 1.0).abs() < 0.001, "{} of {moved}, {expected}", slots.total);
 }
 
-/// A key that gets half of all requests is asked for at once.
 #[test]
 fn repeated_keys_are_requests() {
     let mut trace = generate(7, 0..100);
@@ -125,34 +125,34 @@ fn repeated_keys_are_requests() {
     trace.extend(std::iter::repeat_n(hot, 100));
     let sample = Sample::of_trace(&trace).unwrap();
     assert_eq!((100, 200, 101), (sample.len(), sample.requests, sample.counts[3]));
-    assert_eq!(hot, sample.keys[3], "in the order in which they came first");
+    assert_eq!(hot, sample.keys[3], "keys keep the order of first occurrence");
     let comparison = compare(&grow(10, 11), &sample);
     assert_eq!(Millionths(505_000), comparison.hot.hottest);
     assert!(
-        comparison.advice.iter().any(|text| text.contains("Hot keys: the first gets 50.5 %")),
+        comparison.advice.iter().any(|text| text.contains("Hot keys: the top key gets 50.5 %")),
         "{:?}",
         comparison.advice
     );
-    let modulo = of(&comparison, Family::Modulo);
+    let modulo = metrics_of(&comparison, Family::Modulo);
     assert!(modulo.heaviest_requests > Millionths(5_000_000), "one node of eleven serves half: {modulo:?}");
-    // 101 of 200 requests on one of eleven nodes: 5.56 shares, and the others that this node has.
+    // 101 of 200 requests on one of 11 nodes is 5.56 shares, plus that node's other keys.
     let last = comparison.advice.last().unwrap();
-    let shares: Vec<f64> = last.split("one bears ").skip(1).map(|text| text[..4].parse().unwrap()).collect();
+    let shares: Vec<f64> = last.split("fullest node and ").skip(1).map(|text| text[..4].parse().unwrap()).collect();
     assert!(shares.len() == 2 && shares.iter().all(|share| (5.56..7.0).contains(share)), "{last}");
-    assert!(last.ends_with("one key alone gets 50.5 % of the requests; give it copies on other nodes."), "{last}");
+    assert!(last.ends_with("one key alone gets 50.5 % of the requests; replicate it to other nodes."), "{last}");
     let text = chart(&comparison);
-    assert!(text.contains("by requests") && text.matches("class=\"asked\"").count() == 12, "a mark for each family");
+    assert!(text.contains("by requests") && text.matches("class=\"requests\"").count() == 12, "a mark for each family");
 }
 
 #[test]
-fn copies_keep_to_zones() {
+fn replicas_are_spread_across_zones() {
     let zone = |index: usize| Some(Zone::new(["a", "b", "c"][index % 3]).unwrap());
     let mut after = numbered(9, 9).unwrap();
     after.iter_mut().enumerate().for_each(|(index, node)| node.zone = zone(index));
-    let question = Question::new(after[..8].to_vec(), after, Terms::default(), None).unwrap();
-    let comparison = compare(&question, &sample(2_000));
+    let scenario = Scenario::new(after[..8].to_vec(), after, Options::default(), None).unwrap();
+    let comparison = compare(&scenario, &sample(2_000));
     for family in Family::ALL {
-        let copies = of(&comparison, family).copies;
+        let copies = metrics_of(&comparison, family).copies;
         assert_eq!(
             (3, Millionths::ONE, Some(Millionths::ONE)),
             (copies.copies, copies.distinct_nodes, copies.distinct_zones),
@@ -163,33 +163,30 @@ fn copies_keep_to_zones() {
 }
 
 #[test]
-fn what_cannot_be_is_refused_by_name() {
+fn invalid_input_is_named_in_the_error() {
     let nodes = |count| numbered(count, count).unwrap();
-    let refusal = |before, after| Question::new(before, after, Terms::default(), None).unwrap_err().to_string();
-    assert_eq!("event: changes nothing: add, drain or reweight a node", refusal(nodes(3), nodes(3)));
-    assert_eq!("nodes: 0 is not in 1..=1024", refusal(nodes(0), nodes(3)));
-    assert_eq!("nodes after the event: 0 is not in 1..=1024", refusal(nodes(3), nodes(0)));
+    let error = |before, after| Scenario::new(before, after, Options::default(), None).unwrap_err().to_string();
+    assert_eq!("event: changes nothing: add, drain or reweight a node", error(nodes(3), nodes(3)));
+    assert_eq!("nodes: 0 is not in 1..=1024", error(nodes(0), nodes(3)));
+    assert_eq!("nodes after the event: 0 is not in 1..=1024", error(nodes(3), nodes(0)));
     let twice = [nodes(2), nodes(2)].concat();
-    assert_eq!("nodes: node-1 is given twice", refusal(twice, nodes(2)));
+    assert_eq!("nodes: node-1 is given twice", error(twice, nodes(2)));
     assert!(numbered(1025, 0).is_err());
     let event = |event: Event| event.apply(&nodes(3)).unwrap_err().to_string();
     let name = |text: &str| NodeId::new(text).unwrap();
-    assert_eq!("drain: x is not one of the nodes", event(Event { drain: vec![name("x")], ..Event::default() }));
+    assert_eq!("drain: unknown node x", event(Event { drain: vec![name("x")], ..Event::default() }));
     let of_ten = Event { drain: vec![name("node-3")], ..Event::default() }.apply(&nodes(10)).unwrap_err().to_string();
-    assert_eq!("drain: node-3 is not one of the nodes (node-03 is)", of_ten);
+    assert_eq!("drain: unknown node node-3 (did you mean node-03?)", of_ten);
     assert_eq!("drain: node-1 is given twice", event(Event { drain: vec![name("node-1"); 2], ..Event::default() }));
-    assert_eq!("add: node-2 is there already", event(Event { add: vec![nodes(2)[1].clone()], ..Event::default() }));
+    assert_eq!("add: node-2 already exists", event(Event { add: vec![nodes(2)[1].clone()], ..Event::default() }));
     let reweight = |text| (name(text), Weight::ONE);
-    assert_eq!(
-        "weights: x is not one of the nodes",
-        event(Event { reweight: vec![reweight("x")], ..Event::default() })
-    );
-    assert!(Sample::of_trace(&[]).unwrap_err().to_string().contains("keys: there is none"));
-    let bad = |terms: Terms| terms.validate().unwrap_err().what;
-    assert_eq!("families", bad(Terms { families: vec![], ..Terms::default() }));
-    assert_eq!("families", bad(Terms { families: vec![Family::Ring; 2], ..Terms::default() }));
-    assert_eq!("arity", bad(Terms { arity: 1, ..Terms::default() }));
-    assert_eq!("views", bad(Terms { views: 0, ..Terms::default() }));
+    assert_eq!("weights: unknown node x", event(Event { reweight: vec![reweight("x")], ..Event::default() }));
+    assert!(Sample::of_trace(&[]).unwrap_err().to_string().contains("keys: must not be empty"));
+    let bad = |options: Options| options.validate().unwrap_err().what;
+    assert_eq!("families", bad(Options { families: vec![], ..Options::default() }));
+    assert_eq!("families", bad(Options { families: vec![Family::Ring; 2], ..Options::default() }));
+    assert_eq!("arity", bad(Options { arity: 1, ..Options::default() }));
+    assert_eq!("views", bad(Options { views: 0, ..Options::default() }));
     assert!("crc".parse::<Family>().unwrap_err().to_string().contains("there are modulo, ring, vnodes"));
     assert!(Family::ALL.iter().all(|family| family.as_str().parse() == Ok(*family)));
 }
@@ -204,15 +201,14 @@ fn millionths_are_shown_rounded() {
     assert_eq!(Millionths(0), Millionths::ratio(5, 0));
 }
 
-/// The chart is well-formed, says what its axes are, and shows what it was given as text, not as markup.
 #[test]
-fn the_chart_is_well_formed() {
+fn chart_is_valid_labeled_and_escaped() {
     let mut before = numbered(5, 5).unwrap();
     before[0].weight = 3;
     let mut after = before.clone();
     after.remove(4);
-    let question = Question::new(before, after, Terms::default(), None).unwrap();
-    let mut comparison = compare(&question, &sample(3_000));
+    let scenario = Scenario::new(before, after, Options::default(), None).unwrap();
+    let mut comparison = compare(&scenario, &sample(3_000));
     comparison.event = "<script>\u{0}\u{1b}[31m & \"nodes\"]]>".to_owned();
     let text = chart(&comparison);
     let document = roxmltree::Document::parse(&text).unwrap();
@@ -220,25 +216,26 @@ fn the_chart_is_well_formed() {
     for expected in [
         "Keys moved",
         "keys moved, % of all keys",
-        "Load of the nodes after it",
-        "keys of a node over its fair share",
+        "Node load after the event",
+        "keys per node, relative to fair share",
         "misses per second (log)",
         "seconds after the event begins",
-        "cannot carry this event",
-        "least possible",
+        "event not supported",
+        "minimum",
     ] {
         assert!(texts.contains(&expected), "{expected} is missing");
     }
     assert!(Family::ALL.iter().all(|family| texts.contains(&family.as_str())));
     assert!(texts.iter().any(|text| text.contains("<script>\u{fffd}\u{fffd}[31m & \"nodes\"]]>")));
-    assert!(text.contains("prefers-color-scheme:dark") && !text.contains("http:") | text.contains("xmlns"));
+    assert!(text.contains("prefers-color-scheme:dark"));
+    assert_eq!(text.matches("http:").count(), 1, "the SVG namespace is the only URL");
     assert!(document.descendants().all(|node| !node.has_tag_name("script")));
-    assert!(!text.contains("by requests"), "every key is asked for once");
+    assert!(!text.contains("by requests"), "requests are uniform");
 }
 
-/// A curve for each family that has one; where there are no misses it lies on the line of 0, below that of 1.
+/// Zero misses are drawn one decade below one miss.
 #[test]
-fn the_chart_has_every_familys_misses() {
+fn chart_has_a_log_scale_curve_per_family() {
     let mut comparison = compare(&grow(10, 11), &sample(3_000));
     let points = |comparison: &Comparison| -> Vec<Vec<i64>> {
         let text = chart(comparison);

@@ -1,26 +1,21 @@
-//! Writes SVG by hand: a few shapes, whole pixels, every text escaped.
+//! A minimal SVG writer with integer coordinates and escaped text.
 
 use std::fmt::Write as _;
 
-/// A drawing.
 #[derive(Debug)]
 pub(super) struct Svg {
     out: String,
 }
 
-/// Where a text is anchored.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Anchor {
-    /// Its start.
     Start,
-    /// Its middle.
     Middle,
-    /// Its end.
     End,
 }
 
 impl Svg {
-    /// Opens a drawing with a title and a description for those who do not see it.
+    /// Starts a document. The title and description are for screen readers.
     pub(super) fn new(width: i64, height: i64, style: &str, title: &str, description: &str) -> Self {
         let mut svg = Self { out: String::new() };
         let _ = write!(
@@ -76,7 +71,7 @@ impl Svg {
         );
     }
 
-    /// A text from bottom to top, around its middle.
+    /// Draws vertical text centered on `at`.
     pub(super) fn upright(&mut self, class: &str, at: (i64, i64), text: &str) {
         let (x, y) = at;
         let _ = writeln!(
@@ -86,14 +81,13 @@ impl Svg {
         );
     }
 
-    /// The document.
     pub(super) fn finish(mut self) -> String {
         self.out.push_str("</svg>\n");
         self.out
     }
 }
 
-/// Text as XML text or attribute: what XML cannot hold becomes U+FFFD.
+/// Escapes XML text or attribute content. Characters that XML forbids become U+FFFD.
 pub(super) fn escape(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {

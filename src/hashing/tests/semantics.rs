@@ -1,11 +1,11 @@
-//! What was decided where sources differ.
+//! Pins down behavior on which papers and implementations differ.
 
-use super::super::circle::Circle;
-use super::super::error::HashingError;
-use super::super::key::mix;
-use super::super::preference;
 use super::*;
 use crate::domain::{SLOT_COUNT, Slot, Zone};
+use crate::hashing::circle::Circle;
+use crate::hashing::error::HashingError;
+use crate::hashing::key::mix;
+use crate::hashing::preference;
 
 /// Karger: the first point at or after the key, wrapping; not strictly after.
 #[test]
@@ -18,7 +18,7 @@ fn the_owner_is_the_first_point_at_or_after_the_key() {
 
 /// A joining machine takes (predecessor, itself] from its clockwise successor, and nothing else changes.
 #[test]
-fn who_joins_takes_from_its_clockwise_successor() {
+fn new_node_takes_keys_from_its_successor() {
     let before = Circle::new(vec![(10, 0), (30, 2)]);
     let after = Circle::new(vec![(10, 0), (20, 1), (30, 2)]);
     for hash in 0..40 {
@@ -32,7 +32,7 @@ fn who_joins_takes_from_its_clockwise_successor() {
 
 /// Equal points: the lower id wins, and removing one restores the other.
 #[test]
-fn of_equal_points_the_lower_id_wins() {
+fn lower_id_wins_equal_points() {
     let both = Circle::new(vec![(20, 5), (20, 3), (40, 9)]);
     assert_eq!(3, both.owner(15));
     assert_eq!(3, both.owner(20));
@@ -52,8 +52,8 @@ fn rendezvous_by_distance_is_the_ring() {
     }
 }
 
-/// CRC16 is linear: χ²/df per slot of 200 000 sequential keys is 0.5 for `user:%d`, 2.4 for `user:%08d`, 7.6 for `%016x`; MD5 1.0. Ten
-/// contiguous shards stay within 0.5 %.
+/// CRC16 is linear: χ²/df per slot of 200 000 sequential keys is 0.5 for `user:%d`, 2.4 for `user:%08d`, 7.6 for
+/// `%016x`; MD5 1.0. Ten contiguous shards stay within 0.5 %.
 #[test]
 fn crc_fills_slots_unevenly_and_shards_evenly() {
     const KEYS: u32 = 200_000;
@@ -79,7 +79,7 @@ fn crc_fills_slots_unevenly_and_shards_evenly() {
     assert!((chi_md5 - 1.0).abs() < 0.05, "{chi_md5}");
 }
 
-/// No family but fixed slots looks at the slot, and so at CRC; ketama looks at MD5 alone.
+/// Only the slots family depends on CRC16, and only ketama on MD5.
 #[test]
 fn ring_families_never_use_crc() {
     let members = equal(9);
@@ -92,51 +92,50 @@ fn ring_families_never_use_crc() {
     }
 }
 
-/// A node that joins takes keys and nobody else does: every family but modulo and Maglev (and weighted ketama) is monotone.
+/// Modulo, Maglev, bounded-load and weighted ketama are the only families that are not monotone.
 #[test]
-fn who_joins_takes_keys_and_no_other_node_does() {
+fn monotone_families_move_keys_only_to_the_new_node() {
     let all = equal(12);
     let keys = keys(20_000);
     // A bound so tight that keys overflow.
     let tuning = Tuning { epsilon: crate::domain::Millionths(10_000), ..Tuning::default() };
     for family in Family::ALL {
         let before = build(family, &all[..11], tuning, None).unwrap();
-        let after = before.changed(&all).unwrap();
+        let after = before.with_members(&all).unwrap();
         let stray = before.place(&keys).iter().zip(after.place(&keys)).filter(|(a, b)| **a != *b && *b != 11).count();
         let loose = matches!(family, Family::Modulo | Family::Maglev | Family::BoundedLoad);
         assert_eq!(loose, stray > 0, "{family}: {stray} strayed");
     }
     let (light, heavy) = (weighted(&[("a", 1), ("b", 1), ("c", 1)]), weighted(&[("a", 1), ("b", 1), ("c", 4)]));
     let before = placed(Family::Ketama, &light);
-    let after = before.changed(&heavy).unwrap();
+    let after = before.with_members(&heavy).unwrap();
     let stray = before.place(&keys).iter().zip(after.place(&keys)).filter(|(a, b)| **a != *b && *b != 2).count();
     assert!(stray > 0, "weighted ketama is not monotone");
 }
 
-/// A node that leaves and comes back finds its keys.
 #[test]
-fn who_comes_back_finds_its_keys() {
+fn readded_node_gets_its_keys_back() {
     let all = equal(10);
     let mut without = all.clone();
     without.remove(4);
     let keys = keys(20_000);
     for family in Family::ALL.into_iter().filter(|family| !matches!(family, Family::Jump | Family::Slots)) {
         let before = placed(family, &all);
-        let back = before.changed(&without).unwrap().changed(&all).unwrap();
+        let back = before.with_members(&without).unwrap().with_members(&all).unwrap();
         assert_eq!(0, moved(&*before, &*back, &keys), "{family}");
     }
     // Anchor: two leave and come back in the opposite order.
     let before = placed(Family::Anchor, &all);
-    let once = before.changed(&all[1..]).unwrap();
-    let twice = once.changed(&all[2..]).unwrap();
-    let back = twice.changed(&all[1..]).unwrap().changed(&all).unwrap();
+    let once = before.with_members(&all[1..]).unwrap();
+    let twice = once.with_members(&all[2..]).unwrap();
+    let back = twice.with_members(&all[1..]).unwrap().with_members(&all).unwrap();
     assert_eq!(0, moved(&*before, &*back, &keys));
     let gone = before.place(&keys).iter().zip(twice.place(&keys)).filter(|(a, b)| **a != *b && **a > 1).count();
-    assert_eq!(0, gone, "only the keys of those who left moved");
+    assert_eq!(0, gone, "only keys of removed nodes may move");
 }
 
 #[test]
-fn what_a_family_cannot_is_refused_by_name() {
+fn unsupported_events_name_the_nodes() {
     let uneven = weighted(&[("a", 1), ("b", 3)]);
     for family in Family::ALL {
         let built = build(family, &uneven, Tuning::default(), None);
@@ -148,18 +147,18 @@ fn what_a_family_cannot_is_refused_by_name() {
     }
     let all = equal(4);
     let leaving = [all[0].clone(), all[1].clone(), all[3].clone()];
-    let error = placed(Family::Jump, &all).changed(&leaving).err().unwrap();
+    let error = placed(Family::Jump, &all).with_members(&leaving).err().unwrap();
     assert!(
-        matches!(&error, HashingError::OnlyTheLastLeaves { leaving, last }
+        matches!(&error, HashingError::NotLastNode { leaving, last }
         if leaving.as_str() == "node-0002" && last.as_str() == "node-0003"),
         "{error}"
     );
-    assert!(placed(Family::Jump, &all).changed(&all[..3]).is_ok(), "the last may");
+    assert!(placed(Family::Jump, &all).with_members(&all[..3]).is_ok(), "the last node can be removed");
 }
 
-/// Dynamo: the first R distinct machines clockwise, in distinct zones where there are some.
+/// Dynamo: the first R distinct nodes clockwise, in distinct zones where possible.
 #[test]
-fn copies_lie_on_distinct_nodes_and_zones() {
+fn preference_list_uses_distinct_nodes_and_zones() {
     let circle_zones = ["x", "x", "x", "y", "y", "z"].map(|zone| Some(Zone::new(zone).unwrap()));
     let members = equal(6);
     for family in Family::ALL {

@@ -1,0 +1,130 @@
+//! Evaluates each family independently, so that callers can run them in parallel, and combines the results.
+
+use super::build;
+use super::error::HashingError;
+use super::event::describe;
+use super::key::Key;
+use super::metrics::{hot, measure, misses, takeover};
+use super::placement::{Member, Placement};
+use super::recommendation::{advice, imbalance_note};
+use super::sample::Sample;
+use super::scenario::Scenario;
+use crate::domain::{Comparison, Evenness, Family, FamilyFigures, Millionths, Outcome, PlacedNode, SLOT_COUNT};
+
+/// Evaluates one family. `clock` returns monotonic nanoseconds and is used only to time lookups.
+#[must_use]
+pub fn evaluate(scenario: &Scenario, sample: &Sample, family: Family, clock: &dyn Fn() -> u64) -> Outcome {
+    let figures = compute_metrics(scenario, sample, family, clock).map_err(|error| error.to_string());
+    Outcome { family, figures }
+}
+
+fn compute_metrics(
+    scenario: &Scenario,
+    sample: &Sample,
+    family: Family,
+    clock: &dyn Fn() -> u64,
+) -> Result<FamilyFigures, HashingError> {
+    let before = build(family, &scenario.before, scenario.options.tuning, scenario.table.as_ref())?;
+    let after = before.with_members(&scenario.after)?;
+    let old = before.place(&sample.keys);
+    let new = after.place(&sample.keys);
+    let (keys_moved, stray_moves) = measure::moves(scenario, &old, &new);
+    let least = measure::least_moves(scenario, sample.len());
+    let tally = measure::tally(&new, None, scenario.node_count);
+    let requests = measure::tally(&new, Some(&sample.counts), scenario.node_count);
+    let subset = sample.subsample(measure::COPY_KEYS);
+    let step_ms = misses::step_ms(scenario, sample, least);
+    Ok(FamilyFigures {
+        keys_moved,
+        moved_to_least: (least > 0).then(|| Millionths::ratio(keys_moved, least)),
+        stray_moves,
+        balance: measure::balance(&scenario.after, &tally),
+        heaviest_requests: measure::heaviest(&scenario.after, &requests),
+        views: measure::views(scenario, &*after),
+        takeover: takeover::takeover(scenario, &*before),
+        copies: measure::copies(scenario, &*before, &*after, &subset),
+        lookup_ps: lookup_ps(&*before, &subset, clock),
+        memory_bytes: after.memory_bytes(),
+        metadata_bytes: list_bytes(&scenario.after) + after.metadata_bytes(),
+        misses: misses::curve(scenario, sample, &old, &new, after.moved_slots(), step_ms),
+    })
+}
+
+/// Times one lookup in picoseconds, taking the best of several rounds to exclude noise.
+fn lookup_ps(placement: &dyn Placement, keys: &[Key], clock: &dyn Fn() -> u64) -> u64 {
+    const ROUNDS: usize = 8;
+    let round = |_| {
+        let started = clock();
+        std::hint::black_box(placement.place(std::hint::black_box(keys)));
+        clock().saturating_sub(started)
+    };
+    let best_ns = (0..ROUNDS).map(round).min().expect("some rounds");
+    best_ns * 1000 / u64::try_from(keys.len()).expect("key count is bounded")
+}
+
+/// Size of the node list: each name, a terminator and a 16-bit weight.
+fn list_bytes(members: &[Member]) -> u64 {
+    members.iter().map(|member| u64::try_from(member.name().len()).expect("short") + 3).sum()
+}
+
+/// Combines the outcomes, given in any order, into a comparison with a recommendation.
+#[must_use]
+pub fn summarize(scenario: &Scenario, sample: &Sample, mut outcomes: Vec<Outcome>) -> Comparison {
+    outcomes.sort_unstable_by_key(|outcome| outcome.family);
+    let nodes = |members: &[Member]| -> Vec<PlacedNode> { members.iter().map(|member| member.node.clone()).collect() };
+    let (before, after) = (nodes(&scenario.before), nodes(&scenario.after));
+    let mut comparison = Comparison {
+        event: describe(&before, &after),
+        before,
+        after,
+        keys: u64::try_from(sample.len()).expect("fits in memory"),
+        requests: sample.requests,
+        requests_per_second: scenario.options.requests_per_second,
+        slots_per_second: scenario.options.slots_per_second,
+        least_keys: measure::least_moves(scenario, sample.len()),
+        outcomes,
+        evenness: evenness(scenario, sample),
+        hot: hot::analyze(scenario, sample),
+        advice: Vec::new(),
+    };
+    comparison.advice = imbalance_note(scenario).into_iter().chain(advice(&comparison)).collect();
+    comparison
+}
+
+/// Computes the reduced χ² of keys per slot, and per shard before the event.
+fn evenness(scenario: &Scenario, sample: &Sample) -> Evenness {
+    let mut counts = vec![0_u64; SLOT_COUNT];
+    sample.keys.iter().for_each(|key| counts[usize::from(key.slot)] += 1);
+    let slots = vec![1_u64; SLOT_COUNT];
+    let per_shard = build(Family::Slots, &scenario.before, scenario.options.tuning, scenario.table.as_ref())
+        .ok()
+        .and_then(|placement: Box<dyn Placement>| {
+            let (mut keys, mut sizes) = (vec![0; scenario.node_count], vec![0; scenario.node_count]);
+            for (slot, count) in (0_u16..).zip(&counts) {
+                let owner = usize::from(placement.owner(&Key { hash: 0, ketama: 0, slot }));
+                keys[owner] += count;
+                sizes[owner] += 1;
+            }
+            reduced_chi_squared(&keys, &sizes)
+        });
+    Evenness { per_slot: reduced_chi_squared(&counts, &slots).expect("many slots"), per_shard }
+}
+
+/// Computes `Σ (count − expected)² / expected / (classes − 1)`, with expected counts proportional to `sizes`. Ignores
+/// classes of size 0.
+fn reduced_chi_squared(counts: &[u64], sizes: &[u64]) -> Option<Millionths> {
+    let total: u128 = counts.iter().map(|&count| u128::from(count)).sum();
+    let span: u128 = sizes.iter().map(|&size| u128::from(size)).sum();
+    let classes = sizes.iter().filter(|&&size| size > 0).count();
+    let freedom = u128::try_from(classes.checked_sub(1)?).expect("few classes");
+    // With e = total·size/span, (c − e)²/e equals (c·span − total·size)² / (total·size·span).
+    let term = |(&count, &size): (&u64, &u64)| {
+        let (observed, expected) = (u128::from(count) * span, total * u128::from(size));
+        let difference = observed.abs_diff(expected);
+        // Use billionths so that truncation does not affect the result.
+        difference * difference / (expected * span).max(1) * 1_000_000_000
+            + difference * difference % (expected * span).max(1) * 1_000_000_000 / (expected * span).max(1)
+    };
+    let sum: u128 = counts.iter().zip(sizes).filter(|(_, size)| **size > 0).map(term).sum();
+    Some(Millionths(u64::try_from((sum.checked_div(freedom)? + 500) / 1000).unwrap_or(u64::MAX)))
+}

@@ -1,0 +1,69 @@
+//! Multi-probe consistent hashing (Appleton and O'Reilly 2015): each node has one point, and the probe closest to a
+//! point determines the owner.
+
+use crate::domain::Family;
+use crate::hashing::circle::Circle;
+use crate::hashing::error::HashingError;
+use crate::hashing::fixed::{ONE, power};
+use crate::hashing::key::{Key, point};
+use crate::hashing::ownership::Ownership;
+use crate::hashing::placement::{Member, Placement, require_equal_weights};
+
+#[derive(Clone, Debug)]
+pub struct MultiProbe {
+    circle: Circle,
+    probes: u32,
+}
+
+impl MultiProbe {
+    /// `probes` must be at least 1.
+    pub fn new(members: &[Member], probes: u32) -> Result<Self, HashingError> {
+        require_equal_weights(Family::MultiProbe, members)?;
+        let points = members.iter().map(|member| (point(member.name(), 0), member.id)).collect();
+        Ok(Self { circle: Circle::new(points), probes })
+    }
+}
+
+impl Placement for MultiProbe {
+    fn owner(&self, key: &Key) -> u16 {
+        let probe = |number| self.circle.distance(key.rehash(number).hash);
+        (0..u64::from(self.probes)).map(probe).min().expect("at least one probe").1
+    }
+
+    fn with_members(&self, members: &[Member]) -> Result<Box<dyn Placement>, HashingError> {
+        Ok(Box::new(Self::new(members, self.probes)?))
+    }
+
+    fn walk(&self, key: &Key, visit: &mut dyn FnMut(u16) -> bool) {
+        // Continue clockwise from the closest probe.
+        let probe = |number| (self.circle.distance(key.rehash(number).hash), number);
+        let closest = (0..u64::from(self.probes)).map(probe).min().expect("at least one probe").1;
+        let _ = self.circle.clockwise(key.rehash(closest).hash).all(visit);
+    }
+
+    /// The closest of k probes is farther than x from its point with probability S(x)^k, where S(x) = Σ max(arc − x,
+    /// 0). A probe at distance x is equally likely to belong to any node with a longer arc.
+    fn ownership(&self) -> Option<Ownership> {
+        if self.probes == 1 {
+            return Some(Ownership::Circle(self.circle.clone(), Vec::new()));
+        }
+        let lengths = self.circle.lengths(|_| true);
+        let mut arcs: Vec<(u128, u16)> = lengths.into_iter().zip(0..).filter(|(arc, _)| *arc > 0).collect();
+        arcs.sort_unstable();
+        let (mut reached, mut beyond, mut probability, mut share) = (0, 1_u128 << 64, ONE, 0);
+        let shares = (0..arcs.len()).map(|index| {
+            let (arc, node) = arcs[index];
+            let longer = u128::try_from(arcs.len() - index).expect("node count is bounded");
+            beyond -= longer * (arc - reached);
+            let farther = power(beyond >> 2, self.probes.into());
+            share += (probability - farther) / longer;
+            (reached, probability) = (arc, farther);
+            (node, u64::try_from(share).expect("at most 1"))
+        });
+        Some(Ownership::Ranked(shares.collect()))
+    }
+
+    fn memory_bytes(&self) -> u64 {
+        self.circle.bytes()
+    }
+}

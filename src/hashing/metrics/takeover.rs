@@ -1,0 +1,50 @@
+//! Measures how many nodes receive a removed node's keys and their largest growth, exactly over the key space.
+
+use std::cmp::Reverse;
+
+use crate::domain::{Millionths, Takeover};
+use crate::hashing::ownership::Ownership;
+use crate::hashing::placement::{Member, Placement};
+use crate::hashing::scenario::Scenario;
+
+/// Number of removals to try, in addition to the last node.
+const REMOVALS: usize = 4;
+
+/// Returns the worst of several removals, or `None` if no node can be removed or ownership is too costly to compute.
+pub fn takeover(scenario: &Scenario, before: &dyn Placement) -> Option<Takeover> {
+    let members = &scenario.before;
+    let old = before.ownership()?;
+    let active: Vec<usize> = (0..members.len()).filter(|&index| members[index].node.weight > 0).collect();
+    let step = active.len().div_ceil(REMOVALS).max(1);
+    // Always try the last node, the only one that jump can remove.
+    let (last, others) = active.split_last()?;
+    let found = others.iter().step_by(step).chain([last]).filter_map(|&index| {
+        let mut rest: Vec<Member> = members.clone();
+        let removed = rest.remove(index).id;
+        if rest.iter().all(|member| member.node.weight == 0) {
+            return None;
+        }
+        measure_removal(&old, &before.with_members(&rest).ok()?.ownership()?, removed, scenario.node_count)
+    });
+    found.max_by_key(|takeover| (takeover.heir_growth, Reverse(takeover.heirs)))
+}
+
+/// Returns `None` if the removed node owned no keys.
+fn measure_removal(old: &Ownership, new: &Ownership, removed: u16, node_count: usize) -> Option<Takeover> {
+    let (mut old_sizes, mut new_sizes, mut receives) =
+        (vec![0_u128; node_count], vec![0_u128; node_count], vec![false; node_count]);
+    old.for_each_transfer(new, removed, |size, from, to| {
+        old_sizes[usize::from(from)] += size;
+        new_sizes[usize::from(to)] += size;
+        receives[usize::from(to)] |= from == removed && size > 0;
+    });
+    let receivers: Vec<usize> = (0..node_count).filter(|&node| receives[node]).collect();
+    let growth = |&node: &usize| {
+        let ratio = (new_sizes[node] * 1_000_000 + old_sizes[node] / 2).checked_div(old_sizes[node])?;
+        Some(Millionths(u64::try_from(ratio).unwrap_or(u64::MAX)))
+    };
+    (!receivers.is_empty()).then(|| Takeover {
+        heirs: u32::try_from(receivers.len()).expect("node count is bounded"),
+        heir_growth: receivers.iter().filter_map(growth).max(),
+    })
+}

@@ -1,0 +1,96 @@
+//! Exact ownership of the entire key space. Sampling would need a very large number of keys to find every node that
+//! receives keys when one of a thousand leaves.
+
+use std::collections::BTreeMap;
+
+use super::circle::Circle;
+use super::fixed::ONE;
+
+/// The nominal key count that the fill times in [`Ownership::Circle`] refer to.
+pub const ALL_KEYS: u64 = 1 << 32;
+
+#[derive(Clone, Debug)]
+pub enum Ownership {
+    /// Equally likely table entries. Compared tables must have equal or coprime lengths.
+    Table(Vec<u16>),
+    /// A ring, and for each node id the number of keys after which the node is full and skipped. Unlisted nodes never
+    /// fill.
+    Circle(Circle, Vec<u64>),
+    /// Each node's share in units of 2⁻⁶². Keys rank nodes independently, so a removal spreads keys over all others.
+    Ranked(BTreeMap<u16, u64>),
+}
+
+impl Ownership {
+    /// Shares in proportion to weight.
+    #[must_use]
+    pub fn by_weight(nodes: impl Iterator<Item = (u16, u32)> + Clone) -> Self {
+        let total: u128 = nodes.clone().map(|(_, weight)| u128::from(weight)).sum();
+        let share = |weight: u32| u64::try_from(ONE * u128::from(weight) / total).expect("at most 1");
+        Self::Ranked(nodes.filter(|(_, weight)| *weight > 0).map(|(node, weight)| (node, share(weight))).collect())
+    }
+
+    /// Calls `visit(relative size, old owner, new owner)` for each part of the key space. `after` must be the same
+    /// family's ownership without `removed`.
+    pub fn for_each_transfer(&self, after: &Self, removed: u16, mut visit: impl FnMut(u128, u16, u16)) {
+        match (self, after) {
+            (Self::Table(old), Self::Table(new)) if old.len() == new.len() => {
+                old.iter().zip(new).for_each(|(&from, &to)| visit(1, from, to));
+            }
+            (Self::Table(old), Self::Table(new)) => {
+                // Remainders modulo coprime lengths are independent, so every pair of entries occurs.
+                let (old, new) = (count_entries(old), count_entries(new));
+                for (&from, entries) in &old {
+                    for (&to, others) in &new {
+                        visit(entries * others, from, to);
+                    }
+                }
+            }
+            (Self::Circle(old, old_full), Self::Circle(new, new_full)) => {
+                let mut times: Vec<u64> = old_full.iter().chain(new_full).copied().collect();
+                times.retain(|&time| time < ALL_KEYS);
+                times.extend([0, ALL_KEYS]);
+                times.sort_unstable();
+                times.dedup();
+                for time in times.windows(2) {
+                    let has_capacity =
+                        |full: &[u64], node: u16| full.get(usize::from(node)).is_none_or(|&at| at > time[0]);
+                    let old = old.arcs(|node| has_capacity(old_full, node));
+                    let new = new.arcs(|node| has_capacity(new_full, node));
+                    overlay(old, new, |length, from, to| visit(length * u128::from(time[1] - time[0]), from, to));
+                }
+            }
+            (Self::Ranked(old), Self::Ranked(new)) => {
+                for (&node, &share) in new {
+                    let old_share = old.get(&node).copied().unwrap_or(0);
+                    visit(old_share.min(share).into(), node, node);
+                    visit(share.saturating_sub(old_share).into(), removed, node);
+                }
+            }
+            _ => unreachable!("a family always uses the same variant"),
+        }
+    }
+}
+
+fn count_entries(table: &[u16]) -> BTreeMap<u16, u128> {
+    let mut counts = BTreeMap::new();
+    for &node in table {
+        *counts.entry(node).or_default() += 1;
+    }
+    counts
+}
+
+/// Intersects two rings, calling `visit(length, old owner, new owner)` for each segment.
+fn overlay(
+    old: impl Iterator<Item = (u128, u16)>,
+    new: impl Iterator<Item = (u128, u16)>,
+    mut visit: impl FnMut(u128, u16, u16),
+) {
+    let (mut old, mut new, mut start) = (old.peekable(), new.peekable(), 0);
+    while let (Some(&(old_end, from)), Some(&(new_end, to))) = (old.peek(), new.peek()) {
+        let end = old_end.min(new_end);
+        visit(end - start, from, to);
+        start = end;
+        old.next_if(|(arc, _)| *arc == end);
+        new.next_if(|(arc, _)| *arc == end);
+    }
+}
