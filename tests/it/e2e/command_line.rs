@@ -177,7 +177,7 @@ async fn clusters_members_tokens_and_settings() {
     assert!(refused.contains("the text is empty") && !refused.contains("line 0"), "{refused}");
 
     assert!(ends(m, &["cluster", "delete", "other"], 8).contains("--yes"));
-    says(m, &["cluster", "delete", "other", "--yes"], &["other is deleted"]);
+    says(m, &["cluster", "delete", "other", "--yes"], &["other deleted"]);
     ends(m, &["cluster", "delete", "other", "--yes"], 5);
 
     let created = json(m, &["token", "create", "alice", "--role", "viewer", "--expires-in", "1h"]);
@@ -188,7 +188,7 @@ async fn clusters_members_tokens_and_settings() {
     assert!(readable.contains("alice.token") && readable.contains("chmod 600"), "{readable}");
     std::fs::set_permissions(&secret, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
     let alice = ["--token-file", secret.to_str().unwrap()];
-    says(m, &[&["status"][..], &alice].concat(), &["you are alice (viewer)"]);
+    says(m, &[&["status"][..], &alice].concat(), &["authenticated as alice (viewer)"]);
     ends(m, &[&["cluster", "create", "mine"][..], &alice].concat(), 4);
     assert!(names(&json(m, &["token", "list"]), "name").contains(&"alice"));
     assert!(ends(m, &["token", "revoke", id], 8).contains("--yes"));
@@ -234,7 +234,7 @@ async fn nodes_and_shards_change_what_is_desired() {
     ends(m, &["node", "show", "nobody"], 5);
     assert!(ends(m, &["node", "remove", FIRST, "--yes"], 3).contains("in use"));
     assert!(ends(m, &["node", "remove", "new-2"], 8).contains("--yes"));
-    says(m, &["node", "remove", "new-2", "--yes"], &["new-2 is removed"]);
+    says(m, &["node", "remove", "new-2", "--yes"], &["new-2 removed"]);
     ends(m, &["node", "show", "new-2"], 5);
 
     // Its shard has another node, so that the shard stays.
