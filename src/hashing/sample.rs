@@ -77,7 +77,7 @@ pub fn generate(seed: u64, numbers: std::ops::Range<u64>) -> Vec<Key> {
     let mut text = Vec::with_capacity(48);
     let key = |number| {
         text.clear();
-        write!(text, "writing to a Vec cannot fail").expect("a vector takes all");
+        write!(text, "key:{seed}:{number}").expect("writing to a Vec cannot fail");
         Key::of(&text)
     };
     numbers.map(key).collect()
