@@ -1,67 +1,83 @@
-# slotkeeper. `make demo` shows it, `make test` tests it, `make verify` is what has to pass before a change lands.
+# Run `make help` for the list of targets.
 
 SHELL := bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
+.NOTPARALLEL:
 
 CARGO_FLAGS := --locked
-# What is installed for the tests beside Debian's packages: servers that move slots by themselves, cargo-deny, schemathesis.
+# Test tools that Debian does not package; see scripts/install-tools.
 TOOLS := target/tools
-WITH_SERVERS := scripts/with-servers $(TOOLS)
 DENY := $(TOOLS)/cargo-deny/bin/cargo-deny
 
 .PHONY: help
-help: ## This list
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-12s %s\n", $$1, $$2}'
+help: ## List the targets
+	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F':.*## ' '{printf "  make %-15s %s\n", $$1, $$2}'
 
 .PHONY: build
 build: ## Build the binary (debug)
 	cargo build $(CARGO_FLAGS)
 
 .PHONY: demo
-demo: build ## Three controllers, an exact plan, a rollout, a killed leader, and real servers where they are installed: a minute or two
+demo: build ## Show a plan, a rollout and a leader failure on three controllers
 	@demo/run
 
 .PHONY: deps
-deps: ## Install what the tests need and is missing (Debian packages by name)
+deps: ## Install missing Debian packages
 	@scripts/install-deps
 
+.PHONY: servers
+servers: deps
+	@scripts/install-tools $(TOOLS) servers
+
+.PHONY: test-fast
+test-fast: ## Unit and integration tests that need no servers, with 20 simulation seeds
+	SLOTKEEPER_SEEDS=20 scripts/run-tests fast
+
 .PHONY: test
-test: deps $(TOOLS)/ready ## Every test: unit, integration, end to end, and the HTTP interface against its description
-	$(WITH_SERVERS) cargo test $(CARGO_FLAGS)
-	$(WITH_SERVERS) tests/classic_way.sh
+test: servers ## Also 300 seeds, end-to-end tests, and a move, an abort and a crash per migration method
+	cargo test $(CARGO_FLAGS) --doc
+	scripts/run-tests standard
+
+.PHONY: test-remaining
+test-remaining: servers ## The rest of the suite: all other Redis and Valkey tests, the SDK build and API fuzzing
+	scripts/run-tests remaining
 	cargo check $(CARGO_FLAGS) --no-default-features --lib
+	@scripts/install-tools $(TOOLS) schemathesis
 	PATH="$(CURDIR)/$(TOOLS)/python/bin:$$PATH" tests/fuzz_api.sh
+
+.PHONY: test-full
+test-full: test test-remaining ## The entire suite
 
 .PHONY: soak
 soak: SEEDS ?= 10000
 soak: FIRST ?= 0
-soak: ## The simulation of a group under faults with SEEDS=… seeds from FIRST=… on, as many as you have time for (optimised build)
-	SLOTKEEPER_SEEDS=$(SEEDS) SLOTKEEPER_FIRST_SEED=$(FIRST) cargo test $(CARGO_FLAGS) --profile soak --test it simulation::whatever -- --nocapture
+soak: ## Run SEEDS simulation seeds, starting at FIRST, in an optimized build
+	SLOTKEEPER_SEEDS=$(SEEDS) SLOTKEEPER_FIRST_SEED=$(FIRST) \
+	  cargo test $(CARGO_FLAGS) --profile soak --test it simulation:: -- --nocapture
 
 .PHONY: proof
 proof: KEYS ?= 200000
 proof: PART ?= 1/1
 proof: MINUTES ?= 120
-proof: deps $(TOOLS)/ready ## No key lost: real servers under load, all killed at every step: KEYS=…, PART=2/6 of the cases, MINUTES=… at most
-	cargo test $(CARGO_FLAGS) --test it --no-run
+proof: servers ## Crash each process at every migration step under load (KEYS=N, PART=2/6, MINUTES=N)
+	cargo test $(CARGO_FLAGS) --tests --no-run
 	@rm -f target/proof.txt
-	@# Whatever fails or takes too long, what was shown until then is told at the end.
+	@# Print the report even after a failure or a timeout.
 	status=0; SLOTKEEPER_PROOF_ALL=1 SLOTKEEPER_PROOF_KEYS=$(KEYS) \
 	SLOTKEEPER_PROOF_BIG_MB=50 SLOTKEEPER_PROOF_PART=$(PART) SLOTKEEPER_PROOF_REPORT="$(CURDIR)/target/proof.txt" \
-	  timeout $(MINUTES)m $(WITH_SERVERS) cargo test $(CARGO_FLAGS) --test it -- live::proof live::whole --nocapture --test-threads 1 \
-	  || status=$$?; \
-	echo; echo "The proof, a line for each case:"; cat target/proof.txt; exit $$status
+	  timeout $(MINUTES)m scripts/run-tests proof || status=$$?; \
+	echo; echo "Crash test results:"; cat target/proof.txt; exit $$status
 
 .PHONY: bench-redis
-bench-redis: ## slotkeeper beside redis-cli --cluster rebalance in one run
+bench-redis: ## Compare with redis-cli --cluster rebalance
 	cargo bench $(CARGO_FLAGS) --bench redis_rebalance
 
 .PHONY: verify
-verify: test lint ## Everything that has to pass
+verify: test-full lint ## Run everything that CI runs
 
 .PHONY: lint
-lint: fmt-check clippy doc openapi deny ## Format, clippy, docs, OpenAPI drift, licences and sources
+lint: fmt-check clippy doc openapi deny ## Check formatting, clippy, docs, OpenAPI drift, licences and sources
 
 .PHONY: fmt-check
 fmt-check:
@@ -76,33 +92,29 @@ doc:
 	RUSTDOCFLAGS="-D warnings" cargo doc $(CARGO_FLAGS) --no-deps --lib
 
 .PHONY: openapi
-openapi: ## The document the binary serves is the one in openapi/
-	cargo test $(CARGO_FLAGS) --test it openapi
+openapi: ## Check that openapi/ matches the served document
+	scripts/run-tests fast '^openapi::'
 
 .PHONY: deny
-deny: $(DENY)
+deny: cargo-deny
 	$(DENY) check bans licenses sources
 
 .PHONY: audit
-audit: $(DENY) ## Known vulnerabilities (downloads the advisory database)
+audit: cargo-deny ## Check for known vulnerabilities (downloads the advisory database)
 	$(DENY) check advisories
 
 .PHONY: bless
-bless: ## Rewrite what tests compare with: scripts, snapshots, OpenAPI. Read the diff before you commit it
-	SLOTKEEPER_BLESS=1 INSTA_UPDATE=always cargo test $(CARGO_FLAGS)
+bless: ## Regenerate snapshots, script output and the OpenAPI document; review the diff
+	SLOTKEEPER_BLESS=1 INSTA_UPDATE=always scripts/run-tests fast '^(?!simulation::)'
 
 .PHONY: bench
-bench: ## Every benchmark; the figures in docs/benchmarks.md come from here
+bench: ## Run all benchmarks of docs/benchmarks.md
 	cargo bench $(CARGO_FLAGS)
 
 .PHONY: bench-etcd
-bench-etcd: ## slotkeeper beside etcd 3.4 in one run; where etcd is not installed, what needs none
+bench-etcd: ## Compare with etcd 3.4, or measure only slotkeeper if etcd is not installed
 	cargo bench $(CARGO_FLAGS) --bench etcd
 
-$(TOOLS)/ready: scripts/install-tools
-	scripts/install-tools $(TOOLS) schemathesis servers
-	@touch $@
-
-$(DENY): scripts/install-tools
-	scripts/install-tools $(TOOLS) cargo-deny
-	@touch $@
+.PHONY: cargo-deny
+cargo-deny:
+	@scripts/install-tools $(TOOLS) cargo-deny

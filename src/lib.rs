@@ -31,3 +31,6 @@ pub mod client;
 pub mod cli;
 #[cfg(feature = "server")]
 pub mod app;
+#[cfg(all(test, feature = "server"))]
+#[path = "../tests/support/mod.rs"]
+mod test_support;

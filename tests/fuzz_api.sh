@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Asks a real controller whatever its own OpenAPI description allows, and much that it does not: no 5xx, no undocumented
-# answer, no body that does not match its schema. Needs `schemathesis` on the PATH (`make test` installs it).
+# Fuzzes a controller with valid and invalid requests generated from its OpenAPI document. Fails on a 5xx status or a
+# response that violates the document. Needs `schemathesis` on PATH, which `make test-full` installs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -18,15 +18,15 @@ for _ in $(seq 200); do
 done
 [ -n "$url" ] || { echo "the controller printed no URL" >&2; cat "$work/log" >&2; exit 1; }
 
-# Something to ask about: a real cluster with a plan.
+# Create a cluster and a plan for the requests to refer to.
 curl -fsS -o /dev/null -X POST -H 'content-type: text/plain' --data-binary @tests/fixtures/redis/01-3m3r.nodes.txt \
   "$url/v1/clusters/default/import"
 curl -fsS -X POST -H 'content-type: application/json' \
-  -d '{"add":[{"name":"new-1","host":"127.0.0.1","port":21003}],"reason":"something to ask about"}' \
+  -d '{"add":[{"name":"new-1","host":"127.0.0.1","port":21003}],"reason":"fuzzing"}' \
   "$url/v1/clusters/default/plans" >"$work/plan.json"
 plan=$(python3 -c 'import json, sys; print(json.load(open(sys.argv[1]))["plan"]["id"])' "$work/plan.json")
 
-ask() { # configuration file, then options
+fuzz() { # CONFIG_FILE OPTION...
   local config=$1
   shift
   schemathesis --config-file "$config" run "$url/openapi.json" --url "$url" \
@@ -35,10 +35,10 @@ ask() { # configuration file, then options
     --generation-with-security-parameters false --warnings off --no-color "$@"
 }
 
-# Whatever the description allows, most of it about things that are not there.
+# First pass: generated identifiers, most of which do not exist.
 : >"$work/anything.toml"
-ask "$work/anything.toml" --phases examples,coverage --max-examples 5
-# The same about things that are: a cluster, its plan, a node, a shard.
+fuzz "$work/anything.toml" --phases examples,coverage --max-examples 5
+# Second pass: an existing cluster, plan, node and shard.
 cat >"$work/known.toml" <<TOML
 [parameters]
 cluster = "default"
@@ -47,9 +47,9 @@ other = "$plan"
 node = "new-1"
 shard = "new-1"
 action = "a-1"
-# Waiting is not what is looked at here: a version that is still to come would be waited for, for 30 s a time.
+# Keep long polls for a future version from blocking for 30 s each.
 wait = "100ms"
 TOML
-ask "$work/known.toml" --phases fuzzing --max-examples "${FUZZ_EXAMPLES:-20}"
+fuzz "$work/known.toml" --phases fuzzing --max-examples "${FUZZ_EXAMPLES:-20}"
 
-kill -0 "$controller" || { echo "the controller ended under test" >&2; cat "$work/log" >&2; exit 1; }
+kill -0 "$controller" || { echo "the controller exited during fuzzing" >&2; cat "$work/log" >&2; exit 1; }

@@ -5,18 +5,20 @@
 //! with `appendfsync always`, `--rounds N` (the medians are shown), `--only redis-cli|slotkeeper`, `--care 500/2`
 //! (`busy_us` and moves at a time, besides the others), `--spent` (what the time went into, on stderr).
 
-#[path = "../../tests/it/live/client.rs"]
+#[path = "../../tests/it/redis/client.rs"]
 #[expect(dead_code, reason = "the tests use the rest")]
 mod client;
-#[path = "../../tests/it/live/cluster.rs"]
+#[path = "../../tests/it/redis/cluster.rs"]
 #[expect(dead_code, reason = "the tests use the rest")]
 mod cluster;
 mod keeper;
 mod latency;
-#[path = "../../tests/it/live/resp.rs"]
+#[path = "../../tests/support/ports.rs"]
+mod ports;
+#[path = "../../tests/it/redis/resp.rs"]
 #[expect(dead_code, reason = "the tests use the rest")]
 mod resp;
-#[path = "../../tests/it/live/server.rs"]
+#[path = "../../tests/it/redis/server.rs"]
 #[expect(dead_code, reason = "the tests use the rest")]
 mod server;
 mod spent;
@@ -27,6 +29,7 @@ use std::time::{Duration, Instant};
 use self::client::slot_of;
 use self::cluster::Cluster;
 use self::latency::{Latencies, Watch};
+use self::ports::free_port;
 use self::resp::Reply;
 use self::server::Options;
 use self::spent::Spent;

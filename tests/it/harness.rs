@@ -2,14 +2,15 @@
 //! it again. Everything started is ended when it goes out of scope.
 
 use std::fs::File;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use reqwest::{Method, StatusCode};
 use serde_json::Value;
+
+pub use crate::test_support::free_port;
 
 pub const BINARY: &str = env!("CARGO_BIN_EXE_slotkeeper");
 
@@ -18,23 +19,6 @@ pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Numbers the idempotency keys of this run.
 static KEYS: AtomicU64 = AtomicU64::new(0);
-
-/// A loopback port that was free a moment ago, and that no connection takes for its own end while a member is down: it
-/// is below the range from which the system does so.
-pub fn free_port() -> u16 {
-    const FIRST: u16 = 10_000;
-    const COUNT: u16 = 22_000;
-    static TAKEN: AtomicU16 = AtomicU16::new(0);
-    // Runs at the same time start at different places.
-    let start = std::process::id() % u32::from(COUNT);
-    loop {
-        let turn = u32::from(TAKEN.fetch_add(1, Ordering::Relaxed));
-        let port = FIRST + u16::try_from((start * 97 + turn) % u32::from(COUNT)).unwrap();
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            return port;
-        }
-    }
-}
 
 /// The text of a real `CLUSTER NODES` output.
 pub fn fixture(name: &str) -> String {
@@ -149,7 +133,7 @@ impl Member {
                 return status;
             }
             assert!(Instant::now() < deadline, "it did not end; log:\n{}", self.log_text());
-            std::thread::yield_now();
+            std::thread::sleep(Duration::from_millis(2));
         }
     }
 
@@ -197,7 +181,8 @@ impl Member {
         body: Option<Value>,
         headers: &[(&str, &str)],
     ) -> reqwest::Result<Answer> {
-        let client = reqwest::Client::builder().timeout(PATIENCE).build()?;
+        // Loading the system certificates would cost more than the request itself.
+        let client = reqwest::Client::builder().tls_certs_only([]).timeout(PATIENCE).build()?;
         let mut request = client.request(method, format!("{}{path}", self.url));
         if !self.token.is_empty() {
             request = request.bearer_auth(&self.token);

@@ -14,9 +14,10 @@ mod keyslot;
 mod log_fixtures;
 mod linearizability;
 #[cfg(feature = "server")]
-mod life;
+mod redis;
 #[cfg(feature = "server")]
-mod live;
+#[path = "../support/mod.rs"]
+mod test_support;
 #[cfg(feature = "server")]
 mod network;
 #[cfg(feature = "server")]

@@ -113,7 +113,7 @@ pub fn config(dir: &Path, address: SocketAddr) -> Config {
 pub async fn free_addresses(count: usize) -> Vec<SocketAddr> {
     let mut held = Vec::new();
     for _ in 0..count {
-        held.push(TcpListener::bind("127.0.0.1:0").await.unwrap());
+        held.push(TcpListener::bind(("127.0.0.1", crate::test_support::free_port())).await.unwrap());
     }
     held.iter().map(|listener| listener.local_addr().unwrap()).collect()
 }

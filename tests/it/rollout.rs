@@ -17,7 +17,7 @@ use slotkeeper::driver::{Driver, Flip};
 use slotkeeper::executor;
 use slotkeeper::raft::{Config, FatalHook, Raft, Tuning};
 use tempfile::TempDir;
-use tokio::net::{TcpListener, TcpSocket};
+use tokio::net::TcpSocket;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -93,12 +93,7 @@ fn admin() -> Caller {
 
 async fn three() -> (Vec<TempDir>, Vec<Member>) {
     let dirs: Vec<TempDir> = (0..3).map(|_| TempDir::new().unwrap()).collect();
-    let mut held = Vec::new();
-    for _ in 0..3 {
-        held.push(TcpListener::bind("127.0.0.1:0").await.unwrap());
-    }
-    let addresses: Vec<String> = held.iter().map(|listener| listener.local_addr().unwrap().to_string()).collect();
-    drop(held);
+    let addresses: Vec<String> = (0..3).map(|_| format!("127.0.0.1:{}", crate::test_support::free_port())).collect();
     let initial_members: BTreeMap<u64, String> = (1..).zip(addresses.clone()).collect();
     let tuning = Tuning { heartbeat_ms: 50, election_min_ms: 200, election_max_ms: 400, ..Tuning::default() };
     let mut members = Vec::new();

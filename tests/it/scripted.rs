@@ -121,5 +121,5 @@ pub fn topology(cluster: &str, generation: u64, epoch: u64, port: u16) -> Value 
 
 /// An address where nobody listens.
 pub async fn nobody() -> String {
-    TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string()
+    TcpListener::bind(("127.0.0.1", crate::test_support::free_port())).await.unwrap().local_addr().unwrap().to_string()
 }

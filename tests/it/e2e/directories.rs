@@ -2,7 +2,6 @@
 //! was cut off. And who may read what is in them.
 
 use std::fs;
-use std::io::Write as _;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -51,22 +50,12 @@ fn owners(dir: &Path) -> Vec<(String, u32, u32)> {
     all.map(look).collect()
 }
 
-fn is_root() -> bool {
-    rustix::process::geteuid().is_root()
-}
-
-fn skipped(what: &str) {
-    // Written past the capture of the test harness: what was not tested must be seen.
-    let _ = writeln!(std::io::stderr(), "SKIPPED: {what}");
-}
-
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mounted_volume_is_restored_into() {
+#[ignore = "requires permission to mount"]
+async fn restore_into_mount_point_succeeds_on_tmpfs() {
     let folder = tempfile::tempdir().unwrap();
     let file = backup(folder.path()).await;
-    let Some(volume) = Small::mount(&folder.path().join("volume")) else {
-        return skipped("no file system may be mounted here; restoring into a volume is not tested");
-    };
+    let volume = Small::mount(&folder.path().join("volume"));
     // As ext4 has it at its top.
     fs::create_dir(volume.0.join("lost+found")).unwrap();
     succeeded(&restore(Path::new(BINARY), &file, &volume.0).output().unwrap());
@@ -76,10 +65,9 @@ async fn a_mounted_volume_is_restored_into() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_service_user_restores_into_its_directory_and_root_does_it_for_that_user() {
-    if !is_root() {
-        return skipped("only root can become a service user");
-    }
+#[ignore = "requires root"]
+async fn restore_keeps_ownership_as_service_user_and_as_root() {
+    assert!(rustix::process::geteuid().is_root(), "this test must run as root");
     let folder = tempfile::tempdir().unwrap();
     let file = backup(folder.path()).await;
     let program = folder.path().join("slotkeeper");

@@ -165,10 +165,11 @@ async fn a_full_disk_ends_the_process_with_the_reason_and_it_starts_again_when_t
 pub(super) struct Small(pub(super) PathBuf);
 
 impl Small {
-    pub(super) fn mount(at: &Path) -> Option<Self> {
+    pub(super) fn mount(at: &Path) -> Self {
         std::fs::create_dir(at).unwrap();
-        let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", "size=4m", "tmpfs"]).arg(at).output();
-        mounted.is_ok_and(|output| output.status.success()).then(|| Self(at.to_owned()))
+        let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", "size=4m", "tmpfs"]).arg(at).output().unwrap();
+        assert!(mounted.status.success(), "cannot mount a tmpfs: {mounted:?}");
+        Self(at.to_owned())
     }
 }
 
@@ -179,16 +180,10 @@ impl Drop for Small {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_file_system_that_is_really_full_loses_nothing_acknowledged() {
+#[ignore = "requires permission to mount"]
+async fn full_disk_keeps_acknowledged_writes_on_tmpfs() {
     let folder = tempfile::tempdir().unwrap();
-    let Some(small) = Small::mount(&folder.path().join("small")) else {
-        // Written past the capture of the test harness: what was not tested must be seen.
-        let _ = writeln!(
-            std::io::stderr(),
-            "SKIPPED: no file system may be mounted here; the full disk is tested with the shim alone"
-        );
-        return;
-    };
+    let small = Small::mount(&folder.path().join("small"));
     let mut member = Member::serve(&small.0.join("member"), &[], Vec::new());
     member.ready().await;
     for number in 0..5 {

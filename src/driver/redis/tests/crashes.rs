@@ -6,6 +6,7 @@ use std::sync::Arc;
 use redis::cmd;
 
 use super::fixture::{Cluster, Server, key_in};
+use crate::test_support::{Flavor, test_on};
 
 const KEYS: usize = 12;
 /// The slot at which each step was the last one done.
@@ -68,9 +69,8 @@ fn assert_moved(cluster: &Cluster, to: usize) {
     cluster.assert_sound();
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn after_each_step_another_controller_goes_on() {
-    let cluster = Cluster::start(2, 1, 0, &[]);
+async fn after_each_step_another_controller_goes_on(flavor: Flavor) {
+    let cluster = Cluster::start_of(&flavor.binary(), (2, 1, 0), &[]);
     let topology = Arc::new(cluster.topology());
     for (step, slot) in AT_STEP.into_iter().enumerate() {
         bring(&cluster, (0, 2), slot, step);
@@ -78,10 +78,10 @@ async fn after_each_step_another_controller_goes_on() {
     cluster.execute(&cluster.job(&topology, 0, 2, &[(600, 606)])).await.unwrap();
     assert_moved(&cluster, 2);
 }
+test_on!(after_each_step_another_controller_goes_on: redis7, redis8, valkey);
 
-#[tokio::test(flavor = "multi_thread")]
-async fn after_each_step_the_source_fails_over() {
-    let mut cluster = Cluster::start(3, 0, 1, &[]);
+async fn after_each_step_the_source_fails_over(flavor: Flavor) {
+    let mut cluster = Cluster::start_of(&flavor.binary(), (3, 0, 1), &[]);
     let topology = Arc::new(cluster.topology());
     let job = cluster.job(&topology, 0, 2, &[(600, 606)]);
     bring_all(&cluster, 0, 2);
@@ -90,10 +90,10 @@ async fn after_each_step_the_source_fails_over() {
     cluster.execute(&job).await.unwrap();
     assert_moved(&cluster, 2);
 }
+test_on!(after_each_step_the_source_fails_over: redis7, redis8, valkey);
 
-#[tokio::test(flavor = "multi_thread")]
-async fn after_each_step_the_target_fails_over() {
-    let mut cluster = Cluster::start(3, 0, 1, &[]);
+async fn after_each_step_the_target_fails_over(flavor: Flavor) {
+    let mut cluster = Cluster::start_of(&flavor.binary(), (3, 0, 1), &[]);
     let topology = Arc::new(cluster.topology());
     let job = cluster.job(&topology, 0, 2, &[(600, 606)]);
     bring_all(&cluster, 0, 2);
@@ -107,10 +107,11 @@ async fn after_each_step_the_target_fails_over() {
     assert_eq!(job.waits.warning(), Some(warning), "also where somebody else had opened the slots");
     assert_moved(&cluster, now);
 }
+test_on!(after_each_step_the_target_fails_over: redis7, redis8, valkey);
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_target_that_comes_back_with_its_disk_goes_on() {
-    let mut cluster = Cluster::start(3, 0, 0, &["--appendonly", "yes", "--appendfsync", "always"]);
+async fn a_target_that_comes_back_with_its_disk_goes_on(flavor: Flavor) {
+    let mut cluster =
+        Cluster::start_of(&flavor.binary(), (3, 0, 0), &["--appendonly", "yes", "--appendfsync", "always"]);
     let topology = Arc::new(cluster.topology());
     let job = cluster.job(&topology, 0, 2, &[(600, 606)]);
     for (step, slot) in AT_STEP.into_iter().enumerate() {
@@ -129,3 +130,4 @@ async fn a_target_that_comes_back_with_its_disk_goes_on() {
     done.unwrap();
     assert_moved(&cluster, 2);
 }
+test_on!(a_target_that_comes_back_with_its_disk_goes_on: redis7, redis8, valkey);

@@ -5,7 +5,7 @@ mod server;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::Command;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use redis::{Cmd, Value};
@@ -19,7 +19,8 @@ use crate::driver::redis::{Links, Redis, Settings};
 use crate::driver::{Direction, Driver as _, DriverError, Job, Lease, Waits};
 use crate::nodes_text::{self, Role};
 
-pub use self::server::{Server, free_port};
+pub use self::server::Server;
+pub use crate::test_support::free_port;
 
 /// How long anything may take.
 pub const PATIENCE: Duration = Duration::from_secs(60);
@@ -48,8 +49,9 @@ impl Cluster {
                 let (first, last) = (at * 16384 / masters, (at + 1) * 16384 / masters - 1);
                 server.ask(&["CLUSTER", "ADDSLOTSRANGE", &first.to_string(), &last.to_string()]);
             }
-            if at > 0 {
-                server.ask(&["CLUSTER", "MEET", "127.0.0.1", &servers[0].port.to_string()]);
+            // Introducing every pair is faster than waiting for gossip.
+            for other in &servers[..at] {
+                server.ask(&["CLUSTER", "MEET", "127.0.0.1", &other.port.to_string()]);
             }
         }
         let name = ClusterName::new("live").unwrap();
@@ -276,9 +278,17 @@ pub fn driver(settings: Settings) -> Redis {
 
 /// A key of a slot: distinct for each number.
 pub fn key_in(slot: u16, number: usize) -> Vec<u8> {
-    // The tag is found once for each slot; the rest of the key is free.
-    let tag = (0_u32..1 << 20).map(|n| format!("t{n}")).find(|tag| Slot::of_key(tag.as_bytes()).get() == slot).unwrap();
-    format!("{{{tag}}}:{number}").into_bytes()
+    /// The next number to try, and the first hash tag found for each slot so far.
+    static TAGS: Mutex<(u32, [Option<u32>; 16384])> = Mutex::new((0, [None; 16384]));
+    let (next, tags) = &mut *TAGS.lock().unwrap();
+    let tag = loop {
+        if let Some(tag) = tags[usize::from(slot)] {
+            break tag;
+        }
+        tags[usize::from(Slot::of_key(format!("t{next}").as_bytes()).get())].get_or_insert(*next);
+        *next += 1;
+    };
+    format!("{{t{tag}}}:{number}").into_bytes()
 }
 
 /// The cluster that a text of `CLUSTER NODES` tells of; shards are named by their primaries.

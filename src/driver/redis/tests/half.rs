@@ -10,13 +10,12 @@ use std::thread;
 
 use redis::cmd;
 
-use super::binaries;
 use super::fixture::{Cluster, Server, driver, key_in};
 use crate::domain::{ActionKind, Address, NodeState, Slot, SlotRange};
 use crate::driver::nodes::{Depth, Mandate, NodesError};
-use crate::driver::redis::atomic::Dialect;
 use crate::driver::redis::{Failpoints, Settings};
 use crate::driver::{Driver as _, DriverError, Lease};
+use crate::test_support::{Flavor, test_on};
 
 const SLOT: u16 = 700;
 
@@ -153,30 +152,27 @@ async fn a_replica_that_takes_over_while_it_is_removed_stays() {
 }
 
 /// Key by key only the first database would go, and the keys of the others be gone with their slot.
-#[tokio::test(flavor = "multi_thread")]
-async fn slots_with_keys_in_several_databases_do_not_go_key_by_key() {
-    for (_, binary) in
-        binaries::that_move_slots("several databases").into_iter().filter(|(way, _)| *way == Dialect::Valkey)
-    {
-        let cluster = Cluster::start_of(&binary, (2, 1, 0), &["--cluster-databases", "16"]);
-        let topology = Arc::new(cluster.topology());
-        let mut connection = cluster.servers[0].connect().unwrap();
-        cmd("SELECT").arg(1).exec(&mut connection).unwrap();
-        cmd("SET").arg(key_in(SLOT, 1)).arg("kept").exec(&mut connection).unwrap();
-        // Opened by hand, it keeps the servers from moving any slot by themselves.
-        let ids = [0, 2].map(|at: usize| cluster.servers[at].id());
-        cluster.servers[2].ask(&["CLUSTER", "SETSLOT", "900", "IMPORTING", ids[0].as_str()]);
-        cluster.servers[0].ask(&["CLUSTER", "SETSLOT", "900", "MIGRATING", ids[1].as_str()]);
-        let refused = cluster.execute(&cluster.job(&topology, 0, 2, &[(SLOT, SLOT)])).await;
-        assert!(matches!(&refused, Err(DriverError::Halt(why)) if why.contains("16 databases")), "{refused:?}");
-        assert_eq!(cluster.says(SLOT)[&cluster.servers[0].port], (Some(ids[0].clone()), None));
-        let kept: String = cmd("GET").arg(key_in(SLOT, 1)).query(&mut connection).unwrap();
-        assert_eq!(kept, "kept");
-        for at in [0, 2] {
-            cluster.servers[at].ask(&["CLUSTER", "SETSLOT", "900", "STABLE"]);
-        }
+async fn slots_with_keys_in_several_databases_do_not_go_key_by_key(flavor: Flavor) {
+    let binary = flavor.binary();
+    let cluster = Cluster::start_of(&binary, (2, 1, 0), &["--cluster-databases", "16"]);
+    let topology = Arc::new(cluster.topology());
+    let mut connection = cluster.servers[0].connect().unwrap();
+    cmd("SELECT").arg(1).exec(&mut connection).unwrap();
+    cmd("SET").arg(key_in(SLOT, 1)).arg("kept").exec(&mut connection).unwrap();
+    // Opened by hand, it keeps the servers from moving any slot by themselves.
+    let ids = [0, 2].map(|at: usize| cluster.servers[at].id());
+    cluster.servers[2].ask(&["CLUSTER", "SETSLOT", "900", "IMPORTING", ids[0].as_str()]);
+    cluster.servers[0].ask(&["CLUSTER", "SETSLOT", "900", "MIGRATING", ids[1].as_str()]);
+    let refused = cluster.execute(&cluster.job(&topology, 0, 2, &[(SLOT, SLOT)])).await;
+    assert!(matches!(&refused, Err(DriverError::Halt(why)) if why.contains("16 databases")), "{refused:?}");
+    assert_eq!(cluster.says(SLOT)[&cluster.servers[0].port], (Some(ids[0].clone()), None));
+    let kept: String = cmd("GET").arg(key_in(SLOT, 1)).query(&mut connection).unwrap();
+    assert_eq!(kept, "kept");
+    for at in [0, 2] {
+        cluster.servers[at].ask(&["CLUSTER", "SETSLOT", "900", "STABLE"]);
     }
 }
+test_on!(slots_with_keys_in_several_databases_do_not_go_key_by_key: valkey);
 
 /// Passes everything on, until it drops what comes over the connections that there are; new ones are as before.
 fn cut(port: u16) -> (u16, Arc<AtomicUsize>) {

@@ -8,6 +8,7 @@ use super::fixture::{Cluster, driver, key_in};
 use crate::domain::Host;
 use crate::driver::Driver as _;
 use crate::driver::redis::{Credentials, Networks, Secret, Settings};
+use crate::test_support::{Flavor, test_on};
 
 /// Writes 26 keys of every type into a slot: twenty strings with names that need care, and one with an end.
 pub(super) fn fill_with_every_type(connection: &mut redis::Connection, slot: u16) {
@@ -25,9 +26,8 @@ pub(super) fn fill_with_every_type(connection: &mut redis::Connection, slot: u16
     cmd("SET").arg(key(105)).arg("soon").arg("PX").arg(600_000).exec(connection).unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn slots_move_with_their_keys_whatever_they_are() {
-    let cluster = Cluster::start(2, 1, 0, &[]);
+async fn slots_move_with_their_keys_whatever_they_are(flavor: Flavor) {
+    let cluster = Cluster::start_of(&flavor.binary(), (2, 1, 0), &[]);
     let topology = Arc::new(cluster.topology());
     let slots = 100..=163_u16;
     let mut connection = cluster.servers[0].connect().unwrap();
@@ -53,11 +53,11 @@ async fn slots_move_with_their_keys_whatever_they_are() {
     cluster.execute(&job).await.unwrap();
     cluster.assert_owned(100, 2);
 }
+test_on!(slots_move_with_their_keys_whatever_they_are: redis7, redis8, valkey);
 
 /// A server that takes slots one by one tells every node of each, and each of those writes its `nodes.conf` and waits for the disk.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_target_tells_the_cluster_once_of_many_slots() {
-    let cluster = Cluster::start(2, 1, 0, &[]);
+async fn a_target_tells_the_cluster_once_of_many_slots(flavor: Flavor) {
+    let cluster = Cluster::start_of(&flavor.binary(), (2, 1, 0), &[]);
     let told = || {
         let info = cluster.servers[2].text(&["CLUSTER", "INFO"]);
         let count = info.lines().find_map(|line| line.strip_prefix("cluster_stats_messages_pong_sent:"));
@@ -72,10 +72,10 @@ async fn a_target_tells_the_cluster_once_of_many_slots() {
         cluster.assert_owned(slot, 2);
     }
 }
+test_on!(a_target_tells_the_cluster_once_of_many_slots: redis7, redis8, valkey);
 
-#[tokio::test(flavor = "multi_thread")]
-async fn who_may_run_no_script_moves_slots_as_well() {
-    let cluster = Cluster::start(2, 0, 0, &[]);
+async fn who_may_run_no_script_moves_slots_as_well(flavor: Flavor) {
+    let cluster = Cluster::start_of(&flavor.binary(), (2, 0, 0), &[]);
     let mut connection = cluster.servers[0].connect().unwrap();
     fill_with_every_type(&mut connection, 101);
     for server in &cluster.servers {
@@ -90,10 +90,10 @@ async fn who_may_run_no_script_moves_slots_as_well() {
         cluster.assert_owned(slot, 1);
     }
 }
+test_on!(who_may_run_no_script_moves_slots_as_well: redis7, redis8, valkey);
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_source_that_gives_everything_to_a_new_server_stays_a_master_where_it_is_told_to() {
-    let cluster = Cluster::start(3, 1, 0, &["--cluster-allow-replica-migration", "no"]);
+async fn a_source_that_gives_everything_to_a_new_server_stays_a_master_where_it_is_told_to(flavor: Flavor) {
+    let cluster = Cluster::start_of(&flavor.binary(), (3, 1, 0), &["--cluster-allow-replica-migration", "no"]);
     let topology = Arc::new(cluster.topology());
     let last: Vec<(u16, u16)> = cluster.servers[2]
         .view()
@@ -112,11 +112,11 @@ async fn a_source_that_gives_everything_to_a_new_server_stays_a_master_where_it_
     }
     assert!(cluster.servers[2].is_master());
 }
+test_on!(a_source_that_gives_everything_to_a_new_server_stays_a_master_where_it_is_told_to: redis7, redis8, valkey);
 
 /// It would look the name up by itself, and might find another server than the one that was checked.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_source_is_told_the_address_of_a_target_with_a_name() {
-    let cluster = Cluster::start(2, 0, 0, &[]);
+async fn a_source_is_told_the_address_of_a_target_with_a_name(flavor: Flavor) {
+    let cluster = Cluster::start_of(&flavor.binary(), (2, 0, 0), &[]);
     let (mut topology, target) = (cluster.topology(), cluster.shard(1));
     let shard = topology.shards.iter_mut().find(|shard| shard.id == target).unwrap();
     shard.primary.host = Host::new("localhost").unwrap();
@@ -135,3 +135,4 @@ async fn a_source_is_told_the_address_of_a_target_with_a_name() {
     let log = format!("{:?}", source.ask(&["SLOWLOG", "GET", "-1"]));
     assert!(log.contains("\"MIGRATE\"") && !log.contains("localhost"), "{log}");
 }
+test_on!(a_source_is_told_the_address_of_a_target_with_a_name: redis7, redis8, valkey);

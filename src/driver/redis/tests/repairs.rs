@@ -6,13 +6,12 @@ use std::time::Duration;
 use redis::cmd;
 use tokio::time::sleep;
 
-use super::binaries;
 use super::far::{assert_whole, names, repair};
 use super::fixture::{Cluster, driver, key_in};
 use crate::domain::{ActionKind, Slot, SlotRange};
-use crate::driver::redis::atomic::Dialect;
 use crate::driver::redis::{Failpoints, Settings};
 use crate::driver::{Driver as _, DriverError, Job};
+use crate::test_support::{Flavor, test_on};
 
 const SLOT: u16 = 700;
 const OTHER: u16 = 701;
@@ -101,33 +100,27 @@ async fn keys_that_a_stuck_repair_has_not_brought_home_are_served() {
 }
 
 /// From Redis 8.4 on a server calls a slot empty that it neither owns nor imports, whatever it has of it.
-#[tokio::test(flavor = "multi_thread")]
-async fn keys_of_a_slot_that_was_closed_before_they_were_home_are_found() {
-    let newer = binaries::that_move_slots("keys that are not counted").into_iter();
-    let newer = newer.filter(|(way, _)| *way == Dialect::Redis).map(|(_, binary)| binary);
-    for binary in newer.chain([binaries::usual()]) {
-        let cluster = Cluster::start_of(&binary, (3, 0, 0), &[]);
-        let topology = Arc::new(cluster.topology());
-        for slot in [SLOT, OTHER] {
-            import(&cluster, 1, slot, 10);
-            cluster.servers[1].ask(&["CLUSTER", "SETSLOT", &slot.to_string(), "STABLE"]);
-        }
-        set(&cluster, 0, SLOT, "MIGRATING", 1);
-        cluster.execute(&repair(&cluster, &topology, SLOT, 0)).await.unwrap();
-        assert_whole(&cluster, SLOT, 0, 10);
-
-        for server in &cluster.servers {
-            server.ask(&["CLUSTER", "DELSLOTS", &OTHER.to_string()]);
-        }
-        let ranges = vec![SlotRange::single(Slot::at(OTHER.into()))];
-        let assign = ActionKind::AssignSlots { from: None, to: cluster.shard(0), ranges };
-        let refused = cluster.execute(&cluster.job_of(&topology, assign)).await;
-        assert!(
-            matches!(&refused, Err(DriverError::Pause(why)) if why.contains("has keys of slot 701")),
-            "{refused:?}"
-        );
-        // Nobody owns it, and the table's owner has none of its keys.
-        cluster.execute(&repair(&cluster, &topology, OTHER, 0)).await.unwrap();
-        assert_whole(&cluster, OTHER, 0, 10);
+async fn keys_of_a_slot_that_was_closed_before_they_were_home_are_found(flavor: Flavor) {
+    let binary = flavor.binary();
+    let cluster = Cluster::start_of(&binary, (3, 0, 0), &[]);
+    let topology = Arc::new(cluster.topology());
+    for slot in [SLOT, OTHER] {
+        import(&cluster, 1, slot, 10);
+        cluster.servers[1].ask(&["CLUSTER", "SETSLOT", &slot.to_string(), "STABLE"]);
     }
+    set(&cluster, 0, SLOT, "MIGRATING", 1);
+    cluster.execute(&repair(&cluster, &topology, SLOT, 0)).await.unwrap();
+    assert_whole(&cluster, SLOT, 0, 10);
+
+    for server in &cluster.servers {
+        server.ask(&["CLUSTER", "DELSLOTS", &OTHER.to_string()]);
+    }
+    let ranges = vec![SlotRange::single(Slot::at(OTHER.into()))];
+    let assign = ActionKind::AssignSlots { from: None, to: cluster.shard(0), ranges };
+    let refused = cluster.execute(&cluster.job_of(&topology, assign)).await;
+    assert!(matches!(&refused, Err(DriverError::Pause(why)) if why.contains("has keys of slot 701")), "{refused:?}");
+    // Nobody owns it, and the table's owner has none of its keys.
+    cluster.execute(&repair(&cluster, &topology, OTHER, 0)).await.unwrap();
+    assert_whole(&cluster, OTHER, 0, 10);
 }
+test_on!(keys_of_a_slot_that_was_closed_before_they_were_home_are_found: redis7, redis8);

@@ -8,6 +8,7 @@ use super::fixture::{Cluster, driver, key_in};
 use crate::domain::{ActionKind, Slot, SlotRange};
 use crate::driver::redis::{Credentials, Failpoints, Secret, Settings};
 use crate::driver::{Direction, Driver as _, DriverError, Lease};
+use crate::test_support::{Flavor, test_on};
 
 fn slot(number: u16) -> Slot {
     Slot::new(number).unwrap()
@@ -17,9 +18,8 @@ fn ranges(first: u16, last: u16) -> Vec<SlotRange> {
     vec![SlotRange::new(slot(first), slot(last)).unwrap()]
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_replica_is_promoted_and_follows_again() {
-    let cluster = Cluster::start(3, 0, 1, &[]);
+async fn a_replica_is_promoted_and_follows_again(flavor: Flavor) {
+    let cluster = Cluster::start_of(&flavor.binary(), (3, 0, 1), &[]);
     let topology = Arc::new(cluster.topology());
     let driver = driver(Settings::default());
     driver.verify(&topology).await.unwrap();
@@ -47,11 +47,11 @@ async fn a_replica_is_promoted_and_follows_again() {
     let refused = driver.execute(&cluster.job_of(&topology, follow)).await;
     assert!(matches!(&refused, Err(DriverError::Halt(why)) if why.contains("owns slots")), "{refused:?}");
 }
+test_on!(a_replica_is_promoted_and_follows_again: redis7, redis8, valkey);
 
 /// Redis promotes it by force whatever it has: so it did, and acknowledged keys were gone.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_had_lost_its_primary_takes_over_by_force_only_where_that_is_acknowledged() {
-    let mut cluster = Cluster::start(3, 0, 1, &["--cluster-replica-no-failover", "yes"]);
+async fn a_replica_that_had_lost_its_primary_takes_over_by_force_only_where_that_is_acknowledged(flavor: Flavor) {
+    let mut cluster = Cluster::start_of(&flavor.binary(), (3, 0, 1), &["--cluster-replica-no-failover", "yes"]);
     let topology = Arc::new(cluster.topology());
     let (primary, replica) = (cluster.servers[1].id(), cluster.servers[4].id());
     let promote = ActionKind::Promote { shard: cluster.shard(1), from: primary, to: replica };
@@ -77,10 +77,10 @@ async fn a_replica_that_had_lost_its_primary_takes_over_by_force_only_where_that
     driver(Settings::default()).execute(&job).await.unwrap();
     assert!(cluster.servers[4].is_master());
 }
+test_on!(a_replica_that_had_lost_its_primary_takes_over_by_force_only_where_that_is_acknowledged: redis7, redis8, valkey);
 
-#[tokio::test(flavor = "multi_thread")]
-async fn slots_of_nobody_and_of_a_lost_shard_get_an_owner() {
-    let mut cluster = Cluster::start(4, 0, 0, &["--cluster-require-full-coverage", "no"]);
+async fn slots_of_nobody_and_of_a_lost_shard_get_an_owner(flavor: Flavor) {
+    let mut cluster = Cluster::start_of(&flavor.binary(), (4, 0, 0), &["--cluster-require-full-coverage", "no"]);
     let topology = Arc::new(cluster.topology());
     for server in &cluster.servers {
         server.ask(&["CLUSTER", "DELSLOTS", "5", "6"]);
@@ -106,11 +106,11 @@ async fn slots_of_nobody_and_of_a_lost_shard_get_an_owner() {
     cluster.assert_owned(12288, 2);
     cluster.assert_owned(16383, 2);
 }
+test_on!(slots_of_nobody_and_of_a_lost_shard_get_an_owner: redis7, redis8, valkey);
 
 /// It would copy the new owner of its slots, and drop what nobody else has.
-#[tokio::test(flavor = "multi_thread")]
-async fn the_slots_of_a_lost_shard_are_not_given_away_once_its_replica_is_back() {
-    let mut cluster = Cluster::start(3, 0, 1, &["--cluster-replica-no-failover", "yes"]);
+async fn the_slots_of_a_lost_shard_are_not_given_away_once_its_replica_is_back(flavor: Flavor) {
+    let mut cluster = Cluster::start_of(&flavor.binary(), (3, 0, 1), &["--cluster-replica-no-failover", "yes"]);
     let topology = Arc::new(cluster.topology());
     cmd("SET").arg(key_in(700, 1)).arg(1).exec(&mut cluster.servers[0].connect().unwrap()).unwrap();
     cluster.settle_replicas(0);
@@ -129,11 +129,11 @@ async fn the_slots_of_a_lost_shard_are_not_given_away_once_its_replica_is_back()
     assert_eq!(cluster.servers[3].keys_in(700), 1);
     cluster.ends_damaged("a primary is dead, and nobody takes over");
 }
+test_on!(the_slots_of_a_lost_shard_are_not_given_away_once_its_replica_is_back: redis7, redis8, valkey);
 
 /// It has dropped what it had of its old shard: where the table says afterwards that it copies that, it must.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_cannot_copy_another_shard_goes_back_when_the_rollout_ends() {
-    let cluster = Cluster::start(3, 0, 1, &[]);
+async fn a_replica_that_cannot_copy_another_shard_goes_back_when_the_rollout_ends(flavor: Flavor) {
+    let cluster = Cluster::start_of(&flavor.binary(), (3, 0, 1), &[]);
     let topology = Arc::new(cluster.topology());
     cluster.servers[0].ask(&["ACL", "SETUSER", "default", "-psync", "-sync"]);
     let follow = ActionKind::SetReplicaOf { node: cluster.servers[4].id(), shard: cluster.shard(0) };
@@ -148,11 +148,11 @@ async fn a_replica_that_cannot_copy_another_shard_goes_back_when_the_rollout_end
     assert!(cluster.servers[4].text(&["INFO", "replication"]).contains(&its_own));
     cluster.settle();
 }
+test_on!(a_replica_that_cannot_copy_another_shard_goes_back_when_the_rollout_ends: redis7, redis8, valkey);
 
 /// Redis would let it go, and with it all that is left of its shard.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_replica_whose_primary_died_stays_and_takes_over_before_it_may_copy_another_shard() {
-    let mut cluster = Cluster::start(3, 0, 1, &["--cluster-replica-no-failover", "yes"]);
+async fn a_replica_whose_primary_died_stays_and_takes_over_before_it_may_copy_another_shard(flavor: Flavor) {
+    let mut cluster = Cluster::start_of(&flavor.binary(), (3, 0, 1), &["--cluster-replica-no-failover", "yes"]);
     let topology = Arc::new(cluster.topology());
     for number in 0..20 {
         cmd("SET").arg(key_in(6000, number)).arg(1).exec(&mut cluster.servers[1].connect().unwrap()).unwrap();
@@ -173,11 +173,11 @@ async fn a_replica_whose_primary_died_stays_and_takes_over_before_it_may_copy_an
     assert!(matches!(&leads, Err(DriverError::Halt(why)) if why.contains("owns slots")), "{leads:?}");
     assert_eq!(cluster.servers[4].keys_in(6000), 20);
 }
+test_on!(a_replica_whose_primary_died_stays_and_takes_over_before_it_may_copy_another_shard: redis7, redis8, valkey);
 
 /// Nothing is lost there with it: it has the data of its old shard still.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_replica_goes_home_from_a_dead_primary_that_it_never_came_to_copy() {
-    let mut cluster = Cluster::start(3, 0, 1, &["--cluster-replica-no-failover", "yes"]);
+async fn a_replica_goes_home_from_a_dead_primary_that_it_never_came_to_copy(flavor: Flavor) {
+    let mut cluster = Cluster::start_of(&flavor.binary(), (3, 0, 1), &["--cluster-replica-no-failover", "yes"]);
     let topology = Arc::new(cluster.topology());
     let home = ActionKind::SetReplicaOf { node: cluster.servers[4].id(), shard: cluster.shard(1) };
     cluster.servers[0].ask(&["ACL", "SETUSER", "default", "-psync", "-sync"]);
@@ -189,11 +189,11 @@ async fn a_replica_goes_home_from_a_dead_primary_that_it_never_came_to_copy() {
     cluster.servers[0].run();
     cluster.settle();
 }
+test_on!(a_replica_goes_home_from_a_dead_primary_that_it_never_came_to_copy: redis7, redis8, valkey);
 
 /// It would take over from the primary that it copies, which runs.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_copies_another_shard_is_not_promoted_by_force() {
-    let mut cluster = Cluster::start(3, 0, 1, &["--cluster-replica-no-failover", "yes"]);
+async fn a_replica_that_copies_another_shard_is_not_promoted_by_force(flavor: Flavor) {
+    let mut cluster = Cluster::start_of(&flavor.binary(), (3, 0, 1), &["--cluster-replica-no-failover", "yes"]);
     let topology = Arc::new(cluster.topology());
     let (primary, replica) = (cluster.servers[1].id(), cluster.servers[4].id());
     let promote = ActionKind::Promote { shard: cluster.shard(1), from: primary, to: replica };
@@ -213,11 +213,11 @@ async fn a_replica_that_copies_another_shard_is_not_promoted_by_force() {
     cluster.servers[1].run();
     cluster.settle();
 }
+test_on!(a_replica_that_copies_another_shard_is_not_promoted_by_force: redis7, redis8, valkey);
 
 /// A table that calls it a replica does not make it one: clients would find none of the shard's keys.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_master_without_slots_is_no_new_primary() {
-    let cluster = Cluster::start(3, 1, 0, &[]);
+async fn a_master_without_slots_is_no_new_primary(flavor: Flavor) {
+    let cluster = Cluster::start_of(&flavor.binary(), (3, 1, 0), &[]);
     let mut topology = cluster.topology();
     let at = topology.shards.iter().position(|shard| shard.primary.id == cluster.servers[3].id()).unwrap();
     let empty = topology.shards.remove(at).primary;
@@ -227,11 +227,11 @@ async fn a_master_without_slots_is_no_new_primary() {
     let refused = driver(Settings::default()).execute(&cluster.job_of(&Arc::new(topology), promote)).await;
     assert!(matches!(&refused, Err(DriverError::Halt(why)) if why.contains("master without slots")), "{refused:?}");
 }
+test_on!(a_master_without_slots_is_no_new_primary: redis7, redis8, valkey);
 
 /// With Redis' own settings a server that has given away its last slot copies whoever got it: nobody is left to be asked.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_slot_is_repaired_though_an_empty_shard_has_become_a_replica() {
-    let cluster = Cluster::start(3, 1, 0, &[]);
+async fn a_slot_is_repaired_though_an_empty_shard_has_become_a_replica(flavor: Flavor) {
+    let cluster = Cluster::start_of(&flavor.binary(), (3, 1, 0), &[]);
     let topology = Arc::new(cluster.topology());
     let repair = ActionKind::RepairSlot { slot: slot(5), owner: cluster.shard(0) };
     let job = cluster.job_of(&topology, repair);
@@ -245,10 +245,10 @@ async fn a_slot_is_repaired_though_an_empty_shard_has_become_a_replica() {
     driver(Settings::default()).execute(&job).await.unwrap();
     assert!(cluster.servers[0].view().flag(slot(5)).is_none());
 }
+test_on!(a_slot_is_repaired_though_an_empty_shard_has_become_a_replica: redis7, redis8, valkey);
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_slot_that_several_have_is_brought_to_one() {
-    let cluster = Cluster::start(3, 0, 0, &[]);
+async fn a_slot_that_several_have_is_brought_to_one(flavor: Flavor) {
+    let cluster = Cluster::start_of(&flavor.binary(), (3, 0, 0), &[]);
     let topology = Arc::new(cluster.topology());
     let [first, second, third] = [0, 1, 2].map(|at| &cluster.servers[at]);
     let set = |at: &super::fixture::Server, what: &[&str]| at.ask(&[&["CLUSTER", "SETSLOT", "800"], what].concat());
@@ -272,10 +272,10 @@ async fn a_slot_that_several_have_is_brought_to_one() {
     let doubt = driver.verify(&topology).await;
     assert!(matches!(&doubt, Err(DriverError::Retry(why)) if why.contains("owns slot 800")), "{doubt:?}");
 }
+test_on!(a_slot_that_several_have_is_brought_to_one: redis7, redis8, valkey);
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_deposed_leader_is_refused() {
-    let mut cluster = Cluster::start(2, 0, 0, &[]);
+async fn a_deposed_leader_is_refused(flavor: Flavor) {
+    let mut cluster = Cluster::start_of(&flavor.binary(), (2, 0, 0), &[]);
     for server in &cluster.servers {
         server.ask(&["ACL", "SETUSER", "admin", "on", ">canary", "~*", "&*", "+@all"]);
     }
@@ -313,6 +313,7 @@ async fn a_deposed_leader_is_refused() {
     cluster.assert_owned(903, 1);
     new.step_down();
 }
+test_on!(a_deposed_leader_is_refused: redis7, redis8, valkey);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn with_a_fence_an_end_that_dies_in_the_middle_lets_the_leader_in_again() {

@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::super::binaries::that_move_slots;
+use super::super::binaries::dialect_of;
 use super::super::fixture::{Cluster, PATIENCE, driver};
 use super::{asked, assert_there, cluster, fill, states, tasks};
 use crate::driver::redis::atomic::Dialect;
 use crate::driver::redis::{Failpoints, Settings};
 use crate::driver::{Driver as _, DriverError, Job};
+use crate::test_support::{Flavor, test_on};
 
 /// Where servers are held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,23 +90,22 @@ async fn execute(job: Job) -> Result<(), DriverError> {
     driver(Settings::default()).execute(&job).await
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn another_controller_takes_over_what_is_under_way() {
-    for (dialect, binary) in that_move_slots("another_controller_takes_over_what_is_under_way") {
-        let (cluster, topology) = cluster(&binary, 0);
-        fill(&cluster.servers[0], 100..=103);
-        let job = cluster.job(&topology, 0, 3, &[(100, 103)]);
-        Hold::Replicating.set(&cluster, dialect, true);
-        let first = begun(&cluster, dialect, Hold::Replicating, execute(job.clone())).await;
-        first.abort();
-        assert!(first.await.unwrap_err().is_cancelled());
-        let second = begun(&cluster, dialect, Hold::Replicating, execute(job)).await;
-        Hold::Replicating.set(&cluster, dialect, false);
-        second.await.unwrap().unwrap();
-        assert_eq!(states(&cluster, dialect, (0, 3)), [ends(dialect).0], "it was not asked for again");
-        assert_there(&cluster, 100..=103, 3);
-    }
+async fn another_controller_takes_over_what_is_under_way(flavor: Flavor) {
+    let (dialect, binary) = (dialect_of(flavor), flavor.binary());
+    let (cluster, topology) = cluster(&binary, 0);
+    fill(&cluster.servers[0], 100..=103);
+    let job = cluster.job(&topology, 0, 3, &[(100, 103)]);
+    Hold::Replicating.set(&cluster, dialect, true);
+    let first = begun(&cluster, dialect, Hold::Replicating, execute(job.clone())).await;
+    first.abort();
+    assert!(first.await.unwrap_err().is_cancelled());
+    let second = begun(&cluster, dialect, Hold::Replicating, execute(job)).await;
+    Hold::Replicating.set(&cluster, dialect, false);
+    second.await.unwrap().unwrap();
+    assert_eq!(states(&cluster, dialect, (0, 3)), [ends(dialect).0], "it was not asked for again");
+    assert_there(&cluster, 100..=103, 3);
 }
+test_on!(another_controller_takes_over_what_is_under_way: redis8, valkey);
 
 /// One end is killed in the middle, and comes back; the move comes about all the same.
 async fn dies((dialect, binary): (Dialect, &std::path::Path), who: usize, hold: Hold) {
@@ -123,290 +123,263 @@ async fn dies((dialect, binary): (Dialect, &std::path::Path), who: usize, hold: 
     println!("{who} died while {hold:?}: the slots have moved");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_source_is_killed_in_the_middle() {
-    for (dialect, binary) in that_move_slots("the_source_is_killed_in_the_middle") {
-        dies((dialect, &binary), 0, Hold::Replicating).await;
-        if dialect == Dialect::Valkey {
-            dies((dialect, &binary), 0, Hold::Granted).await;
-        }
+async fn the_source_is_killed_in_the_middle(flavor: Flavor) {
+    let (dialect, binary) = (dialect_of(flavor), flavor.binary());
+    dies((dialect, &binary), 0, Hold::Replicating).await;
+    if dialect == Dialect::Valkey {
+        dies((dialect, &binary), 0, Hold::Granted).await;
     }
 }
+test_on!(the_source_is_killed_in_the_middle: redis8, valkey);
 
-#[tokio::test(flavor = "multi_thread")]
-async fn the_target_is_killed_in_the_middle() {
-    for (dialect, binary) in that_move_slots("the_target_is_killed_in_the_middle") {
-        dies((dialect, &binary), 3, Hold::Replicating).await;
-        if dialect == Dialect::Valkey {
-            dies((dialect, &binary), 3, Hold::Granted).await;
-        }
+async fn the_target_is_killed_in_the_middle(flavor: Flavor) {
+    let (dialect, binary) = (dialect_of(flavor), flavor.binary());
+    dies((dialect, &binary), 3, Hold::Replicating).await;
+    if dialect == Dialect::Valkey {
+        dies((dialect, &binary), 3, Hold::Granted).await;
     }
 }
+test_on!(the_target_is_killed_in_the_middle: redis8, valkey);
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_replica_takes_over_in_the_middle() {
-    for (dialect, binary) in that_move_slots("a_replica_takes_over_in_the_middle") {
-        for who in [0, 3] {
-            let (mut cluster, topology) = cluster(&binary, 1);
-            fill(&cluster.servers[0], 300..=303);
-            // No replica takes over from a server without slots.
-            cluster.execute(&cluster.job(&topology, 0, 3, &[(310, 310)])).await.unwrap();
-            for at in [0, 3] {
-                cluster.settle_replicas(at);
-            }
-            Hold::Replicating.set(&cluster, dialect, true);
-            let moving =
-                begun(&cluster, dialect, Hold::Replicating, execute(cluster.job(&topology, 0, 3, &[(300, 303)]))).await;
-            let now = cluster.fail_over(who);
-            Hold::Replicating.set(&cluster, dialect, false);
-            let moved = moving.await.unwrap();
-            // Longer than the driver of the tests waits, on a slow machine: then it is told and tried again.
-            match moved {
-                Ok(()) => {}
-                Err(DriverError::Open(why)) if why.contains("no primary that answers") => {
-                    println!("told: {why}");
-                    cluster.execute(&cluster.job(&topology, 0, 3, &[(300, 303)])).await.unwrap();
-                }
-                Err(other) => panic!("{other:?}"),
-            }
-            assert_there(&cluster, 300..=303, if who == 3 { now } else { 3 });
+async fn a_replica_takes_over_in_the_middle(flavor: Flavor) {
+    let (dialect, binary) = (dialect_of(flavor), flavor.binary());
+    for who in [0, 3] {
+        let (mut cluster, topology) = cluster(&binary, 1);
+        fill(&cluster.servers[0], 300..=303);
+        // No replica takes over from a server without slots.
+        cluster.execute(&cluster.job(&topology, 0, 3, &[(310, 310)])).await.unwrap();
+        for at in [0, 3] {
+            cluster.settle_replicas(at);
         }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn what_is_cancelled_once_is_asked_for_again_and_given_up_when_it_always_is() {
-    for (dialect, binary) in that_move_slots("what_is_cancelled_once_is_asked_for_again_and_given_up_when_it_always_is")
-    {
-        let (cluster, topology) = cluster(&binary, 0);
-        fill(&cluster.servers[0], 400..=403);
-        let job = cluster.job(&topology, 0, 3, &[(400, 401)]);
         Hold::Replicating.set(&cluster, dialect, true);
-        let moving = begun(&cluster, dialect, Hold::Replicating, execute(job)).await;
-        cancel(&cluster, dialect, (0, 3));
+        let moving =
+            begun(&cluster, dialect, Hold::Replicating, execute(cluster.job(&topology, 0, 3, &[(300, 303)]))).await;
+        let now = cluster.fail_over(who);
         Hold::Replicating.set(&cluster, dialect, false);
-        moving.await.unwrap().unwrap();
-        let (succeeded, cancelled) = ends(dialect);
-        assert_eq!(states(&cluster, dialect, (0, 3)), [succeeded, cancelled]);
-        assert_there(&cluster, 400..=401, 3);
-
-        Hold::Replicating.set(&cluster, dialect, true);
-        let (job, stop) = (cluster.job(&topology, 0, 3, &[(402, 403)]), AtomicBool::new(false));
-        let spoiling = async {
-            while !stop.load(Ordering::Relaxed) {
-                cancel(&cluster, dialect, (0, 3));
-                tokio::time::sleep(Duration::from_millis(5)).await;
+        let moved = moving.await.unwrap();
+        // Longer than the driver of the tests waits, on a slow machine: then it is told and tried again.
+        match moved {
+            Ok(()) => {}
+            Err(DriverError::Open(why)) if why.contains("no primary that answers") => {
+                println!("told: {why}");
+                cluster.execute(&cluster.job(&topology, 0, 3, &[(300, 303)])).await.unwrap();
             }
-        };
-        let moving = async {
-            let answer = cluster.execute(&job).await;
-            stop.store(true, Ordering::Relaxed);
-            answer
-        };
-        let Err(DriverError::Halt(why)) = tokio::join!(spoiling, moving).1 else { panic!("it is given up") };
-        assert!(why.starts_with(&format!("the servers gave up 5 times: {cancelled}")), "{why}");
-        assert_eq!(states(&cluster, dialect, (0, 3)).len(), 2 + 5);
-        assert_there(&cluster, 402..=403, 0);
+            Err(other) => panic!("{other:?}"),
+        }
+        assert_there(&cluster, 300..=303, if who == 3 { now } else { 3 });
     }
 }
+test_on!(a_replica_takes_over_in_the_middle: redis8, valkey);
+
+async fn what_is_cancelled_once_is_asked_for_again_and_given_up_when_it_always_is(flavor: Flavor) {
+    let (dialect, binary) = (dialect_of(flavor), flavor.binary());
+    let (cluster, topology) = cluster(&binary, 0);
+    fill(&cluster.servers[0], 400..=403);
+    let job = cluster.job(&topology, 0, 3, &[(400, 401)]);
+    Hold::Replicating.set(&cluster, dialect, true);
+    let moving = begun(&cluster, dialect, Hold::Replicating, execute(job)).await;
+    cancel(&cluster, dialect, (0, 3));
+    Hold::Replicating.set(&cluster, dialect, false);
+    moving.await.unwrap().unwrap();
+    let (succeeded, cancelled) = ends(dialect);
+    assert_eq!(states(&cluster, dialect, (0, 3)), [succeeded, cancelled]);
+    assert_there(&cluster, 400..=401, 3);
+
+    Hold::Replicating.set(&cluster, dialect, true);
+    let (job, stop) = (cluster.job(&topology, 0, 3, &[(402, 403)]), AtomicBool::new(false));
+    let spoiling = async {
+        while !stop.load(Ordering::Relaxed) {
+            cancel(&cluster, dialect, (0, 3));
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    let moving = async {
+        let answer = cluster.execute(&job).await;
+        stop.store(true, Ordering::Relaxed);
+        answer
+    };
+    let Err(DriverError::Halt(why)) = tokio::join!(spoiling, moving).1 else { panic!("it is given up") };
+    assert!(why.starts_with(&format!("the servers gave up 5 times: {cancelled}")), "{why}");
+    assert_eq!(states(&cluster, dialect, (0, 3)).len(), 2 + 5);
+    assert_there(&cluster, 402..=403, 0);
+}
+test_on!(what_is_cancelled_once_is_asked_for_again_and_given_up_when_it_always_is: redis8, valkey);
 
 /// Redis has one task at a time, however long it takes, and refuses another; nobody gives up for that.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_is_busy_for_long_is_waited_for() {
-    for (dialect, binary) in that_move_slots("a_server_that_is_busy_for_long_is_waited_for") {
-        let (cluster, topology) = cluster(&binary, 0);
-        fill(&cluster.servers[0], 700..=707);
-        Hold::Replicating.set(&cluster, dialect, true);
-        let first = begun(&cluster, dialect, Hold::Replicating, execute(cluster.job(&topology, 0, 3, &[(700, 703)])));
-        let first = first.await;
-        let other = tokio::spawn(execute(cluster.job(&topology, 0, 1, &[(704, 707)])));
-        // Longer than five tries take, a second apart.
-        tokio::time::sleep(Duration::from_secs(7)).await;
-        assert!(!first.is_finished() && !other.is_finished());
-        Hold::Replicating.set(&cluster, dialect, false);
-        first.await.unwrap().unwrap();
-        other.await.unwrap().unwrap();
-        assert_there(&cluster, 700..=703, 3);
-        assert_there(&cluster, 704..=707, 1);
-        assert_eq!(states(&cluster, dialect, (0, 1)).first().unwrap(), ends(dialect).0, "not key by key");
-    }
+async fn a_server_that_is_busy_for_long_is_waited_for(flavor: Flavor) {
+    let (dialect, binary) = (dialect_of(flavor), flavor.binary());
+    let (cluster, topology) = cluster(&binary, 0);
+    fill(&cluster.servers[0], 700..=707);
+    Hold::Replicating.set(&cluster, dialect, true);
+    let first = begun(&cluster, dialect, Hold::Replicating, execute(cluster.job(&topology, 0, 3, &[(700, 703)])));
+    let first = first.await;
+    let other = tokio::spawn(execute(cluster.job(&topology, 0, 1, &[(704, 707)])));
+    // Longer than five tries take, a second apart.
+    tokio::time::sleep(Duration::from_secs(7)).await;
+    assert!(!first.is_finished() && !other.is_finished());
+    Hold::Replicating.set(&cluster, dialect, false);
+    first.await.unwrap().unwrap();
+    other.await.unwrap().unwrap();
+    assert_there(&cluster, 700..=703, 3);
+    assert_there(&cluster, 704..=707, 1);
+    assert_eq!(states(&cluster, dialect, (0, 1)).first().unwrap(), ends(dialect).0, "not key by key");
 }
+test_on!(a_server_that_is_busy_for_long_is_waited_for: redis8, valkey);
 
 /// Redis' target tries an import again for ever; what was given up must stay where it is.
-#[tokio::test(flavor = "multi_thread")]
-async fn what_was_given_up_stays_though_its_source_comes_back() {
-    for (dialect, binary) in that_move_slots("what_was_given_up_stays_though_its_source_comes_back") {
-        let (mut cluster, topology) = cluster(&binary, 0);
-        fill(&cluster.servers[0], 800..=803);
-        let job = cluster.job(&topology, 0, 3, &[(800, 803)]);
-        Hold::Replicating.set(&cluster, dialect, true);
-        let moving = begun(&cluster, dialect, Hold::Replicating, execute(job.clone())).await;
-        cluster.servers[0].kill();
-        Hold::Replicating.set(&cluster, dialect, false);
-        let answer = moving.await.unwrap();
-        assert!(matches!(answer, Err(DriverError::Open(_))), "{answer:?}");
-        let answer = execute(Job { ending: true, ..job }).await;
-        assert!(matches!(answer, Err(DriverError::Halt(_))), "{answer:?}");
-        cluster.servers[0].run();
-        cluster.settle();
-        tokio::time::sleep(Duration::from_secs(3)).await;
-        assert_there(&cluster, 800..=803, 0);
-    }
+async fn what_was_given_up_stays_though_its_source_comes_back(flavor: Flavor) {
+    let (dialect, binary) = (dialect_of(flavor), flavor.binary());
+    let (mut cluster, topology) = cluster(&binary, 0);
+    fill(&cluster.servers[0], 800..=803);
+    let job = cluster.job(&topology, 0, 3, &[(800, 803)]);
+    Hold::Replicating.set(&cluster, dialect, true);
+    let moving = begun(&cluster, dialect, Hold::Replicating, execute(job.clone())).await;
+    cluster.servers[0].kill();
+    Hold::Replicating.set(&cluster, dialect, false);
+    let answer = moving.await.unwrap();
+    assert!(matches!(answer, Err(DriverError::Open(_))), "{answer:?}");
+    let answer = execute(Job { ending: true, ..job }).await;
+    assert!(matches!(answer, Err(DriverError::Halt(_))), "{answer:?}");
+    cluster.servers[0].run();
+    cluster.settle();
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert_there(&cluster, 800..=803, 0);
 }
+test_on!(what_was_given_up_stays_though_its_source_comes_back: redis8, valkey);
 
 /// A source of Redis keeps an export that its target has given up, and refuses to open those slots by hand.
-#[tokio::test(flavor = "multi_thread")]
-async fn an_export_that_failed_is_not_in_the_way_of_moving_by_hand() {
-    for (dialect, binary) in that_move_slots("an_export_that_failed_is_not_in_the_way_of_moving_by_hand") {
-        if dialect == Dialect::Valkey {
-            // It is done with what has failed.
-            continue;
-        }
-        let (cluster, topology) = cluster(&binary, 0);
-        fill(&cluster.servers[0], 900..=903);
-        let job = cluster.job(&topology, 0, 3, &[(900, 903)]);
-        Hold::Replicating.set(&cluster, dialect, true);
-        let moving = begun(&cluster, dialect, Hold::Replicating, execute(job.clone())).await;
-        moving.abort();
-        assert!(moving.await.unwrap_err().is_cancelled());
-        cancel(&cluster, dialect, (0, 3));
-        Hold::Replicating.set(&cluster, dialect, false);
-        cluster.wait("the source hears of it", || tasks(&cluster.servers[0], dialect)[0]["state"] == "failed");
-        let open = |at: usize, flag: &str, other: usize| {
-            let other = cluster.servers[other].id();
-            cluster.servers[at].try_ask(&["CLUSTER", "SETSLOT", "900", flag, other.as_str()])
-        };
-        let refused = open(0, "MIGRATING", 3).unwrap_err().to_string();
-        assert!(refused.contains("in an active atomic slot migration"), "{refused}");
-        // It may still remove what it had got.
-        cluster.wait("the target opens the slot", || open(3, "IMPORTING", 0).is_ok());
-        cluster.execute(&job).await.unwrap();
-        assert_there(&cluster, 900..=903, 3);
-    }
+async fn an_export_that_failed_is_not_in_the_way_of_moving_by_hand(flavor: Flavor) {
+    let (dialect, binary) = (dialect_of(flavor), flavor.binary());
+    // Redis only: Valkey does not keep a failed export active.
+    let (cluster, topology) = cluster(&binary, 0);
+    fill(&cluster.servers[0], 900..=903);
+    let job = cluster.job(&topology, 0, 3, &[(900, 903)]);
+    Hold::Replicating.set(&cluster, dialect, true);
+    let moving = begun(&cluster, dialect, Hold::Replicating, execute(job.clone())).await;
+    moving.abort();
+    assert!(moving.await.unwrap_err().is_cancelled());
+    cancel(&cluster, dialect, (0, 3));
+    Hold::Replicating.set(&cluster, dialect, false);
+    cluster.wait("the source hears of it", || tasks(&cluster.servers[0], dialect)[0]["state"] == "failed");
+    let open = |at: usize, flag: &str, other: usize| {
+        let other = cluster.servers[other].id();
+        cluster.servers[at].try_ask(&["CLUSTER", "SETSLOT", "900", flag, other.as_str()])
+    };
+    let refused = open(0, "MIGRATING", 3).unwrap_err().to_string();
+    assert!(refused.contains("in an active atomic slot migration"), "{refused}");
+    // It may still remove what it had got.
+    cluster.wait("the target opens the slot", || open(3, "IMPORTING", 0).is_ok());
+    cluster.execute(&job).await.unwrap();
+    assert_there(&cluster, 900..=903, 3);
 }
+test_on!(an_export_that_failed_is_not_in_the_way_of_moving_by_hand: redis8);
 
 /// An action that waits for a server of Redis to be done with another one begins nothing more when the rollout ends.
-#[tokio::test(flavor = "multi_thread")]
-async fn what_has_not_had_its_turn_is_given_up_with_the_rollout() {
-    for (dialect, binary) in that_move_slots("what_has_not_had_its_turn_is_given_up_with_the_rollout") {
-        if dialect == Dialect::Valkey {
-            // It takes several tasks at a time.
-            continue;
-        }
-        let (cluster, topology) = cluster(&binary, 0);
-        fill(&cluster.servers[0], 900..=903);
-        Hold::Replicating.set(&cluster, dialect, true);
-        let driver = Arc::new(driver(Settings::default()));
-        let (carries, job) = (Arc::clone(&driver), cluster.job(&topology, 0, 3, &[(900, 903)]));
-        let first = begun(&cluster, dialect, Hold::Replicating, async move { carries.execute(&job).await }).await;
-        let job = cluster.job(&topology, 1, 3, &[(6000, 6003)]);
-        let ends = async {
-            tokio::time::sleep(Duration::from_millis(500)).await;
-            job.waits.end();
-        };
-        let both = async { tokio::join!(driver.execute(&job), ends) };
-        let (answer, ()) = timeout(Duration::from_secs(5), both).await.expect("long before the first has ended");
-        assert_eq!(answer, Err(DriverError::Halt("the rollout was ended before its turn came".to_owned())));
-        // Nor does a controller that knows of the first by the servers alone.
-        let job = Job { ending: true, ..cluster.job(&topology, 1, 3, &[(6000, 6003)]) };
-        let answer = timeout(Duration::from_secs(4), execute(job)).await.expect("long before the first has ended");
-        assert_eq!(answer, Err(DriverError::Halt("the rollout was ended before its turn came".to_owned())));
-        first.await.unwrap().unwrap();
-        assert_eq!(asked(&cluster, dialect, (0, 3)).len(), 1);
-        assert_there(&cluster, 900..=903, 3);
-    }
+async fn what_has_not_had_its_turn_is_given_up_with_the_rollout(flavor: Flavor) {
+    let (dialect, binary) = (dialect_of(flavor), flavor.binary());
+    // Redis only: Valkey runs several tasks concurrently.
+    let (cluster, topology) = cluster(&binary, 0);
+    fill(&cluster.servers[0], 900..=903);
+    Hold::Replicating.set(&cluster, dialect, true);
+    let driver = Arc::new(driver(Settings::default()));
+    let (carries, job) = (Arc::clone(&driver), cluster.job(&topology, 0, 3, &[(900, 903)]));
+    let first = begun(&cluster, dialect, Hold::Replicating, async move { carries.execute(&job).await }).await;
+    let job = cluster.job(&topology, 1, 3, &[(6000, 6003)]);
+    let ends = async {
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        job.waits.end();
+    };
+    let both = async { tokio::join!(driver.execute(&job), ends) };
+    let (answer, ()) = timeout(Duration::from_secs(5), both).await.expect("long before the first has ended");
+    assert_eq!(answer, Err(DriverError::Halt("the rollout was ended before its turn came".to_owned())));
+    // Nor does a controller that knows of the first by the servers alone.
+    let job = Job { ending: true, ..cluster.job(&topology, 1, 3, &[(6000, 6003)]) };
+    let answer = timeout(Duration::from_secs(4), execute(job)).await.expect("long before the first has ended");
+    assert_eq!(answer, Err(DriverError::Halt("the rollout was ended before its turn came".to_owned())));
+    first.await.unwrap().unwrap();
+    assert_eq!(asked(&cluster, dialect, (0, 3)).len(), 1);
+    assert_there(&cluster, 900..=903, 3);
 }
+test_on!(what_has_not_had_its_turn_is_given_up_with_the_rollout: redis8);
 
-#[tokio::test(flavor = "multi_thread")]
-async fn what_takes_long_is_ended_with_the_rollout() {
-    for (dialect, binary) in that_move_slots("what_takes_long_is_ended_with_the_rollout") {
-        let (cluster, topology) = cluster(&binary, 0);
-        fill(&cluster.servers[0], 500..=503);
-        let job = cluster.job(&topology, 0, 3, &[(500, 503)]);
-        Hold::Replicating.set(&cluster, dialect, true);
-        begun(&cluster, dialect, Hold::Replicating, execute(job.clone())).await.abort();
-        let Err(DriverError::Halt(why)) = execute(Job { ending: true, ..job }).await else { panic!("it is ended") };
-        let cancelled = ends(dialect).1;
-        assert!(why.starts_with(&format!("the servers gave up once: {cancelled}")), "{why}");
-        assert_eq!(states(&cluster, dialect, (0, 3)), [cancelled]);
-        assert_there(&cluster, 500..=503, 0);
-    }
+async fn abort_cancels_slow_atomic_migration(flavor: Flavor) {
+    let (dialect, binary) = (dialect_of(flavor), flavor.binary());
+    let (cluster, topology) = cluster(&binary, 0);
+    fill(&cluster.servers[0], 500..=503);
+    let job = cluster.job(&topology, 0, 3, &[(500, 503)]);
+    Hold::Replicating.set(&cluster, dialect, true);
+    begun(&cluster, dialect, Hold::Replicating, execute(job.clone())).await.abort();
+    let Err(DriverError::Halt(why)) = execute(Job { ending: true, ..job }).await else { panic!("it is ended") };
+    let cancelled = ends(dialect).1;
+    assert!(why.starts_with(&format!("the servers gave up once: {cancelled}")), "{why}");
+    assert_eq!(states(&cluster, dialect, (0, 3)), [cancelled]);
+    assert_there(&cluster, 500..=503, 0);
 }
+test_on!(abort_cancels_slow_atomic_migration: redis8, valkey);
 
 /// Valkey would end it all the same, and take writes that are gone as soon as it hears of the new owner.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_hand_over_that_was_granted_since_the_last_look_is_not_cancelled() {
-    for (dialect, binary) in that_move_slots("a_hand_over_that_was_granted_since_the_last_look_is_not_cancelled") {
-        if dialect == Dialect::Redis {
-            // It cannot be held there.
-            continue;
-        }
-        let (cluster, topology) = cluster(&binary, 0);
-        let cluster = Arc::new(cluster);
-        fill(&cluster.servers[0], 500..=503);
-        let job = cluster.job(&topology, 0, 3, &[(500, 503)]);
-        Hold::Replicating.set(&cluster, dialect, true);
-        begun(&cluster, dialect, Hold::Replicating, execute(job.clone())).await.abort();
-        let (there, done) = (Arc::clone(&cluster), AtomicBool::new(false));
-        let failpoints = Failpoints::new(move |place| {
-            let first = place == "in-task" && !done.swap(true, Ordering::Relaxed);
-            let there = Arc::clone(&there);
-            Box::pin(async move {
-                if !first {
-                    return;
-                }
-                // By then it has taken long enough to be ended.
-                tokio::time::sleep(Duration::from_secs(1)).await;
-                Hold::Granted.set(&there, dialect, true);
-                Hold::Replicating.set(&there, dialect, false);
-                there.wait("the hand-over is granted", || states(&there, dialect, (0, 3)) == ["failover-granted"]);
-                std::thread::spawn(move || {
-                    std::thread::sleep(Duration::from_millis(300));
-                    Hold::Granted.set(&there, dialect, false);
-                });
-            })
-        });
-        let settings = Settings { failpoints, ..Settings::default() };
-        driver(settings).execute(&Job { ending: true, ..job }).await.unwrap();
-        assert_eq!(states(&cluster, dialect, (0, 3)), ["success"]);
-        assert_there(&cluster, 500..=503, 3);
-    }
+async fn a_hand_over_that_was_granted_since_the_last_look_is_not_cancelled(flavor: Flavor) {
+    let (dialect, binary) = (dialect_of(flavor), flavor.binary());
+    // Valkey only: Redis cannot be paused at the handover.
+    let (cluster, topology) = cluster(&binary, 0);
+    let cluster = Arc::new(cluster);
+    fill(&cluster.servers[0], 500..=503);
+    let job = cluster.job(&topology, 0, 3, &[(500, 503)]);
+    Hold::Replicating.set(&cluster, dialect, true);
+    begun(&cluster, dialect, Hold::Replicating, execute(job.clone())).await.abort();
+    let (there, done) = (Arc::clone(&cluster), AtomicBool::new(false));
+    let failpoints = Failpoints::new(move |place| {
+        let first = place == "in-task" && !done.swap(true, Ordering::Relaxed);
+        let there = Arc::clone(&there);
+        Box::pin(async move {
+            if !first {
+                return;
+            }
+            // By then it has taken long enough to be ended.
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            Hold::Granted.set(&there, dialect, true);
+            Hold::Replicating.set(&there, dialect, false);
+            there.wait("the hand-over is granted", || states(&there, dialect, (0, 3)) == ["failover-granted"]);
+            std::thread::spawn(move || {
+                std::thread::sleep(Duration::from_millis(300));
+                Hold::Granted.set(&there, dialect, false);
+            });
+        })
+    });
+    let settings = Settings { failpoints, ..Settings::default() };
+    driver(settings).execute(&Job { ending: true, ..job }).await.unwrap();
+    assert_eq!(states(&cluster, dialect, (0, 3)), ["success"]);
+    assert_there(&cluster, 500..=503, 3);
 }
+test_on!(a_hand_over_that_was_granted_since_the_last_look_is_not_cancelled: valkey);
 
-#[tokio::test(flavor = "multi_thread")]
-async fn what_does_not_come_on_is_told_and_ended_with_the_rollout() {
-    for (dialect, binary) in that_move_slots("what_does_not_come_on_is_told_and_ended_with_the_rollout") {
-        if dialect == Dialect::Redis {
-            // It cannot be held where it has nothing to send.
-            continue;
-        }
-        let (cluster, topology) = cluster(&binary, 0);
-        fill(&cluster.servers[0], 500..=503);
-        let job = cluster.job(&topology, 0, 3, &[(500, 503)]);
-        Hold::Replicating.set(&cluster, dialect, true);
-        let told = async {
-            job.waits.changed().await;
-            (job.waits.first(), std::time::Instant::now())
-        };
-        let both = async { tokio::join!(told, async { (cluster.execute(&job).await, std::time::Instant::now()) }) };
-        let ((told, told_at), (answer, answered_at)) = timeout(PATIENCE, both).await.expect("it is told");
-        let (_, told) = told.expect("what it waits for");
-        assert!(told.contains("slots 500-503 by themselves: their task does not come on: waiting-to-pause"), "{told}");
-        assert!(told_at < answered_at, "long before it is given up");
-        let Err(DriverError::Open(why)) = answer else { panic!("{answer:?}") };
-        assert!(
-            why.contains("slots 500-503 by themselves: their task does not come on: waiting-to-pause; do: "),
-            "{why}"
-        );
-        assert_eq!(states(&cluster, dialect, (0, 3)), ["waiting-to-pause"], "it stays in flight");
-        // The rollout is aborted.
-        let answer = cluster.execute(&Job { ending: true, ..job.clone() }).await;
-        assert_eq!(answer, Err(DriverError::Halt("the servers gave up once: cancelled".to_owned())));
-        assert_eq!(states(&cluster, dialect, (0, 3)), ["cancelled"]);
-        assert_there(&cluster, 500..=503, 0);
-        // It is nobody's fault that it was ended.
-        Hold::Replicating.set(&cluster, dialect, false);
-        cluster.execute(&job).await.unwrap();
-        assert_there(&cluster, 500..=503, 3);
-    }
+async fn what_does_not_come_on_is_told_and_ended_with_the_rollout(flavor: Flavor) {
+    let (dialect, binary) = (dialect_of(flavor), flavor.binary());
+    // Valkey only: Redis cannot be stalled once it has nothing to send.
+    let (cluster, topology) = cluster(&binary, 0);
+    fill(&cluster.servers[0], 500..=503);
+    let job = cluster.job(&topology, 0, 3, &[(500, 503)]);
+    Hold::Replicating.set(&cluster, dialect, true);
+    let told = async {
+        job.waits.changed().await;
+        (job.waits.first(), std::time::Instant::now())
+    };
+    let both = async { tokio::join!(told, async { (cluster.execute(&job).await, std::time::Instant::now()) }) };
+    let ((told, told_at), (answer, answered_at)) = timeout(PATIENCE, both).await.expect("it is told");
+    let (_, told) = told.expect("what it waits for");
+    assert!(told.contains("slots 500-503 by themselves: their task does not come on: waiting-to-pause"), "{told}");
+    assert!(told_at < answered_at, "long before it is given up");
+    let Err(DriverError::Open(why)) = answer else { panic!("{answer:?}") };
+    assert!(why.contains("slots 500-503 by themselves: their task does not come on: waiting-to-pause; do: "), "{why}");
+    assert_eq!(states(&cluster, dialect, (0, 3)), ["waiting-to-pause"], "it stays in flight");
+    // The rollout is aborted.
+    let answer = cluster.execute(&Job { ending: true, ..job.clone() }).await;
+    assert_eq!(answer, Err(DriverError::Halt("the servers gave up once: cancelled".to_owned())));
+    assert_eq!(states(&cluster, dialect, (0, 3)), ["cancelled"]);
+    assert_there(&cluster, 500..=503, 0);
+    // It is nobody's fault that it was ended.
+    Hold::Replicating.set(&cluster, dialect, false);
+    cluster.execute(&job).await.unwrap();
+    assert_there(&cluster, 500..=503, 3);
 }
+test_on!(what_does_not_come_on_is_told_and_ended_with_the_rollout: valkey);

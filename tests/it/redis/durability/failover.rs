@@ -1,0 +1,301 @@
+//! Black-box test of scale-out and drain with replicas, client writes and failovers.
+//!
+//! Two rollouts fill a new shard and two drain it. Each suffers one fault on a source or target primary. Keys that were
+//! replicated beforehand and never written again must survive. The concurrent writes are not checked, because
+//! asynchronous replication can lose them in any failover.
+//!
+//! `SLOTKEEPER_FAILOVER_SEED` selects the fault schedule. Node ids and process timing still vary between runs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom as _;
+use rand::{RngExt as _, SeedableRng as _};
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use super::load::in_batches;
+use crate::harness::eventually;
+use crate::redis::client::{Client, Outcome, slot_of};
+use crate::redis::cluster::Cluster;
+use crate::redis::lifecycle::{CLUSTER, Stage, controller};
+use crate::redis::resp::Reply;
+use crate::redis::server::{Options, Server, until};
+use crate::test_support::{Flavor, test_on};
+
+const KEYS: u32 = 30_000;
+const SLOTS_PER_ROLLOUT: usize = 480;
+const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(120);
+const NEW_SHARD: &str = "new";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum FaultKind {
+    /// SIGKILL, with a restart after the replica's promotion.
+    Kill,
+    /// SIGKILL, with a restart that races with the election.
+    Restart,
+    /// SIGSTOP, with SIGCONT after the replica's promotion.
+    Pause,
+    /// `CLUSTER FAILOVER` on the replica.
+    ManualFailover,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Fault {
+    kind: FaultKind,
+    /// Whether the fault hits the source of an action rather than its target.
+    on_source: bool,
+    /// Number of actions that complete first.
+    after_actions: u64,
+    /// Delay between observing an action in flight and injecting the fault.
+    jitter: Duration,
+    /// Delay before the old primary returns.
+    recovery_delay: Duration,
+}
+
+/// Returns one fault of each kind. Both the scale-out and the drain lose a source and a target.
+fn generate_faults(seed: u64) -> [Fault; 4] {
+    let mut rng = StdRng::seed_from_u64(seed);
+    let mut kinds = [FaultKind::Kill, FaultKind::Restart, FaultKind::Pause, FaultKind::ManualFailover];
+    kinds.shuffle(&mut rng);
+    let mut on_source = [true, false, true, false];
+    on_source.chunks_mut(2).for_each(|pair| pair.shuffle(&mut rng));
+    std::array::from_fn(|index| Fault {
+        kind: kinds[index],
+        on_source: on_source[index],
+        after_actions: rng.random_range(1..5),
+        jitter: Duration::from_millis(rng.random_range(0..40)),
+        recovery_delay: Duration::from_millis(rng.random_range(0..4000)),
+    })
+}
+
+fn is_primary(server: &Server) -> bool {
+    server.ask(&["INFO", "replication"]).text().contains("role:master")
+}
+
+fn key_name(number: u32) -> Vec<u8> {
+    format!("untouched:{number}").into_bytes()
+}
+
+fn value_of(key: &[u8]) -> Vec<u8> {
+    [b"value of ", key].concat()
+}
+
+/// Starts a client and returns its count of acknowledged writes. The client stops when the counter is dropped.
+fn start_writer(cluster: &Cluster) -> Arc<AtomicU64> {
+    let mut client = Client::new(cluster.addresses(), &cluster.options.access);
+    let counter = Arc::new(AtomicU64::new(0));
+    let weak = Arc::downgrade(&counter);
+    thread::spawn(move || {
+        while let Some(counter) = weak.upgrade() {
+            let key = format!("written:{}", counter.load(Ordering::Relaxed));
+            if let Outcome::Done(Reply::Simple(_)) = client.call(key.as_bytes(), &["SET", &key, "value"]) {
+                counter.fetch_add(1, Ordering::Relaxed);
+            }
+            thread::sleep(Duration::from_millis(3));
+        }
+    });
+    counter
+}
+
+struct Scenario {
+    stage: Stage,
+    /// The indices of each shard's two servers, by shard id.
+    shards: BTreeMap<String, [usize; 2]>,
+    started: Instant,
+}
+
+impl Scenario {
+    fn log(&self, event: &str) {
+        println!("[{:6.2}s] {event}", self.started.elapsed().as_secs_f64());
+    }
+
+    /// Returns the indices of the shard's current primary and replica.
+    fn roles(&self, shard: &str) -> (usize, usize) {
+        let [first, second] = self.shards[shard];
+        if is_primary(&self.stage.cluster.servers[first]) { (first, second) } else { (second, first) }
+    }
+
+    /// Waits until every shard can survive the loss of its primary.
+    fn wait_for_replicas(&self) {
+        let cluster = &self.stage.cluster;
+        cluster.until_agreed();
+        for shard in self.shards.keys() {
+            until("the replica is in sync", || {
+                let info = cluster.servers[self.roles(shard).1].ask(&["INFO", "replication"]).text();
+                if info.contains("master_link_status:up") { Ok(()) } else { Err(info) }
+            });
+            cluster.until_copied(self.roles(shard).0);
+        }
+    }
+
+    /// Starts a rollout and returns its URL path.
+    async fn start_rollout(&self, mut request: Value) -> String {
+        // Small, rate-limited actions keep the rollout from finishing before the fault.
+        request["limits"] = json!({"slots_per_move": 16, "slots_per_second": 192});
+        let plan = self.stage.propose(request).await;
+        self.wait_for_replicas();
+        self.stage.approve(&plan).await;
+        let path = format!("{CLUSTER}/plans/{}/rollout", plan["id"].as_str().unwrap());
+        self.stage.member.post(&path, json!({})).await.expect(201);
+        self.log(&format!("started {path}"));
+        path
+    }
+
+    /// Waits until the fault is due and returns the primary and replica of the shard to hit.
+    async fn select_victim(&self, path: &str, fault: Fault) -> (usize, usize) {
+        eventually("an action to interrupt", || async {
+            let rollout = self.stage.member.get(path).await.expect(200);
+            assert_eq!(rollout["state"], "running", "the rollout stopped before the fault: {rollout}");
+            let overdue = rollout["progress"]["actions_done"].as_u64().unwrap().checked_sub(fault.after_actions)?;
+            let find =
+                |state: &str| rollout["actions"].as_array().unwrap().iter().find(|action| action["state"] == state);
+            // On a fast machine, polling can miss every action in flight.
+            let action = find("begun").or_else(|| find("pending").filter(|_| overdue > 4))?;
+            let (primary, replica) = self.roles(action[if fault.on_source { "from" } else { "to" }].as_str().unwrap());
+            // A replica starts an election only if it knows that its primary owns slots.
+            let server = &self.stage.cluster.servers[primary];
+            let id = server.id();
+            self.stage.cluster.view(replica).iter().find(|node| node.id == id && !node.slots.is_empty())?;
+            self.log(&format!("{:?} of {} during {action}", fault.kind, server.address()));
+            Some((primary, replica))
+        })
+        .await
+    }
+
+    /// Injects the fault and brings the old primary back. Returns whether the replica was promoted during the rollout.
+    async fn inject(&mut self, path: &str, fault: Fault) -> bool {
+        let (primary, replica) = self.select_victim(path, fault).await;
+        sleep(fault.jitter).await;
+        let servers = &mut self.stage.cluster.servers;
+        match fault.kind {
+            FaultKind::Kill | FaultKind::Restart => servers[primary].kill_9(),
+            FaultKind::Pause => servers[primary].signal("STOP"),
+            FaultKind::ManualFailover => {}
+        }
+        let mut promoted_in_rollout = false;
+        if fault.kind != FaultKind::Restart {
+            let mut next_request = Instant::now();
+            until("the replica is promoted", || {
+                // The server abandons a manual failover after 5 s, for example if a migration raised the epoch.
+                if fault.kind == FaultKind::ManualFailover && Instant::now() >= next_request {
+                    servers[replica].call(&["CLUSTER", "FAILOVER"]).unwrap();
+                    next_request += Duration::from_secs(6);
+                }
+                if is_primary(&servers[replica]) { Ok(()) } else { Err(servers[replica].address().to_string()) }
+            });
+            let progress = &self.stage.member.get(path).await.expect(200)["progress"];
+            promoted_in_rollout = progress["slots_done"] != progress["slots_total"];
+            self.log(&format!("{} promoted at {progress}", self.stage.cluster.servers[replica].address()));
+        }
+        if fault.kind != FaultKind::ManualFailover {
+            sleep(fault.recovery_delay).await;
+            let server = &mut self.stage.cluster.servers[primary];
+            if fault.kind == FaultKind::Pause {
+                server.signal("CONT");
+            } else {
+                server.restart();
+            }
+            self.log("the old primary is back");
+        }
+        promoted_in_rollout
+    }
+
+    /// Resumes the rollout whenever it blocks. Returns it, without its actions, once it stops or times out.
+    async fn finish_rollout(&self, path: &str) -> Value {
+        let deadline = Instant::now() + ROLLOUT_TIMEOUT;
+        loop {
+            let mut rollout = self.stage.member.get(path).await.expect(200);
+            rollout.as_object_mut().unwrap().remove("actions");
+            match rollout["state"].as_str().filter(|_| Instant::now() < deadline) {
+                Some("running") => sleep(Duration::from_millis(200)).await,
+                Some("blocked") => {
+                    let response = self.stage.member.post(&format!("{path}/resume"), json!({})).await;
+                    self.log(&format!("blocked: {}; resume returned {}", rollout["cause"], response.status));
+                    sleep(Duration::from_secs(1)).await;
+                }
+                _ => {
+                    self.log(&format!("result: {rollout}"));
+                    return rollout;
+                }
+            }
+        }
+    }
+
+    fn assert_keys_intact(&self) {
+        // A late election can still change the roles, so retry after a redirect. A missing key is never retried.
+        let replies = until("the owners serve all slots", || {
+            self.stage.cluster.until_agreed();
+            let reads = (0..KEYS).map(key_name).map(|key| (key.clone(), vec![b"GET".to_vec(), key]));
+            let replies = in_batches(&self.stage.cluster, reads.collect());
+            match replies.iter().find(|(_, reply)| matches!(reply, Reply::Error(_))) {
+                Some((_, error)) => Err(format!("{error:?}")),
+                None => Ok(replies),
+            }
+        });
+        let lost: Vec<_> = replies.iter().filter(|(key, reply)| *reply != Reply::Bulk(value_of(key))).collect();
+        let slots: BTreeSet<u16> = lost.iter().map(|(key, _)| slot_of(key)).collect();
+        assert!(lost.is_empty(), "{} of {KEYS} keys are missing or changed, in slots {slots:?}", lost.len());
+    }
+}
+
+async fn failovers_during_rollouts_keep_replicated_keys(flavor: Flavor) {
+    let seed = std::env::var("SLOTKEEPER_FAILOVER_SEED").map_or(1, |seed| seed.parse().expect("an integer seed"));
+    let faults = generate_faults(seed);
+    let more = ["--cluster-replica-validity-factor", "0"].map(str::to_owned).into();
+    let options = Options { binary: flavor.binary(), node_timeout_ms: 2000, more, ..Options::default() };
+    let dir = tempfile::tempdir().unwrap().keep();
+    println!("SLOTKEEPER_FAILOVER_SEED={seed}; after a failure, logs and data remain in {}", dir.display());
+    for fault in &faults {
+        println!("{fault:?}");
+    }
+
+    let mut cluster = Cluster::start(&dir, 3, 1, &options);
+    let writes = (0..KEYS).map(key_name).map(|key| (key.clone(), vec![b"SET".to_vec(), key.clone(), value_of(&key)]));
+    assert!(in_batches(&cluster, writes.collect()).iter().all(|(_, reply)| matches!(reply, Reply::Simple(_))));
+    let writes = start_writer(&cluster);
+    let added = [cluster.add_server(), cluster.add_server()];
+    let nodes = json!([
+        {"host": "127.0.0.1", "port": cluster.servers[added[0]].port, "shard": NEW_SHARD},
+        {"host": "127.0.0.1", "port": cluster.servers[added[1]].port, "replica_of": NEW_SHARD},
+    ]);
+    let shards = (0..3).map(|index| (cluster.servers[index].id(), [index, index + 3]));
+    let shards = shards.chain([(NEW_SHARD.to_owned(), added)]).collect();
+    let stage = Stage { member: controller(&dir, "").await, cluster };
+    stage.adopt(0).await;
+    let mut scenario = Scenario { stage, shards, started: Instant::now() };
+
+    let goal = json!({"kind": "budget", "max_moves": SLOTS_PER_ROLLOUT});
+    let steps = [
+        (json!({"add": nodes, "goal": goal}), SLOTS_PER_ROLLOUT),
+        (json!({"goal": goal}), 2 * SLOTS_PER_ROLLOUT),
+        (json!({"drain_shards": [NEW_SHARD], "goal": goal}), SLOTS_PER_ROLLOUT),
+        (json!({"goal": {"kind": "drain_only"}}), 0),
+    ];
+    let mut failovers = 0;
+    for ((request, expected_slots), fault) in steps.into_iter().zip(faults) {
+        let path = scenario.start_rollout(request).await;
+        let writes_before = writes.load(Ordering::Relaxed);
+        failovers += u32::from(scenario.inject(&path, fault).await);
+        let rollout = scenario.finish_rollout(&path).await;
+        scenario.assert_keys_intact();
+        assert_eq!(rollout["state"], "succeeded", "{rollout:#}");
+        assert!(writes.load(Ordering::Relaxed) > writes_before, "no write was acknowledged during the rollout");
+        scenario.wait_for_replicas();
+        scenario.stage.until_drift(&[]).await;
+        let primaries = scenario.stage.cluster.primaries();
+        let owned = primaries.iter().filter(|(index, _)| added.contains(index)).map(|(_, node)| node.slots.len());
+        assert_eq!(owned.sum::<usize>(), expected_slots, "slots of the new shard");
+    }
+    // `Kill` and `Pause` stall the rollout until the promotion. A manual failover may complete after the rollout.
+    assert!(failovers >= 2, "only {failovers} failovers happened during a rollout");
+    drop(writes);
+    scenario.assert_keys_intact();
+    drop(scenario);
+    std::fs::remove_dir_all(dir).unwrap();
+}
+test_on!(failovers_during_rollouts_keep_replicated_keys: redis7, redis8, valkey);
