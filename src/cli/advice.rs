@@ -7,6 +7,7 @@ use clap::Subcommand as _;
 
 use super::output::escape;
 use super::settings::Settings;
+use crate::wire::CauseView;
 
 /// Every command of two words, such as `rollout resume`.
 static COMMANDS: LazyLock<BTreeSet<(String, String)>> = LazyLock::new(|| {
@@ -15,6 +16,13 @@ static COMMANDS: LazyLock<BTreeSet<(String, String)>> = LazyLock::new(|| {
     let pairs = groups.flat_map(|group| group.get_subcommands().map(|verb| (group.get_name(), verb.get_name())));
     pairs.map(|(group, verb)| (group.to_owned(), verb.to_owned())).collect()
 });
+
+/// Joins the operator's reason and the cause of a rollout into one escaped line, if either is set.
+#[must_use]
+pub fn reason_and_cause(reason: Option<&str>, cause: Option<&CauseView>) -> Option<String> {
+    let parts: Vec<String> = reason.map(str::to_owned).into_iter().chain(cause.map(ToString::to_string)).collect();
+    (!parts.is_empty()).then(|| escape(&parts.join("; ")))
+}
 
 /// What to do, on a line of its own; empty where nobody says.
 #[must_use]

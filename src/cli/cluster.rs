@@ -219,12 +219,14 @@ fn rollout(cluster: &ClusterView) -> Option<String> {
 
 /// What a rollout waits for, what to do about it, and where more is told; empty where it goes on.
 fn cause(cluster: &ClusterView, settings: &Settings) -> String {
-    let told = cluster.rollout.as_ref().and_then(|rollout| Some((rollout, rollout.cause.as_ref()?)));
-    let Some((rollout, cause)) = told else { return String::new() };
+    let Some(rollout) = &cluster.rollout else { return String::new() };
+    let Some(detail) = advice::reason_and_cause(rollout.reason.as_deref(), rollout.cause.as_ref()) else {
+        return String::new();
+    };
     let settings = settings.for_cluster(&cluster.name);
     let state = rollout.state.as_str().replace('_', " ");
-    let mut text = format!("{}: {state}: {}\n", cluster.name, escape(cause));
-    text += &advice::line(rollout.advice.as_deref(), &settings);
+    let mut text = format!("{}: {state}: {detail}\n", cluster.name);
+    text += &advice::line(rollout.cause.as_ref().and_then(|cause| cause.hint.as_deref()), &settings);
     text.extend(["      slotkeeper", &settings.globals(), " rollout show\n"]);
     text
 }

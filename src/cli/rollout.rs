@@ -18,7 +18,7 @@ use super::prompt::{can_ask, confirm};
 use super::reason::ReasonArgs;
 use super::settings::Settings;
 use crate::client::{ClientError, PlanHandle, Steer};
-use crate::domain::{PlanId, RolloutState, split_advice};
+use crate::domain::{PlanId, RolloutState};
 use crate::wire::{ActionStatus, RolloutAction, RolloutAnswer, RolloutView, SteerRequest, Text, ThrottleRequest};
 
 /// Most actions listed without `--full`.
@@ -203,6 +203,8 @@ fn refused(error: ClientError, verb: Steer, plan: &PlanId, settings: &Settings) 
             let acks: String = problem.missing.iter().flat_map(|name| [" --ack ", name]).collect();
             Some(format!("rollout rollback {plan}{acks}"))
         }
+        // The operator must read the data loss reports before acknowledging them.
+        ("acknowledgement-missing", Steer::Resume, _) => Some(format!("rollout show {plan}")),
         // Otherwise the rollout is blocked first, when nothing else can proceed.
         ("rollout-state", Steer::Resume, Some("running")) => {
             let again = format!("slotkeeper{} rollout resume {plan}", settings.globals());
@@ -212,7 +214,7 @@ fn refused(error: ClientError, verb: Steer, plan: &PlanId, settings: &Settings) 
             Some(format!("rollout abort {plan}    # ends it where it is"))
         }
         // What ended is undone by a plan of its own.
-        ("rollout-state", Steer::RollBack, Some("aborted" | "succeeded")) => {
+        ("rollout-state", Steer::RollBack, Some("aborted" | "succeeded" | "completed_with_data_loss")) => {
             Some(format!("plan create --revert {plan}"))
         }
         _ => None,
@@ -233,12 +235,12 @@ fn show(rollout: &RolloutView, full: bool, settings: &Settings) -> Result<(), Fa
 /// The rollout with its actions, as people read it.
 fn told(rollout: &RolloutView, full: bool, settings: &Settings) -> String {
     let mut text = format!("Rollout of {} in cluster {}: {}\n", rollout.plan, settings.cluster, line(rollout));
-    text += &advice::line(rollout.advice.as_deref(), settings);
+    text += &advice::line(rollout.hint(), settings);
     let _ = writeln!(text, "started by {} {}", rollout.started_by.name, rollout.started_at);
     if let Some(ended) = rollout.ended_at {
         let _ = writeln!(text, "ended {ended}");
     }
-    text.extend(rollout.warnings.iter().map(|warning| warned(warning, settings)));
+    text.extend(format_warnings(rollout, settings));
     let pace = |pace: Option<u32>| pace.map_or_else(|| "no limit".to_owned(), |pace| format!("{pace} slots/s"));
     if rollout.slots_per_second.is_some() {
         let _ = writeln!(
@@ -259,7 +261,7 @@ fn told(rollout: &RolloutView, full: bool, settings: &Settings) -> String {
         let failed_at = action.since.filter(|_| is_stuck(action.state));
         let when = failed_at.map(|at| format!(" (told {at})")).unwrap_or_default();
         let _ = writeln!(text, "  {}{when}", watch::action_line(action));
-        if action.advice != rollout.advice {
+        if action.hint() != rollout.hint() {
             text += &advice::line(advice_on(action, rollout.state), settings);
         }
     }
@@ -273,13 +275,22 @@ fn told(rollout: &RolloutView, full: bool, settings: &Settings) -> String {
 /// What to do about an action. One that failed is not tried again by a rollout that is being ended, which needs nothing for it.
 fn advice_on(action: &RolloutAction, state: RolloutState) -> Option<&str> {
     let is_over = is_stuck(action.state) && matches!(state, RolloutState::Aborting | RolloutState::RollingBack);
-    action.advice.as_deref().filter(|_| !is_over)
+    action.hint().filter(|_| !is_over)
 }
 
-/// What has gone wrong for good.
-fn warned(warning: &str, settings: &Settings) -> String {
-    let (why, advice) = split_advice(warning);
-    format!("warning: {}\n", escape(why)) + &advice::line(advice, settings)
+/// Formats each data loss report and each warning, with its hint.
+fn format_warnings(rollout: &RolloutView, settings: &Settings) -> Vec<String> {
+    let losses = rollout.data_loss.iter().map(|report| {
+        let slots: Vec<String> = report.slots.iter().map(ToString::to_string).collect();
+        (format!("data loss in slots {}", slots.join(",")), &report.evidence)
+    });
+    let warnings = rollout.warnings.iter().map(|warning| ("warning".to_owned(), warning));
+    losses
+        .chain(warnings)
+        .map(|(label, cause)| {
+            format!("{label}: {}\n", escape(&cause.to_string())) + &advice::line(cause.hint.as_deref(), settings)
+        })
+        .collect()
 }
 
 /// State, cause and figures on one line.
@@ -305,8 +316,8 @@ fn line(rollout: &RolloutView) -> String {
     if let Some(ms) = rollout.eta_ms.filter(|_| !rollout.state.is_final()) {
         let _ = write!(text, ", ETA {}", super::plan::span_of_seconds(ms.div_ceil(1000)));
     }
-    if let Some(cause) = &rollout.cause {
-        let _ = write!(text, ": {}", escape(cause));
+    if let Some(detail) = advice::reason_and_cause(rollout.reason.as_deref(), rollout.cause.as_ref()) {
+        let _ = write!(text, ": {detail}");
     }
     text
 }
@@ -315,9 +326,10 @@ fn line(rollout: &RolloutView) -> String {
 fn outcome(state: RolloutState) -> Option<Result<(), Fault>> {
     match state {
         RolloutState::Succeeded => Some(Ok(())),
-        RolloutState::Aborted | RolloutState::RolledBack | RolloutState::Blocked => {
-            Some(Err(Fault::Exit(Exit::RolloutStopped, String::new())))
-        }
+        RolloutState::Aborted
+        | RolloutState::RolledBack
+        | RolloutState::Blocked
+        | RolloutState::CompletedWithDataLoss => Some(Err(Fault::Exit(Exit::RolloutStopped, String::new()))),
         RolloutState::Running | RolloutState::Paused | RolloutState::Aborting | RolloutState::RollingBack => None,
     }
 }
@@ -335,12 +347,30 @@ mod tests {
     use crate::cli::settings::GlobalArgs;
 
     #[test]
+    fn data_loss_is_shown_and_fails_the_watch() {
+        let settings = Settings::resolve_offline(&GlobalArgs::default()).unwrap();
+        let rollout: RolloutView = serde_json::from_value(json!({
+            "plan": "p-1", "state": "completed_with_data_loss", "started_by": {"name": "ops", "role": "operator"},
+            "started_at": "2026-03-02T14:05:00Z", "progress": crate::wire::ProgressBody::default(), "actions": [],
+            "data_loss": [{"slots": [[0, 3]], "acknowledged": true,
+                           "evidence": {"code": "data-loss", "action": "a-1", "message": "7 keys are missing"}}],
+        }))
+        .unwrap();
+        let text = told(&rollout, false, &settings);
+        assert!(text.contains(": completed with data loss, "), "{text}");
+        assert!(text.ends_with("data loss in slots 0-3: action a-1: 7 keys are missing\n"), "{text}");
+        assert!(matches!(outcome(rollout.state), Some(Err(Fault::Exit(Exit::RolloutStopped, _)))));
+    }
+
+    #[test]
     fn what_went_wrong_for_good_is_shown_though_the_rollout_succeeded() {
         let settings = Settings::resolve_offline(&GlobalArgs::default()).unwrap();
         let rollout: RolloutView = serde_json::from_value(json!({
             "plan": "p-1", "state": "succeeded", "started_by": {"name": "ops", "role": "operator"},
             "started_at": "2026-03-02T14:05:00Z", "ended_at": "2026-03-02T14:06:00Z",
-            "warnings": ["action a-1: slot 5: a key is lost", "action a-2: slot 6: a key may come; do: rollout abort"],
+            "warnings": [{"code": "action-warning", "action": "a-1", "message": "slot 5: a key is lost"},
+                         {"code": "action-warning", "action": "a-2", "message": "slot 6: a key may come",
+                          "hint": "rollout abort"}],
             "progress": {"actions_total": 2, "actions_done": 2, "actions_in_flight": 0, "actions_failed": 0,
                          "slots_total": 2, "slots_done": 2, "slots_in_flight": 0},
             "actions": [],
@@ -363,8 +393,9 @@ mod tests {
                 "progress": {"actions_total": 2, "actions_done": 0, "actions_in_flight": 1, "actions_failed": 1,
                              "slots_total": 0, "slots_done": 0, "slots_in_flight": 0},
                 "actions": [{"id": "a-1", "kind": "set_replica_of", "node": "n", "shard": "s", "state": "failed",
-                             "since": "2026-03-02T14:06:00Z", "attempts": 1, "error": "h:1 does not answer",
-                             "advice": "start it, then rollout resume once nothing else is under way"}],
+                             "since": "2026-03-02T14:06:00Z", "attempts": 1,
+                             "error": {"code": "action-failed", "message": "h:1 does not answer",
+                                       "hint": "start it, then rollout resume once nothing else is under way"}}],
             }))
             .unwrap();
             told(&rollout, false, &settings)

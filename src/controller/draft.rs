@@ -309,7 +309,7 @@ pub fn undrains(cluster: &Cluster, reverted: &PlanId) -> Result<Vec<Change>, Rej
 /// The record of a plan that was carried out, in whole or in part.
 fn finished<'a>(cluster: &'a Cluster, id: &PlanId) -> Result<&'a PlanRecord, Rejection> {
     let record = cluster.plans.get(id).ok_or_else(|| Rejection::not_found("plan", id))?;
-    if matches!(record.state, PlanState::Succeeded | PlanState::Aborted) {
+    if matches!(record.state, PlanState::Succeeded | PlanState::CompletedWithDataLoss | PlanState::Aborted) {
         Ok(record)
     } else {
         let (plan, state) = (id.to_string(), record.state.as_str().to_owned());

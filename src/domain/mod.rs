@@ -3,7 +3,9 @@
 mod address;
 mod advice;
 mod blocking;
+mod cause;
 mod comparison;
+mod data_loss;
 mod digest;
 mod epoch;
 mod figures;
@@ -36,12 +38,14 @@ mod zones;
 mod tests;
 
 pub use address::Address;
-pub use advice::{advised, split_advice, split_news, with_news};
+pub use advice::{advised, split_advice};
 pub use blocking::{MIGRATE_BYTES_PER_MS, bearable_bytes};
+pub use cause::{Cause, CauseCode};
 pub use comparison::{
     Balance, Comparison, CopyFigures, Evenness, Family, FamilyFigures, HotKeys, Millionths, MissCurve, Outcome,
     PlacedNode, Takeover, ViewFigures,
 };
+pub use data_loss::{DataLoss, DataLossReport};
 pub use digest::{Digest, Fingerprint, hex};
 pub use epoch::{Epoch, Generation, Version};
 pub use figures::{Cost, Costs, CurvePoint, Figures, HotSlot, LoadFigures, Objective, ShardLoad};

@@ -14,6 +14,8 @@ pub enum PlanState {
     Running,
     /// Carried out.
     Succeeded,
+    /// Every action is done, but the rollout lost keys.
+    CompletedWithDataLoss,
     /// Refused by a reviewer.
     Rejected,
     /// Taken back by an operator.
@@ -45,6 +47,8 @@ pub enum PlanVerb {
     Start,
     /// The rollout ended well.
     Succeed,
+    /// The rollout completed, but lost keys.
+    CompleteWithDataLoss,
     /// The rollout ended aborted.
     Abort,
     /// The rollout ended rolled back.
@@ -53,7 +57,7 @@ pub enum PlanVerb {
 
 impl PlanState {
     /// The life of a plan, whole: what is not listed is refused.
-    pub const TRANSITIONS: [(Self, PlanVerb, Self); 13] = [
+    pub const TRANSITIONS: [(Self, PlanVerb, Self); 14] = [
         (Self::Proposed, PlanVerb::Approve, Self::Approved),
         (Self::Proposed, PlanVerb::Reject, Self::Rejected),
         (Self::Proposed, PlanVerb::Withdraw, Self::Withdrawn),
@@ -65,6 +69,7 @@ impl PlanState {
         (Self::Approved, PlanVerb::Supersede, Self::Superseded),
         (Self::Approved, PlanVerb::Start, Self::Running),
         (Self::Running, PlanVerb::Succeed, Self::Succeeded),
+        (Self::Running, PlanVerb::CompleteWithDataLoss, Self::CompletedWithDataLoss),
         (Self::Running, PlanVerb::Abort, Self::Aborted),
         (Self::Running, PlanVerb::RollBack, Self::RolledBack),
     ];
@@ -89,6 +94,7 @@ impl PlanState {
             Self::Approved => "approved",
             Self::Running => "running",
             Self::Succeeded => "succeeded",
+            Self::CompletedWithDataLoss => "completed_with_data_loss",
             Self::Rejected => "rejected",
             Self::Withdrawn => "withdrawn",
             Self::Expired => "expired",

@@ -78,7 +78,15 @@ pub enum Rejection {
         /// The plan that runs.
         plan: String,
     },
-    /// The author may not approve, or has approved already.
+    /// The policy does not let the author of a plan approve it.
+    #[error("{author} may not approve plan {plan}: the policy does not allow approval by the author")]
+    SelfApproval {
+        /// The plan's id.
+        plan: String,
+        /// The plan's author.
+        author: String,
+    },
+    /// The reviewer has already approved the plan.
     #[error("{who} may not approve plan {plan}: {why}")]
     ApprovalRefused {
         /// The plan.
@@ -185,6 +193,7 @@ impl Rejection {
             Self::PlanState { .. } => "plan-state",
             Self::RolloutState { .. } => "rollout-state",
             Self::RolloutActive { .. } => "rollout-active",
+            Self::SelfApproval { .. } => "self-approval",
             Self::ApprovalRefused { .. } => "approval-refused",
             Self::AcknowledgementMissing { .. } => "acknowledgement-missing",
             Self::ChecksFailed { .. } => "checks-failed",

@@ -4,7 +4,7 @@ use std::ops::Deref;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ActionId, Instant, PlanId, Principal, PrincipalName, ShardId, SharedMap};
+use super::{ActionId, Cause, CauseCode, DataLoss, Instant, PlanId, Principal, PrincipalName, ShardId, SharedMap};
 
 /// Where a rollout is in its life.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -22,6 +22,8 @@ pub enum RolloutState {
     RollingBack,
     /// Ended: every action done and checked.
     Succeeded,
+    /// Ended: every action is done and verified, but keys were lost.
+    CompletedWithDataLoss,
     /// Ended: moved slots stay where they are.
     Aborted,
     /// Ended: every action undone.
@@ -44,6 +46,10 @@ pub enum RolloutVerb {
     RollBack,
     /// Everything is done and checked.
     Succeed,
+    /// The driver found evidence of lost keys.
+    ReportDataLoss,
+    /// Every action is done and verified, but keys were lost.
+    CompleteWithDataLoss,
     /// The last action in flight ended after an abort.
     EndAbort,
     /// The last action was undone.
@@ -52,7 +58,7 @@ pub enum RolloutVerb {
 
 impl RolloutState {
     /// The life of a rollout, whole: what is not listed is refused.
-    pub const TRANSITIONS: [(Self, RolloutVerb, Self); 15] = [
+    pub const TRANSITIONS: [(Self, RolloutVerb, Self); 19] = [
         (Self::Running, RolloutVerb::Pause, Self::Paused),
         (Self::Running, RolloutVerb::Block, Self::Blocked),
         (Self::Running, RolloutVerb::Abort, Self::Aborting),
@@ -68,6 +74,10 @@ impl RolloutState {
         (Self::Aborting, RolloutVerb::RollBack, Self::RollingBack),
         (Self::RollingBack, RolloutVerb::EndRollBack, Self::RolledBack),
         (Self::RollingBack, RolloutVerb::Abort, Self::Aborting),
+        (Self::Running, RolloutVerb::ReportDataLoss, Self::Blocked),
+        (Self::Paused, RolloutVerb::ReportDataLoss, Self::Blocked),
+        (Self::RollingBack, RolloutVerb::ReportDataLoss, Self::Blocked),
+        (Self::Running, RolloutVerb::CompleteWithDataLoss, Self::CompletedWithDataLoss),
     ];
 
     /// The state after the verb, or none when it is not possible here.
@@ -79,7 +89,7 @@ impl RolloutState {
     /// Whether the rollout has ended.
     #[must_use]
     pub const fn is_final(self) -> bool {
-        matches!(self, Self::Succeeded | Self::Aborted | Self::RolledBack)
+        matches!(self, Self::Succeeded | Self::CompletedWithDataLoss | Self::Aborted | Self::RolledBack)
     }
 
     /// The name as it is written in the API.
@@ -92,6 +102,7 @@ impl RolloutState {
             Self::Aborting => "aborting",
             Self::RollingBack => "rolling_back",
             Self::Succeeded => "succeeded",
+            Self::CompletedWithDataLoss => "completed_with_data_loss",
             Self::Aborted => "aborted",
             Self::RolledBack => "rolled_back",
         }
@@ -124,7 +135,7 @@ pub struct ActionProgress {
     /// Times it was begun.
     pub attempts: u32,
     /// Why the last attempt failed.
-    pub error: Option<String>,
+    pub error: Option<Cause>,
     /// Of a done `SetReplicaOf`: the shard the node left, to undo it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub came_from: Option<ShardId>,
@@ -140,8 +151,17 @@ pub struct Rollout {
     pub plan: PlanId,
     /// Where it is.
     pub state: RolloutState,
-    /// Why it is blocked, paused or aborted, in words for the operator.
-    pub cause: Option<String>,
+    /// What the executor last reported as blocking or delaying the rollout. See also [`Self::effective_cause`].
+    pub cause: Option<Cause>,
+    /// The reason given with the pause, abort or rollback that is in effect.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// Evidence of lost keys. The rollout is neither running nor rolling back while a report is unacknowledged.
+    #[serde(default, skip_serializing_if = "DataLoss::is_empty")]
+    pub data_loss: DataLoss,
+    /// Whether data loss blocked a rollback, so that resuming continues the rollback.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rollback_interrupted: bool,
     /// Who started it.
     pub started_by: Principal,
     /// When.
@@ -157,7 +177,7 @@ pub struct Rollout {
     /// What has gone wrong for good, such as keys that were lost: that stays, whatever becomes of the rollout. The oldest first, and
     /// of many the latest.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Cause>,
     /// Progress of every action that was begun.
     pub actions: RolloutActions,
 }
@@ -233,6 +253,54 @@ impl From<RolloutActions> for SharedMap<ActionId, ActionProgress> {
 }
 
 impl Rollout {
+    /// Creates a running rollout in which no action has begun.
+    #[must_use]
+    pub fn new(plan: PlanId, started_by: Principal, started_at: Instant) -> Self {
+        Self {
+            plan,
+            state: RolloutState::Running,
+            cause: None,
+            reason: None,
+            data_loss: DataLoss::default(),
+            rollback_interrupted: false,
+            started_by,
+            started_at,
+            ended_at: None,
+            slots_per_second: None,
+            restored: false,
+            warnings: Vec::new(),
+            actions: RolloutActions::default(),
+        }
+    }
+
+    /// Returns whether an abort or a rollback is in progress, including a rollback that is blocked.
+    #[must_use]
+    pub const fn is_ending(&self) -> bool {
+        self.rollback_interrupted || matches!(self.state, RolloutState::Aborting | RolloutState::RollingBack)
+    }
+
+    /// Returns the cause to show to the operator.
+    ///
+    /// The causes for a restore and for data loss are derived here, so that their wording is not replicated state.
+    #[must_use]
+    pub fn effective_cause(&self) -> Option<Cause> {
+        if self.restored {
+            let message = "the controller state was restored; the rollout is suspended until an operator resumes it";
+            let hint = "compare the nodes with the slot table (cluster check), then rollout resume or rollout abort";
+            return Some(Cause::new(CauseCode::Restored, message).with_hint(hint));
+        }
+        if let (RolloutState::Blocked, Some(ack)) = (self.state, self.data_loss.required_ack()) {
+            let hint = format!(
+                "check the keys in these slots and fix the cause, then rollout resume --ack {ack} or rollout abort"
+            );
+            return Some(self.data_loss.summary().with_hint(hint));
+        }
+        if self.state.is_final() && !self.data_loss.is_empty() {
+            return Some(self.data_loss.summary());
+        }
+        self.cause.clone()
+    }
+
     /// Where an action is; none while it is pending.
     #[must_use]
     pub fn state_of(&self, action: ActionId) -> Option<ActionState> {

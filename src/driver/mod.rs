@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use tracing::warn;
+use tracing::{error, warn};
 
 use crate::domain::{Action, ActionKind, ClusterName, DriverKind, Limits, PlanId, ShardId, SlotSet, Topology};
 
@@ -63,10 +63,20 @@ impl Job {
         self.direction == Direction::Forward && (self.ending || self.waits.has_ended())
     }
 
-    /// Tells what has gone wrong for good, such as keys that are lost: in the log, with the rollout and in the audit.
-    pub fn warn(&self, why: &str) {
-        warn!(cluster = %self.cluster, action = %self.action.id, why, "an action warns");
-        self.waits.warn(format!("action {}: {why}", self.action.id));
+    /// Attaches a permanent warning to the rollout. The executor commits it before the action's outcome.
+    pub fn warn(&self, message: &str) {
+        warn!(cluster = %self.cluster, action = %self.action.id, warning = message, "action reported a warning");
+        self.waits.warn(self.action.id, message);
+    }
+
+    /// Reports evidence that keys in `slots` were lost.
+    ///
+    /// The executor starts no further action and commits the report before this action's outcome. The rollout is then
+    /// blocked until an operator acknowledges the loss or aborts, and it can no longer end as `succeeded`. The action
+    /// should still return `Ok` if its slots moved.
+    pub fn report_data_loss(&self, slots: &SlotSet, message: &str) {
+        error!(cluster = %self.cluster, action = %self.action.id, %slots, evidence = message, "data loss detected");
+        self.waits.report_data_loss(self.action.id, slots, message);
     }
 }
 

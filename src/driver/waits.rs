@@ -1,12 +1,12 @@
 //! What actions in flight wait for, by their driver's word: told to a person long before the driver gives up. And what has gone
 //! wrong for good meanwhile: told for ever.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::{Notify, watch};
 
-use crate::domain::ActionId;
+use crate::domain::{ActionId, SlotSet};
 
 /// What the actions of one rollout wait for, and warn of. Cheap to clone; clones share it.
 #[derive(Clone, Debug, Default)]
@@ -23,8 +23,10 @@ struct Inner {
 /// What was warned of so far, each once, and how much of it is kept with the rollout.
 #[derive(Debug, Default)]
 struct Warned {
-    all: Vec<String>,
+    all: Vec<(ActionId, String)>,
     kept: usize,
+    /// Data loss reports that are not committed yet, oldest first.
+    data_loss: VecDeque<(ActionId, SlotSet, String)>,
 }
 
 impl Waits {
@@ -47,8 +49,26 @@ impl Waits {
         said.iter().next().map(|(action, why)| (*action, why.clone()))
     }
 
-    /// Something has gone wrong for good.
-    pub fn warn(&self, warning: String) {
+    /// Queues evidence of lost keys for the executor to commit.
+    pub fn report_data_loss(&self, action: ActionId, slots: &SlotSet, message: &str) {
+        self.warned().data_loss.push_back((action, slots.clone(), message.to_owned()));
+        self.0.news.notify_one();
+    }
+
+    /// Returns the action, slots and message of the oldest uncommitted data loss report.
+    #[must_use]
+    pub fn pending_data_loss(&self) -> Option<(ActionId, SlotSet, String)> {
+        self.warned().data_loss.front().cloned()
+    }
+
+    /// Removes the oldest data loss report, after it was committed.
+    pub fn pop_data_loss(&self) {
+        self.warned().data_loss.pop_front();
+    }
+
+    /// Queues a warning for the executor to commit. Duplicates are ignored.
+    pub fn warn(&self, action: ActionId, message: &str) {
+        let warning = (action, message.to_owned());
         let mut warned = self.warned();
         if !warned.all.contains(&warning) {
             warned.all.push(warning);
@@ -56,9 +76,15 @@ impl Waits {
         }
     }
 
-    /// The first warning that is not kept yet.
+    /// Returns the oldest uncommitted warning as one line.
+    #[cfg(test)]
+    pub(crate) fn warning(&self) -> Option<String> {
+        self.pending_warning().map(|(action, message)| format!("action {action}: {message}"))
+    }
+
+    /// Returns the action and message of the oldest uncommitted warning.
     #[must_use]
-    pub fn warning(&self) -> Option<String> {
+    pub fn pending_warning(&self) -> Option<(ActionId, String)> {
         let warned = self.warned();
         warned.all.get(warned.kept).cloned()
     }

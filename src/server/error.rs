@@ -189,7 +189,9 @@ impl From<Rejection> for ApiError {
             | Rejection::ChecksFailed { plan, failed: list } => {
                 (problem.plan, problem.missing) = (Some(plan), list);
             }
-            Rejection::RolloutActive { plan, .. } | Rejection::ApprovalRefused { plan, .. } => {
+            Rejection::RolloutActive { plan, .. }
+            | Rejection::ApprovalRefused { plan, .. }
+            | Rejection::SelfApproval { plan, .. } => {
                 problem.plan = Some(plan);
             }
             Rejection::Invalid { field, .. } => problem.field = Some(field),
@@ -245,7 +247,9 @@ const fn status_of(rejection: &Rejection) -> StatusCode {
         | Rejection::LimitExceeded { .. } => StatusCode::CONFLICT,
         Rejection::RevisionMismatch { .. } => StatusCode::PRECONDITION_FAILED,
         Rejection::Invalid { .. } | Rejection::IdempotencyMismatch { .. } => StatusCode::UNPROCESSABLE_ENTITY,
-        Rejection::ApprovalRefused { .. } | Rejection::Forbidden { .. } => StatusCode::FORBIDDEN,
+        Rejection::ApprovalRefused { .. } | Rejection::SelfApproval { .. } | Rejection::Forbidden { .. } => {
+            StatusCode::FORBIDDEN
+        }
         // A newer member leads: this one must be upgraded before it can answer for it.
         Rejection::UnknownVersion { .. } => StatusCode::SERVICE_UNAVAILABLE,
     }
@@ -255,7 +259,7 @@ fn title(code: &str) -> &'static str {
     match code {
         "acknowledgement-missing" => "A warning must be acknowledged first",
         "action-refused" => "The action cannot do that now",
-        "approval-refused" => "Not allowed to approve this plan",
+        "approval-refused" | "self-approval" => "Not allowed to approve this plan",
         "behind" => "This member has not got that far yet",
         "checks-failed" => "A check of the plan fails",
         "conflict" => "The state does not allow it",
@@ -321,6 +325,7 @@ mod tests {
             Rejection::PlanState { plan: text(), state: text(), verb: text() },
             Rejection::RolloutState { plan: text(), state: text(), verb: text() },
             Rejection::RolloutActive { cluster: text(), plan: text() },
+            Rejection::SelfApproval { plan: text(), author: text() },
             Rejection::ApprovalRefused { plan: text(), who: text(), why: text() },
             Rejection::AcknowledgementMissing { plan: text(), missing: vec![] },
             Rejection::ChecksFailed { plan: text(), failed: vec![] },

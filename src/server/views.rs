@@ -10,9 +10,9 @@ use crate::domain::{
 };
 use crate::wire::plan::{ApprovalView, EndedView, FreshnessView, PlanLife};
 use crate::wire::{
-    AuditView, ClusterView, MemberStanding, MemberView, MovingBody, NodeAddress, NodeRole, NodeView, NodesBrief,
-    PlanItem, PlanRef, PlanView, ProgressBody, Revision, RolloutAction, RolloutBrief, RolloutView, ShardView, SlotView,
-    TokenView,
+    AuditView, CauseView, ClusterView, DataLossView, MemberStanding, MemberView, MovingBody, NodeAddress, NodeRole,
+    NodeView, NodesBrief, PlanItem, PlanRef, PlanView, ProgressBody, Revision, RolloutAction, RolloutBrief,
+    RolloutView, ShardView, SlotView, TokenView,
 };
 
 /// A cluster.
@@ -31,9 +31,10 @@ pub fn cluster(cluster: &Cluster) -> ClusterView {
         shards: count(cluster.shards.len()),
         unassigned: count(cluster.table.unassigned_count()),
         active_plan: cluster.active.clone(),
-        rollout: rollout.map(|rollout| {
-            let (cause, advice) = crate::wire::told(rollout.cause.as_deref(), rollout);
-            RolloutBrief { state: rollout.state, cause, advice }
+        rollout: rollout.map(|rollout| RolloutBrief {
+            state: rollout.state,
+            cause: CauseView::of_rollout(rollout),
+            reason: rollout.reason.clone(),
         }),
     }
 }
@@ -171,13 +172,14 @@ pub fn rollout(
     let waits = rollout.state == RolloutState::Running && progress.actions_total > begun;
     let waits_until = opens_at(&plan.limits.windows, now).filter(|_| waits).map(Into::into);
     let actions = plan.body.actions.iter().map(|action| RolloutAction::new(action, rollout)).filter(shown).collect();
-    let (cause, advice) = crate::wire::told(rollout.cause.as_deref(), rollout);
     RolloutView {
         plan: plan.id.clone(),
         state: rollout.state,
-        cause,
-        advice,
-        warnings: rollout.warnings.clone(),
+        cause: CauseView::of_rollout(rollout),
+        reason: rollout.reason.clone(),
+        data_loss: DataLossView::list(&rollout.data_loss),
+        required_ack: rollout.data_loss.required_ack().filter(|_| !rollout.state.is_final()),
+        warnings: rollout.warnings.iter().map(Into::into).collect(),
         started_by: (&rollout.started_by).into(),
         started_at: rollout.started_at.into(),
         ended_at: rollout.ended_at.map(Into::into),

@@ -96,9 +96,6 @@ pub struct Cluster {
     /// The plan whose rollout was started last: of those that were rolled back, only that one can still be taken back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub started: Option<PlanId>,
-    /// Why that is aborted or rolled back, where somebody said so: its cause tells what holds it up meanwhile.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ending: Option<String>,
     /// Nodes that were removed and must not come back unnoticed, the last one last; kept where the nodes are seen.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<NodeId>,

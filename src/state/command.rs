@@ -9,8 +9,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::domain::{
-    ActionId, ClusterId, ClusterName, Digest, DriverKind, Host, Instant, MemberId, Node, NodeId, Plan, PlanId, Policy,
-    Principal, PrincipalName, Role, Shard, ShardId, SlotRange, SlotTable, TokenId, Version, Weight, Zone,
+    ActionId, Cause, ClusterId, ClusterName, DataLossReport, Digest, DriverKind, Host, Instant, MemberId, Node, NodeId,
+    Plan, PlanId, Policy, Principal, PrincipalName, Role, Shard, ShardId, SlotRange, SlotTable, TokenId, Version,
+    Weight, Zone,
 };
 
 /// Version of the commands this member writes. An apply rule never changes for a version that was released.
@@ -170,19 +171,34 @@ pub enum Op {
         /// Which action.
         action: ActionId,
         /// Why.
-        error: String,
+        error: Cause,
     },
-    /// The executor says what a rollout waits for that goes on, or that it waits no more.
-    Tell {
-        /// Which cluster.
+    /// Set or clear what a rollout is waiting for, without changing its state.
+    SetCause {
+        /// The cluster's name.
         cluster: ClusterName,
-        /// Which plan.
+        /// The plan's id.
         plan: PlanId,
-        /// Why, naming the node or shard.
-        cause: Option<String>,
-        /// Something else: what has gone wrong for good, to be kept with the rollout. The cause stays as it is then.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        warning: Option<String>,
+        /// The new cause, or `None` when the wait is over.
+        cause: Option<Cause>,
+    },
+    /// Attach a permanent warning to a rollout.
+    Warn {
+        /// The cluster's name.
+        cluster: ClusterName,
+        /// The plan's id.
+        plan: PlanId,
+        /// The warning.
+        warning: Cause,
+    },
+    /// Record evidence of lost keys, and block the rollout until an operator acknowledges it.
+    ReportDataLoss {
+        /// The cluster's name.
+        cluster: ClusterName,
+        /// The plan's id.
+        plan: PlanId,
+        /// The slots and the evidence.
+        report: DataLossReport,
     },
     /// The executor can do nothing more by itself.
     Block {
@@ -191,7 +207,7 @@ pub enum Op {
         /// Which plan.
         plan: PlanId,
         /// Why, naming the node or shard.
-        cause: String,
+        cause: Cause,
     },
     /// Every action is done and the nodes agree.
     Complete {

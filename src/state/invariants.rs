@@ -154,8 +154,14 @@ fn assert_record(cluster: &Cluster, id: &PlanId, record: &PlanRecord) {
     assert!(record.sequence < cluster.plans_proposed, "plan {id} of {name} was never counted");
     let running = record.state == PlanState::Running;
     assert!(running == (cluster.active.as_ref() == Some(id)), "plan {id} of {name} is {state}, against `active`");
-    let started =
-        matches!(record.state, PlanState::Running | PlanState::Succeeded | PlanState::Aborted | PlanState::RolledBack);
+    let started = matches!(
+        record.state,
+        PlanState::Running
+            | PlanState::Succeeded
+            | PlanState::CompletedWithDataLoss
+            | PlanState::Aborted
+            | PlanState::RolledBack
+    );
     assert!(started == record.rollout.is_some(), "plan {id} of {name} is {state}, against its rollout");
     if let Some(rollout) = &record.rollout {
         assert!(rollout.state.is_final() != running, "the rollout of {id} of {name} ended without its plan");

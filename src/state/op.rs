@@ -31,7 +31,9 @@ impl Op {
             Self::Finish { .. } => "action.finish",
             Self::Fail { .. } => "action.fail",
             Self::Block { .. } => "rollout.block",
-            Self::Tell { .. } => "rollout.tell",
+            Self::SetCause { .. } => "rollout.set_cause",
+            Self::Warn { .. } => "rollout.warn",
+            Self::ReportDataLoss { .. } => "rollout.data_loss",
             Self::Complete { .. } => "rollout.complete",
             Self::Observe { .. } => "cluster.observe",
             Self::Expire => "expire",
@@ -75,7 +77,9 @@ impl Op {
             Self::Begin { .. } | Self::Finish { .. } | Self::Fail { .. } => Some(Permission::Move),
             Self::InTerm { what, .. } => what.permission(),
             Self::Block { .. }
-            | Self::Tell { .. }
+            | Self::SetCause { .. }
+            | Self::Warn { .. }
+            | Self::ReportDataLoss { .. }
             | Self::Complete { .. }
             | Self::Observe { .. }
             | Self::Expire

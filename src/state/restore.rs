@@ -4,11 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{AuditRecord, State, invariants};
-use crate::domain::{Generation, Instant, MemberId, Principal, RolloutVerb, advised};
-
-/// What to do about a rollout that came with the state.
-const ADVICE: &str =
-    "compare the nodes with the table (cluster check), then rollout resume goes on, rollout abort ends it";
+use crate::domain::{Generation, Instant, MemberId, Principal, RolloutVerb};
 
 /// Why a state goes on elsewhere.
 #[derive(Clone, Debug)]
@@ -52,8 +48,7 @@ impl State {
                 // One that was ending goes on with that later.
                 rollout.state = rollout.state.after(RolloutVerb::Pause).unwrap_or(rollout.state);
                 rollout.restored = true;
-                rollout.cause =
-                    Some(advised(&format!("{}; nothing is done until it is resumed", restoration.from), ADVICE));
+                rollout.cause = None;
                 record.revision += 1;
                 changes.push(format!("{}: rollout of {} paused", cluster.name, record.plan.id));
             }
@@ -116,8 +111,10 @@ mod tests {
 
     #[test]
     fn a_rollout_that_was_restored_goes_on_only_when_somebody_says_so() {
+        use crate::domain::{Cause, CauseCode};
         use RolloutState as S;
-        let block = Op::Block { cluster: id("main"), plan: id("p-1"), cause: "busy".to_owned() };
+        let block =
+            Op::Block { cluster: id("main"), plan: id("p-1"), cause: Cause::new(CauseCode::ActionFailed, "busy") };
         for (before, restored, resumed) in [
             (None, S::Paused, S::Running),
             (Some(steer(SteerVerb::Pause)), S::Paused, S::Running),
@@ -140,8 +137,9 @@ mod tests {
             let found = rollout(&state);
             assert_eq!((found.state, found.restored), (restored, true));
             assert_eq!(found.state_of(ActionId(2)), Some(ActionState::Begun));
-            let cause = found.cause.unwrap();
-            assert!(cause.starts_with(from) && cause.contains("rollout resume goes on"), "{cause}");
+            let cause = found.effective_cause().unwrap();
+            assert_eq!((cause.code, found.cause), (CauseCode::Restored, None));
+            assert!(cause.hint.unwrap().contains("rollout resume"));
             // Not by a mover either, also not what the old record calls begun: it may have been done since.
             for action in [1, 2] {
                 let begin = Op::Begin { cluster: id("main"), plan: id("p-1"), actions: vec![ActionId(action)] };
@@ -149,7 +147,7 @@ mod tests {
             }
             submit(&mut state, steer(SteerVerb::Resume)).unwrap();
             let found = rollout(&state);
-            assert_eq!((found.state, found.restored, found.cause), (resumed, false, None));
+            assert_eq!((found.state, found.restored, found.effective_cause()), (resumed, false, None));
             let again = submit(&mut state, steer(SteerVerb::Resume));
             assert!(again.is_err(), "only once");
         }

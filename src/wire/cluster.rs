@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{LimitsPatch, PolicyBody, PolicyPatch, Revision, Text, Timestamp, schema};
+use super::{CauseView, LimitsPatch, PolicyBody, PolicyPatch, Revision, Text, Timestamp, schema};
 use crate::domain::{ClusterId, ClusterName, DriverKind, PlanId, RolloutState};
 
 /// A named slot table.
@@ -48,12 +48,12 @@ pub struct RolloutBrief {
     /// Where it is.
     #[schema(schema_with = schema::rollout_state)]
     pub state: RolloutState,
-    /// Why it is blocked, paused or held up, or what it waits for.
+    /// What blocks or delays the rollout.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub cause: Option<String>,
-    /// What to do about the cause, where that is known.
+    pub cause: Option<CauseView>,
+    /// The reason given with the pause, abort or rollback that is in effect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub advice: Option<String>,
+    pub reason: Option<String>,
 }
 
 /// Create a cluster.

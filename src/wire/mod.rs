@@ -21,6 +21,7 @@ mod propose;
 mod review;
 mod revision;
 mod rollout;
+mod cause;
 pub mod schema;
 mod shard;
 mod slot;
@@ -32,6 +33,7 @@ mod token;
 mod topology;
 
 pub use audit::{AuditView, PrincipalBody};
+pub use cause::{CauseView, DataLossView};
 pub use cluster::{ClusterAnswer, ClusterCreate, ClusterPatch, ClusterView, Receipt, RolloutBrief};
 pub use comparison::{
     ComparedNode, ComparisonRequest, ComparisonView, CopiesView, FamilyName, FamilyView, FiguresView, HotKeysView,
@@ -53,7 +55,7 @@ pub use review::{ApprovalRequest, EndRequest};
 pub use revision::Revision;
 pub use rollout::{
     ActionStatus, DoneRequest, FailedRequest, ProgressBody, ReasonRequest, RolloutAction, RolloutAnswer, RolloutView,
-    SteerRequest, ThrottleRequest, told,
+    SteerRequest, ThrottleRequest,
 };
 pub use shard::{ShardAnswer, ShardDrainRequest, ShardPatch, ShardView};
 pub use slot::{ExplainView, KeySlotView, NodeAddress, PlanExplainView, SlotView};

@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::plan::ActionView;
-use super::{PrincipalBody, Text, Timestamp, schema};
-use crate::domain::{Action, ActionState, PlanBody, PlanId, PrincipalName, Rollout, RolloutState, split_advice};
+use super::{CauseView, DataLossView, PrincipalBody, Text, Timestamp, schema};
+use crate::domain::{Action, ActionState, PlanBody, PlanId, PrincipalName, Rollout, RolloutState};
 
 /// Where an action is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
@@ -44,10 +44,7 @@ pub struct RolloutAction {
     pub by: Option<PrincipalName>,
     /// Why the last attempt failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub error: Option<String>,
-    /// What to do about that, where it is known.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub advice: Option<String>,
+    pub error: Option<CauseView>,
 }
 
 /// How far a rollout is.
@@ -78,15 +75,20 @@ pub struct RolloutView {
     /// Where it is.
     #[schema(schema_with = schema::rollout_state)]
     pub state: RolloutState,
-    /// Why it is blocked, paused or aborted, or what it waits for.
-    pub cause: Option<String>,
-    /// What to do about the cause, where that is known.
+    /// What blocks or delays the rollout. After the rollout has ended, this is set only if it lost data.
+    pub cause: Option<CauseView>,
+    /// The reason given with the pause, abort or rollback that is in effect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub advice: Option<String>,
-    /// What has gone wrong for good while it went on, such as keys that were lost: with the action, the slots and the nodes. The
-    /// oldest first; of more than 16 the latest, and the audit has all.
+    pub reason: Option<String>,
+    /// All evidence of lost keys, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub warnings: Vec<String>,
+    pub data_loss: Vec<DataLossView>,
+    /// The name to send in `acks` to resume or roll back after data loss. It changes with each new report.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub required_ack: Option<String>,
+    /// The latest 16 warnings, oldest first. The audit log also has the earlier ones.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<CauseView>,
     /// Who started it.
     pub started_by: PrincipalBody,
     /// When.
@@ -190,28 +192,33 @@ impl ThrottleRequest {
     }
 }
 
-/// A reason, and what to do about it: of a rollout that has ended nothing that is done with one that is under way.
-#[must_use]
-pub fn told(reason: Option<&str>, rollout: &Rollout) -> (Option<String>, Option<String>) {
-    let Some((why, advice)) = reason.map(split_advice) else { return (None, None) };
-    let advice = advice.filter(|advice| !(rollout.state.is_final() && advice.contains("rollout ")));
-    (Some(why.to_owned()), advice.map(str::to_owned))
+impl RolloutView {
+    /// Returns the hint of the rollout's cause.
+    #[must_use]
+    pub fn hint(&self) -> Option<&str> {
+        self.cause.as_ref()?.hint.as_deref()
+    }
 }
 
 impl RolloutAction {
+    /// Returns the hint of the action's error.
+    #[must_use]
+    pub fn hint(&self) -> Option<&str> {
+        self.error.as_ref()?.hint.as_deref()
+    }
+
     /// An action of a plan, with its progress in the rollout.
     #[must_use]
     pub fn new(action: &Action, rollout: &Rollout) -> Self {
         let progress = rollout.actions.get(&action.id);
-        let (error, advice) = told(progress.and_then(|progress| progress.error.as_deref()), rollout);
+        let error = progress.and_then(|progress| progress.error.as_ref());
         Self {
             action: action.into(),
             state: progress.map_or(ActionStatus::Pending, |progress| progress.state.into()),
             since: progress.map(|progress| progress.since.into()),
             attempts: progress.map_or(0, |progress| progress.attempts),
             by: progress.and_then(|progress| progress.by.clone()),
-            error,
-            advice,
+            error: error.map(|error| CauseView::of_action_error(error, rollout)),
         }
     }
 }

@@ -20,6 +20,7 @@ pub fn plan_state() -> Object {
             P::Approved,
             P::Running,
             P::Succeeded,
+            P::CompletedWithDataLoss,
             P::Rejected,
             P::Withdrawn,
             P::Expired,
@@ -36,8 +37,18 @@ pub fn plan_state() -> Object {
 pub fn rollout_state() -> Object {
     use RolloutState as R;
     one_of(
-        [R::Running, R::Paused, R::Blocked, R::Aborting, R::RollingBack, R::Succeeded, R::Aborted, R::RolledBack]
-            .map(RolloutState::as_str),
+        [
+            R::Running,
+            R::Paused,
+            R::Blocked,
+            R::Aborting,
+            R::RollingBack,
+            R::Succeeded,
+            R::CompletedWithDataLoss,
+            R::Aborted,
+            R::RolledBack,
+        ]
+        .map(RolloutState::as_str),
     )
 }
 

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use slotkeeper::domain::{Instant, Principal, PrincipalName, Role};
+use slotkeeper::domain::{ActionId, Cause, CauseCode, DataLossReport, Instant, Principal, PrincipalName, Role, Slot};
 use slotkeeper::raft::{self, Act, Config, FatalHook, Raft, Tuning};
 use slotkeeper::state::{COMMAND_VERSION, Change, Command, MemberChange, Noted, Op, Place, State, SteerVerb};
 use tempfile::TempDir;
@@ -73,11 +73,23 @@ fn members_and_terms() -> Vec<Command> {
         note(Noted::Transfer { member: 2 }),
         note(Noted::Move { member: 2, address: "10.0.0.12:7474".into() }),
         note(Noted::Backup),
-        executor(Op::Tell {
+        executor(Op::SetCause {
             cluster: "main".parse().unwrap(),
             plan: "p-1".parse().unwrap(),
-            cause: Some("action a-1: slot 5: 127.0.0.1:7001 does not answer".into()),
-            warning: None,
+            cause: Some(Cause::new(CauseCode::ActionWaiting, "node is unreachable").with_hint("start it")),
+        }),
+        executor(Op::Warn {
+            cluster: "main".parse().unwrap(),
+            plan: "p-1".parse().unwrap(),
+            warning: Cause::new(CauseCode::ActionWarning, "the source failed over").for_action(ActionId(1)),
+        }),
+        executor(Op::ReportDataLoss {
+            cluster: "main".parse().unwrap(),
+            plan: "p-1".parse().unwrap(),
+            report: DataLossReport {
+                slots: [Slot::at(5)].into_iter().collect(),
+                evidence: Cause::new(CauseCode::DataLoss, "7 keys are missing").for_action(ActionId(1)),
+            },
         }),
     ];
     let command = |(number, (by, op))| Command {
@@ -158,7 +170,9 @@ kinds!(
         Finish,
         Fail,
         Block,
-        Tell,
+        SetCause,
+        Warn,
+        ReportDataLoss,
         Complete,
         Observe,
         Expire,

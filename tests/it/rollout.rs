@@ -1,5 +1,4 @@
-//! Three members with their own controllers and executors, over real raft: the leader goes away in the middle of a
-//! rollout, and the rollout goes on by itself.
+//! A rollout on a three-member Raft group continues after its leader stops.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -68,16 +67,18 @@ impl Member {
         self.cluster().plans.values().next().unwrap().clone()
     }
 
-    /// Collects every version this member publishes; they must only grow.
+    /// Collects every version that this member publishes, and asserts that they increase.
     fn watch_versions(&self) -> JoinHandle<Vec<Version>> {
         let publisher = self.controller.publisher().clone();
         tokio::spawn(async move {
-            let (name, mut seen) = (default_cluster(), vec![Version::default()]);
-            while let Some(next) = publisher.wait_newer(&name, seen[seen.len() - 1], Duration::from_secs(4)).await {
-                assert!(next.topology.version > seen[seen.len() - 1]);
-                seen.push(next.topology.version);
+            let (name, mut versions) = (default_cluster(), vec![Version::default()]);
+            while let Some(next) =
+                publisher.wait_newer(&name, versions[versions.len() - 1], Duration::from_secs(4)).await
+            {
+                assert!(next.topology.version > versions[versions.len() - 1]);
+                versions.push(next.topology.version);
             }
-            seen
+            versions
         })
     }
 }
@@ -91,14 +92,14 @@ fn admin() -> Caller {
     Caller { principal, reason: None, idempotency: None }
 }
 
-async fn three() -> (Vec<TempDir>, Vec<Member>) {
+async fn start_three_members() -> (Vec<TempDir>, Vec<Member>) {
     let dirs: Vec<TempDir> = (0..3).map(|_| TempDir::new().unwrap()).collect();
-    let mut held = Vec::new();
+    let mut listeners = Vec::new();
     for _ in 0..3 {
-        held.push(TcpListener::bind("127.0.0.1:0").await.unwrap());
+        listeners.push(TcpListener::bind("127.0.0.1:0").await.unwrap());
     }
-    let addresses: Vec<String> = held.iter().map(|listener| listener.local_addr().unwrap().to_string()).collect();
-    drop(held);
+    let addresses: Vec<String> = listeners.iter().map(|listener| listener.local_addr().unwrap().to_string()).collect();
+    drop(listeners);
     let initial_members: BTreeMap<u64, String> = (1..).zip(addresses.clone()).collect();
     let tuning = Tuning { heartbeat_ms: 50, election_min_ms: 200, election_max_ms: 400, ..Tuning::default() };
     let mut members = Vec::new();
@@ -111,30 +112,30 @@ async fn three() -> (Vec<TempDir>, Vec<Member>) {
     (dirs, members)
 }
 
-async fn until(what: &str, wanted: impl Fn() -> bool) {
+async fn until(what: &str, condition: impl Fn() -> bool) {
     let poll = async {
-        while !wanted() {
+        while !condition() {
             sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(DEADLINE, poll).await.unwrap_or_else(|_| panic!("never: {what}"));
+    timeout(DEADLINE, poll).await.unwrap_or_else(|_| panic!("timed out waiting for: {what}"));
 }
 
-/// As a client does it: what is refused for want of a leader is sent again.
-async fn retried<T, F: Future<Output = Result<T, ControlError>>>(mut ask: impl FnMut() -> F) -> T {
-    let patient = async {
+/// Retries a request while the group has no leader, as a client would.
+async fn retry_until_leader<T, F: Future<Output = Result<T, ControlError>>>(mut request: impl FnMut() -> F) -> T {
+    let retry = async {
         loop {
-            match ask().await {
+            match request().await {
                 Err(ControlError::Unavailable(_)) => sleep(Duration::from_millis(20)).await,
                 other => return other.unwrap(),
             }
         }
     };
-    timeout(DEADLINE, patient).await.expect("no leader in time")
+    timeout(DEADLINE, retry).await.expect("no leader in time")
 }
 
-/// Shards a, b and c as redis-cli makes them.
-fn thirds() -> Change {
+/// Imports the shards a, b and c with the slot ranges that redis-cli assigns.
+fn import_three_shards() -> Change {
     let (mut table, mut nodes, mut shards) = (SlotTable::new(), Vec::new(), Vec::new());
     for (name, range, port) in [("a", "0-5460", 7001), ("b", "5461-10922", 7002), ("c", "10923-16383", 7003)] {
         table.insert_shard(id(name));
@@ -151,30 +152,30 @@ fn node(shard: &str, port: u16) -> Node {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rollout_goes_on_when_its_leader_goes_away() {
-    let (_dirs, mut members) = three().await;
+async fn rollout_continues_after_the_leader_stops() {
+    let (_dirs, mut members) = start_three_members().await;
     let limits = Limits { slots_per_second: Some(1024), ..DriverKind::Flip.default_limits() };
     let policy = Policy { approvals: 0, limits, ..Policy::default_for(DriverKind::Flip) };
     let first = FirstStart { driver: DriverKind::Flip, policy };
-    let shown = Arc::new(Mutex::new(Vec::new()));
+    let tokens = Arc::new(Mutex::new(Vec::new()));
     let starts = members.iter().map(|member| {
-        let (controller, first, shown) = (member.controller.clone(), first.clone(), Arc::clone(&shown));
+        let (controller, first, tokens) = (member.controller.clone(), first.clone(), Arc::clone(&tokens));
         tokio::spawn(async move {
-            controller.bootstrap(&first, |bearer| shown.lock().unwrap().push(bearer.to_owned())).await.unwrap();
+            controller.bootstrap(&first, |bearer| tokens.lock().unwrap().push(bearer.to_owned())).await.unwrap();
         })
     });
     for start in starts.collect::<Vec<_>>() {
-        timeout(DEADLINE, start).await.expect("a first start").unwrap();
+        timeout(DEADLINE, start).await.expect("bootstrap finishes in time").unwrap();
     }
-    let shown = shown.lock().unwrap().clone();
+    let tokens = tokens.lock().unwrap().clone();
     let works = |bearer: &String| members.iter().all(|member| member.controller.authenticate(bearer).is_some());
-    until("the first token works everywhere", || shown.iter().filter(|bearer| works(bearer)).count() == 1).await;
+    until("the first token works everywhere", || tokens.iter().filter(|bearer| works(bearer)).count() == 1).await;
 
-    let leads = |member: &Member| member.raft.leading().borrow().is_some();
-    let leader = members.iter().position(leads).expect("a leader");
-    let asked = members[(leader + 1) % 3].controller.clone();
+    let is_leader = |member: &Member| member.raft.leading().borrow().is_some();
+    let leader = members.iter().position(is_leader).expect("a leader");
+    let follower = members[(leader + 1) % 3].controller.clone();
     let (root, name) = (admin(), default_cluster());
-    retried(|| asked.change(&root, &name, vec![thirds()], None, false)).await;
+    retry_until_leader(|| follower.change(&root, &name, vec![import_three_shards()], None, false)).await;
     let place = Place::NewShard { shard: id("d"), weight: Weight::ONE };
     let add = Change::AddNode { node: node("d", 7004), place };
     let goal = Goal::Balance { tolerance: Tolerance(0) };
@@ -188,19 +189,20 @@ async fn a_rollout_goes_on_when_its_leader_goes_away() {
         placement: None,
         repair: false,
     };
-    let changed = retried(|| asked.change(&root, &name, vec![add.clone()], Some(propose.clone()), false)).await;
+    let changed =
+        retry_until_leader(|| follower.change(&root, &name, vec![add.clone()], Some(propose.clone()), false)).await;
     let record = changed.plan.expect("a plan");
     assert_eq!(record.plan.body.summary.slots, 4096);
     let start = Op::Start { cluster: default_cluster(), plan: record.plan.id.clone() };
-    let watching: Vec<_> = members.iter().map(Member::watch_versions).collect();
-    retried(|| asked.submit(&root, start.clone())).await;
+    let watchers: Vec<_> = members.iter().map(Member::watch_versions).collect();
+    retry_until_leader(|| follower.submit(&root, start.clone())).await;
 
     let moved = |member: &Member| member.cluster().table.count_of(&id("d"));
     until("a quarter moved", || moved(&members[leader]) >= 1024).await;
-    let gone = members.remove(leader);
-    let before = moved(&gone);
-    gone.stop().await;
-    assert!(before < 4096, "the rollout was under way");
+    let old_leader = members.remove(leader);
+    let before = moved(&old_leader);
+    old_leader.stop().await;
+    assert!(before < 4096, "the leader must stop during the rollout");
     let state = |member: &Member| member.record().rollout.as_ref().unwrap().state;
     until("done", || members.iter().all(|member| state(member) == RolloutState::Succeeded)).await;
 
@@ -214,7 +216,7 @@ async fn a_rollout_goes_on_when_its_leader_goes_away() {
     }
     assert_eq!(members[0].controller.state_hash().1, members[1].controller.state_hash().1);
     let last = members[0].cluster().version();
-    for (number, versions) in watching.into_iter().enumerate() {
+    for (number, versions) in watchers.into_iter().enumerate() {
         let versions = versions.await.expect("versions only grow");
         assert!(number == leader || *versions.last().unwrap() == last, "the last version is published");
     }

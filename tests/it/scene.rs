@@ -7,9 +7,9 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use slotkeeper::domain::{
-    Action, ActionId, ActionKind, Base, Certificate, Check, CheckLevel, DriverKind, Figures, Goal, Host, Instant,
-    Intent, Limits, Node, NodeState, Plan, PlanBody, Policy, Principal, PrincipalName, Quota, Role, Shard, ShardBounds,
-    ShardChange, ShardId, SlotTable, Summary, Tolerance, Weight,
+    Action, ActionId, ActionKind, Base, Cause, CauseCode, Certificate, Check, CheckLevel, DriverKind, Figures, Goal,
+    Host, Instant, Intent, Limits, Node, NodeState, Plan, PlanBody, Policy, Principal, PrincipalName, Quota, Role,
+    Shard, ShardBounds, ShardChange, ShardId, SlotTable, Summary, Tolerance, Weight,
 };
 use slotkeeper::state::{
     COMMAND_VERSION, Change, Cluster, Command, Failover, Idempotency, Op, Place, State, SteerVerb,
@@ -135,8 +135,13 @@ fn op(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
         "finish" => {
             Op::Finish { cluster: name(), plan: plan(), actions: words.actions(3), undone: words.get("undone") }
         }
-        "fail" => Op::Fail { cluster: name(), plan: plan(), action: ActionId(id(words.word(3))), error: rest(4) },
-        "block" => Op::Block { cluster: name(), plan: plan(), cause: rest(3) },
+        "fail" => Op::Fail {
+            cluster: name(),
+            plan: plan(),
+            action: ActionId(id(words.word(3))),
+            error: Cause::new(CauseCode::ActionFailed, rest(4)),
+        },
+        "block" => Op::Block { cluster: name(), plan: plan(), cause: Cause::new(CauseCode::ActionFailed, rest(3)) },
         "complete" => Op::Complete { cluster: name(), plan: plan() },
         "observe" => {
             let failover = |word: &str| {

@@ -180,7 +180,8 @@ fn show_plan(text: &mut String, cluster: &Cluster, id: &PlanId, record: &PlanRec
 }
 
 fn progress(rollout: &Rollout) -> String {
-    let mut text = rollout.cause.as_ref().map_or_else(String::new, |cause| format!(" ({cause})"));
+    let detail = rollout.cause.as_ref().map(|cause| &cause.message).or(rollout.reason.as_ref());
+    let mut text = detail.map_or_else(String::new, |detail| format!(" ({detail})"));
     for (id, progress) in &*rollout.actions {
         let state = match progress.state {
             ActionState::Begun => "begun",
@@ -194,7 +195,7 @@ fn progress(rollout: &Rollout) -> String {
             write!(text, "×{}", progress.attempts).unwrap();
         }
         if let Some(error) = &progress.error {
-            write!(text, " ({error})").unwrap();
+            write!(text, " ({})", error.message).unwrap();
         }
     }
     text

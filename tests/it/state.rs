@@ -276,6 +276,7 @@ fn the_life_of_a_plan_is_the_design_s() {
         (S::Approved, "- rejected withdrawn expired superseded running - - -"),
         (S::Running, "- - - - - - succeeded aborted rolled_back"),
         (S::Succeeded, "- - - - - - - - -"),
+        (S::CompletedWithDataLoss, "- - - - - - - - -"),
         (S::Rejected, "- - - - - - - - -"),
         (S::Withdrawn, "- - - - - - - - -"),
         (S::Expired, "- - - - - - - - -"),
@@ -302,6 +303,7 @@ fn the_life_of_a_rollout_is_the_design_s() {
         (S::Aborting, "- - - - rolling_back - aborted -"),
         (S::RollingBack, "- - - aborting - - - rolled_back"),
         (S::Succeeded, "- - - - - - - -"),
+        (S::CompletedWithDataLoss, "- - - - - - - -"),
         (S::Aborted, "- - - - - - - -"),
         (S::RolledBack, "- - - - - - - -"),
     ];

@@ -103,7 +103,7 @@ fn long_texts_are_refused_or_cut_at_a_character() {
     bench.ok("start main p-1");
     bench.ok(&format!("block main p-1 {}", "ü".repeat(2000)));
     let record = &bench.0.clusters[&id::<ClusterName>("main")].plans[&id::<PlanId>("p-1")];
-    let cause = record.rollout.as_ref().unwrap().cause.as_ref().unwrap();
+    let cause = &record.rollout.as_ref().unwrap().cause.as_ref().unwrap().message;
     assert_eq!((cause.len(), cause.chars().all(|c| c == 'ü')), (1024, true));
 }
 

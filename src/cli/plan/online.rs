@@ -200,7 +200,7 @@ fn refused(error: ClientError, plan: &PlanHandle, settings: &Settings) -> Fault 
         // Its last lines approve it, with the digest and what has to be acknowledged.
         ("plan-state", Some("proposed")) => Some(format!("plan show {}", plan.id())),
         // A plan is reviewed by the policy that it was made under.
-        ("approval-refused", _) if problem.detail.ends_with("is its author") => Some(format!(
+        ("self-approval", _) => Some(format!(
             "cluster configure --author-may-approve true && slotkeeper{} plan refresh {}    # only where nobody else can approve: needs an admin, and holds for all later plans; else let somebody else approve it",
             settings.globals(),
             plan.id()

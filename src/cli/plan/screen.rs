@@ -192,7 +192,9 @@ const fn state_style(state: PlanState) -> Style {
         PlanState::Approved | PlanState::Succeeded => Style::Good,
         PlanState::Proposed | PlanState::Running => Style::Bold,
         PlanState::Expired | PlanState::Superseded | PlanState::Withdrawn => Style::Warn,
-        PlanState::Rejected | PlanState::Aborted | PlanState::RolledBack => Style::Bad,
+        PlanState::Rejected | PlanState::Aborted | PlanState::RolledBack | PlanState::CompletedWithDataLoss => {
+            Style::Bad
+        }
     }
 }
 

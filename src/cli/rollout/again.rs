@@ -22,8 +22,8 @@ pub fn started(
         return Ok(None);
     }
     let goes_on = |answer: &RolloutAnswer| {
-        use RolloutState::{Blocked, Paused, Running, Succeeded};
-        matches!(answer.rollout.state, Running | Paused | Blocked | Succeeded)
+        use RolloutState::{Blocked, CompletedWithDataLoss, Paused, Running, Succeeded};
+        matches!(answer.rollout.state, Running | Paused | Blocked | Succeeded | CompletedWithDataLoss)
     };
     Ok(Some(now(api, plan)?).filter(goes_on).inspect(|answer| remark(answer, settings)))
 }

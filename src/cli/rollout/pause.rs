@@ -64,7 +64,9 @@ pub fn all(api: &Api, body: &SteerRequest, settings: &Settings) -> Result<(), Fa
 fn at_rest(error: &ClientError) -> Option<String> {
     let ClientError::Problem(problem) = error else { return None };
     let state = problem.state.as_deref().filter(|_| problem.code == "rollout-state")?;
-    ["paused", "blocked", "aborting", "succeeded", "aborted", "rolled_back"].contains(&state).then(|| state.to_owned())
+    ["paused", "blocked", "aborting", "succeeded", "completed_with_data_loss", "aborted", "rolled_back"]
+        .contains(&state)
+        .then(|| state.to_owned())
 }
 
 fn line(outcome: &Outcome) -> String {

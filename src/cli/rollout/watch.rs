@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
-use super::{is_stuck, line, outcome, warned};
+use super::{format_warnings, is_stuck, line, outcome};
 use crate::cli::advice;
 use crate::cli::api::Api;
 use crate::cli::fault::{Exit, Fault};
@@ -119,12 +119,14 @@ impl<'a> View<'a> {
             if self.told.insert((action.action.id.0.0, action.attempts)) && self.output.is_for_people() {
                 self.say(&self.output.shortened(&action_line(action)))?;
                 // What stands beside the rollout as well is told there.
-                self.say_advice(action.advice.as_deref().filter(|_| action.advice != rollout.advice))?;
+                self.say_advice(action.hint().filter(|_| action.hint() != rollout.hint()))?;
             }
         }
-        let is_new = |warning: &&String| self.last.as_ref().is_none_or(|last| !last.warnings.contains(warning));
-        for warning in rollout.warnings.iter().filter(|_| self.output.is_for_people()).filter(is_new) {
-            self.say(self.output.shortened(&warned(warning, self.settings)).trim_end())?;
+        let printed = self.last.as_ref().map(|last| format_warnings(last, self.settings)).unwrap_or_default();
+        for warning in format_warnings(rollout, self.settings) {
+            if self.output.is_for_people() && !printed.contains(&warning) {
+                self.say(self.output.shortened(&warning).trim_end())?;
+            }
         }
         let eta_ms = rollout.eta_ms.or(self.pace.eta_ms(rollout, Instant::now()));
         let timed = RolloutView { eta_ms, ..rollout.clone() };
@@ -141,12 +143,12 @@ impl<'a> View<'a> {
             Format::Json => {}
             Format::Table | Format::Wide if self.bar.is_none() => {
                 self.output.sentences(&line(&timed))?;
-                self.say_advice(rollout.advice.as_deref())?;
+                self.say_advice(rollout.hint())?;
             }
             Format::Table | Format::Wide => {
                 if is_news(self.last.as_ref(), rollout) {
                     self.say(&self.output.shortened(&line(&timed)))?;
-                    self.say_advice(rollout.advice.as_deref())?;
+                    self.say_advice(rollout.hint())?;
                 }
             }
         }
@@ -184,7 +186,7 @@ impl<'a> View<'a> {
         match self.output.format {
             Format::Json => self.output.json(rollout),
             Format::Table | Format::Wide if self.bar.is_some() => {
-                let advice = advice::line(rollout.advice.as_deref(), self.settings);
+                let advice = advice::line(rollout.hint(), self.settings);
                 self.output.sentences(&(line(rollout) + "\n" + &advice))
             }
             _ => Ok(()),
@@ -226,7 +228,7 @@ impl Pace {
 /// said then.
 fn is_news(last: Option<&RolloutView>, rollout: &RolloutView) -> bool {
     let differs = |last: &RolloutView| {
-        last.state != rollout.state || last.cause != rollout.cause || last.advice != rollout.advice
+        last.state != rollout.state || last.cause != rollout.cause || last.reason != rollout.reason
     };
     let says_more = rollout.state != RolloutState::Running || rollout.cause.is_some();
     says_more && outcome(rollout.state).is_none() && last.is_none_or(differs)
@@ -243,7 +245,7 @@ fn broken(text: &str) -> String {
 
 /// What stands under the bar: the figures. Why it does not go on stands above.
 fn message(rollout: &RolloutView) -> String {
-    let whole = line(&RolloutView { cause: None, ..rollout.clone() });
+    let whole = line(&RolloutView { cause: None, reason: None, ..rollout.clone() });
     let (state, rest) = whole.split_once(", ").unwrap_or((&whole, ""));
     let rest = rest.split_once(", ").map_or("", |(_, rest)| rest);
     broken(&format!("{state}, {rest}"))
@@ -255,7 +257,8 @@ fn same(a: &RolloutView, b: &RolloutView) -> bool {
         && a.waits_until == b.waits_until
         && a.progress == b.progress
         && a.cause == b.cause
-        && a.advice == b.advice
+        && a.reason == b.reason
+        && a.data_loss == b.data_loss
         && a.warnings == b.warnings
         && a.slots_per_second == b.slots_per_second
 }
@@ -277,7 +280,7 @@ pub(super) fn action_line(action: &RolloutAction) -> String {
     let state = serde_json::to_value(action.state).ok();
     let state = state.as_ref().and_then(serde_json::Value::as_str).unwrap_or("?").to_owned();
     let attempts = if action.attempts > 1 { format!(", attempt {}", action.attempts) } else { String::new() };
-    let error = action.error.as_ref().map(|error| format!(": {}", escape(error))).unwrap_or_default();
+    let error = action.error.as_ref().map(|error| format!(": {}", escape(&error.message))).unwrap_or_default();
     format!("{} {what}: {state}{attempts}{error}", action.action.id.0)
 }
 
@@ -286,6 +289,11 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::domain::{Cause, CauseCode};
+
+    fn waiting() -> Cause {
+        Cause::new(CauseCode::ActionWaiting, "h:1 is unreachable")
+    }
 
     fn rollout(state: &str, done: u32) -> RolloutView {
         serde_json::from_value(json!({
@@ -308,7 +316,7 @@ mod tests {
         assert_eq!(after(20, &rollout("running", 1600)), Some(78_000));
         assert_eq!(after(21, &rollout("paused", 1600)), None);
         assert_eq!(after(100, &rollout("running", 1600)), None, "a pause is no pace");
-        let stands = RolloutView { cause: Some("h:1 does not answer".to_owned()), ..rollout("running", 1600) };
+        let stands = RolloutView { cause: Some((&waiting()).into()), ..rollout("running", 1600) };
         assert_eq!(after(105, &stands), None);
         assert_eq!(after(110, &rollout("running", 1600)), None);
         // 320 slots in 10 s, and 2176 are left: what came before counts no more.
@@ -322,8 +330,8 @@ mod tests {
     #[test]
     fn above_the_bar_stands_why_a_running_rollout_does_not_go_on() {
         let runs = rollout("running", 960);
-        let stuck = RolloutView { cause: Some("h:1 does not answer".to_owned()), ..runs.clone() };
-        let advised = RolloutView { advice: Some("start it".to_owned()), ..stuck.clone() };
+        let stuck = RolloutView { cause: Some((&waiting()).into()), ..runs.clone() };
+        let advised = RolloutView { cause: Some((&waiting().with_hint("start it")).into()), ..stuck.clone() };
         assert!(!is_news(None, &runs) && is_news(None, &stuck) && is_news(Some(&runs), &stuck));
         assert!(is_news(Some(&stuck), &advised) && !is_news(Some(&advised), &advised));
         assert!(!is_news(Some(&stuck), &runs) && is_news(Some(&runs), &rollout("paused", 960)));

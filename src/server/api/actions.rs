@@ -7,7 +7,7 @@ use utoipa::IntoParams;
 
 use super::{PlanPath, WriteHeaders};
 use crate::controller::{Caller, Op};
-use crate::domain::{ActionId, ClusterName, DriverKind, PlanId, Rejection};
+use crate::domain::{ActionId, Cause, CauseCode, ClusterName, DriverKind, PlanId, Rejection};
 use crate::server::error::ApiError;
 use crate::server::input::{Input, Json as Body, MaybeJson};
 use crate::server::query::At;
@@ -90,7 +90,7 @@ pub async fn fail_action(
     At(path): At<ActionPath>,
     input: Input<Body<FailedRequest>>,
 ) -> Result<Json<RolloutAnswer>, ApiError> {
-    let (caller, error) = (input.caller(None), input.body.0.error.as_str().to_owned());
+    let (caller, error) = (input.caller(None), Cause::new(CauseCode::MoverFailed, input.body.0.error.as_str()));
     let op = Op::Fail { cluster: path.cluster.clone(), plan: path.plan.clone(), action: path.action, error };
     app.acknowledge(&caller, path, op).await
 }

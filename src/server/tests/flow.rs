@@ -72,7 +72,8 @@ async fn a_plan_is_proposed_reviewed_and_carried_out_by_a_mover() {
             let failed =
                 server.as_role(Role::Mover, "POST", &format!("{step}/failed"), r#"{"error":"disk full"}"#).await;
             assert_eq!("failed", failed.json()["rollout"]["actions"][0]["state"]);
-            assert_eq!("disk full", failed.json()["rollout"]["actions"][0]["error"]);
+            let error = &failed.json()["rollout"]["actions"][0]["error"];
+            assert_eq!((&json!("mover-failed"), &json!("disk full")), (&error["code"], &error["message"]));
             let begun = server.as_role(Role::Mover, "POST", &format!("{step}/begin"), "").await;
             assert_eq!(200, begun.status, "{}", begun.json());
         }

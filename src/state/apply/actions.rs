@@ -8,10 +8,10 @@ use super::effect::{Way, arrive, depart, give_up};
 use super::fresh::refuse_state;
 use super::roles::hindrance;
 use super::rollout::{end_when_idle, running, running_mut};
-use super::{Context, Step, TEXT_MAX_BYTES, count, cut};
+use super::{Context, Step, TEXT_MAX_BYTES, count};
 use crate::domain::{
-    Action, ActionId, ActionProgress, ActionState, DriverKind, PlanId, Rejection, Role, Rollout, RolloutState, ShardId,
-    opens_at,
+    Action, ActionId, ActionProgress, ActionState, Cause, DriverKind, PlanId, Rejection, Role, Rollout, RolloutState,
+    ShardId, opens_at,
 };
 
 pub(super) fn begin(
@@ -144,7 +144,7 @@ pub(super) fn fail(
     context: &Context<'_>,
     id: &PlanId,
     action: ActionId,
-    error: &str,
+    error: &Cause,
 ) -> Result<Step, Rejection> {
     let (actions, _) = look_up(cluster, context, id, &[action], "fail")?;
     let action = &actions[0];
@@ -155,10 +155,10 @@ pub(super) fn fail(
         _ => return Err(refuse(action.id, "it is not in flight".to_owned())),
     };
     give_up(cluster, action, way);
-    update(cluster, context, id, action.id, state, |progress| progress.error = Some(cut(error, TEXT_MAX_BYTES)))?;
+    let error = error.truncated(TEXT_MAX_BYTES).for_action(action.id);
+    update(cluster, context, id, action.id, state, |progress| progress.error = Some(error.clone()))?;
     let what = if way == Way::Back { "could not be undone" } else { "failed" };
-    let summary =
-        format!("{} {what} ({}): {}", action.id, count(action.kind.touched(), "slot"), cut(error, TEXT_MAX_BYTES));
+    let summary = format!("{} {what} ({}): {}", action.id, count(action.kind.touched(), "slot"), error.message);
     Ok(end_when_idle(cluster, context, id, summary))
 }
 

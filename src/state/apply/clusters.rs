@@ -47,7 +47,6 @@ impl State {
             plans_proposed: 0,
             active: None,
             started: None,
-            ending: None,
             removed: Vec::new(),
         };
         invariants::assert_cluster(&cluster);

@@ -145,10 +145,15 @@ impl State {
             Op::Block { cluster, plan, cause } => {
                 self.on_cluster(cluster, |cluster| rollout::block(cluster, plan, cause))
             }
-            Op::Tell { cluster, plan, cause, warning } => self.on_cluster(cluster, |cluster| match warning {
-                Some(warning) => rollout::warn(cluster, plan, warning),
-                None => rollout::tell(cluster, plan, cause.as_deref()),
-            }),
+            Op::SetCause { cluster, plan, cause } => {
+                self.on_cluster(cluster, |cluster| rollout::set_cause(cluster, plan, cause.as_ref()))
+            }
+            Op::Warn { cluster, plan, warning } => {
+                self.on_cluster(cluster, |cluster| rollout::warn(cluster, plan, warning))
+            }
+            Op::ReportDataLoss { cluster, plan, report } => {
+                self.on_cluster(cluster, |cluster| rollout::report_data_loss(cluster, plan, report))
+            }
             Op::Complete { cluster, plan } => {
                 self.on_cluster(cluster, |cluster| rollout::complete(cluster, context, plan))
             }

@@ -36,7 +36,7 @@ pub(super) fn propose(
     let approved = check_policy(cluster, plan)?;
     if let Some(reverts) = &plan.reverts {
         let state = cluster.record(reverts)?.state;
-        if !matches!(state, PlanState::Succeeded | PlanState::Aborted) {
+        if !matches!(state, PlanState::Succeeded | PlanState::CompletedWithDataLoss | PlanState::Aborted) {
             return Err(refuse_state(reverts, state, "revert"));
         }
     }

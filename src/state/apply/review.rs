@@ -38,7 +38,7 @@ pub(super) fn approve(
         return refused("has approved it already");
     }
     if plan.author.name == *who && !plan.author_may_approve {
-        return refused("is its author");
+        return Err(Rejection::SelfApproval { plan: id.to_string(), author: who.to_string() });
     }
     check_fit(cluster, plan, context.now, "approve")?;
     let mut all_acks = record.acks.clone();

@@ -6,10 +6,10 @@ use super::super::{Cluster, Event, PlanRecord, SteerVerb};
 use super::fresh::{check_fit, refuse_state};
 use super::propose::check_policy;
 use super::review::plan_step;
-use super::{Context, Step, TEXT_MAX_BYTES, count, cut};
+use super::{Context, Step, TEXT_MAX_BYTES, count};
 use crate::domain::{
-    ActionState, DriverKind, PlanId, PlanState, PlanVerb, Rejection, Rollout, RolloutActions, RolloutState,
-    RolloutVerb, split_news, with_news,
+    ActionState, Cause, DataLossReport, DriverKind, PlanId, PlanState, PlanVerb, Rejection, Rollout, RolloutState,
+    RolloutVerb,
 };
 
 /// The warning that undoing a flip must acknowledge: the source may still hold what it cached before.
@@ -28,18 +28,7 @@ pub(super) fn start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
     }
     let record = cluster.record_mut(id)?;
     record.state = state;
-    record.rollout = Some(Rollout {
-        plan: id.clone(),
-        state: RolloutState::Running,
-        cause: None,
-        started_by: context.by.clone(),
-        started_at: context.now,
-        ended_at: None,
-        slots_per_second: None,
-        restored: false,
-        warnings: Vec::new(),
-        actions: RolloutActions::default(),
-    });
+    record.rollout = Some(Rollout::new(id.clone(), context.by.clone(), context.now));
     let body = &record.plan.body;
     let slots = body.actions.iter().map(|action| action.kind.touched()).sum();
     let summary = format!("rollout started: {}, {}", count(body.actions.len(), "action"), count(slots, "slot"));
@@ -70,14 +59,22 @@ pub(super) fn steer(
         let missing = vec![STALE_CACHE.to_owned()];
         return Err(Rejection::AcknowledgementMissing { plan: id.to_string(), missing });
     }
-    // One that was restored while it ended goes on with that, for the reason it had.
-    let resumed = verb == RolloutVerb::Resume;
-    let cause = if resumed { cluster.ending.take() } else { context.reason.map(str::to_owned) };
-    let ends = matches!(state, RolloutState::Aborting | RolloutState::RollingBack);
-    cluster.ending = cause.clone().filter(|_| ends);
+    let moves_slots = matches!(state, RolloutState::Running | RolloutState::RollingBack);
+    if let Some(ack) = rollout.data_loss.required_ack().filter(|ack| moves_slots && !acks.contains(ack)) {
+        return Err(Rejection::AcknowledgementMissing { plan: id.to_string(), missing: vec![ack] });
+    }
     let rollout = running_mut(cluster, id)?;
+    if moves_slots {
+        rollout.data_loss.acknowledged = rollout.data_loss.reports.len();
+    }
+    rollout.reason = match verb {
+        // A resumed abort or rollback keeps its original reason.
+        RolloutVerb::Resume => rollout.reason.take().filter(|_| state != RolloutState::Running),
+        _ => context.reason.map(str::to_owned),
+    };
     rollout.state = state;
-    rollout.cause = cause;
+    rollout.cause = None;
+    rollout.rollback_interrupted = false;
     rollout.restored = false;
     if state == RolloutState::Running {
         // Pending again: an action without an entry. What went wrong stands in the audit.
@@ -91,6 +88,9 @@ pub(super) fn steer(
 /// The state after an operator's verb. One that was restored while it ended goes on with that when it is resumed, or told to
 /// end in the same way.
 fn after(rollout: &Rollout, verb: RolloutVerb) -> Option<RolloutState> {
+    if rollout.rollback_interrupted && verb == RolloutVerb::Resume {
+        return Some(RolloutState::RollingBack);
+    }
     let goes_on = match rollout.state {
         RolloutState::Aborting => matches!(verb, RolloutVerb::Resume | RolloutVerb::Abort),
         RolloutState::RollingBack => matches!(verb, RolloutVerb::Resume | RolloutVerb::RollBack),
@@ -120,7 +120,7 @@ pub(super) fn throttle(cluster: &mut Cluster, id: &PlanId, pace: Option<u32>) ->
     Ok(rollout_step(cluster, id, summary))
 }
 
-pub(super) fn block(cluster: &mut Cluster, id: &PlanId, cause: &str) -> Result<Step, Rejection> {
+pub(super) fn block(cluster: &mut Cluster, id: &PlanId, cause: &Cause) -> Result<Step, Rejection> {
     let rollout = running(cluster, id, "block")?;
     // One that is ending goes on with that: only why it cannot is kept.
     let ends = matches!(rollout.state, RolloutState::Aborting | RolloutState::RollingBack);
@@ -128,38 +128,49 @@ pub(super) fn block(cluster: &mut Cluster, id: &PlanId, cause: &str) -> Result<S
     let state = state.ok_or_else(|| refuse_rollout(rollout, "block"))?;
     let rollout = running_mut(cluster, id)?;
     rollout.state = state;
-    rollout.cause = Some(cut(cause, TEXT_MAX_BYTES));
+    let cause = rollout.cause.insert(cause.truncated(TEXT_MAX_BYTES));
     let verb = if ends { "held up" } else { "blocked" };
-    let summary = format!("rollout {verb}: {}", cut(cause, TEXT_MAX_BYTES));
+    let summary = format!("rollout {verb}: {cause}");
     Ok(rollout_step(cluster, id, summary))
 }
 
-/// Keeps what a rollout waits for, or forgets it: it goes on either way, and one that is paused with what is in flight.
-pub(super) fn tell(cluster: &mut Cluster, id: &PlanId, cause: Option<&str>) -> Result<Step, Rejection> {
-    let rollout = running(cluster, id, "tell of")?;
-    let told = cut(cause.unwrap_or_default(), TEXT_MAX_BYTES);
-    let (who, cause) = match rollout.state {
-        RolloutState::Running => ("rollout", told.clone()),
-        // Why somebody paused it stays.
-        RolloutState::Paused => {
-            let (reason, _) = split_news(rollout.cause.as_deref().unwrap_or_default());
-            ("what is in flight", with_news(reason, &told))
-        }
-        // What held it up is over: it has its reason again.
-        RolloutState::Aborting | RolloutState::RollingBack if told.is_empty() => {
-            ("rollout", cluster.ending.clone().unwrap_or_default())
-        }
-        _ => return Err(refuse_rollout(rollout, "tell of")),
+/// Sets or clears what a rollout is waiting for. The cause of an abort or a rollback is set by [`block`].
+pub(super) fn set_cause(cluster: &mut Cluster, id: &PlanId, cause: Option<&Cause>) -> Result<Step, Rejection> {
+    let rollout = running(cluster, id, "update")?;
+    match rollout.state {
+        RolloutState::Running | RolloutState::Paused => {}
+        RolloutState::Aborting | RolloutState::RollingBack if cause.is_none() => {}
+        _ => return Err(refuse_rollout(rollout, "update")),
+    }
+    let cause = cause.map(|cause| cause.truncated(TEXT_MAX_BYTES));
+    let summary = match &cause {
+        Some(cause) => format!("rollout waiting: {cause}"),
+        None => "rollout no longer waiting".to_owned(),
     };
-    let summary = if told.is_empty() { format!("{who} goes on") } else { format!("{who} waits: {told}") };
-    running_mut(cluster, id)?.cause = Some(cause).filter(|cause| !cause.is_empty());
+    running_mut(cluster, id)?.cause = cause;
+    Ok(rollout_step(cluster, id, summary))
+}
+
+/// Records evidence of lost keys and blocks the rollout. An abort continues, because it begins no actions.
+///
+/// Repeating an unacknowledged report changes nothing. After an acknowledgement, the same report is new evidence.
+pub(super) fn report_data_loss(cluster: &mut Cluster, id: &PlanId, report: &DataLossReport) -> Result<Step, Rejection> {
+    let report = DataLossReport { slots: report.slots.clone(), evidence: report.evidence.truncated(TEXT_MAX_BYTES) };
+    if running(cluster, id, "report data loss")?.data_loss.unacknowledged().contains(&report) {
+        return Ok(Step::default());
+    }
+    let summary = format!("data loss in slots {}: {}", report.slots, report.evidence);
+    let rollout = running_mut(cluster, id)?;
+    rollout.data_loss.reports.push(report);
+    rollout.rollback_interrupted |= rollout.state == RolloutState::RollingBack;
+    rollout.state = rollout.state.after(RolloutVerb::ReportDataLoss).unwrap_or(rollout.state);
     Ok(rollout_step(cluster, id, summary))
 }
 
 /// Keeps what has gone wrong for good, in whatever state the rollout is. Once: the executor says it again where it did not hear that it
 /// was kept.
-pub(super) fn warn(cluster: &mut Cluster, id: &PlanId, warning: &str) -> Result<Step, Rejection> {
-    let warning = cut(warning, TEXT_MAX_BYTES);
+pub(super) fn warn(cluster: &mut Cluster, id: &PlanId, warning: &Cause) -> Result<Step, Rejection> {
+    let warning = warning.truncated(TEXT_MAX_BYTES);
     if running(cluster, id, "warn of")?.warnings.contains(&warning) {
         return Ok(Step::default());
     }
@@ -199,7 +210,11 @@ pub(super) fn complete(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId
         }
     }
     let summary = format!("rollout complete: {}", count(actions.len(), "action"));
-    finish_rollout(cluster, context, id, RolloutVerb::Succeed, PlanVerb::Succeed);
+    if rollout.data_loss.is_empty() {
+        finish_rollout(cluster, context, id, RolloutVerb::Succeed, PlanVerb::Succeed);
+    } else {
+        finish_rollout(cluster, context, id, RolloutVerb::CompleteWithDataLoss, PlanVerb::CompleteWithDataLoss);
+    }
     Ok(rollout_step(cluster, id, summary))
 }
 
@@ -228,14 +243,13 @@ fn end_of(rollout: &Rollout) -> Option<(RolloutVerb, PlanVerb, &'static str)> {
 }
 
 fn finish_rollout(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId, verb: RolloutVerb, plan_verb: PlanVerb) {
-    let why = cluster.ending.take();
     let record = cluster.record_mut(id).expect("looked up before");
     record.state = record.state.after(plan_verb).expect("its rollout runs");
     let rollout = record.rollout.as_mut().expect("its rollout runs");
     rollout.state = rollout.state.after(verb).expect("checked before");
     rollout.ended_at = Some(context.now);
     // What it waited for is over, also for somebody to look at it after a restore.
-    (rollout.restored, rollout.cause) = (false, why);
+    (rollout.restored, rollout.cause) = (false, None);
     cluster.active = None;
 }
 

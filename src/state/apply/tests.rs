@@ -6,8 +6,8 @@ use std::sync::Arc;
 use super::super::fixture::{command, create, id, import, plan};
 use super::super::{Applied, AuditHead, Change, Cluster, Command, Failover, Op, Place, State, SteerVerb};
 use crate::domain::{
-    ActionId, DriverKind, Epoch, Host, Node, NodeState, PlanState, Principal, Rejection, Rollout, RolloutState, Slot,
-    Weight,
+    ActionId, Cause, CauseCode, DriverKind, Epoch, Host, Node, NodeState, PlanState, Principal, Rejection, Rollout,
+    RolloutState, Slot, Weight,
 };
 
 struct Life {
@@ -34,8 +34,7 @@ impl Life {
     }
 
     fn accept(&mut self, op: Op) -> Applied {
-        let system =
-            matches!(op, Op::Complete { .. } | Op::Block { .. } | Op::Tell { .. } | Op::Observe { .. } | Op::Expire);
+        let system = op.permission().is_none();
         self.seconds += 1;
         let mut command = command(self.seconds, op);
         if system {
@@ -104,22 +103,19 @@ fn a_cluster_grows_by_a_shard_with_either_driver() {
 #[test]
 fn a_rollout_keeps_the_latest_warnings_each_once_and_its_cause_beside_them() {
     let mut life = Life::rolling();
-    let tell = |cause: Option<&str>, warning: Option<String>| Op::Tell {
-        cluster: id("main"),
-        plan: id("p-1"),
-        cause: cause.map(str::to_owned),
-        warning,
-    };
-    life.accept(tell(Some("it waits"), None));
+    let warning = |message: String| Cause::new(CauseCode::ActionWarning, message);
+    let warn = |message| Op::Warn { cluster: id("main"), plan: id("p-1"), warning: warning(message) };
+    let cause = Some(Cause::new(CauseCode::ActionWaiting, "waiting"));
+    life.accept(Op::SetCause { cluster: id("main"), plan: id("p-1"), cause: cause.clone() });
     for number in 0..20 {
-        let summary = life.accept(tell(None, Some(format!("loss {number}")))).audit.unwrap().summary;
+        let summary = life.accept(warn(format!("loss {number}"))).audit.unwrap().summary;
         assert_eq!(summary, format!("warning: loss {number}"));
     }
-    assert_eq!(life.accept(tell(None, Some("loss 19".to_owned()))).audit, None, "said again");
-    assert_eq!(life.rollout().warnings, (4..20).map(|number| format!("loss {number}")).collect::<Vec<_>>());
-    life.accept(tell(None, Some("é".repeat(1000))));
-    assert_eq!(life.rollout().warnings[15], "é".repeat(512));
-    assert_eq!(life.rollout().cause.as_deref(), Some("it waits"));
+    assert_eq!(life.accept(warn("loss 19".to_owned())).audit, None, "a duplicate is ignored");
+    assert_eq!(life.rollout().warnings, (4..20).map(|number| warning(format!("loss {number}"))).collect::<Vec<_>>());
+    life.accept(warn("é".repeat(1000)));
+    assert_eq!(life.rollout().warnings[15].message, "é".repeat(512));
+    assert_eq!(life.rollout().cause, cause);
 }
 
 #[test]
@@ -131,14 +127,16 @@ fn a_rollout_that_ends_keeps_why_whatever_holds_it_up() {
     let abort = Command { reason: Some("enough".to_owned()), ..command(life.seconds, abort) };
     life.chain = life.chain.verify(&life.state.apply(&abort).audit).unwrap();
 
-    let held_up = || Op::Block { cluster: id("main"), plan: id("p-1"), cause: "action a-1: b is away".to_owned() };
-    life.accept(held_up());
-    assert_eq!(life.rollout().cause.as_deref(), Some("action a-1: b is away"));
-    life.accept(Op::Tell { cluster: id("main"), plan: id("p-1"), cause: None, warning: None });
-    assert_eq!(life.rollout().cause.as_deref(), Some("enough"), "it goes on");
-    life.accept(held_up());
+    let cause = Cause::new(CauseCode::ActionWaiting, "b is unreachable").for_action(ActionId(1));
+    let block = || Op::Block { cluster: id("main"), plan: id("p-1"), cause: cause.clone() };
+    life.accept(block());
+    assert_eq!(life.rollout().cause.as_ref(), Some(&cause));
+    life.accept(Op::SetCause { cluster: id("main"), plan: id("p-1"), cause: None });
+    assert_eq!((life.rollout().reason.as_deref(), &life.rollout().cause), (Some("enough"), &None));
+    life.accept(block());
     life.accept(Op::Finish { cluster: id("main"), plan: id("p-1"), actions: vec![ActionId(1)], undone: None });
-    assert_eq!((life.rollout().state, life.rollout().cause.as_deref()), (RolloutState::Aborted, Some("enough")));
+    assert_eq!((life.rollout().state, life.rollout().reason.as_deref()), (RolloutState::Aborted, Some("enough")));
+    assert_eq!(life.rollout().cause, None);
 }
 
 #[test]

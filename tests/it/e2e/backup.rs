@@ -137,8 +137,8 @@ async fn a_rollout_that_was_restored_waits_with_all_that_it_had_in_flight() {
     new.ready().await;
     let found = rollout(&new, &plan).await;
     assert_eq!(found["state"], "paused");
-    assert!(found["cause"].as_str().unwrap().starts_with("restored from a snapshot"), "{found}");
-    assert!(found["advice"].as_str().unwrap().contains("rollout resume"), "{found}");
+    assert_eq!(found["cause"]["code"], "restored", "{found}");
+    assert!(found["cause"]["hint"].as_str().unwrap().contains("rollout resume"), "{found}");
     assert_ne!(found["progress"]["slots_in_flight"], 0);
     let held = topology(&new).await;
     // Twice the time after which a flip ends.

@@ -42,9 +42,9 @@ async fn a_slot_in_flight_that_a_third_node_got_is_shown_and_does_not_hold_an_ab
         (rollout["state"] == "blocked").then_some(rollout)
     })
     .await;
-    let cause = blocked["cause"].as_str().unwrap();
+    let cause = blocked["cause"]["message"].as_str().unwrap();
     assert!(cause.contains(&format!("slot {slot}: ")) && cause.contains(&format!("{blamed} owns it")), "{blocked}");
-    assert!(blocked["advice"].as_str().unwrap().starts_with(&back), "{blocked}");
+    assert!(blocked["cause"]["hint"].as_str().unwrap().starts_with(&back), "{blocked}");
     let shown = stage.member.cli_ok(&["rollout", "show"]);
     assert!(shown.contains(&format!("\n      do: {back}")), "{shown}");
 
@@ -55,9 +55,9 @@ async fn a_slot_in_flight_that_a_third_node_got_is_shown_and_does_not_hold_an_ab
     })
     .await;
     // What is done with a rollout that is under way is not told of one that has ended.
-    let advice = |of: &Value| of["advice"].as_str().unwrap_or_default().to_owned();
-    let mut all = ended["actions"].as_array().unwrap().iter().map(advice).chain([advice(&ended)]);
-    assert!(all.all(|advice| !advice.contains("rollout ")), "{ended}");
+    let errors = ended["actions"].as_array().unwrap().iter().map(|action| &action["error"]);
+    let mut hints = errors.chain([&ended["cause"]]).filter_map(|cause| cause["hint"].as_str());
+    assert!(hints.all(|hint| !hint.contains("rollout ")), "{ended}");
     assert_eq!(stage.cluster.open_slots(), Vec::<String>::new());
     // The table's word stands, and nothing was overwritten: a repair is reviewed like any plan.
     stage.until_drift(&["foreign-claim"]).await;
@@ -84,11 +84,11 @@ async fn a_rollout_says_what_it_waits_for_while_it_still_runs() {
     let address = stage.cluster.servers[0].address().to_string();
     let told = eventually("it says what it waits for", || async {
         let rollout = stage.member.get(&path).await.expect(200);
-        rollout["cause"].as_str().is_some_and(|cause| cause.contains(&address)).then_some(rollout)
+        rollout["cause"]["message"].as_str().is_some_and(|cause| cause.contains(&address)).then_some(rollout)
     })
     .await;
     assert_eq!(told["state"], "running", "{told}");
-    assert!(told["advice"].as_str().unwrap().starts_with("start it"), "{told}");
+    assert!(told["cause"]["hint"].as_str().unwrap().starts_with("start it"), "{told}");
     stage.cluster.servers[0].restart();
     eventually("it has gone on", || async {
         let rollout = stage.member.get(&path).await.expect(200);

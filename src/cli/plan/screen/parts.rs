@@ -386,7 +386,7 @@ pub fn next(plan: &PlanView, globals: &str) -> Vec<String> {
         PlanState::Superseded => {
             plan.superseded_by.iter().map(|other| format!("Next: slotkeeper{globals} plan show {other}")).collect()
         }
-        PlanState::Succeeded | PlanState::Aborted if can_be_undone(plan) => {
+        PlanState::Succeeded | PlanState::CompletedWithDataLoss | PlanState::Aborted if can_be_undone(plan) => {
             vec![format!("To undo: slotkeeper{globals} plan create --revert {id}")]
         }
         _ => Vec::new(),

@@ -1,0 +1,102 @@
+//! Periodically surveys the nodes of every cluster while this member is the leader.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep_until};
+use tracing::debug;
+
+use super::leadership::run_while_leader;
+use crate::controller::Controller;
+use crate::domain::ClusterName;
+
+/// Limits concurrent node queries across clusters, to bound memory use. A single cluster may exceed it.
+const CONCURRENT_NODES_MAX: usize = 1000;
+/// A survey older than this is only waiting for unresponsive nodes, and no longer counts against the limit.
+const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(2);
+/// Larger clusters are surveyed less often, because the total size of `CLUSTER NODES` replies grows quadratically.
+const NODES_PER_INTERVAL: u32 = 250;
+
+/// Monitors the nodes while this member is the leader, until `stop` becomes true or its sender is dropped.
+#[must_use = "the handle is awaited at shutdown"]
+pub fn observe(controller: Controller, interval: Duration, mut stop: watch::Receiver<bool>) -> JoinHandle<()> {
+    tokio::spawn(async move {
+        tokio::select! {
+            _ = stop.wait_for(|stop| *stop) => {}
+            () = run(controller, interval) => {}
+        }
+    })
+}
+
+async fn run(controller: Controller, interval: Duration) {
+    run_while_leader(
+        &controller,
+        |term| run_term(&controller, interval, term),
+        || controller.forget_observed(|_| false),
+    )
+    .await;
+}
+
+/// Surveys clusters concurrently, so that unresponsive nodes in one cluster do not delay the others.
+async fn run_term(controller: &Controller, interval: Duration, term: u64) {
+    let mut surveys = FuturesUnordered::new();
+    // The node count and start time of each running survey.
+    let mut in_flight = BTreeMap::<ClusterName, (usize, Instant)>::new();
+    let mut due = BTreeMap::<ClusterName, Instant>::new();
+    loop {
+        let now = Instant::now();
+        let clusters: BTreeMap<ClusterName, usize> =
+            controller.clusters().iter().map(|cluster| (cluster.name.clone(), cluster.nodes.len())).collect();
+        controller.forget_observed(|cluster| clusters.contains_key(cluster));
+        due.retain(|name, _| clusters.contains_key(name));
+        let mut waiting: Vec<(Instant, &ClusterName, usize)> = clusters
+            .iter()
+            .filter(|(name, _)| !in_flight.contains_key(*name))
+            .map(|(name, nodes)| (due.get(name).copied().unwrap_or(now), name, *nodes))
+            .collect();
+        waiting.sort();
+        for (_, name, nodes) in waiting.iter().take_while(|(at, ..)| *at <= now) {
+            let active_nodes =
+                in_flight.values().filter(|(_, since)| *since + UNRESPONSIVE_AFTER > now).map(|(nodes, _)| nodes);
+            let active_nodes: usize = active_nodes.sum();
+            if active_nodes > 0 && active_nodes + nodes > CONCURRENT_NODES_MAX {
+                break;
+            }
+            in_flight.insert((*name).clone(), (*nodes, now));
+            due.insert((*name).clone(), now + scaled_interval(interval, *nodes));
+            let name = (*name).clone();
+            surveys.push(async move {
+                if let Err(error) = controller.observe(term, &name).await {
+                    debug!(cluster = %name, %error, "could not commit the survey result; retrying with the next survey");
+                }
+                name
+            });
+        }
+        // A cluster that is already due starts when another survey finishes.
+        let next = due.values().copied().filter(|at| *at > now).min().unwrap_or(now + interval).min(now + interval);
+        tokio::select! {
+            Some(name) = surveys.next() => drop(in_flight.remove(&name)),
+            () = sleep_until(next) => {}
+        }
+    }
+}
+
+/// Returns the time between two surveys of a cluster with this many nodes.
+fn scaled_interval(interval: Duration, nodes: usize) -> Duration {
+    interval * u32::try_from(nodes).unwrap_or(u32::MAX).max(NODES_PER_INTERVAL) / NODES_PER_INTERVAL
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_clusters_are_surveyed_less_often() {
+        let intervals = [0, 6, 250, 1000].map(|nodes| scaled_interval(Duration::from_secs(1), nodes).as_secs());
+        assert_eq!(intervals, [1, 1, 1, 4]);
+    }
+}

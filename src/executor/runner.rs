@@ -1,0 +1,517 @@
+//! Runs one cluster's rollout during one leader term: performs the steps that the scheduler chooses.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{debug, error, info, warn};
+
+use super::Drivers;
+use super::in_flight::{CallResult, InFlightCalls, drive_calls_until};
+use super::scheduler::{ATTEMPTS_MAX, LocalProgress, Step, next_step, surveys_max};
+use crate::controller::{Caller, Cluster, ControlError, Controller, Op, PlanRecord, SteerVerb};
+use crate::domain::{
+    ActionId, ActionState, Cause, CauseCode, ClusterName, DataLossReport, PlanId, Rejection, Rollout, RolloutState,
+    SlotSet, split_advice,
+};
+use crate::driver::{Direction, Driver, DriverError, Job, Waits};
+
+/// Base and maximum of the exponential backoff after a failed commit.
+const RETRY_MS: u64 = 100;
+const RETRY_MS_MAX: u64 = 5_000;
+/// Consecutive failed commits after which a rejection blocks the rollout.
+const COMMIT_FAILURES_MAX: u32 = 8;
+/// Base of the backoff for the final verification. It is short because early disagreement is usually gossip delay.
+const VERIFY_RETRY_MS: u64 = 5;
+/// Verification retries before the rollout is blocked, about 25 s. A primary stays marked as failed for a while after
+/// it restarts.
+const VERIFICATIONS_MAX: u32 = 13;
+/// A fencing failure is reported once both thresholds are reached. Retries continue.
+const FENCE_REPORT_AFTER: Duration = Duration::from_secs(2);
+const FENCE_REPORT_ATTEMPTS: u32 = 3;
+const FENCE_RETRY_MS_MAX: u64 = 2_000;
+
+/// What to wait for before the next step.
+enum WaitFor {
+    Nothing,
+    /// A change of the cluster, with an optional timeout in milliseconds.
+    Change(Option<u64>),
+    /// A delay in milliseconds that changes of the cluster do not shorten.
+    Delay(u64),
+}
+
+/// Executes the active rollout of one cluster.
+pub struct RolloutRunner {
+    controller: Controller,
+    drivers: Arc<Drivers>,
+    cluster: ClusterName,
+    term: u64,
+    leading: watch::Receiver<Option<u64>>,
+    caller: Caller,
+    started: Instant,
+    commit_failures: u32,
+    verifications: u32,
+    /// The plan that is being executed.
+    plan: Option<PlanId>,
+    /// The plan and state for which `verifications` counts.
+    verifying: Option<(PlanId, RolloutState)>,
+    /// Wait reasons, warnings and data loss reports from the driver.
+    waits: Waits,
+    /// Whether the driver has fenced the leaders of earlier terms.
+    fenced: bool,
+    fence_attempts: u32,
+}
+
+impl RolloutRunner {
+    pub fn new(controller: Controller, drivers: Arc<Drivers>, cluster: ClusterName, term: u64) -> Self {
+        Self {
+            leading: controller.leading(),
+            controller,
+            drivers,
+            cluster,
+            term,
+            caller: Caller::system("executor"),
+            started: Instant::now(),
+            commit_failures: 0,
+            verifications: 0,
+            plan: None,
+            verifying: None,
+            waits: Waits::default(),
+            fenced: false,
+            fence_attempts: 0,
+        }
+    }
+
+    /// Runs until the cluster has no active rollout or the term ends.
+    pub async fn run(mut self) {
+        let mut applied = self.controller.applied();
+        let mut local = LocalProgress::new(0);
+        let mut calls = InFlightCalls::new();
+        loop {
+            applied.borrow_and_update();
+            let Ok(cluster) = self.controller.cluster(&self.cluster) else { return };
+            let Some(record) = cluster.active_plan() else { return };
+            if self.plan.as_ref() != Some(&record.plan.id) {
+                info!(cluster = %self.cluster, plan = %record.plan.id, term = self.term, "executing rollout");
+                self.plan = Some(record.plan.id.clone());
+                (local, calls) = (LocalProgress::new(self.now_ms()), InFlightCalls::new());
+                self.waits = Waits::default();
+            }
+            let Some(driver) = self.drivers.get(&cluster.driver).cloned() else {
+                return self.block_without_driver(&cluster, record).await;
+            };
+            if driver.is_ours() && !self.fenced && needs_fence(record) {
+                match driver.fence(&self.cluster, &cluster.topology(), &self.controller.lease(self.term)).await {
+                    Ok(()) => self.fenced = true,
+                    Err(error) => {
+                        self.handle_fence_error(record, &error).await;
+                        if !self.is_leader() {
+                            return;
+                        }
+                        continue;
+                    }
+                }
+            }
+            if let Some(rollout) = &record.rollout {
+                local.observe(rollout, self.now_ms(), self.controller.now());
+                if rollout.is_ending() {
+                    self.waits.end();
+                    // Adopt a cause set by fencing or by a former leader, so that the scheduler clears it. A cause
+                    // about rejected commits stays until a commit succeeds.
+                    if local.reported.is_none() && self.commit_failures == 0 {
+                        local.reported.clone_from(&rollout.cause);
+                    }
+                }
+            }
+            self.read_driver_reports(&mut local);
+            local.surveys_max = surveys_max(cluster.shards.len(), cluster.nodes.len());
+            let (now_ms, now) = (self.now_ms(), self.controller.now());
+            let step = next_step(record, cluster.driver, driver.is_ours(), &mut local, now_ms, now);
+            if !matches!(step, Step::Wait(_)) {
+                debug!(cluster = %self.cluster, ?step, "scheduled step");
+            }
+            let wait_for = match step {
+                Step::Execute(ids) => {
+                    self.execute(&ids, &cluster, record, &driver, &mut local, &calls);
+                    WaitFor::Nothing
+                }
+                Step::Wait(wait_ms) => WaitFor::Change(wait_ms),
+                step => {
+                    let committing = self.commit(step, &cluster, record, driver.as_ref(), &mut local);
+                    let (wait_for, results) = drive_calls_until(committing, &mut calls).await;
+                    for result in results {
+                        self.record_result(result, &mut local);
+                    }
+                    wait_for
+                }
+            };
+            if !self.is_leader() {
+                return;
+            }
+            let waits = self.waits.clone();
+            tokio::select! {
+                // Record finished calls before scheduling more work.
+                biased;
+                Some(result) = calls.next() => self.record_result(result, &mut local),
+                () = waits.changed() => {}
+                () = self.wait(wait_for, &cluster, &mut applied) => {}
+            }
+        }
+    }
+
+    /// Must run after results are recorded and before scheduling. The scheduler then never sees an action's result
+    /// without the reports that the action made.
+    fn read_driver_reports(&self, local: &mut LocalProgress) {
+        let convert = |code, (id, text): (ActionId, String)| driver_cause(code, &text).for_action(id);
+        local.waiting = self.waits.first().map(|report| convert(CauseCode::ActionWaiting, report));
+        local.warning = self.waits.pending_warning().map(|report| convert(CauseCode::ActionWarning, report));
+        local.data_loss = self.pending_data_loss();
+    }
+
+    fn pending_data_loss(&self) -> Option<DataLossReport> {
+        let (id, slots, text) = self.waits.pending_data_loss()?;
+        Some(DataLossReport { slots, evidence: driver_cause(CauseCode::DataLoss, &text).for_action(id) })
+    }
+
+    /// Waits as requested, ignoring changes to other clusters.
+    async fn wait(&self, wait_for: WaitFor, previous: &Arc<Cluster>, applied: &mut watch::Receiver<u64>) {
+        let wait_ms = match wait_for {
+            WaitFor::Nothing => return,
+            WaitFor::Delay(wait_ms) => return sleep(Duration::from_millis(wait_ms)).await,
+            WaitFor::Change(wait_ms) => wait_ms,
+        };
+        let changed = async {
+            while applied.changed().await.is_ok() {
+                if self.controller.cluster(&self.cluster).map_or(true, |now| !Arc::ptr_eq(&now, previous)) {
+                    break;
+                }
+            }
+        };
+        match wait_ms {
+            None => changed.await,
+            Some(wait_ms) => _ = timeout(Duration::from_millis(wait_ms), changed).await,
+        }
+    }
+
+    fn execute(
+        &self,
+        ids: &[ActionId],
+        cluster: &Cluster,
+        record: &PlanRecord,
+        driver: &Arc<dyn Driver>,
+        local: &mut LocalProgress,
+        calls: &InFlightCalls,
+    ) {
+        let topology = Arc::new(cluster.topology());
+        let acks = Arc::new(record.acknowledged());
+        let ending = is_ending(record);
+        for id in ids {
+            let direction = if is_reverting(record, *id) { Direction::Back } else { Direction::Forward };
+            let job = Job {
+                cluster: self.cluster.clone(),
+                plan: record.plan.id.clone(),
+                action: record.plan.body.action(*id).expect("the action is in the plan").clone(),
+                direction,
+                topology: Arc::clone(&topology),
+                came_from: record.rollout.as_ref().and_then(|rollout| rollout.actions.get(id)?.came_from.clone()),
+                failed_over: cluster.failed_over_under(record, *id),
+                limits: record.plan.limits.clone(),
+                acks: Arc::clone(&acks),
+                ending,
+                lease: self.controller.lease(self.term),
+                waits: self.waits.clone(),
+            };
+            local.undispatched.remove(id);
+            local.executing.insert(*id);
+            let (driver, id) = (Arc::clone(driver), *id);
+            calls.push(Box::pin(async move { (id, direction, driver.execute(&job).await) }));
+        }
+    }
+
+    fn record_result(&self, (id, direction, result): CallResult, local: &mut LocalProgress) {
+        local.executing.remove(&id);
+        local.incomplete.remove(&id);
+        self.waits.say(id, None);
+        let Err(error) = result else {
+            local.executed.insert(id, self.now_ms());
+            return;
+        };
+        let cause = |code| driver_cause(code, &error.to_string()).for_action(id);
+        let message = match &error {
+            DriverError::Retry(_) => {
+                local.retry_later(id, cause(CauseCode::ActionFailed), self.now_ms());
+                "action failed with a transient error"
+            }
+            DriverError::Pause(_) => {
+                local.block = Some(cause(CauseCode::ActionFailed));
+                local.failed.insert(id, cause(CauseCode::ActionFailed));
+                "action failed and needs an operator"
+            }
+            DriverError::Halt(_) => {
+                local.failed.insert(id, cause(CauseCode::ActionFailed));
+                "action failed"
+            }
+            DriverError::Open(_) => {
+                local.mark_incomplete(id, cause(CauseCode::ActionIncomplete), self.now_ms());
+                "action is incomplete; retrying"
+            }
+            DriverError::Abort(_) => {
+                local.abort = Some(cause(CauseCode::UnsafeToContinue));
+                local.failed.insert(id, cause(CauseCode::UnsafeToContinue));
+                "action failed; continuing the rollout is unsafe"
+            }
+        };
+        warn!(cluster = %self.cluster, action = %id, ?direction, %error, "{message}");
+    }
+
+    /// Commits a step in this term. `Step::Complete` verifies the nodes first.
+    async fn commit(
+        &mut self,
+        mut step: Step,
+        cluster: &Cluster,
+        record: &PlanRecord,
+        driver: &dyn Driver,
+        local: &mut LocalProgress,
+    ) -> WaitFor {
+        if step == Step::Complete {
+            match self.verify(cluster, record, driver).await {
+                Verification::Passed => {}
+                Verification::RetryAfter(delay_ms) => return WaitFor::Delay(delay_ms),
+                Verification::Failed(cause) if local.reported.as_ref() == Some(&cause) => {
+                    return WaitFor::Delay(RETRY_MS_MAX);
+                }
+                Verification::Failed(cause) => step = Step::Block(cause),
+            }
+        }
+        if !self.is_leader() {
+            return WaitFor::Nothing;
+        }
+        let result = self.submit(record, step.clone()).await;
+        // A commit that timed out may still be applied.
+        if let (Step::Begin(actions), Ok(()) | Err(ControlError::Timeout)) = (&step, &result) {
+            local.rate_limiter.take(slot_count(record, actions));
+            local.undispatched.extend(actions);
+        }
+        let Err(error) = result else {
+            self.commit_failures = 0;
+            self.after_commit(step, record, local);
+            return WaitFor::Nothing;
+        };
+        // The cluster has changed since planning. Defer this action so that the others can proceed.
+        if let (Step::Begin(_), ControlError::Rejected(Rejection::ActionRefused { action, why })) = (&step, &error)
+            && let Ok(id) = action.parse::<ActionId>()
+        {
+            warn!(cluster = %self.cluster, %action, %error, "action cannot begin; deferring it");
+            let cause = Cause::new(CauseCode::ActionRejected, why).with_hint("rollout abort, then plan create");
+            local.defer(id, cause.for_action(id), self.now_ms());
+            return WaitFor::Nothing;
+        }
+        self.handle_commit_error(&error, record).await
+    }
+
+    /// Updates the local progress after `step` was committed. `record` is the state before the commit.
+    fn after_commit(&self, step: Step, record: &PlanRecord, local: &mut LocalProgress) {
+        match step {
+            Step::Fail(id, cause) => {
+                local.rate_limiter.refund(slot_count(record, &[id]));
+                let was_attempted = !local.undispatched.remove(&id);
+                if was_attempted && is_reverting(record, id) {
+                    local.defer(id, cause, self.now_ms());
+                }
+            }
+            Step::Block(cause) => (local.block, local.reported) = (None, Some(cause)),
+            Step::SetCause(None) => (local.block, local.reported) = (None, None),
+            Step::Abort(_) => local.abort = None,
+            Step::Warn(_) => self.waits.keep(),
+            Step::ReportDataLoss(_) => self.waits.pop_data_loss(),
+            _ => {}
+        }
+    }
+
+    /// Checks that the nodes match the slot table or, after an abort or a rollback, that no slot is left open.
+    async fn verify(&mut self, cluster: &Cluster, record: &PlanRecord, driver: &dyn Driver) -> Verification {
+        let topology = cluster.topology();
+        let ending = is_ending(record);
+        let subject = record.rollout.as_ref().map(|rollout| (record.plan.id.clone(), rollout.state));
+        if self.verifying != subject {
+            (self.verifying, self.verifications) = (subject, 0);
+        }
+        let (result, retries_max, base_delay_ms) = if ending {
+            (driver.closed(&topology, &begun_slots(record)).await, ATTEMPTS_MAX, RETRY_MS)
+        } else {
+            (driver.verify(&topology).await, VERIFICATIONS_MAX, VERIFY_RETRY_MS)
+        };
+        let Err(error) = result else { return Verification::Passed };
+        if matches!(error, DriverError::Retry(_)) && self.verifications < retries_max {
+            self.verifications += 1;
+            warn!(cluster = %self.cluster, %error, "nodes do not match the slot table yet; retrying");
+            return Verification::RetryAfter((base_delay_ms << self.verifications).min(RETRY_MS_MAX));
+        }
+        self.verifications = 0;
+        let (code, context, hint_suffix) = if ending {
+            (CauseCode::SlotsOpen, "cannot end the rollout", "; the rollout then ends automatically")
+        } else {
+            (CauseCode::VerificationFailed, "final verification failed", ", then rollout resume")
+        };
+        let mut cause = driver_cause(code, &error.to_string()).context(context);
+        cause.hint.get_or_insert_with(|| "run cluster check and fix what it reports".to_owned()).push_str(hint_suffix);
+        Verification::Failed(cause)
+    }
+
+    /// Backs off after a failed commit. Repeated rejections mean that the scheduler and the state machine disagree, so
+    /// they block the rollout.
+    async fn handle_commit_error(&mut self, error: &ControlError, record: &PlanRecord) -> WaitFor {
+        self.commit_failures += 1;
+        warn!(cluster = %self.cluster, %error, failures = self.commit_failures, "could not commit a rollout step");
+        if self.commit_failures.is_multiple_of(COMMIT_FAILURES_MAX) && matches!(error, ControlError::Rejected(_)) {
+            let cause = Cause::new(CauseCode::CommitRejected, format!("the next rollout step was rejected: {error}"));
+            if let Err(error) = self.submit(record, Step::Block(cause)).await {
+                warn!(cluster = %self.cluster, %error, "could not block the rollout");
+            }
+        }
+        WaitFor::Delay((RETRY_MS << self.commit_failures.min(6)).min(RETRY_MS_MAX))
+    }
+
+    /// Backs off after a fencing failure, and reports the failure if it persists.
+    async fn handle_fence_error(&mut self, record: &PlanRecord, error: &DriverError) {
+        warn!(cluster = %self.cluster, %error, "could not fence former leaders; retrying");
+        self.fence_attempts += 1;
+        if self.fence_attempts >= FENCE_REPORT_ATTEMPTS
+            && self.started.elapsed() >= FENCE_REPORT_AFTER
+            && let Some(step) = fence_failure_step(record, error)
+        {
+            self.try_report(record, step).await;
+        }
+        sleep(Duration::from_millis((RETRY_MS << self.fence_attempts.min(6)).min(FENCE_RETRY_MS_MAX))).await;
+    }
+
+    async fn block_without_driver(&self, cluster: &Cluster, record: &PlanRecord) {
+        let message = format!("the {} driver is not available on the leader", cluster.driver.as_str());
+        self.try_report(record, Step::Block(Cause::new(CauseCode::DriverUnavailable, message))).await;
+        sleep(Duration::from_millis(RETRY_MS_MAX)).await;
+    }
+
+    /// Commits a cause. Errors are only logged, because callers report again while the condition lasts.
+    async fn try_report(&self, record: &PlanRecord, step: Step) {
+        if let Err(error) = self.submit(record, step).await {
+            debug!(cluster = %self.cluster, %error, "could not commit the rollout's cause");
+        }
+    }
+
+    /// Submits a step tagged with this term, so that the state machine rejects it after a new leader has taken over.
+    async fn submit(&self, record: &PlanRecord, step: Step) -> Result<(), ControlError> {
+        let (cluster, plan) = (self.cluster.clone(), record.plan.id.clone());
+        let mut caller = self.caller.clone();
+        let op = match step {
+            Step::Begin(actions) => Op::Begin { cluster, plan, actions },
+            Step::Finish(actions) => Op::Finish { cluster, plan, actions, undone: None },
+            Step::Fail(action, error) => Op::Fail { cluster, plan, action, error },
+            Step::Block(cause) => Op::Block { cluster, plan, cause },
+            Step::Abort(cause) => {
+                caller.reason = Some(cause.to_string());
+                Op::Steer { cluster, plan, verb: SteerVerb::Abort, acks: [].into() }
+            }
+            Step::SetCause(cause) => Op::SetCause { cluster, plan, cause },
+            Step::Warn(warning) => Op::Warn { cluster, plan, warning },
+            Step::ReportDataLoss(report) => Op::ReportDataLoss { cluster, plan, report },
+            Step::Complete => Op::Complete { cluster, plan },
+            Step::Execute(_) | Step::Wait(_) => unreachable!("this step is not a command"),
+        };
+        let op = Op::InTerm { term: self.term, what: Box::new(op) };
+        self.controller.submit_in(self.term, &caller, op).await.map(drop)
+    }
+
+    fn is_leader(&self) -> bool {
+        *self.leading.borrow() == Some(self.term)
+    }
+
+    /// Returns the milliseconds since this runner started, on a monotonic clock.
+    fn now_ms(&self) -> u64 {
+        u64::try_from(self.started.elapsed().as_millis()).expect("the uptime fits in 64 bits")
+    }
+}
+
+/// The term can end before a data loss report is committed, and the next leader may be unable to detect the loss again.
+/// Such reports are forwarded to the next leader.
+impl Drop for RolloutRunner {
+    fn drop(&mut self) {
+        let (Some(plan), Ok(runtime)) = (&self.plan, tokio::runtime::Handle::try_current()) else { return };
+        while let Some(report) = self.pending_data_loss() {
+            self.waits.pop_data_loss();
+            let op = Op::ReportDataLoss { cluster: self.cluster.clone(), plan: plan.clone(), report };
+            runtime.spawn(forward_report(self.controller.clone(), self.caller.clone(), op));
+        }
+    }
+}
+
+/// Submits a data loss report without a term, retrying until the state machine accepts or rejects it.
+async fn forward_report(controller: Controller, caller: Caller, op: Op) {
+    loop {
+        match controller.submit(&caller, op.clone()).await {
+            Ok(_) => return,
+            Err(ControlError::Unavailable(_) | ControlError::Timeout) => sleep(Duration::from_millis(RETRY_MS)).await,
+            Err(error) => return error!(%error, report = ?op, "could not record data loss after losing leadership"),
+        }
+    }
+}
+
+/// The result of checking the nodes before a rollout ends.
+enum Verification {
+    Passed,
+    /// The failure may be transient. Holds the delay in milliseconds.
+    RetryAfter(u64),
+    Failed(Cause),
+}
+
+/// Converts a driver's string, which may include a hint, to a cause.
+fn driver_cause(code: CauseCode, text: &str) -> Cause {
+    let (message, hint) = split_advice(text);
+    Cause { hint: hint.map(str::to_owned), ..Cause::new(code, message) }
+}
+
+/// Returns whether the rollout may still send commands that change the nodes.
+fn needs_fence(record: &PlanRecord) -> bool {
+    let Some(rollout) = record.rollout.as_ref().filter(|rollout| !rollout.restored) else { return false };
+    rollout.state != RolloutState::Aborting || rollout.in_flight().next().is_some()
+}
+
+/// Returns the step that reports a fencing failure, unless the failure is already reported.
+fn fence_failure_step(record: &PlanRecord, error: &DriverError) -> Option<Step> {
+    let rollout = record.rollout.as_ref()?;
+    if rollout.cause.as_ref().is_some_and(|cause| cause.code == CauseCode::FencingFailed) {
+        return None;
+    }
+    let cause = driver_cause(CauseCode::FencingFailed, &error.to_string()).context("cannot fence former leaders");
+    match rollout.state {
+        RolloutState::Running | RolloutState::Aborting | RolloutState::RollingBack => Some(Step::Block(cause)),
+        // Actions in flight affect clients even while the rollout is paused.
+        RolloutState::Paused => Some(Step::SetCause(Some(cause.for_action(rollout.in_flight().next()?)))),
+        _ => None,
+    }
+}
+
+/// Returns the slots of all actions that have begun. Repairs are excluded: their slots were open before the rollout.
+fn begun_slots(record: &PlanRecord) -> SlotSet {
+    let mut slots = SlotSet::new();
+    let begun = record.rollout.iter().flat_map(|rollout| rollout.actions.keys());
+    for action in begun.filter_map(|id| record.plan.body.action(*id)) {
+        for range in action.kind.ranges() {
+            slots.insert_range(*range);
+        }
+    }
+    slots
+}
+
+fn is_reverting(record: &PlanRecord, id: ActionId) -> bool {
+    record.rollout.as_ref().and_then(|rollout| rollout.state_of(id)) == Some(ActionState::Reverting)
+}
+
+fn slot_count(record: &PlanRecord, actions: &[ActionId]) -> usize {
+    actions.iter().filter_map(|id| record.plan.body.action(*id)).map(|action| action.kind.touched()).sum()
+}
+
+fn is_ending(record: &PlanRecord) -> bool {
+    record.rollout.as_ref().is_some_and(Rollout::is_ending)
+}

@@ -1,0 +1,102 @@
+//! Chooses the cause to report while a rollout is delayed or blocked.
+//!
+//! One cause is reported at a time and kept while it applies. Two alternating causes would be committed endlessly.
+
+use super::{LocalProgress, NextWakeup, Scheduler, Step};
+use crate::domain::{Action, ActionId, ActionKind, ActionState, Cause, CauseCode, RolloutState};
+
+/// Time after which an external mover is reported as slow. Its action continues.
+const SLOW_MOVER_MS: u64 = 30_000;
+
+impl Scheduler<'_> {
+    /// Reports what blocks the rollout or, if nothing does, what it is waiting for.
+    pub(super) fn report_obstacle(&self, local: &LocalProgress) -> Option<Step> {
+        let incomplete = local.incomplete.values().next();
+        let obstacle = match self.rollout.state {
+            RolloutState::Running => local.block.as_ref().or(incomplete),
+            RolloutState::Aborting => incomplete,
+            RolloutState::RollingBack => incomplete.or_else(|| local.deferred.values().next().map(|(_, cause)| cause)),
+            _ => None,
+        };
+        match obstacle {
+            Some(cause) if self.rollout.is_ending() && local.reported.as_ref() == Some(cause) => None,
+            Some(cause) => Some(Step::Block(cause.clone())),
+            None => self.report_wait(local),
+        }
+    }
+
+    /// Reports a waiting action once, and clears the cause when the wait is over.
+    fn report_wait(&self, local: &LocalProgress) -> Option<Step> {
+        match self.rollout.state {
+            RolloutState::Running | RolloutState::Paused => {
+                // Incomplete actions cannot block a paused rollout, but they still affect clients.
+                let mut candidates = local.waiting.iter().chain(local.incomplete.values());
+                match &self.rollout.cause {
+                    Some(current) if candidates.clone().any(|cause| cause.action == current.action) => None,
+                    Some(_) => Some(Step::SetCause(candidates.next().cloned())),
+                    None => candidates.next().map(|cause| Step::SetCause(Some(cause.clone()))),
+                }
+            }
+            RolloutState::Aborting | RolloutState::RollingBack => match (&local.waiting, &local.reported) {
+                (Some(cause), Some(reported)) if cause.action == reported.action => None,
+                (Some(cause), _) => Some(Step::Block(cause.clone())),
+                // Only the next verification can show that open slots were closed.
+                (None, Some(reported)) if reported.code != CauseCode::SlotsOpen => Some(Step::SetCause(None)),
+                (None, _) => None,
+            },
+            _ => None,
+        }
+    }
+
+    /// Reports the oldest action in flight once it exceeds [`SLOW_MOVER_MS`]. A crashed mover leaves no other sign.
+    pub(super) fn report_slow_mover(
+        &self,
+        local: &mut LocalProgress,
+        now_ms: u64,
+        wakeup: &mut NextWakeup,
+    ) -> Option<Step> {
+        let oldest =
+            self.rollout.in_flight().filter_map(|id| Some((local.in_flight_for(id, SLOW_MOVER_MS)?, id))).min();
+        local.waiting = None;
+        match oldest {
+            Some((slow_at_ms, id)) if slow_at_ms <= now_ms => local.waiting = Some(self.slow_mover_cause(id)),
+            Some((slow_at_ms, _)) => wakeup.at(slow_at_ms),
+            None => {}
+        }
+        self.report_wait(local)
+    }
+
+    fn slow_mover_cause(&self, id: ActionId) -> Cause {
+        let name = self.rollout.actions.get(&id).and_then(|progress| progress.by.as_ref());
+        let mover = name.map_or_else(|| "the mover".to_owned(), |name| format!("mover {name}"));
+        let message = format!("{mover} has not finished after {} s", SLOW_MOVER_MS / 1000);
+        let hint = format!("restart the mover, or have an admin fail the action: POST …/rollout/actions/{id}/failed");
+        Cause::new(CauseCode::MoverSlow, message).for_action(id).with_hint(hint)
+    }
+
+    /// Builds the cause for a rollout that is blocked by failed actions, from the first of them.
+    pub(super) fn failure_cause(&self, first: &Action) -> Cause {
+        let error = self.rollout.actions[&first.id].error.clone();
+        let error = error.unwrap_or_else(|| Cause::new(CauseCode::ActionFailed, "unknown error"));
+        let count = self.rollout.in_state(&[ActionState::Failed]).count();
+        let others = if count > 1 { format!(" (first of {count} failed actions)") } else { String::new() };
+        let cause = error.for_action(first.id).context(format!("{} failed{others}", describe(&first.kind)));
+        if self.has_live_nodes {
+            cause.or_hint("rollout resume to retry, or rollout abort to stop here")
+        } else {
+            cause
+        }
+    }
+}
+
+fn describe(kind: &ActionKind) -> String {
+    match (kind.source(), kind.target()) {
+        (Some(from), Some(to)) => format!("move {from} -> {to}"),
+        (None, Some(to)) => format!("assignment to {to}"),
+        _ => match kind {
+            ActionKind::Promote { shard, to, .. } => format!("promotion of {to} in {shard}"),
+            ActionKind::SetReplicaOf { node, shard } => format!("making {node} a replica of {shard}"),
+            _ => "repair".to_owned(),
+        },
+    }
+}

@@ -1,0 +1,123 @@
+//! Concurrency limits and ordering constraints that decide whether another action may begin.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Scheduler;
+use super::roles::RoleOrder;
+use crate::domain::{Action, ActionKind, ActionState, Limits, ShardId};
+
+/// Maximum concurrent actions that query every primary.
+pub(super) const SURVEYS_MAX: usize = 64;
+/// Approximate memory budget of those actions, in `CLUSTER NODES` lines. Each primary returns one line per node.
+const LINES_MAX: usize = 2_000_000;
+
+/// Returns how many actions that query every primary may be in flight in a cluster of this size.
+pub fn surveys_max(primaries: usize, nodes: usize) -> usize {
+    (LINES_MAX / (primaries * nodes).max(1)).clamp(1, SURVEYS_MAX)
+}
+
+/// Returns whether the action queries every primary, to find a slot's owner or to confirm a failover.
+const fn needs_survey(kind: &ActionKind) -> bool {
+    matches!(kind, ActionKind::RepairSlot { .. } | ActionKind::AssignSlots { .. } | ActionKind::Promote { .. })
+}
+
+/// Counts the actions in flight per shard and tracks the dependencies between actions.
+pub(super) struct ConcurrencyLimits<'a> {
+    limits: &'a Limits,
+    has_live_nodes: bool,
+    outgoing: BTreeMap<&'a ShardId, u32>,
+    incoming: BTreeMap<&'a ShardId, u32>,
+    /// The number of actions in flight that query every primary.
+    surveying: usize,
+    surveys_max: usize,
+    /// Shards whose moves must wait for a promotion.
+    promoting: BTreeSet<&'a ShardId>,
+    /// Shards whose moves must be reverted before their promotion is.
+    moved: BTreeSet<&'a ShardId>,
+    roles: RoleOrder<'a>,
+}
+
+impl<'a> ConcurrencyLimits<'a> {
+    pub(super) fn of(scheduler: &Scheduler<'a>) -> Self {
+        let (outgoing, incoming) = (BTreeMap::new(), BTreeMap::new());
+        let (promoting, moved) = (BTreeSet::new(), BTreeSet::new());
+        // Most plans only move slots. Skip the dependency scan over their thousands of actions.
+        let roles_change = scheduler.body.actions.iter().any(|action| !action.kind.nodes().is_empty());
+        let roles = if roles_change { RoleOrder::of(scheduler.body, scheduler.rollout) } else { RoleOrder::default() };
+        let mut usage = Self {
+            limits: scheduler.limits,
+            has_live_nodes: scheduler.has_live_nodes,
+            outgoing,
+            incoming,
+            surveying: 0,
+            surveys_max: scheduler.surveys_max,
+            promoting,
+            moved,
+            roles,
+        };
+        for id in scheduler.rollout.in_flight() {
+            let kind = &scheduler.body.action(id).expect("the action is in the plan").kind;
+            usage.occupy(kind, scheduler.rollout.state_of(id) == Some(ActionState::Reverting));
+        }
+        for action in scheduler.body.actions.iter().filter(|_| roles_change) {
+            match (&action.kind, scheduler.rollout.state_of(action.id)) {
+                (ActionKind::Promote { shard, .. }, None | Some(ActionState::Begun | ActionState::Failed)) => {
+                    usage.promoting.insert(shard);
+                }
+                (ActionKind::Promote { .. }, _) => {}
+                (kind, Some(ActionState::Begun | ActionState::Done | ActionState::Reverting)) => {
+                    usage.moved.extend(kind.source().into_iter().chain(kind.target()));
+                }
+                _ => {}
+            }
+        }
+        usage
+    }
+
+    fn occupy(&mut self, kind: &'a ActionKind, reverting: bool) {
+        self.surveying += usize::from(needs_survey(kind));
+        let (from, to) = if reverting { (kind.target(), kind.source()) } else { (kind.source(), kind.target()) };
+        if let Some(from) = from {
+            *self.outgoing.entry(from).or_default() += 1;
+        }
+        if let Some(to) = to {
+            *self.incoming.entry(to).or_default() += 1;
+        }
+    }
+
+    /// Returns whether the action may begin, and counts it as in flight if so.
+    pub(super) fn admit(&mut self, action: &'a Action, reverting: bool) -> bool {
+        let kind = &action.kind;
+        if self.roles.must_wait(kind, reverting) {
+            return false;
+        }
+        if self.has_live_nodes && needs_survey(kind) && self.surveying >= self.surveys_max {
+            return false;
+        }
+        if let ActionKind::Promote { shard, .. } = kind {
+            let allowed = !(reverting && self.moved.contains(shard));
+            self.surveying += usize::from(allowed);
+            return allowed;
+        }
+        let (from, to) = if reverting { (kind.target(), kind.source()) } else { (kind.source(), kind.target()) };
+        let must_wait = |shard: &ShardId| !reverting && self.promoting.contains(shard);
+        let full = |counts: &BTreeMap<&ShardId, u32>, shard: Option<&ShardId>, max: u32| {
+            shard.is_some_and(|shard| counts.get(shard).is_some_and(|count| *count >= max))
+        };
+        // A server must not export and import at the same time. Each import bumps its config epoch, which renews its
+        // claim on the slots that it is exporting.
+        let opposite_direction = self.has_live_nodes
+            && (from.is_some_and(|from| self.incoming.contains_key(from))
+                || to.is_some_and(|to| self.outgoing.contains_key(to)));
+        if opposite_direction
+            || from.is_some_and(must_wait)
+            || to.is_some_and(must_wait)
+            || full(&self.outgoing, from, self.limits.moves_per_source)
+            || full(&self.incoming, to, self.limits.moves_per_target)
+        {
+            return false;
+        }
+        self.occupy(kind, reverting);
+        true
+    }
+}

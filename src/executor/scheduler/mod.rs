@@ -1,0 +1,280 @@
+//! Chooses the next step of a rollout from the replicated record and the leader's local progress. Performs no I/O.
+
+mod causes;
+mod limits;
+mod progress;
+mod roles;
+#[cfg(test)]
+mod tests;
+
+use self::limits::ConcurrencyLimits;
+pub use self::limits::surveys_max;
+pub use self::progress::{ATTEMPTS_MAX, LocalProgress};
+use crate::controller::PlanRecord;
+use crate::domain::{
+    Action, ActionId, ActionKind, ActionState, Cause, CauseCode, DataLossReport, DriverKind, Instant, Limits, PlanBody,
+    Rollout, RolloutState, RolloutVerb, opens_at,
+};
+
+/// Maximum slots per Raft entry, unless a single action has more.
+const BATCH_SLOTS_MAX: usize = 64;
+/// Maximum sleep while waiting for a time window, because the wall clock may be adjusted.
+const WINDOW_POLL_MS: u64 = 30_000;
+
+/// What the runner should do next.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Call the driver for these actions.
+    Execute(Vec<ActionId>),
+    /// Commit the intent to execute these actions.
+    Begin(Vec<ActionId>),
+    /// Commit that these actions succeeded.
+    Finish(Vec<ActionId>),
+    /// Commit that this action failed.
+    Fail(ActionId, Cause),
+    /// Block the rollout. During an abort or a rollback, this only sets the cause.
+    Block(Cause),
+    /// Set or clear what the rollout is waiting for.
+    SetCause(Option<Cause>),
+    /// Commit a warning.
+    Warn(Cause),
+    /// Commit evidence of lost keys, which blocks the rollout.
+    ReportDataLoss(DataLossReport),
+    /// Abort the rollout.
+    Abort(Cause),
+    /// Verify the nodes, then end the rollout.
+    Complete,
+    /// Wait for a change, with an optional timeout in milliseconds.
+    Wait(Option<u64>),
+}
+
+/// Returns the next step of the plan's rollout.
+///
+/// `executor_driven` is false if external movers begin and finish the actions. `now_ms` is the monotonic clock, and
+/// `now` is the wall clock for the plan's time windows.
+pub fn next_step(
+    record: &PlanRecord,
+    driver: DriverKind,
+    executor_driven: bool,
+    local: &mut LocalProgress,
+    now_ms: u64,
+    now: Instant,
+) -> Step {
+    // A restored record may be days old. Leaving its actions in flight is safe, since an open slot serves every key.
+    let Some(rollout) = record.rollout.as_ref().filter(|rollout| !rollout.state.is_final() && !rollout.restored) else {
+        return Step::Wait(None);
+    };
+    // Reports come first. No leader runs an action again after its outcome is committed, so they could be lost.
+    if let Some(report) = &local.data_loss {
+        return Step::ReportDataLoss(report.clone());
+    }
+    if let Some(warning) = &local.warning {
+        return Step::Warn(warning.clone());
+    }
+    let (body, limits, surveys_max) = (&record.plan.body, &record.plan.limits, local.surveys_max);
+    let scheduler = Scheduler { body, limits, rollout, has_live_nodes: driver.asks_nodes(), surveys_max };
+    let running = rollout.state == RolloutState::Running;
+    let mut wakeup = NextWakeup(None);
+    if executor_driven {
+        let step = scheduler
+            .handle_failures(local)
+            .or_else(|| scheduler.advance_in_flight(driver, local, now_ms, &mut wakeup))
+            .or_else(|| scheduler.report_obstacle(local));
+        if let Some(step) = step {
+            return step;
+        }
+        if let Some(opens) = opens_at(&limits.windows, now).filter(|_| running && scheduler.has_pending()) {
+            wakeup.at(now_ms + opens.since_ms(now).min(WINDOW_POLL_MS));
+        } else if let Some(step) = scheduler.begin(local, now_ms, &mut wakeup) {
+            return step;
+        }
+    } else if let Some(step) = scheduler.report_slow_mover(local, now_ms, &mut wakeup) {
+        return step;
+    }
+    if rollout.in_flight().next().is_none() {
+        if running && let Some(step) = scheduler.complete_or_block(local, executor_driven, wakeup.0.is_some()) {
+            return step;
+        }
+        if executor_driven && scheduler.has_live_nodes && scheduler.can_end() {
+            return Step::Complete;
+        }
+    }
+    Step::Wait(wakeup.0.map(|at| at.saturating_sub(now_ms)))
+}
+
+/// The earliest time at which a timer expires.
+struct NextWakeup(Option<u64>);
+
+impl NextWakeup {
+    fn at(&mut self, ms: u64) {
+        self.0 = Some(self.0.map_or(ms, |wakeup| wakeup.min(ms)));
+    }
+}
+
+struct Scheduler<'a> {
+    body: &'a PlanBody,
+    limits: &'a Limits,
+    rollout: &'a Rollout,
+    /// Whether the driver controls real servers.
+    has_live_nodes: bool,
+    surveys_max: usize,
+}
+
+impl Scheduler<'_> {
+    /// Commits failed actions and the driver's request to abort.
+    fn handle_failures(&self, local: &LocalProgress) -> Option<Step> {
+        if let Some((id, cause)) = local.failed.first_key_value() {
+            return Some(Step::Fail(*id, cause.clone()));
+        }
+        // After data loss, only an operator may change the rollout's state. Actions whose intent was being committed
+        // when the loss was reported are cancelled before they reach the driver.
+        if !self.rollout.data_loss.unacknowledged().is_empty() {
+            let id = self.rollout.in_flight().find(|id| local.undispatched.contains(id))?;
+            let cause = Cause::new(CauseCode::ActionFailed, "not started because another action reported data loss");
+            return Some(Step::Fail(id, cause));
+        }
+        local.abort.clone().filter(|_| self.rollout.state.after(RolloutVerb::Abort).is_some()).map(Step::Abort)
+    }
+
+    /// Calls the driver for actions in flight, or commits their success.
+    fn advance_in_flight(
+        &self,
+        driver: DriverKind,
+        local: &LocalProgress,
+        now_ms: u64,
+        wakeup: &mut NextWakeup,
+    ) -> Option<Step> {
+        let overlap_ms = if driver == DriverKind::Flip { self.limits.overlap_ms } else { 0 };
+        let (mut execute, mut finish) = (Vec::new(), Vec::new());
+        for id in self.rollout.in_flight() {
+            if local.executing.contains(&id) {
+                continue;
+            }
+            if local.executed.contains_key(&id) {
+                let overlap_end_ms = local.in_flight_for(id, overlap_ms).unwrap_or(now_ms);
+                if overlap_end_ms <= now_ms { finish.push(id) } else { wakeup.at(overlap_end_ms) }
+            } else if let Some(retry) = local.retries.get(&id).filter(|retry| retry.not_before_ms > now_ms) {
+                wakeup.at(retry.not_before_ms);
+            } else {
+                execute.push(id);
+            }
+        }
+        if !execute.is_empty() {
+            return Some(Step::Execute(execute));
+        }
+        (!finish.is_empty()).then(|| Step::Finish(self.batch(finish)))
+    }
+
+    /// Chooses the actions to begin, in wave order, or in reverse during a rollback.
+    ///
+    /// An action may overtake one that is waiting for a concurrency limit, but not one that is rate limited.
+    fn begin(&self, local: &mut LocalProgress, now_ms: u64, wakeup: &mut NextWakeup) -> Option<Step> {
+        let order: &mut dyn Iterator<Item = &ActionId> = match self.rollout.state {
+            RolloutState::Running => &mut self.body.waves.iter().flatten(),
+            RolloutState::RollingBack => &mut self.body.waves.iter().rev().flat_map(|wave| wave.iter().rev()),
+            _ => return None,
+        };
+        let eligible_state = if self.rollout.state == RolloutState::Running { None } else { Some(ActionState::Done) };
+        let per_second = self.per_second();
+        let mut limits = ConcurrencyLimits::of(self);
+        let (mut chosen, mut slots, mut filled) = (Vec::new(), 0, false);
+        for id in order {
+            if self.rollout.state_of(*id) != eligible_state {
+                continue;
+            }
+            let action = self.action(*id);
+            let size = action.kind.touched();
+            if !chosen.is_empty() && slots + size > BATCH_SLOTS_MAX {
+                break;
+            }
+            let reverting = eligible_state.is_some();
+            let deferred = local.deferred.get(id).map(|(deferred, _)| deferred);
+            // The previous owner of assigned slots is gone, so retrying this revert can never succeed.
+            if reverting
+                && self.has_live_nodes
+                && deferred.is_some()
+                && matches!(action.kind, ActionKind::AssignSlots { .. })
+            {
+                continue;
+            }
+            if let Some(deferred) = deferred.filter(|deferred| deferred.not_before_ms > now_ms) {
+                // A rollback retries forever. Otherwise the rollout blocks once no other timer is pending.
+                if reverting || deferred.attempts < ATTEMPTS_MAX {
+                    wakeup.at(deferred.not_before_ms);
+                }
+                continue;
+            }
+            if !limits.admit(action, reverting) {
+                continue;
+            }
+            if !filled {
+                local.rate_limiter.fill(now_ms, per_second, size);
+                filled = true;
+            }
+            if local.rate_limiter.allowance(per_second) < (slots + size) as u64 {
+                if chosen.is_empty() {
+                    wakeup.at(now_ms + local.rate_limiter.wait_ms(per_second, size).max(1));
+                }
+                break;
+            }
+            chosen.push(*id);
+            slots += size;
+        }
+        (!chosen.is_empty()).then_some(Step::Begin(chosen))
+    }
+
+    /// Decides the outcome of a running rollout that has no action in flight and none that can begin now.
+    fn complete_or_block(&self, local: &LocalProgress, executor_driven: bool, timer_pending: bool) -> Option<Step> {
+        if let Some((_, cause)) = local.deferred.values().next().filter(|_| !timer_pending) {
+            return Some(Step::Block(cause.clone().context("cannot begin")));
+        }
+        let (mut failed, mut pending) = (None, false);
+        for action in &self.body.actions {
+            match self.rollout.state_of(action.id) {
+                Some(ActionState::Done) => {}
+                Some(ActionState::Failed) => failed = failed.or(Some(action)),
+                _ => pending = true,
+            }
+        }
+        // Pending actions can still proceed, unless they depend on a failed action such as a promotion.
+        if pending && (!executor_driven || timer_pending || failed.is_none()) {
+            return None;
+        }
+        Some(failed.map_or(Step::Complete, |action| Step::Block(self.failure_cause(action))))
+    }
+
+    /// Returns whether an abort or a rollback has no more actions to begin.
+    fn can_end(&self) -> bool {
+        match self.rollout.state {
+            RolloutState::Aborting => true,
+            RolloutState::RollingBack => self.rollout.in_state(&[ActionState::Done]).next().is_none(),
+            _ => false,
+        }
+    }
+
+    fn has_pending(&self) -> bool {
+        self.body.actions.iter().any(|action| self.rollout.state_of(action.id).is_none())
+    }
+
+    fn per_second(&self) -> Option<u32> {
+        match (self.limits.slots_per_second, self.rollout.slots_per_second) {
+            (Some(plan), Some(throttle)) => Some(plan.min(throttle)),
+            (plan, throttle) => plan.or(throttle),
+        }
+    }
+
+    /// Returns the longest prefix of `ids` that fits in one Raft entry.
+    fn batch(&self, ids: Vec<ActionId>) -> Vec<ActionId> {
+        let mut slots = 0;
+        let fits = |id: &ActionId| {
+            let before = slots;
+            slots += self.action(*id).kind.touched();
+            before == 0 || slots <= BATCH_SLOTS_MAX
+        };
+        ids.into_iter().take_while(fits).collect()
+    }
+
+    fn action(&self, id: ActionId) -> &Action {
+        self.body.action(id).expect("the action is in the plan")
+    }
+}

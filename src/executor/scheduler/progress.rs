@@ -1,0 +1,172 @@
+//! Leader-local progress of a rollout: driver results, retry timers and reports that are not committed yet.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::limits;
+use crate::domain::{ActionId, ActionState, Cause, DataLossReport, Instant, Rollout, RolloutState};
+use crate::executor::rate_limit::SlotRateLimiter;
+
+/// Attempts after which a transient error fails the action.
+pub const ATTEMPTS_MAX: u32 = 5;
+/// Base of the exponential backoff after a transient error.
+const RETRY_MS: u64 = 250;
+/// Base and maximum of the exponential backoff for deferred actions.
+const DEFER_MS: u64 = 1_000;
+const DEFER_MS_MAX: u64 = 30_000;
+/// Maximum backoff for incomplete actions. It is short because open slots affect clients, and retries are not audited.
+const INCOMPLETE_MS_MAX: u64 = 5_000;
+/// Average time between retries across all actions that keep failing to revert. Each retry adds two records to the
+/// audit log, which has a limited size.
+const DEFER_SPACING_MS: u64 = 10_000;
+
+/// The part of a rollout's progress that is not replicated. Times are milliseconds on a monotonic clock.
+#[derive(Debug)]
+pub struct LocalProgress {
+    pub rate_limiter: SlotRateLimiter,
+    /// Actions that this leader has begun but not yet passed to the driver.
+    pub undispatched: BTreeSet<ActionId>,
+    /// Actions with a pending driver call.
+    pub executing: BTreeSet<ActionId>,
+    /// Actions whose success is not committed yet, with the time they finished.
+    pub executed: BTreeMap<ActionId, u64>,
+    /// Actions in flight that are waiting for another driver call.
+    pub retries: BTreeMap<ActionId, Backoff>,
+    /// Actions whose failure is not committed yet.
+    pub failed: BTreeMap<ActionId, Cause>,
+    /// Actions that could not begin or could not be reverted, and will be begun again later.
+    pub deferred: BTreeMap<ActionId, (Backoff, Cause)>,
+    /// Actions that the driver left partly applied.
+    pub incomplete: BTreeMap<ActionId, Cause>,
+    /// The driver's request to block the rollout.
+    pub block: Option<Cause>,
+    /// The driver's request to abort the rollout.
+    pub abort: Option<Cause>,
+    /// The last blocking cause that was committed in the current rollout state.
+    pub reported: Option<Cause>,
+    /// What an action in flight is waiting for.
+    pub waiting: Option<Cause>,
+    /// The oldest uncommitted warning.
+    pub warning: Option<Cause>,
+    /// The oldest uncommitted data loss report.
+    pub data_loss: Option<DataLossReport>,
+    /// The limit on concurrent actions that query every primary.
+    pub surveys_max: usize,
+    last_state: Option<RolloutState>,
+    /// The start of each action in flight, on the wall clock and on the monotonic clock. The latter is negative if the
+    /// action began before this leader took over.
+    since_ms: BTreeMap<ActionId, (Instant, i64)>,
+}
+
+/// The number of failed attempts at an action, and the earliest time for the next one.
+#[derive(Clone, Debug)]
+pub struct Backoff {
+    pub attempts: u32,
+    pub not_before_ms: u64,
+}
+
+impl LocalProgress {
+    pub const fn new(now_ms: u64) -> Self {
+        Self {
+            rate_limiter: SlotRateLimiter::new(now_ms),
+            executing: BTreeSet::new(),
+            executed: BTreeMap::new(),
+            retries: BTreeMap::new(),
+            failed: BTreeMap::new(),
+            deferred: BTreeMap::new(),
+            undispatched: BTreeSet::new(),
+            data_loss: None,
+            block: None,
+            incomplete: BTreeMap::new(),
+            reported: None,
+            waiting: None,
+            warning: None,
+            last_state: None,
+            abort: None,
+            surveys_max: limits::SURVEYS_MAX,
+            since_ms: BTreeMap::new(),
+        }
+    }
+
+    /// Reconciles with the replicated record. The wall clock `now` is only used for the age of newly observed actions.
+    pub fn observe(&mut self, rollout: &Rollout, now_ms: u64, now: Instant) {
+        let in_flight: BTreeMap<ActionId, Instant> =
+            rollout.in_flight().map(|id| (id, rollout.actions[&id].since)).collect();
+        self.since_ms.retain(|id, (since, _)| in_flight.get(id) == Some(since));
+        self.executed.retain(|id, _| in_flight.contains_key(id));
+        self.retries.retain(|id, _| in_flight.contains_key(id));
+        self.failed.retain(|id, _| in_flight.contains_key(id));
+        self.incomplete.retain(|id, _| in_flight.contains_key(id));
+        let forward = rollout.state == RolloutState::Running;
+        if self.deferred.keys().any(|id| rollout.state_of(*id) == Some(ActionState::Reverted)) {
+            // One deferred action was reverted, so the obstacle may be gone for the others too.
+            for (retry, _) in self.deferred.values_mut() {
+                retry.not_before_ms = retry.not_before_ms.min(now_ms);
+            }
+        }
+        self.deferred.retain(|id, _| match rollout.state_of(*id) {
+            None => forward,
+            // Keep the entry during a retry, so that the reported cause stays the same.
+            Some(state) => !forward && matches!(state, ActionState::Done | ActionState::Reverting),
+        });
+        let state_changed = self.last_state.replace(rollout.state) != Some(rollout.state);
+        if state_changed {
+            // A state change clears the cause, so it must be reported again if it still applies.
+            self.reported = None;
+        }
+        // The driver's request to abort must not interrupt a rollback.
+        if rollout.is_ending() {
+            self.abort = None;
+        }
+        // The operator has resumed the rollout, so earlier obstacles no longer count.
+        if state_changed && rollout.state == RolloutState::Running {
+            self.block = None;
+            self.deferred.clear();
+        }
+        // Retry incomplete actions immediately after a resume, an abort or a rollback.
+        if state_changed && !matches!(rollout.state, RolloutState::Paused | RolloutState::Blocked) {
+            for id in std::mem::take(&mut self.incomplete).into_keys() {
+                self.retries.remove(&id);
+            }
+        }
+        for (id, since) in in_flight {
+            self.since_ms.entry(id).or_insert_with(|| (since, signed(now_ms) - signed(now.since_ms(since))));
+        }
+    }
+
+    /// Returns the time at which the action will have been in flight for `ms` milliseconds.
+    pub(super) fn in_flight_for(&self, id: ActionId, ms: u64) -> Option<u64> {
+        self.since_ms.get(&id).map(|(_, since)| since.saturating_add_unsigned(ms).max(0).unsigned_abs())
+    }
+
+    /// Schedules a retry after a transient error, or fails the action after [`ATTEMPTS_MAX`] attempts.
+    pub fn retry_later(&mut self, id: ActionId, cause: Cause, now_ms: u64) {
+        let attempts = self.retries.get(&id).map_or(0, |retry| retry.attempts) + 1;
+        if attempts >= ATTEMPTS_MAX {
+            self.failed.insert(id, Cause { message: format!("{} ({attempts} attempts)", cause.message), ..cause });
+        } else {
+            let not_before_ms = now_ms + (RETRY_MS << (attempts - 1));
+            self.retries.insert(id, Backoff { attempts, not_before_ms });
+        }
+    }
+
+    /// Schedules a retry of a partly applied action. These retries are unlimited.
+    pub fn mark_incomplete(&mut self, id: ActionId, cause: Cause, now_ms: u64) {
+        self.incomplete.insert(id, cause);
+        let attempts = self.retries.get(&id).map_or(0, |retry| retry.attempts) + 1;
+        let not_before_ms = now_ms + (DEFER_MS << (attempts - 1).min(5)).min(INCOMPLETE_MS_MAX);
+        self.retries.insert(id, Backoff { attempts, not_before_ms });
+    }
+
+    /// Postpones an action that could not begin or could not be reverted.
+    pub fn defer(&mut self, id: ActionId, cause: Cause, now_ms: u64) {
+        let attempts = self.deferred.get(&id).map_or(0, |(deferred, _)| deferred.attempts) + 1;
+        let persistent = self.deferred.values().filter(|(deferred, _)| deferred.attempts >= ATTEMPTS_MAX).count();
+        let spacing_ms = if attempts > ATTEMPTS_MAX { DEFER_SPACING_MS * persistent as u64 } else { 0 };
+        let not_before_ms = now_ms + (DEFER_MS << (attempts - 1).min(5)).min(DEFER_MS_MAX).max(spacing_ms);
+        self.deferred.insert(id, (Backoff { attempts, not_before_ms }, cause));
+    }
+}
+
+fn signed(ms: u64) -> i64 {
+    i64::try_from(ms).unwrap_or(i64::MAX)
+}

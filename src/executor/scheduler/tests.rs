@@ -1,0 +1,615 @@
+//! Scheduler tests with simulated time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::*;
+use crate::domain::{ActionProgress, ClusterName, Digest, Plan, PlanState, Role};
+use crate::state::State;
+use crate::state::fixture::{command, create, id, import, plan, principal};
+
+fn ids(numbers: impl IntoIterator<Item = u32>) -> Vec<ActionId> {
+    numbers.into_iter().map(ActionId).collect()
+}
+
+fn failure(action: u32, message: &str) -> Cause {
+    Cause::new(CauseCode::ActionFailed, message).for_action(ActionId(action))
+}
+
+fn waiting(action: u32) -> Cause {
+    Cause::new(CauseCode::ActionWaiting, "starts in 20 s").for_action(ActionId(action))
+}
+
+/// Builds a running rollout with one wave per action.
+fn record(kinds: Vec<ActionKind>, limits: impl FnOnce(&mut Limits)) -> PlanRecord {
+    let mut state = State::default();
+    for op in [create("main", DriverKind::Manual), import("main", &[("a", "0-8191"), ("b", "8192-16383"), ("c", "")])] {
+        state.apply(&command(0, op)).outcome.unwrap();
+    }
+    let cluster = &state.clusters[&id::<ClusterName>("main")];
+    let mut plan = plan(cluster, "p-1", &[]);
+    plan.body.actions = (1..).zip(kinds).map(|(number, kind)| Action { id: ActionId(number), kind }).collect();
+    plan.body.waves = plan.body.actions.iter().map(|action| vec![action.id]).collect();
+    limits(&mut plan.limits);
+    running(plan)
+}
+
+fn running(plan: Plan) -> PlanRecord {
+    let rollout = Rollout::new(plan.id.clone(), principal("root", Role::Admin), plan.created_at);
+    PlanRecord {
+        digest: Digest::of_plan(&plan),
+        plan: Arc::new(plan),
+        sequence: 0,
+        revision: 1,
+        brought: Arc::<crate::state::Brought>::default(),
+        state: PlanState::Running,
+        approvals: Vec::new(),
+        acks: BTreeSet::new(),
+        ended: None,
+        superseded_by: None,
+        rollout: Some(rollout),
+    }
+}
+
+fn move_slots(from: &str, to: &str, range: &str) -> ActionKind {
+    ActionKind::MoveSlots { from: id(from), to: id(to), ranges: vec![id(range)] }
+}
+
+fn promote(shard: &str) -> ActionKind {
+    ActionKind::Promote { shard: id(shard), from: id("old"), to: id("new") }
+}
+
+/// Sets the state of the actions, as of time 0.
+fn set_actions(record: &mut PlanRecord, state: ActionState, actions: impl IntoIterator<Item = u32>) {
+    let since = record.plan.created_at;
+    let error = (state == ActionState::Failed).then(|| Cause::new(CauseCode::ActionFailed, "node-a: busy"));
+    let rollout = record.rollout.as_mut().unwrap();
+    for action in ids(actions) {
+        let progress = ActionProgress { state, since, attempts: 1, error: error.clone(), came_from: None, by: None };
+        rollout.actions.insert(action, progress);
+    }
+}
+
+fn set_state(record: &mut PlanRecord, state: RolloutState) {
+    record.rollout.as_mut().unwrap().state = state;
+}
+
+/// Reconciles the local progress and returns the next step.
+fn step(record: &PlanRecord, local: &mut LocalProgress, now_ms: u64) -> Step {
+    local.observe(record.rollout.as_ref().unwrap(), now_ms, record.plan.created_at.plus_ms(now_ms));
+    next_step(record, DriverKind::Manual, true, local, now_ms, Instant(0))
+}
+
+#[test]
+fn batch_has_at_most_64_slots_unless_one_action_is_larger() {
+    let five =
+        |size: usize| (0..5).map(|n| move_slots("a", "c", &format!("{}-{}", n * 1000, n * 1000 + size - 1))).collect();
+    let wide = |limits: &mut Limits| (limits.moves_per_source, limits.moves_per_target) = (99, 99);
+    for (size, batch) in [(64, 1), (30, 2), (21, 3), (13, 4), (12, 5), (500, 1)] {
+        let mut record = record(five(size), wide);
+        assert_eq!(
+            step(&record, &mut LocalProgress::new(0), 0),
+            Step::Begin(ids(1..=batch)),
+            "{size} slots per action"
+        );
+        set_actions(&mut record, ActionState::Begun, 1..=5);
+        let mut local = LocalProgress::new(0);
+        local.executed = ids(1..=5).into_iter().map(|id| (id, 0)).collect();
+        assert_eq!(step(&record, &mut local, 0), Step::Finish(ids(1..=batch)));
+    }
+}
+
+#[test]
+fn actions_overtake_a_busy_shard_but_not_the_rate_limit() {
+    let kinds = || vec![move_slots("a", "c", "0-3"), move_slots("a", "c", "4-7"), move_slots("b", "c", "9000-9003")];
+    let tight = record(kinds(), |limits| (limits.moves_per_source, limits.moves_per_target) = (1, 2));
+    assert_eq!(step(&tight, &mut LocalProgress::new(0), 0), Step::Begin(ids([1, 3])));
+    let paced = record(kinds(), |limits| (limits.moves_per_source, limits.slots_per_second) = (9, Some(8)));
+    let mut local = LocalProgress::new(0);
+    assert_eq!(step(&paced, &mut local, 0), Step::Wait(Some(500)), "4 slots at 8 a second");
+    assert_eq!(step(&paced, &mut local, 500), Step::Begin(ids([1])));
+    let mut throttled = paced;
+    throttled.rollout.as_mut().unwrap().slots_per_second = Some(2);
+    assert_eq!(step(&throttled, &mut LocalProgress::new(0), 0), Step::Wait(Some(2000)));
+}
+
+#[test]
+fn redis_shard_never_imports_and_exports_concurrently() {
+    let kinds = vec![move_slots("a", "c", "0-3"), move_slots("c", "b", "9000-9003"), move_slots("b", "a", "8192-8195")];
+    let mut record = record(kinds, |_| {});
+    let step = |record: &PlanRecord, driver| next_step(record, driver, true, &mut LocalProgress::new(0), 0, Instant(0));
+    assert_eq!(step(&record, DriverKind::Flip), Step::Begin(ids([1, 2, 3])));
+    assert_eq!(step(&record, DriverKind::Redis), Step::Begin(ids([1])));
+    set_actions(&mut record, ActionState::Done, [1]);
+    assert_eq!(step(&record, DriverKind::Redis), Step::Begin(ids([2])));
+    set_actions(&mut record, ActionState::Done, [2]);
+    assert_eq!(step(&record, DriverKind::Redis), Step::Begin(ids([3])));
+}
+
+#[test]
+fn promotion_precedes_moves_and_reverts_after_them() {
+    let wide = |limits: &mut Limits| limits.moves_per_source = 9;
+    let mut record = record(vec![promote("a"), move_slots("a", "c", "0-3"), move_slots("b", "c", "9000-9003")], wide);
+    assert_eq!(step(&record, &mut LocalProgress::new(0), 0), Step::Begin(ids([1, 3])));
+    set_actions(&mut record, ActionState::Done, [1]);
+    assert_eq!(step(&record, &mut LocalProgress::new(0), 0), Step::Begin(ids([2, 3])));
+    set_actions(&mut record, ActionState::Done, [2]);
+    set_state(&mut record, RolloutState::RollingBack);
+    assert_eq!(step(&record, &mut LocalProgress::new(0), 0), Step::Begin(ids([2])));
+    set_actions(&mut record, ActionState::Reverted, [2]);
+    assert_eq!(step(&record, &mut LocalProgress::new(0), 0), Step::Begin(ids([1])));
+}
+
+#[test]
+fn rollback_reverses_the_waves_and_respects_limits() {
+    let kinds = vec![
+        move_slots("a", "c", "0-3"),
+        move_slots("a", "c", "4-7"),
+        move_slots("a", "c", "8-11"),
+        move_slots("b", "c", "9000-9003"),
+    ];
+    let mut record = record(kinds, |limits| (limits.moves_per_source, limits.moves_per_target) = (2, 1));
+    set_actions(&mut record, ActionState::Done, [1, 2]);
+    set_actions(&mut record, ActionState::Begun, [3]);
+    set_actions(&mut record, ActionState::Failed, [4]);
+    set_state(&mut record, RolloutState::RollingBack);
+    let mut local = LocalProgress::new(0);
+    assert_eq!(step(&record, &mut local, 0), Step::Execute(ids([3])), "actions in flight finish first");
+    local.executing.extend(ids([3]));
+    assert_eq!(step(&record, &mut local, 0), Step::Begin(ids([2])), "shard a accepts one move at a time");
+}
+
+#[test]
+fn restored_rollout_waits_for_an_operator() {
+    use RolloutState as S;
+    let mut record = record(vec![move_slots("a", "c", "0-3"), move_slots("b", "c", "9000-9003")], |_| {});
+    set_actions(&mut record, ActionState::Begun, [1]);
+    for state in [S::Paused, S::Blocked, S::Aborting, S::RollingBack] {
+        set_state(&mut record, state);
+        record.rollout.as_mut().unwrap().restored = true;
+        assert_eq!(step(&record, &mut LocalProgress::new(0), 0), Step::Wait(None), "{state:?}");
+        record.rollout.as_mut().unwrap().restored = false;
+        assert_eq!(step(&record, &mut LocalProgress::new(0), 0), Step::Execute(ids([1])), "{state:?}");
+    }
+}
+
+#[test]
+fn transient_error_gets_five_attempts_with_backoff() {
+    let mut record = record(vec![move_slots("a", "c", "0-3")], |_| {});
+    set_actions(&mut record, ActionState::Begun, [1]);
+    let (mut local, mut now, mut pauses) = (LocalProgress::new(0), 0, Vec::new());
+    loop {
+        match step(&record, &mut local, now) {
+            Step::Execute(_) => local.retry_later(ActionId(1), failure(1, "node-a: busy"), now),
+            Step::Wait(Some(ms)) => {
+                pauses.push(ms);
+                now += ms;
+            }
+            other => {
+                assert_eq!(other, Step::Fail(ActionId(1), failure(1, "node-a: busy (5 attempts)")));
+                break;
+            }
+        }
+    }
+    assert_eq!(pauses, [250, 500, 1000, 2000]);
+    set_actions(&mut record, ActionState::Failed, [1]);
+    let Step::Block(cause) = step(&record, &mut local, now) else { panic!("not blocked") };
+    assert_eq!(cause, failure(1, "move a -> c failed: node-a: busy"));
+}
+
+#[test]
+fn blocked_only_when_nothing_else_can_proceed() {
+    let mut record = record(vec![move_slots("a", "c", "0-3"), move_slots("b", "c", "9000-9003")], |_| {});
+    set_actions(&mut record, ActionState::Failed, [1]);
+    assert_eq!(step(&record, &mut LocalProgress::new(0), 0), Step::Begin(ids([2])));
+    set_actions(&mut record, ActionState::Begun, [2]);
+    let mut local = LocalProgress::new(0);
+    local.executing.extend(ids([2]));
+    assert_eq!(step(&record, &mut local, 0), Step::Wait(None));
+    set_actions(&mut record, ActionState::Done, [2]);
+    assert!(matches!(step(&record, &mut local, 0), Step::Block(_)));
+}
+
+/// Independent actions proceed first. The rollout blocks when the retries are exhausted.
+#[test]
+fn rejected_action_delays_only_its_dependents() {
+    let rejection = failure(1, "the primary changed").with_hint("plan create");
+    let kinds = vec![promote("a"), move_slots("a", "c", "0-3"), move_slots("b", "c", "9000-9003")];
+    let mut record = record(kinds, |_| {});
+    let (mut local, mut now) = (LocalProgress::new(0), 0);
+    assert_eq!(step(&record, &mut local, now), Step::Begin(ids([1, 3])));
+    local.defer(ActionId(1), rejection.clone(), now);
+    assert_eq!(step(&record, &mut local, now), Step::Begin(ids([3])));
+    set_actions(&mut record, ActionState::Done, [3]);
+    let mut tries = 1;
+    let cause = loop {
+        match step(&record, &mut local, now) {
+            Step::Wait(Some(wait_ms)) => now += wait_ms,
+            Step::Begin(actions) => {
+                assert_eq!(actions, ids([1]));
+                tries += 1;
+                local.defer(ActionId(1), rejection.clone(), now);
+            }
+            Step::Block(cause) => break cause,
+            other => panic!("{other:?}"),
+        }
+    };
+    assert_eq!((tries, now), (ATTEMPTS_MAX, 15_000));
+    assert_eq!(cause, failure(1, "cannot begin: the primary changed").with_hint("plan create"));
+    // Resuming retries the action.
+    set_state(&mut record, RolloutState::Paused);
+    step(&record, &mut local, now);
+    set_state(&mut record, RolloutState::Running);
+    assert_eq!(step(&record, &mut local, now), Step::Begin(ids([1])));
+}
+
+#[test]
+fn driver_abort_does_not_interrupt_a_later_rollback() {
+    let mut record = record(vec![move_slots("a", "c", "0-3")], |_| {});
+    set_actions(&mut record, ActionState::Done, [1]);
+    let mut local = LocalProgress::new(0);
+    let cause = Cause::new(CauseCode::UnsafeToContinue, "the lost node restarted");
+    local.abort = Some(cause.clone());
+    assert_eq!(step(&record, &mut local, 0), Step::Abort(cause.clone()));
+    set_state(&mut record, RolloutState::Aborting);
+    step(&record, &mut local, 0);
+    set_state(&mut record, RolloutState::RollingBack);
+    assert_eq!(step(&record, &mut local, 0), Step::Begin(ids([1])));
+    // The same applies to an action that was in flight when the rollback began.
+    local.abort = Some(cause);
+    assert_eq!(step(&record, &mut local, 0), Step::Begin(ids([1])));
+}
+
+#[test]
+fn failed_promotion_blocks_despite_pending_dependents() {
+    let mut record = record(vec![promote("a"), move_slots("a", "c", "0-3")], |_| {});
+    set_actions(&mut record, ActionState::Failed, [1]);
+    let Step::Block(cause) = step(&record, &mut LocalProgress::new(0), 0) else { panic!("not blocked") };
+    assert_eq!(cause, failure(1, "promotion of new in a failed: node-a: busy"));
+}
+
+#[test]
+fn failure_does_not_block_while_actions_are_rate_limited() {
+    let kinds = vec![move_slots("a", "c", "0-3"), move_slots("b", "c", "9000-9003")];
+    let mut record = record(kinds, |limits| limits.slots_per_second = Some(1));
+    set_actions(&mut record, ActionState::Failed, [1]);
+    assert_eq!(step(&record, &mut LocalProgress::new(0), 0), Step::Wait(Some(4000)));
+}
+
+#[test]
+fn overlap_survives_leader_changes_and_clock_jumps() {
+    let mut record = record(vec![move_slots("a", "c", "0-3")], |limits| limits.overlap_ms = 1000);
+    set_actions(&mut record, ActionState::Begun, [1]);
+    let begun = record.plan.created_at;
+    let decide = |record: &PlanRecord, local: &mut LocalProgress, now_ms, now| {
+        local.observe(record.rollout.as_ref().unwrap(), now_ms, now);
+        local.executed.insert(ActionId(1), now_ms);
+        next_step(record, DriverKind::Flip, true, local, now_ms, Instant(0))
+    };
+    let mut local = LocalProgress::new(0);
+    assert_eq!(
+        decide(&record, &mut local, 5_000, begun.plus_ms(400)),
+        Step::Wait(Some(600)),
+        "an earlier leader began it"
+    );
+    // The wall clock jumps back a day and then forward. Only the monotonic clock counts.
+    assert_eq!(decide(&record, &mut local, 5_300, Instant(begun.0 - 86_400_000)), Step::Wait(Some(300)));
+    assert_eq!(decide(&record, &mut local, 5_600, begun), Step::Finish(ids([1])));
+    assert_eq!(
+        decide(&record, &mut LocalProgress::new(0), 0, begun.plus_ms(700)),
+        Step::Wait(Some(300)),
+        "a new leader"
+    );
+}
+
+#[test]
+fn external_mover_rollout_ends_after_its_last_action() {
+    let mut record = record(vec![move_slots("a", "c", "0-3"), move_slots("b", "c", "9000-9003")], |_| {});
+    let decide =
+        |record: &PlanRecord| next_step(record, DriverKind::Manual, false, &mut LocalProgress::new(0), 0, Instant(0));
+    assert_eq!(decide(&record), Step::Wait(None));
+    set_actions(&mut record, ActionState::Begun, [1, 2]);
+    assert_eq!(decide(&record), Step::Wait(None));
+    set_actions(&mut record, ActionState::Failed, [1]);
+    set_actions(&mut record, ActionState::Done, [2]);
+    assert_eq!(decide(&record), Step::Block(failure(1, "move a -> c failed: node-a: busy")));
+    set_actions(&mut record, ActionState::Done, [1]);
+    assert_eq!(decide(&record), Step::Complete);
+    set_state(&mut record, RolloutState::Paused);
+    assert_eq!(decide(&record), Step::Wait(None));
+}
+
+#[test]
+fn paused_blocked_and_aborting_begin_nothing() {
+    for state in [RolloutState::Paused, RolloutState::Blocked, RolloutState::Aborting] {
+        let mut record = record(vec![move_slots("a", "c", "0-3"), move_slots("b", "c", "9000-9003")], |_| {});
+        set_state(&mut record, state);
+        assert_eq!(step(&record, &mut LocalProgress::new(0), 0), Step::Wait(None));
+        set_actions(&mut record, ActionState::Begun, [1]);
+        assert_eq!(step(&record, &mut LocalProgress::new(0), 0), Step::Execute(ids([1])), "actions in flight finish");
+    }
+}
+
+#[test]
+fn time_windows_restrict_new_actions_but_not_rollbacks() {
+    // 1970-01-01 was a Thursday.
+    let window = || vec!["thu 10:00-11:00".parse().unwrap()];
+    let mut record =
+        record(vec![move_slots("a", "c", "0-3"), move_slots("b", "c", "9000-9003")], |l| l.windows = window());
+    let at = |hour: u64, minute: u64| Instant((hour * 60 + minute) * 60_000);
+    let decide =
+        |record: &PlanRecord, now| next_step(record, DriverKind::Manual, true, &mut LocalProgress::new(0), 0, now);
+    assert_eq!(decide(&record, at(9, 0)), Step::Wait(Some(WINDOW_POLL_MS)), "the wall clock may be adjusted");
+    assert_eq!(decide(&record, Instant(at(9, 59).0 + 55_000)), Step::Wait(Some(5_000)));
+    assert_eq!(decide(&record, at(10, 0)), Step::Begin(ids([1, 2])));
+    assert_eq!(decide(&record, at(11, 0)), Step::Wait(Some(WINDOW_POLL_MS)));
+    set_actions(&mut record, ActionState::Begun, [1]);
+    assert_eq!(decide(&record, at(11, 0)), Step::Execute(ids([1])), "actions in flight continue");
+    set_actions(&mut record, ActionState::Done, [1]);
+    set_actions(&mut record, ActionState::Failed, [2]);
+    assert!(matches!(decide(&record, at(11, 0)), Step::Block(_)), "nothing waits for the window");
+    record.rollout.as_mut().unwrap().state = RolloutState::RollingBack;
+    assert_eq!(decide(&record, at(11, 0)), Step::Begin(ids([1])));
+}
+
+#[test]
+fn ending_rollout_reports_one_cause_at_a_time() {
+    let kinds = || vec![move_slots("a", "c", "0-3"), move_slots("b", "c", "9000-9003")];
+    let mut record = record(kinds(), |_| {});
+    set_actions(&mut record, ActionState::Done, [1]);
+    set_actions(&mut record, ActionState::Reverting, [2]);
+    set_state(&mut record, RolloutState::RollingBack);
+    let mut local = LocalProgress::new(0);
+    local.observe(record.rollout.as_ref().unwrap(), 0, record.plan.created_at);
+    local.executing.insert(ActionId(2));
+    local.defer(ActionId(1), failure(1, "shard is down"), 0);
+    local.waiting = Some(waiting(2));
+    let Step::Block(reported) = step(&record, &mut local, 1) else { panic!("no cause was reported") };
+    assert_eq!(reported, failure(1, "shard is down"));
+    local.reported = Some(reported);
+    assert!(matches!(step(&record, &mut local, 2), Step::Wait(_)));
+    // An abort reverts nothing, so the failed revert no longer matters.
+    set_state(&mut record, RolloutState::Aborting);
+    assert_eq!(step(&record, &mut local, 3), Step::Block(waiting(2)));
+}
+
+#[test]
+fn resume_discards_earlier_causes() {
+    let mut record = record(vec![move_slots("a", "c", "0-3"), move_slots("b", "c", "9000-9003")], |_| {});
+    set_state(&mut record, RolloutState::Blocked);
+    let mut local = LocalProgress::new(0);
+    step(&record, &mut local, 0);
+    local.block = Some(failure(2, "disk full"));
+    local.reported = Some(Cause::new(CauseCode::VerificationFailed, "a slot is open"));
+    set_state(&mut record, RolloutState::Running);
+    assert!(matches!(step(&record, &mut local, 1), Step::Begin(_)));
+    assert_eq!(local.reported, None, "the cause can be reported again");
+}
+
+#[test]
+fn at_most_64_slots_are_repaired_at_a_time() {
+    let repair = |slot| ActionKind::RepairSlot { slot: crate::domain::Slot::at(slot), owner: id("a") };
+    let step = |record: &PlanRecord, local: &mut LocalProgress| {
+        next_step(record, DriverKind::Redis, true, local, 0, Instant(0))
+    };
+    let mut record = record((0..100).map(repair).collect(), |_| {});
+    assert_eq!(step(&record, &mut LocalProgress::new(0)), Step::Begin(ids(1..=64)));
+    set_actions(&mut record, ActionState::Begun, 1..=64);
+    set_actions(&mut record, ActionState::Done, 1..=3);
+    let mut local = LocalProgress::new(0);
+    local.executing.extend(ids(4..=64));
+    assert_eq!(step(&record, &mut local), Step::Begin(ids(65..=67)));
+    // The limit is lower in large clusters, where each survey needs more memory.
+    assert_eq!(
+        [(3, 6), (100, 200), (500, 1000), (4000, 8000)].map(|(all, nodes)| surveys_max(all, nodes)),
+        [64, 64, 4, 1]
+    );
+    local.surveys_max = 62;
+    assert_eq!(step(&record, &mut local), Step::Begin(ids([65])));
+}
+
+#[test]
+fn repairs_respect_the_rate_limit() {
+    let repair = |slot| ActionKind::RepairSlot { slot: crate::domain::Slot::at(slot), owner: id("a") };
+    let record = record((0..100).map(repair).collect(), |limits| limits.slots_per_second = Some(8));
+    let step =
+        |local: &mut LocalProgress, now_ms| next_step(&record, DriverKind::Redis, true, local, now_ms, Instant(0));
+    let mut local = LocalProgress::new(0);
+    assert_eq!(step(&mut local, 0), Step::Wait(Some(125)), "one slot at 8 a second");
+    assert_eq!(step(&mut local, 500), Step::Begin(ids(1..=4)));
+}
+
+/// A retry cannot succeed and would add two audit records.
+#[test]
+fn failed_revert_of_an_assignment_is_not_retried() {
+    let assign = ActionKind::AssignSlots { from: None, to: id("a"), ranges: vec![id("0-3")] };
+    let mut record = record(vec![assign, move_slots("b", "c", "9000-9003")], |_| {});
+    set_actions(&mut record, ActionState::Done, [1, 2]);
+    set_state(&mut record, RolloutState::RollingBack);
+    let (mut local, day_ms) = (LocalProgress::new(0), 24 * 3600 * 1000);
+    let step =
+        |local: &mut LocalProgress, now_ms| next_step(&record, DriverKind::Redis, true, local, now_ms, Instant(0));
+    assert_eq!(step(&mut local, 0), Step::Begin(ids([2, 1])));
+    for id in ids([1, 2]) {
+        local.defer(id, failure(id.0, "cannot revert"), 0);
+    }
+    local.reported = Some(failure(1, "cannot revert"));
+    assert_eq!(step(&mut local, day_ms), Step::Begin(ids([2])), "only the move is retried");
+}
+
+/// The report arrives while the intent for action 2 is being committed.
+#[test]
+fn data_loss_cancels_begun_actions_that_were_not_dispatched() {
+    let mut record = record(vec![move_slots("a", "c", "0-3"), move_slots("b", "c", "9000-9003")], |_| {});
+    set_actions(&mut record, ActionState::Begun, [1, 2]);
+    let slots = [crate::domain::Slot::at(0)].into_iter().collect();
+    let report = DataLossReport { slots, evidence: Cause::new(CauseCode::DataLoss, "a key is missing") };
+    let mut local = LocalProgress::new(0);
+    local.executed.insert(ActionId(1), 0);
+    local.undispatched.insert(ActionId(2));
+    local.data_loss = Some(report.clone());
+    assert_eq!(step(&record, &mut local, 0), Step::ReportDataLoss(report));
+    record.rollout.as_mut().unwrap().data_loss.reports.extend(local.data_loss.take());
+    set_state(&mut record, RolloutState::Blocked);
+    assert!(matches!(step(&record, &mut local, 0), Step::Fail(ActionId(2), _)));
+    set_actions(&mut record, ActionState::Failed, [2]);
+    local.abort = Some(Cause::new(CauseCode::UnsafeToContinue, "the lost node restarted"));
+    assert_eq!(step(&record, &mut local, 0), Step::Finish(ids([1])), "the driver cannot abort the rollout");
+}
+
+#[test]
+fn paused_rollout_reports_an_incomplete_action() {
+    let mut record = record(vec![move_slots("a", "c", "0-3"), move_slots("b", "c", "9000-9003")], |_| {});
+    set_actions(&mut record, ActionState::Begun, [1, 2]);
+    set_state(&mut record, RolloutState::Paused);
+    record.rollout.as_mut().unwrap().reason = Some("lunch".to_owned());
+    let mut local = LocalProgress::new(0);
+    local.executing.extend(ids([1, 2]));
+    assert_eq!(step(&record, &mut local, 0), Step::Wait(None));
+    let cause = failure(2, "slot 9000 is open");
+    local.incomplete.insert(ActionId(2), cause.clone());
+    assert_eq!(step(&record, &mut local, 0), Step::SetCause(Some(cause.clone())));
+    record.rollout.as_mut().unwrap().cause = Some(cause);
+    local.waiting = Some(waiting(1));
+    assert_eq!(step(&record, &mut local, 0), Step::Wait(None), "only one cause is reported");
+    (local.waiting, local.incomplete) = (None, BTreeMap::new());
+    assert_eq!(step(&record, &mut local, 0), Step::SetCause(None));
+}
+
+#[test]
+fn many_failing_reverts_do_not_flood_the_audit_log() {
+    let kinds = (0..50).map(|n| move_slots("a", "c", &format!("{n}-{n}"))).collect();
+    let mut record = record(kinds, |_| {});
+    set_actions(&mut record, ActionState::Done, 1..=50);
+    set_state(&mut record, RolloutState::RollingBack);
+    let (mut local, mut now_ms, mut records) = (LocalProgress::new(0), 0, 0);
+    while now_ms < 24 * 3600 * 1000 {
+        match step(&record, &mut local, now_ms) {
+            Step::Begin(actions) => {
+                records += 1 + actions.len();
+                for id in actions {
+                    local.defer(id, failure(id.0, "shard is down"), now_ms);
+                }
+            }
+            Step::Block(cause) => local.reported = Some(cause),
+            Step::Wait(Some(wait_ms)) => now_ms += wait_ms.max(1),
+            other => panic!("{other:?}"),
+        }
+    }
+    assert!(records < 65_536 / 3, "{records} audit records in one day; the log keeps 65,536");
+}
+
+#[test]
+fn successful_revert_resets_the_backoff_of_the_others() {
+    let kinds = (0..50).map(|n| move_slots("a", "c", &format!("{n}-{n}"))).collect();
+    let mut record = record(kinds, |_| {});
+    set_actions(&mut record, ActionState::Done, 1..=50);
+    set_state(&mut record, RolloutState::RollingBack);
+    let mut local = LocalProgress::new(0);
+    for _ in 0..10 {
+        (1..=50).for_each(|id| local.defer(ActionId(id), failure(id, "shard is down"), 0));
+    }
+    local.reported = Some(Cause::new(CauseCode::ActionFailed, "shard is down"));
+    set_actions(&mut record, ActionState::Reverted, [7]);
+    let tried = loop {
+        match step(&record, &mut local, 0) {
+            Step::Begin(actions) => break actions,
+            Step::Block(cause) => local.reported = Some(cause),
+            other => panic!("{other:?}"),
+        }
+    };
+    assert!(!tried.is_empty() && !tried.contains(&ActionId(7)), "{tried:?}");
+}
+
+/// The driver may revert an incomplete action once the rollout is ending, so waiting out the backoff is pointless.
+#[test]
+fn abort_or_rollback_retries_incomplete_actions_immediately() {
+    for state in [RolloutState::Aborting, RolloutState::RollingBack] {
+        let mut record = record(vec![move_slots("a", "c", "0-3")], |_| {});
+        set_actions(&mut record, ActionState::Begun, [1]);
+        set_state(&mut record, RolloutState::Blocked);
+        let mut local = LocalProgress::new(0);
+        assert_eq!(step(&record, &mut local, 0), Step::Execute(ids([1])));
+        for _ in 0..6 {
+            local.mark_incomplete(ActionId(1), failure(1, "slot 0 is open"), 0);
+        }
+        assert_eq!(step(&record, &mut local, 0), Step::Wait(Some(5_000)));
+        set_state(&mut record, state);
+        assert_eq!(step(&record, &mut local, 1), Step::Execute(ids([1])), "{state:?}");
+    }
+}
+
+#[test]
+fn rollback_clears_its_cause_when_the_wait_is_over() {
+    let mut record = record(vec![move_slots("a", "c", "0-3")], |_| {});
+    set_actions(&mut record, ActionState::Reverting, [1]);
+    set_state(&mut record, RolloutState::RollingBack);
+    let mut local = LocalProgress::new(0);
+    local.executing.insert(ActionId(1));
+    assert_eq!(step(&record, &mut local, 0), Step::Wait(None));
+    local.waiting = Some(waiting(1));
+    let Step::Block(reported) = step(&record, &mut local, 0) else { panic!("no cause was reported") };
+    (local.reported, local.waiting) = (Some(reported), None);
+    assert_eq!(step(&record, &mut local, 0), Step::SetCause(None));
+    // Open slots stay reported until the next verification.
+    local.reported = Some(Cause::new(CauseCode::SlotsOpen, "a slot is open"));
+    assert_eq!(step(&record, &mut local, 0), Step::Wait(None));
+}
+
+/// Like `step`, for a cluster with external movers.
+fn mover_step(record: &PlanRecord, local: &mut LocalProgress, now_ms: u64) -> Step {
+    let now = record.plan.created_at.plus_ms(now_ms);
+    local.observe(record.rollout.as_ref().unwrap(), now_ms, now);
+    next_step(record, DriverKind::Manual, false, local, now_ms, now)
+}
+
+fn begin_as_mover(record: &mut PlanRecord, action: u32, mover: &str, at_ms: u64) {
+    let since = record.plan.created_at.plus_ms(at_ms);
+    let by = Some(principal(mover, Role::Mover).name);
+    let progress = ActionProgress { state: ActionState::Begun, since, attempts: 1, error: None, came_from: None, by };
+    record.rollout.as_mut().unwrap().actions.insert(ActionId(action), progress);
+}
+
+#[test]
+fn slow_mover_is_reported_until_its_action_finishes() {
+    let mut record = record(vec![move_slots("a", "c", "0-3"), move_slots("b", "c", "9000-9003")], |_| {});
+    let mut local = LocalProgress::new(0);
+    begin_as_mover(&mut record, 1, "west", 0);
+    begin_as_mover(&mut record, 2, "east", 5_000);
+    assert_eq!(mover_step(&record, &mut local, 10_000), Step::Wait(Some(20_000)), "the mover is not slow yet");
+    let Step::SetCause(Some(reported)) = mover_step(&record, &mut local, 31_000) else {
+        panic!("no cause was reported")
+    };
+    assert_eq!(reported.to_string(), "action a-1: mover west has not finished after 30 s");
+    assert_eq!(reported.code, CauseCode::MoverSlow);
+    assert!(reported.hint.as_ref().unwrap().starts_with("restart the mover"), "{reported:?}");
+    record.rollout.as_mut().unwrap().cause = Some(reported);
+    assert_eq!(mover_step(&record, &mut local, 60_000), Step::Wait(None), "only one cause is reported");
+
+    // The action fails and another mover begins it between two steps.
+    begin_as_mover(&mut record, 1, "north", 60_000);
+    let Step::SetCause(Some(reported)) = mover_step(&record, &mut local, 61_000) else {
+        panic!("no cause was reported")
+    };
+    assert!(reported.to_string().starts_with("action a-2: mover east "), "{reported}");
+    record.rollout.as_mut().unwrap().cause = Some(reported);
+    set_actions(&mut record, ActionState::Done, [2]);
+    assert_eq!(mover_step(&record, &mut local, 62_000), Step::SetCause(None));
+    record.rollout.as_mut().unwrap().cause = None;
+    assert_eq!(mover_step(&record, &mut local, 62_000), Step::Wait(Some(28_000)));
+}
+
+#[test]
+fn slow_mover_is_reported_in_every_waiting_state() {
+    let mut record = record(vec![move_slots("a", "c", "0-3")], |_| {});
+    begin_as_mover(&mut record, 1, "west", 0);
+    let is_reported = |step: &Step| match step {
+        Step::SetCause(Some(cause)) | Step::Block(cause) => cause.to_string().starts_with("action a-1: mover west "),
+        _ => false,
+    };
+    for state in [RolloutState::Running, RolloutState::Paused, RolloutState::Aborting, RolloutState::RollingBack] {
+        set_state(&mut record, state);
+        let step = mover_step(&record, &mut LocalProgress::new(0), 31_000);
+        assert!(is_reported(&step), "{state:?}: {step:?}");
+    }
+}

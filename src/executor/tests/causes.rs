@@ -1,0 +1,88 @@
+//! The cause and the reason of a paused, aborted or rolled back rollout.
+
+use super::failures::FencingDriver;
+use super::*;
+
+#[tokio::test]
+async fn aborted_rollout_keeps_its_reason_and_clears_its_cause() {
+    let gate = Arc::new(Semaphore::new(0));
+    let driver = scripted({
+        let gate = Arc::clone(&gate);
+        move |job, _| {
+            if job.action.id == ActionId(1) {
+                return ready(Err(DriverError::Abort("node-c belongs to another cluster".to_owned())));
+            }
+            job.waits.say(job.action.id, Some("node-b is unreachable".to_owned()));
+            let gate = Arc::clone(&gate);
+            Box::pin(async move {
+                gate.acquire().await.unwrap().forget();
+                Ok(())
+            })
+        }
+    });
+    let fixture = Fixture::start(Arc::new(driver), 4, |_| {}).await;
+    let reason = Some("action a-1: node-c belongs to another cluster");
+    fixture
+        .until("cause reported", has_status(RolloutState::Aborting, reason, Some("action a-2: node-b is unreachable")))
+        .await;
+    gate.add_permits(100);
+    fixture.until("ended", has_status(RolloutState::Aborted, reason, None)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn abort_resets_the_verification_retry_count() {
+    let transient = |message: &str| Err(DriverError::Retry(message.to_owned()));
+    let driver = scripted_redis(|_, _| ready(Ok(())));
+    driver.set_verdict(transient("node-a has a stale view"));
+    driver.set_closed(transient("node-c has slot 0 open"));
+    let fixture = Fixture::start(Arc::new(driver.clone()), 4, |_| {}).await;
+    fixture.until("all done", |cluster| done_count(cluster) == 10).await;
+    // Use up more verification attempts than an abort is allowed.
+    sleep(Duration::from_secs(1)).await;
+    fixture.steer(SteerVerb::Abort, &[]).await;
+    // Let at least one of the abort's own verifications fail.
+    sleep(Duration::from_millis(500)).await;
+    driver.set_closed(Ok(()));
+    fixture.until_rollout(RolloutState::Aborted).await;
+    let reported = fixture.group.log().into_iter().any(|command| matches!(inner_op(command.op), Op::Block { .. }));
+    assert!(!reported, "retries were not exhausted");
+}
+
+/// Steers a rollout that has actions in flight, with the reason "lunch", and then changes the leader. The new leader's
+/// fencing fails until the returned flag is set.
+async fn steer_then_change_leader(verb: SteerVerb) -> (Fixture, Arc<AtomicBool>) {
+    let (inner, _gate) = gated();
+    let can_fence = Arc::new(AtomicBool::new(false));
+    let fails = {
+        let can_fence = Arc::clone(&can_fence);
+        move |_: usize, term: u64| term > 1 && !can_fence.load(Ordering::Relaxed)
+    };
+    let fixture = Fixture::start(FencingDriver::failing_when(fails, inner), 4, |_| {}).await;
+    fixture.until("something is in flight", |_| fixture.rollout().in_flight().next().is_some()).await;
+    let op = Op::Steer { cluster: main_cluster(), plan: id("p-1"), verb, acks: [].into() };
+    fixture.controller.submit(&Caller { reason: Some("lunch".to_owned()), ..admin() }, op).await.unwrap();
+    fixture.group.set_leading(Some(2));
+    (fixture, can_fence)
+}
+
+#[tokio::test(start_paused = true)]
+async fn paused_rollout_reports_a_fencing_failure_once() {
+    let (fixture, can_fence) = steer_then_change_leader(SteerVerb::Pause).await;
+    let cause = "action a-1: cannot fence former leaders: node-a is unreachable";
+    fixture.until("cause reported", has_status(RolloutState::Paused, Some("lunch"), Some(cause))).await;
+    sleep(Duration::from_secs(30)).await;
+    let reported =
+        fixture.group.log().into_iter().filter(|command| matches!(inner_op(command.op.clone()), Op::SetCause { .. }));
+    assert_eq!(reported.count(), 1, "once");
+    can_fence.store(true, Ordering::Relaxed);
+    fixture.until("cause cleared", has_status(RolloutState::Paused, Some("lunch"), None)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn rollback_clears_its_cause_when_fencing_succeeds() {
+    let (fixture, can_fence) = steer_then_change_leader(SteerVerb::RollBack).await;
+    let cause = "cannot fence former leaders: node-a is unreachable";
+    fixture.until("cause reported", has_status(RolloutState::RollingBack, Some("lunch"), Some(cause))).await;
+    can_fence.store(true, Ordering::Relaxed);
+    fixture.until("cause cleared", has_status(RolloutState::RollingBack, Some("lunch"), None)).await;
+}

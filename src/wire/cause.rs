@@ -1,0 +1,85 @@
+//! Causes, warnings and data loss reports of a rollout.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::domain::{Cause, CauseCode, DataLoss, Rollout, SlotRange};
+
+/// Why a rollout or an action is waiting, has failed, or needs attention.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct CauseView {
+    /// A stable code: `action-waiting`, `action-failed`, `action-incomplete`, `action-rejected`, `action-warning`,
+    /// `unsafe-to-continue`, `mover-slow`, `mover-failed`, `fencing-failed`, `verification-failed`, `slots-open`,
+    /// `commit-rejected`, `driver-unavailable`, `restored` or `data-loss`.
+    #[schema(value_type = String)]
+    pub code: CauseCode,
+    /// The id of the affected action, such as `a-1`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub action: Option<String>,
+    /// What happened. The wording may change between versions.
+    pub message: String,
+    /// What the operator can do about it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hint: Option<String>,
+}
+
+/// Evidence that an action lost keys.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct DataLossView {
+    /// The slots that may have lost keys, as inclusive ranges.
+    #[schema(value_type = Vec<[u16; 2]>)]
+    pub slots: Vec<SlotRange>,
+    /// The action and what the driver observed.
+    pub evidence: CauseView,
+    /// Whether an operator has acknowledged this report.
+    pub acknowledged: bool,
+}
+
+impl CauseView {
+    /// Returns the current cause of a rollout.
+    #[must_use]
+    pub fn of_rollout(rollout: &Rollout) -> Option<Self> {
+        rollout.effective_cause().as_ref().map(Self::from)
+    }
+
+    /// Converts an action's error. Hints explain how to continue, so they are omitted after the rollout has ended,
+    /// except for the error that ended it.
+    pub(super) fn of_action_error(error: &Cause, rollout: &Rollout) -> Self {
+        let hint_applies = !rollout.state.is_final() || error.code == CauseCode::UnsafeToContinue;
+        Self { hint: error.hint.clone().filter(|_| hint_applies), ..error.into() }
+    }
+}
+
+impl From<&Cause> for CauseView {
+    fn from(cause: &Cause) -> Self {
+        let Cause { code, action, message, hint } = cause.clone();
+        Self { code, action: action.map(|id| id.to_string()), message, hint }
+    }
+}
+
+/// Formats the action and the message. The hint is left out.
+impl fmt::Display for CauseView {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(action) = &self.action {
+            write!(f, "action {action}: ")?;
+        }
+        f.write_str(&self.message)
+    }
+}
+
+impl DataLossView {
+    /// Lists the reports of a rollout, oldest first.
+    #[must_use]
+    pub fn list(loss: &DataLoss) -> Vec<Self> {
+        let reports = loss.reports.iter().enumerate();
+        reports
+            .map(|(index, report)| Self {
+                slots: report.slots.ranges(),
+                evidence: (&report.evidence).into(),
+                acknowledged: index < loss.acknowledged,
+            })
+            .collect()
+    }
+}
