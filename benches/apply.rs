@@ -95,7 +95,7 @@ fn plan(cluster: &Cluster, id: &PlanId, slots: usize, supersedes: Option<PlanId>
         waves: actions.iter().map(|action| vec![action.id]).collect(),
         actions,
         empty_because: None,
-        figures: slotkeeper::domain::Figures::default(),
+        figures: slotkeeper::domain::PlanMetrics::default(),
         placement: None,
     };
     let fingerprint = cluster.fingerprint(&body.moved_slots());

@@ -184,6 +184,7 @@ mod tests {
             action: action.to_owned(),
             cluster: None,
             subject: None,
+            events: serde_json::Value::Null,
             summary: String::new(),
             reason: None,
             generation: None,

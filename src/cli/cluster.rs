@@ -18,7 +18,7 @@ use super::prompt::{can_ask, confirm};
 use super::reason::ReasonArgs;
 use super::settings::Settings;
 use super::table::{left, render, right};
-use crate::domain::{ClusterName, DriverKind, Topology, Window};
+use crate::domain::{ClusterName, Topology, Window};
 use crate::nodes_text;
 use crate::wire::{ClusterCreate, ClusterPatch, ClusterView, StatusView, TopologyBody};
 
@@ -136,7 +136,7 @@ pub fn run(command: ClusterCommand, settings: &Settings) -> Result<(), Fault> {
         ClusterCommand::Check(args) => {
             let cluster = named(args.name);
             let topology = api.call(cluster.topology_linearizable())?;
-            let is_seen = api.call(cluster.show())?.driver == DriverKind::Redis && !topology.shards.is_empty();
+            let is_seen = api.call(cluster.show())?.driver.capabilities().observes_nodes && !topology.shards.is_empty();
             let drift = if is_seen { Some(api.call(cluster.drift())?) } else { None };
             check::check(&topology, drift.as_ref(), &settings.for_cluster(cluster.name()))
         }
@@ -197,7 +197,7 @@ pub fn list(clusters: &[ClusterView], status: &StatusView, settings: &Settings) 
 
 /// Whose nodes are not as the table has them, and what to do about it; or that the member which was asked does not see them.
 fn nodes(clusters: &[ClusterView], status: &StatusView, settings: &Settings) -> String {
-    let is_seen = |cluster: &ClusterView| cluster.driver == DriverKind::Redis && cluster.nodes > 0;
+    let is_seen = |cluster: &ClusterView| cluster.driver.capabilities().observes_nodes && cluster.nodes > 0;
     if let Some(seen) = clusters.iter().find(|cluster| is_seen(cluster)).filter(|_| status.role != "leader") {
         let why = format!("member {} does not lead, and does not see whether nodes answer\n", status.member_id);
         return why + &advice::line(Some("cluster check, which asks them"), &settings.for_cluster(&seen.name));
@@ -299,6 +299,7 @@ mod tests {
 
     use super::*;
     use crate::cli::settings::GlobalArgs;
+    use crate::domain::DriverKind;
     use crate::domain::Policy;
     use crate::wire::Revision;
 

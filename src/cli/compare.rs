@@ -278,7 +278,7 @@ fn terms(args: &CompareArgs) -> Result<Terms, Fault> {
     let families: Vec<Family> = args.family.iter().map(|name| name.parse()).collect::<Result<_, Invalid>>()?;
     let terms = &args.terms;
     let epsilon = Tolerance::from_percent(&terms.epsilon)
-        .map_err(|fault| Fault::invalid(format!("--epsilon {:?}: {}", terms.epsilon, fault.why)))?;
+        .map_err(|fault| Fault::invalid(format!("--epsilon {:?}: {}", terms.epsilon, fault.reason)))?;
     if epsilon.0 < 1000 {
         return Err(Fault::invalid(format!("--epsilon {:?}: it is not in 0.1..=100 percent", terms.epsilon)));
     }

@@ -7,7 +7,7 @@ use super::seen::Seen;
 use super::{Caller, Change, Changed, Cluster, ControlError, Controller, Op, PlanRecord, Propose, Receipt};
 use crate::domain::{Action, ActionKind, CheckLevel, ClusterName, Digest, Instant, Plan, PlanState, Rejection};
 use crate::plan;
-use crate::state::Brought;
+use crate::state::StagedChanges;
 
 /// Times a plan is computed anew because the state moved between computing and committing it.
 const REPLANS_MAX: u32 = 3;
@@ -45,7 +45,7 @@ impl Drafted {
                 && does_the_same(old, new)
                 && (record.state == PlanState::Approved || !asks_for_more(old, new))
                 && (can_start(old) || !can_start(new))
-                && before.stale_because(old).is_empty()
+                && before.stale_reasons(old).is_empty()
         };
         before.plans.values().filter(stands).max_by_key(|record| record.sequence).cloned()
     }
@@ -190,7 +190,7 @@ impl Controller {
     pub(super) fn remembered(&self, caller: &Caller) -> Result<Option<Receipt>, ControlError> {
         let Some(idempotency) = &caller.idempotency else { return Ok(None) };
         let key = format!("{}/{}", caller.principal.name, idempotency.key);
-        match self.read(|state| state.remembered.get(&key).cloned()) {
+        match self.read(|state| state.idempotency.get(&key).cloned()) {
             None => Ok(None),
             Some(first) if first.request == idempotency.request => {
                 Ok(Some(Receipt { repeated: true, ..first.receipt }))
@@ -222,7 +222,7 @@ fn as_proposed(cluster: &Cluster, plan: Arc<Plan>) -> Arc<PlanRecord> {
         plan,
         sequence: cluster.plans_proposed,
         revision: 1,
-        brought: Arc::<Brought>::default(),
+        staged: Arc::<StagedChanges>::default(),
         state: PlanState::Proposed,
         approvals: Vec::new(),
         acks: std::collections::BTreeSet::new(),

@@ -214,7 +214,7 @@ fn reverse(
         );
     }
     let roles = roles_back(cluster, record);
-    if let Some(why) = cluster.unmet_roles(roles.iter().flatten()) {
+    if let Some(why) = cluster.role_conflict(roles.iter().flatten()) {
         return Err(impossible(format!("{why}: undrain another of its nodes first")).into());
     }
     let body = plan::with_leading_waves(body, roles);
@@ -299,8 +299,7 @@ pub fn undrains(cluster: &Cluster, reverted: &PlanId) -> Result<Vec<Change>, Rej
         |shard: &&Shard| shard.state == ShardState::Draining && shard.nodes().any(|node| rank(cluster, node) > 0);
     let shards = shards.filter(can_return).map(|shard| Change::UndrainShard { shard: shard.id.clone() });
     // Where a replica took over, the shard stayed. A placement promotes for other reasons too: its primaries may be drained since.
-    let was_drained =
-        |node: &NodeId| record.plan.intent.placement.is_none() || record.brought.states.contains_key(node);
+    let was_drained = |node: &NodeId| record.plan.intent.placement.is_none() || record.staged.states.contains_key(node);
     let primaries = promoted(cluster, record).map(|(_, from, _)| from);
     let primaries = primaries.filter(|&node| rank(cluster, node) == 1 && was_drained(node));
     Ok(shards.chain(primaries.map(|node| Change::UndrainNode { node: node.clone() })).collect())
@@ -436,5 +435,5 @@ fn bounded(plan: &Plan) -> Result<(), Rejection> {
     let what = format!(
         "bytes in one plan: this one has {bytes}; raise slots_per_move, or take several steps with a budget of moves"
     );
-    Err(Rejection::LimitExceeded { what, most: PLAN_BYTES_MAX as u64 })
+    Err(Rejection::LimitExceeded { what, limit: PLAN_BYTES_MAX as u64 })
 }

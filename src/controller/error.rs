@@ -37,7 +37,7 @@ impl From<RaftError> for ControlError {
             }
             RaftError::Timeout => Self::Timeout,
             RaftError::TooLarge { .. } => {
-                Rejection::LimitExceeded { what: "bytes of one change".to_owned(), most: COMMAND_MAX_BYTES as u64 }
+                Rejection::LimitExceeded { what: "bytes of one change".to_owned(), limit: COMMAND_MAX_BYTES as u64 }
                     .into()
             }
             error @ RaftError::NotYet { .. } => Rejection::conflict(error.to_string()).into(),

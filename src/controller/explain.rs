@@ -87,7 +87,7 @@ fn in_plan(cluster: &Cluster, record: &PlanRecord, slot: Slot) -> Vec<String> {
     let (memory, later) = (memory::remembered(cluster, Some(record)), memory::moved_since(cluster, record, slot));
     let owner = later.map_or_else(|| cluster.table.owner(slot), |(_, kind)| kind.source());
     let mut said = plan::explain_slot(&record.plan, &Known { owner, earlier: memory.earlier(slot) }, slot);
-    let action = record.plan.body.actions.iter().find(|action| action.kind.is_about(slot));
+    let action = record.plan.body.actions.iter().find(|action| action.kind.affects_slot(slot));
     if let (Some(action), Some(rollout)) = (action, &record.rollout) {
         let stage = match rollout.state_of(action.id) {
             None => "pending",

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Caller, Change, Cluster, ControlError, Controller, Op, Receipt, Revised};
+use super::{Caller, Change, Cluster, ControlError, Controller, Op, Receipt, Versioned};
 use crate::domain::{
     Address, ClusterName, DriverKind, Host, Node, NodeId, NodeState, Rejection, Shard, ShardId, SlotTable, Zones,
 };
@@ -79,7 +79,7 @@ impl Controller {
             let why = format!("cluster {name} has {shards} shards already: import needs an empty one, or --replace");
             return Err(Rejection::conflict(why).into());
         }
-        if shards > 0 && driver != DriverKind::Redis {
+        if shards > 0 && !driver.capabilities().observes_nodes {
             let why = format!("cluster {name} has driver {}: cluster configure --driver redis first", driver.as_str());
             return Err(Rejection::conflict(why).into());
         }
@@ -118,7 +118,7 @@ impl Controller {
         if let Some(before) = &before {
             self.check_same(before, &nodes, &shards, &table)?;
         }
-        notes.extend(how.zones.give(&mut nodes, &names));
+        notes.extend(how.zones.assign(&mut nodes, &names));
         notes.extend(self.adopted_before(cluster, &nodes));
         if before.is_some() {
             // As it is now: bounds are no part of the version.
@@ -182,7 +182,7 @@ fn is_same(before: &Cluster, nodes: &[Node], shards: &[Shard], table: &SlotTable
     let old = before.shards.values().map(|shard| &shard.value).filter(|shard| owned(&shard.id));
     let new = shards.iter().filter(|shard| table.count_of(&shard.id) > 0);
     half(old.map(|shard| &shard.primary), |id| nodes.iter().any(|node| node.id == *id))
-        || half(new.map(|shard| &shard.primary), |id| before.shards.home(id).is_some())
+        || half(new.map(|shard| &shard.primary), |id| before.shards.containing(id).is_some())
 }
 
 fn half<'a>(nodes: impl Iterator<Item = &'a NodeId>, is_known: impl Fn(&NodeId) -> bool) -> bool {
@@ -199,14 +199,14 @@ fn few<'a>(nodes: impl Iterator<Item = &'a Node>) -> String {
 /// Zones, weights and drains are not the nodes' to tell: those that were set stay. What does not stay is told.
 fn keep(before: &Cluster, nodes: &mut [Node], shards: &mut [Shard]) -> Option<String> {
     for node in nodes {
-        let Some(Revised { value: old, .. }) = before.nodes.get(&node.id).map(|old| &**old) else { continue };
+        let Some(Versioned { value: old, .. }) = before.nodes.get(&node.id).map(|old| &**old) else { continue };
         node.zone = node.zone.take().or_else(|| old.zone.clone());
         if node.state == NodeState::Active && old.state == NodeState::Draining {
             node.state = NodeState::Draining;
         }
     }
     for shard in shards {
-        if let Some(home) = before.shards.home(&shard.primary).and_then(|home| before.shards.get(home)) {
+        if let Some(home) = before.shards.containing(&shard.primary).and_then(|home| before.shards.get(home)) {
             shard.weight = home.value.weight;
         }
     }

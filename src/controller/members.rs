@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::{Caller, ControlError, Controller, Op, fresh, tokens};
 use crate::domain::{Instant, MemberId, Principal, Rejection, TokenId};
 use crate::raft::{GroupChange, GroupError};
-use crate::state::{Invited, MemberChange, Noted};
+use crate::state::{AuditOnlyOp, Invited, MemberChange};
 
 /// How long a join token works.
 const JOIN_WITHIN_MS: u64 = 24 * 3600 * 1000;
@@ -240,7 +240,7 @@ impl Controller {
         }
         let known = self.group().members().await;
         if known.iter().all(|known| known.id != member || known.address != address) {
-            self.submit(caller, Op::Note { what: Noted::Move { member, address: address.to_owned() } }).await?;
+            self.submit(caller, Op::Note { what: AuditOnlyOp::Move { member, address: address.to_owned() } }).await?;
         }
         Ok(self.group().change_group(change(false)).await?)
     }
@@ -256,7 +256,7 @@ impl Controller {
             return Err(Rejection::not_found("member", &to).into());
         };
         if member.standing == Membership::Voter && !member.leader {
-            self.submit(caller, Op::Note { what: Noted::Transfer { member: to } }).await?;
+            self.submit(caller, Op::Note { what: AuditOnlyOp::Transfer { member: to } }).await?;
         }
         match self.group().change_group(GroupChange::Transfer { to, or_another: false }).await {
             // It was tried for long: what came of it is to be seen.

@@ -35,7 +35,7 @@ pub fn remembered(cluster: &Cluster, when_made: Option<&PlanRecord>) -> Memory {
 pub fn moved_since<'a>(cluster: &'a Cluster, made: &PlanRecord, slot: Slot) -> Option<(&'a PlanId, &'a ActionKind)> {
     let others = cluster.plans.values().filter(|record| record.plan.id != made.plan.id);
     let later = others.filter_map(|record| {
-        let moves = |kind: &ActionKind| kind.target().is_some() && kind.is_about(slot);
+        let moves = |kind: &ActionKind| kind.target().is_some() && kind.affects_slot(slot);
         let action = record.plan.body.actions.iter().find(|action| moves(&action.kind))?;
         let progress = record.rollout.as_ref()?.actions.get(&action.id)?;
         // Of two that are as old the one that was proposed later.

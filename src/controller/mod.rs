@@ -32,7 +32,7 @@ use crate::domain::{
 use crate::driver::Lease;
 use crate::publish::Publisher;
 use crate::raft::{RaftError, off_thread};
-use crate::state::{COMMAND_VERSION, Command, Noted, State};
+use crate::state::{AuditOnlyOp, COMMAND_VERSION, Command, State};
 
 pub use self::background::FirstStart;
 pub use self::error::ControlError;
@@ -47,8 +47,8 @@ pub use self::tokens::Bearer;
 pub use crate::driver::nodes::Candidate;
 pub use crate::raft::{BOUNDS_US, Backup, CommitTimes, Freshness, LEADER_SILENCE_MAX_MS, Standing, Status};
 pub use crate::state::{
-    Approval, AuditRecord, Change, Cluster, Failover, Idempotency, Op, Place, PlanRecord, Receipt, Revised, SteerVerb,
-    Token,
+    Approval, AuditRecord, Change, Cluster, Failover, Idempotency, Op, Place, PlanRecord, Receipt, SteerVerb, Token,
+    Versioned,
 };
 
 /// The facade. Cheap to clone.
@@ -379,7 +379,7 @@ impl Controller {
     /// # Errors
     /// [`ControlError`].
     pub async fn backup(&self, caller: &Caller, recorded: bool) -> Result<Backup, ControlError> {
-        match self.submit(caller, Op::Note { what: Noted::Backup }).await {
+        match self.submit(caller, Op::Note { what: AuditOnlyOp::Backup }).await {
             // What one member has may be all that is left: nobody can keep a record then but its log.
             Err(error @ (ControlError::Unavailable(_) | ControlError::Timeout)) if !recorded => {
                 tracing::warn!("a snapshot is carried away by {}: {error}", caller.principal.name);

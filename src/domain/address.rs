@@ -1,4 +1,4 @@
-//! Where a server is reached: a host and a port.
+//! Network addresses of data nodes.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Host, Invalid, Node};
 
-/// `host:port`, an IPv6 host in brackets.
+/// A `host:port` pair. IPv6 hosts are displayed in brackets.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Address {
@@ -24,18 +24,18 @@ impl fmt::Display for Address {
     }
 }
 
-/// The last colon divides; the brackets of an IPv6 host may be left out.
+/// Splits at the last colon. Brackets around an IPv6 host are optional.
 impl FromStr for Address {
     type Err = Invalid;
 
     fn from_str(text: &str) -> Result<Self, Invalid> {
         let shown: String = text.chars().take(80).collect();
-        let fault = |why: &str| Invalid::new("address", format!("{shown:?} {why}"));
-        let (host, port) = text.rsplit_once(':').ok_or_else(|| fault("is not HOST:PORT"))?;
+        let invalid = |reason: &str| Invalid::new("address", format!("{shown:?} {reason}"));
+        let (host, port) = text.rsplit_once(':').ok_or_else(|| invalid("is not HOST:PORT"))?;
         let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
         let digits = !port.is_empty() && port.bytes().all(|b| b.is_ascii_digit());
         let port = port.parse().ok().filter(|port| digits && *port > 0);
-        let port = port.ok_or_else(|| fault("has no port in 1..=65535"))?;
+        let port = port.ok_or_else(|| invalid("has no port in 1..=65535"))?;
         Ok(Self { host: Host::new(host)?, port })
     }
 }
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_read_and_shown() {
+    fn address_round_trips_and_rejects_bad_input() {
         for (text, host, port, shown) in [
             ("10.0.0.1:6379", "10.0.0.1", 6379, "10.0.0.1:6379"),
             ("[::1]:1", "::1", 1, "[::1]:1"),

@@ -1,6 +1,6 @@
-//! What a comparison of hash families tells: figures of one scale event under every way of placing keys.
+//! Results of comparing hash families on one scale event.
 //!
-//! Ratios are whole millionths, so that every machine prints the same.
+//! Ratios are integer millionths, so the output is identical on every platform.
 
 use std::fmt;
 use std::str::FromStr;
@@ -12,18 +12,18 @@ use super::{Invalid, NodeId, Zone};
 pub struct Millionths(pub u64);
 
 impl Millionths {
-    /// 1.
+    /// The ratio 1.0.
     pub const ONE: Self = Self(1_000_000);
 
-    /// `part / whole`, rounded to the nearest; 0 when the whole is 0.
+    /// Returns `part / total` rounded to the nearest millionth, or 0 if `total` is 0.
     #[must_use]
-    pub fn ratio(part: u64, whole: u64) -> Self {
-        let scaled = u128::from(part) * 1_000_000 + u128::from(whole) / 2;
-        Self(scaled.checked_div(whole.into()).map_or(0, |ratio| u64::try_from(ratio).unwrap_or(u64::MAX)))
+    pub fn ratio(part: u64, total: u64) -> Self {
+        let scaled = u128::from(part) * 1_000_000 + u128::from(total) / 2;
+        Self(scaled.checked_div(total.into()).map_or(0, |ratio| u64::try_from(ratio).unwrap_or(u64::MAX)))
     }
 }
 
-/// With two decimals unless the precision says otherwise; at most six.
+/// Prints two decimals by default and at most six.
 impl fmt::Display for Millionths {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let decimals = f.precision().unwrap_or(2).min(6);
@@ -39,7 +39,7 @@ impl fmt::Display for Millionths {
     }
 }
 
-/// A way of placing keys on machines.
+/// An algorithm that maps keys to nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Family {
     /// Hash modulo the number of nodes.
@@ -48,15 +48,15 @@ pub enum Family {
     Ring,
     /// Many points per node on a circle.
     VirtualNodes,
-    /// The same as libketama makes them.
+    /// Virtual nodes, compatible with libketama.
     Ketama,
-    /// The highest score of (key, node).
+    /// Highest random weight hashing.
     Rendezvous,
     /// Jump consistent hash.
     Jump,
-    /// A look-up table filled by turns.
+    /// Maglev lookup table.
     Maglev,
-    /// The ring, no node above a bound.
+    /// Consistent hashing with bounded loads.
     BoundedLoad,
     /// `AnchorHash`.
     Anchor,
@@ -67,7 +67,7 @@ pub enum Family {
 }
 
 impl Family {
-    /// Every family, in the order of the table.
+    /// All families in display order.
     pub const ALL: [Self; 11] = [
         Self::Modulo,
         Self::Ring,
@@ -82,7 +82,7 @@ impl Family {
         Self::Slots,
     ];
 
-    /// Its name.
+    /// Returns the name used in the API.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -106,7 +106,7 @@ impl Family {
         !matches!(self, Self::Modulo | Self::Ring | Self::Jump | Self::Anchor | Self::MultiProbe)
     }
 
-    /// Whether any node may leave, not the last only.
+    /// Whether an arbitrary node can be removed, as opposed to only the last one.
     #[must_use]
     pub const fn any_may_leave(self) -> bool {
         !matches!(self, Self::Jump)
@@ -125,52 +125,52 @@ impl FromStr for Family {
         Self::ALL.into_iter().find(|family| family.as_str() == text).ok_or_else(|| {
             let known = Self::ALL.map(Self::as_str).join(", ");
             let shown: String = text.chars().take(32).collect();
-            Invalid::new("family", format!("{shown:?} is unknown; there are {known}"))
+            Invalid::new("family", format!("{shown:?} is unknown; expected one of {known}"))
         })
     }
 }
 
-/// A machine that keys are placed on.
+/// A node in a comparison scenario.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlacedNode {
-    /// Its name.
+    /// The name.
     pub name: NodeId,
-    /// Its share relative to the others; `0..=10000`.
+    /// Relative weight, `0..=10000`.
     pub weight: u32,
-    /// Its failure domain.
+    /// The failure domain.
     pub zone: Option<Zone>,
 }
 
-/// What a scale event costs under one family.
+/// The cost of a scale event under one family.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FamilyFigures {
-    /// Keys with another owner after the event.
+pub struct FamilyMetrics {
+    /// Number of keys whose owner changed.
     pub keys_moved: u64,
-    /// The same over the least possible; none where nothing has to move.
+    /// `keys_moved` divided by the theoretical minimum. `None` if the minimum is 0.
     pub moved_to_least: Option<Millionths>,
-    /// Keys that moved between two nodes which were there before and after with one weight: 0 is monotone.
+    /// Keys that moved between two nodes that the event did not change. Zero for a monotone family.
     pub stray_moves: u64,
-    /// Keys on the nodes after the event.
+    /// Key distribution after the event.
     pub balance: Balance,
-    /// Requests of the node that has most of them, over its share.
+    /// Request load of the busiest node, relative to its fair share.
     pub heaviest_requests: Millionths,
-    /// Clients that do not agree on who is there.
-    pub views: ViewFigures,
-    /// One node leaving; none where no node can, or where it would take too long to tell.
+    /// Effect of clients that have inconsistent node lists.
+    pub views: ViewMetrics,
+    /// Effect of removing one node. `None` if no node can be removed or the computation is too expensive.
     pub takeover: Option<Takeover>,
-    /// Copies of keys.
-    pub copies: CopyFigures,
-    /// Picoseconds of one look-up.
+    /// Replica placement.
+    pub copies: ReplicaMetrics,
+    /// Lookup time in picoseconds.
     pub lookup_ps: u64,
-    /// Bytes that a client holds to look keys up.
+    /// Size of a client's lookup structure.
     pub memory_bytes: u64,
-    /// Bytes that clients have to be told.
+    /// Size of the metadata that must be distributed to clients.
     pub metadata_bytes: u64,
-    /// What a cache misses because of the event.
+    /// Cache misses caused by the event.
     pub misses: MissCurve,
 }
 
-/// How even the keys lie, each node against its share.
+/// Key counts of the nodes, relative to their fair shares.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Balance {
     /// The heaviest node.
@@ -183,96 +183,96 @@ pub struct Balance {
 
 /// Karger's spread and load over stale views.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ViewFigures {
-    /// Most owners of one key over all views.
+pub struct ViewMetrics {
+    /// Maximum number of distinct owners of a key across all views.
     pub spread_max: u32,
-    /// Mean owners of a key.
+    /// Mean number of distinct owners of a key.
     pub spread_mean: Millionths,
-    /// Most keys that some view gives to one node, over the share of a node.
+    /// Maximum number of keys that any of the views map to one node, relative to its fair share.
     pub load_max: Millionths,
 }
 
-/// Who takes over when one node leaves, of all keys there could be: the worst of the nodes tried.
+/// Redistribution of the key space when one node is removed. Reports the worst of the sampled nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Takeover {
-    /// Nodes that get its keys.
+    /// Number of nodes that receive keys.
     pub heirs: u32,
-    /// Keys of the heir that grew most, after over before; none where none of them had any before.
+    /// Largest growth factor of a receiving node. `None` if all receivers were empty.
     pub heir_growth: Option<Millionths>,
 }
 
-/// Copies of a key on several nodes.
+/// Quality of replica placement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CopyFigures {
-    /// Copies asked for.
+pub struct ReplicaMetrics {
+    /// The requested replication factor.
     pub copies: u32,
-    /// Part of the keys whose copies lie on as many nodes.
+    /// Fraction of keys whose replicas are all on distinct nodes.
     pub distinct_nodes: Millionths,
-    /// Part of the keys whose copies lie in as many zones as can be; none without zones.
+    /// Fraction of keys whose replicas span as many zones as possible. `None` if nodes have no zones.
     pub distinct_zones: Option<Millionths>,
-    /// Part of all copies that the event moves.
+    /// Fraction of replicas moved by the event.
     pub moved: Millionths,
 }
 
-/// Misses of a warm cache because of the event.
+/// Misses that the event causes in a warm cache, over time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MissCurve {
     /// Length of one step of the curve.
     pub step_ms: u64,
     /// Expected misses in each step.
     pub misses: Vec<u64>,
-    /// Most misses per second: what the source behind has to bear.
+    /// Peak miss rate, which the backing store must absorb.
     pub peak_per_second: u64,
-    /// Expected misses of every key within the time of the whole curve after it changed its node: those of keys that change it late go on
-    /// beyond the curve.
+    /// Total expected misses. Each key is counted for the full duration of the curve after it moves, so this can exceed
+    /// the sum of `misses`.
     pub total: u64,
 }
 
-/// One family's figures, or why it cannot carry the event.
+/// The result for one family.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
     /// The family.
     pub family: Family,
-    /// Its figures, or the reason.
-    pub figures: Result<FamilyFigures, String>,
+    /// The metrics, or the reason why the family does not support the event.
+    pub figures: Result<FamilyMetrics, String>,
 }
 
-/// How evenly the slots and shards are filled: χ² over degrees of freedom, 1 for a random function.
+/// Uniformity of the key distribution: χ² per degree of freedom, about 1 for a random function.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Evenness {
     /// Over the 16384 slots.
     pub per_slot: Millionths,
-    /// Over the shards before the event; none with one shard.
+    /// Over the shards before the event. `None` if there is only one shard.
     pub per_shard: Option<Millionths>,
 }
 
-/// What a tree of caches does for the hottest keys. Loads are those of the heaviest node over an even share.
+/// Effect of cache trees on hot keys. Each load is that of the busiest node, relative to an even share.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HotKeys {
-    /// Part of all requests that the hottest key gets.
+    /// Fraction of all requests that go to the hottest key.
     pub hottest: Millionths,
-    /// Keys with a tree of their own.
+    /// Number of keys that use a tree.
     pub keys: u32,
-    /// Children of a position.
+    /// Number of children per tree position.
     pub arity: u32,
-    /// Requests played.
+    /// Number of simulated requests.
     pub requests: u64,
-    /// Only the owner serves.
+    /// Load without trees.
     pub owner_alone: Millionths,
-    /// Nodes ask their parents: each at most once for a key.
+    /// Load when nodes forward misses to their parents, at most once per key.
     pub nodes_climb: Millionths,
-    /// Clients climb, the copies are there.
+    /// Load when clients walk up the tree and the caches are warm.
     pub clients_climb_warm: Millionths,
-    /// Clients climb, and all ask before the first copy is there.
+    /// Load when clients walk up the tree and all requests arrive before any cache is filled.
     pub clients_climb_cold: Millionths,
-    /// What the heaviest node may bear while nodes climb: a multiple of the logarithm.
+    /// Logarithmic upper bound on `nodes_climb`.
     pub bound: Millionths,
 }
 
-/// A whole comparison.
+/// The complete result of a comparison.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Comparison {
-    /// The event in words.
+    /// Description of the scale event.
     pub event: String,
     /// Nodes before.
     pub before: Vec<PlacedNode>,
@@ -280,29 +280,29 @@ pub struct Comparison {
     pub after: Vec<PlacedNode>,
     /// Distinct keys.
     pub keys: u64,
-    /// Requests, repeated keys counted each time.
+    /// Total requests, including repeated keys.
     pub requests: u64,
-    /// Requests per second of the curve.
+    /// Request rate assumed for the miss curve.
     pub requests_per_second: u64,
     /// Slots per second that a rollout moves.
     pub slots_per_second: u64,
-    /// Keys that have to move whatever the family.
+    /// Theoretical minimum number of keys that must move.
     pub least_keys: u64,
     /// The families, in the order of [`Family::ALL`].
     pub outcomes: Vec<Outcome>,
-    /// The slots' own hash over these keys.
+    /// Uniformity of the slot hash on these keys.
     pub evenness: Evenness,
     /// The hottest keys.
     pub hot: HotKeys,
-    /// Which to choose, and why; a sentence each.
+    /// Recommendations, one sentence each.
     pub advice: Vec<String>,
 }
 
 impl Comparison {
-    /// Whether some keys are asked for more than others, so that a node's requests are another matter than its keys.
+    /// Whether requests are skewed, so that request load differs from key load.
     #[must_use]
     pub fn requests_are_uneven(&self) -> bool {
-        let differ = |figures: &FamilyFigures| figures.heaviest_requests != figures.balance.heaviest;
+        let differ = |figures: &FamilyMetrics| figures.heaviest_requests != figures.balance.heaviest;
         self.outcomes.iter().any(|outcome| outcome.figures.as_ref().is_ok_and(differ))
     }
 }

@@ -1,5 +1,6 @@
-//! What an approval names: SHA-256 over length-prefixed, versioned bytes of a plan, and the fingerprint
-//! of what a plan stands on. Both are frozen: a golden test holds their bytes.
+//! SHA-256 hashes of plans and of the cluster state that they depend on.
+//!
+//! The hashed encoding is a stable format, checked against `tests/fixtures/digest_golden.json`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,93 +8,27 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use super::{ActionKind, Goal, Invalid, LoadMetric, Plan, Shard, ShardId, ShardState, SlotSet, SlotTable};
+use super::{Invalid, Shard, ShardId, ShardState, SlotSet, SlotTable};
 
-/// Version of the bytes under [`Digest::of_plan`] and [`Fingerprint::of`].
+/// Version of the encoding hashed by [`Digest::of_plan`] and [`Fingerprint::of`].
 const FORMAT: u64 = 1;
 
-/// A SHA-256 of a whole plan, written `sha256:` and 64 hex digits.
+/// The hash that identifies a plan in an approval. Displayed as `sha256:` and 64 hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Digest([u8; 32]);
+pub struct Digest(pub(super) [u8; 32]);
 
-/// A SHA-256 of what a plan stands on: owners of the moved slots, shard set, weights, drain flags.
+/// A hash of the state that a plan depends on: the owners of the moved slots, and each shard's weight, drain flag and
+/// primary.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Fingerprint([u8; 32]);
-
-impl Digest {
-    /// The digest of a plan: intent, base, actions, waves, checks that need an acknowledgement, limits and
-    /// policy. Estimates, author and times are not part of it.
-    #[must_use]
-    pub fn of_plan(plan: &Plan) -> Self {
-        let mut bytes = Bytes::new("slotkeeper.plan");
-        bytes.text(plan.id.as_str());
-        bytes.text(plan.supersedes.as_ref().map_or("", |id| id.as_str()));
-        bytes.text(plan.reverts.as_ref().map_or("", |id| id.as_str()));
-        bytes.goal(plan.intent.goal);
-        for list in [&plan.intent.add, &plan.intent.reweight] {
-            bytes.number(list.len());
-            for (shard, weight) in list {
-                bytes.text(shard.as_str());
-                bytes.number(weight.get());
-            }
-        }
-        bytes.number(plan.intent.drain.len());
-        plan.intent.drain.iter().for_each(|shard| bytes.text(shard.as_str()));
-        bytes.text(&plan.intent.reason);
-        bytes.text(plan.base.cluster_id.as_str());
-        bytes.number(plan.base.version.generation.0);
-        bytes.number(plan.base.version.epoch.0);
-        bytes.raw(&plan.base.fingerprint.0);
-        bytes.number(plan.body.actions.len());
-        for action in &plan.body.actions {
-            bytes.number(action.id.0);
-            bytes.action(&action.kind);
-        }
-        bytes.number(plan.body.waves.len());
-        for wave in &plan.body.waves {
-            bytes.number(wave.len());
-            for id in wave {
-                bytes.number(id.0);
-            }
-        }
-        let acks: Vec<_> = plan.checks.iter().filter(|check| check.needs_ack).collect();
-        bytes.number(acks.len());
-        for check in acks {
-            bytes.text(&check.code);
-            bytes.text(&check.name);
-        }
-        let limits = &plan.limits;
-        bytes.number(limits.moves_per_source);
-        bytes.number(limits.moves_per_target);
-        bytes.number(limits.slots_per_move);
-        bytes.optional(limits.slots_per_second.map(u64::from));
-        bytes.optional(limits.bytes_per_second);
-        bytes.number(limits.overlap_ms);
-        bytes.number(plan.approvals_required);
-        bytes.number(u8::from(plan.author_may_approve));
-        // At the end and only where there are some: plans without windows keep their digests.
-        if !limits.windows.is_empty() {
-            bytes.text("windows");
-            bytes.number(limits.windows.len());
-            limits.windows.iter().for_each(|window| bytes.text(&window.to_string()));
-        }
-        if let Some(goal) = plan.intent.placement {
-            bytes.text("placement");
-            bytes.number(goal.replicas);
-            bytes.text(goal.spread.as_str());
-        }
-        Self(bytes.finish())
-    }
-}
+pub struct Fingerprint(pub(super) [u8; 32]);
 
 impl Fingerprint {
-    /// The fingerprint of a cluster as far as a plan that moves these slots depends on it. `shards` are
-    /// ascending by id.
+    /// Computes the fingerprint for a plan that moves the slots in `moved`. `shards` must be sorted by id.
     #[must_use]
     pub fn of<'a>(table: &SlotTable, shards: impl IntoIterator<Item = &'a Shard>, moved: &SlotSet) -> Self {
-        let mut bytes = Bytes::new("slotkeeper.base");
+        let mut bytes = Encoder::new("slotkeeper.base");
         for shard in shards {
             bytes.text(shard.id.as_str());
             bytes.number(shard.weight.get());
@@ -109,81 +44,33 @@ impl Fingerprint {
     }
 }
 
-/// Length-prefixed bytes: no two different values have the same bytes. Hashed at the end, in one piece and not in tens of thousands;
-/// the largest plan has about a megabyte.
-struct Bytes(Vec<u8>);
+/// An unambiguous, length-prefixed encoding. It is buffered (about 1 MB at most) because one large hash update is
+/// faster than many small ones.
+pub(super) struct Encoder(Vec<u8>);
 
-impl Bytes {
-    fn new(domain: &str) -> Self {
+impl Encoder {
+    pub(super) fn new(domain: &str) -> Self {
         let mut bytes = Self(Vec::new());
         bytes.text(domain);
         bytes.number(FORMAT);
         bytes
     }
 
-    fn raw(&mut self, raw: &[u8]) {
+    pub(super) fn raw(&mut self, raw: &[u8]) {
         self.0.extend_from_slice(&(raw.len() as u64).to_be_bytes());
         self.0.extend_from_slice(raw);
     }
 
-    fn text(&mut self, text: &str) {
+    pub(super) fn text(&mut self, text: &str) {
         self.raw(text.as_bytes());
     }
 
-    fn number(&mut self, number: impl TryInto<u64>) {
+    pub(super) fn number(&mut self, number: impl TryInto<u64>) {
         let Ok(number) = number.try_into() else { unreachable!("unsigned numbers fit into 64 bits") };
         self.0.extend_from_slice(&number.to_be_bytes());
     }
 
-    fn optional(&mut self, number: Option<u64>) {
-        self.number(u8::from(number.is_some()));
-        self.number(number.unwrap_or(0));
-    }
-
-    fn goal(&mut self, goal: Goal) {
-        let (kind, value, tolerance) = match goal {
-            Goal::Balance { tolerance } => (1_u8, 0, tolerance.0),
-            Goal::DrainOnly => (2, 0, 0),
-            Goal::BalanceAbove { trigger } => (5, 0, trigger.0),
-            Goal::Budget { max_moves } => (3, max_moves, 0),
-            Goal::BalanceLoad { metric, tolerance } => {
-                let metric = match metric {
-                    LoadMetric::Keys => 1,
-                    LoadMetric::Bytes => 2,
-                    LoadMetric::Ops => 3,
-                };
-                (4, metric, tolerance.0)
-            }
-        };
-        self.number(kind);
-        self.number(value);
-        self.number(tolerance);
-    }
-
-    fn action(&mut self, kind: &ActionKind) {
-        let (tag, from, to) = match kind {
-            ActionKind::MoveSlots { from, to, .. } => (1_u8, from.as_str(), to.as_str()),
-            ActionKind::AssignSlots { from, to, .. } => (2, from.as_ref().map_or("", |f| f.as_str()), to.as_str()),
-            ActionKind::Promote { from, to, .. } => (3, from.as_str(), to.as_str()),
-            ActionKind::SetReplicaOf { node, shard } => (4, node.as_str(), shard.as_str()),
-            ActionKind::RepairSlot { owner, .. } => (5, "", owner.as_str()),
-        };
-        self.number(tag);
-        self.text(from);
-        self.text(to);
-        self.number(kind.ranges().len());
-        for range in kind.ranges() {
-            self.number(range.first().get());
-            self.number(range.last().get());
-        }
-        match kind {
-            ActionKind::Promote { shard, .. } => self.text(shard.as_str()),
-            ActionKind::RepairSlot { slot, .. } => self.number(slot.get()),
-            _ => {}
-        }
-    }
-
-    fn finish(self) -> [u8; 32] {
+    pub(super) fn finish(self) -> [u8; 32] {
         Sha256::digest(&self.0).into()
     }
 }
@@ -231,7 +118,7 @@ macro_rules! hex_type {
 hex_type!(Digest, "digest");
 hex_type!(Fingerprint, "fingerprint");
 
-/// Bytes as lower-case hex digits.
+/// Encodes bytes as lower-case hex.
 #[must_use]
 pub fn hex(bytes: &[u8]) -> String {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";

@@ -1,4 +1,4 @@
-//! Versions of what clients can see of a cluster.
+//! Topology versions.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,22 +7,22 @@ use serde::{Deserialize, Serialize};
 
 use super::Invalid;
 
-/// Version of a cluster's topology: +1 per committed change that clients can see, and only then.
+/// A counter that increases by one with each committed change that is visible to clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Epoch(pub u64);
 
-/// Raised when a cluster is created anew or restored, to max(old + 1, Unix seconds).
+/// Set to `max(previous + 1, Unix seconds)` when a cluster is created or restored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Generation(pub u64);
 
-/// Generation, then epoch; ordered in that order. Written `G.E`.
+/// A topology version, ordered by generation and then epoch. Displayed as `GENERATION.EPOCH`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Version {
     /// The generation.
     pub generation: Generation,
-    /// The epoch within it.
+    /// The epoch within the generation.
     pub epoch: Epoch,
 }
 
@@ -44,7 +44,7 @@ impl fmt::Display for Version {
     }
 }
 
-/// Reads `G.E`, both decimal and below 2^64.
+/// Parses `GENERATION.EPOCH`. Both parts are decimal `u64` values.
 impl FromStr for Version {
     type Err = Invalid;
     fn from_str(text: &str) -> Result<Self, Invalid> {

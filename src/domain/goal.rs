@@ -1,4 +1,4 @@
-//! What a plan is made for: the goal, and the difference between desired and actual.
+//! Planning goals and the desired-state changes that a plan implements.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,31 +10,31 @@ use super::{Invalid, PlacementGoal, ShardId, Weight};
 pub struct Tolerance(pub u32);
 
 impl Tolerance {
-    /// In percent, in the shortest form: `2`, `0.5`.
+    /// Formats the tolerance as a percentage without trailing zeros, such as `2` or `0.5`.
     #[must_use]
     pub fn percent(self) -> String {
         let text = format!("{}.{:04}", self.0 / 10_000, self.0 % 10_000);
         text.trim_end_matches('0').trim_end_matches('.').to_owned()
     }
 
-    /// Reads a percentage with at most four decimals, `0..=100`, such as `2` or `0.5`.
+    /// Parses a percentage with at most four decimals, `0..=100`, such as `2` or `0.5`.
     ///
     /// # Errors
-    /// [`Invalid`] when it is not one.
+    /// Returns [`Invalid`] if the text is malformed or out of range.
     pub fn from_percent(text: &str) -> Result<Self, Invalid> {
-        let fault =
+        let invalid =
             || Invalid::new("tolerance", format!("{text:?} is not a percentage in 0..=100 with at most 4 decimals"));
-        let (whole, decimals) = text.split_once('.').unwrap_or((text, "0"));
-        let digits = |s: &str, most| !s.is_empty() && s.len() <= most && s.bytes().all(|b| b.is_ascii_digit());
-        if !digits(whole, 3) || !digits(decimals, 4) {
-            return Err(fault());
+        let (integer, decimals) = text.split_once('.').unwrap_or((text, "0"));
+        let digits = |s: &str, max_len| !s.is_empty() && s.len() <= max_len && s.bytes().all(|b| b.is_ascii_digit());
+        if !digits(integer, 3) || !digits(decimals, 4) {
+            return Err(invalid());
         }
-        let ppm = format!("{whole}{decimals:0<4}").parse::<u32>().map_err(|_| fault())?;
-        if ppm > 1_000_000 { Err(fault()) } else { Ok(Self(ppm)) }
+        let ppm = format!("{integer}{decimals:0<4}").parse::<u32>().map_err(|_| invalid())?;
+        if ppm > 1_000_000 { Err(invalid()) } else { Ok(Self(ppm)) }
     }
 }
 
-/// What load balancing would balance.
+/// A per-slot measure of load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LoadMetric {
@@ -50,7 +50,7 @@ impl LoadMetric {
     /// Every metric.
     pub const ALL: [Self; 3] = [Self::Keys, Self::Bytes, Self::Ops];
 
-    /// Its name.
+    /// Returns the name used in the API.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -61,51 +61,51 @@ impl LoadMetric {
     }
 }
 
-/// What a plan is to reach.
+/// The goal of a plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "kind")]
 pub enum Goal {
-    /// Fewest moves that bring every shard inside its band; with tolerance 0: to its quota.
+    /// Bring every shard within `tolerance` of its quota with the fewest moves.
     Balance {
-        /// Half-width of the band.
+        /// Allowed deviation from a shard's share.
         tolerance: Tolerance,
     },
-    /// As `redis-cli --cluster-threshold`: nothing while no shard is farther from its quota than so much of what it
-    /// owns, and none owns more or fewer slots than it may; else every shard to its quota.
+    /// Rebalance exactly, but only if a shard violates its slot bounds or deviates from its quota by more than
+    /// `trigger`. Equivalent to `redis-cli --cluster-threshold`.
     BalanceAbove {
-        /// The distance that sets it off.
+        /// The deviation that triggers a rebalance, relative to the shard's current slot count.
         trigger: Tolerance,
     },
-    /// Empty the draining shards, touch nothing else.
+    /// Empty the draining shards without rebalancing the others.
     DrainOnly,
-    /// The best balance reachable in so many moves.
+    /// Reach the best balance possible within a move budget.
     Budget {
-        /// Most slots that may move.
+        /// Maximum number of slots to move.
         max_moves: u32,
     },
     /// Balance keys, bytes or operations instead of slot counts.
     BalanceLoad {
         /// What to balance.
         metric: LoadMetric,
-        /// Half-width of the band.
+        /// Allowed deviation from a shard's share.
         tolerance: Tolerance,
     },
 }
 
-/// Why a plan was made: its goal, and the difference between the desired and the actual cluster.
+/// A plan's goal and the difference between the desired and the current cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Intent {
     /// The goal.
     pub goal: Goal,
-    /// Shards that own nothing yet and are to get their share, with their weight; ascending.
+    /// Empty shards that will receive slots, with their weights, sorted by id.
     pub add: Vec<(ShardId, Weight)>,
-    /// Shards to be emptied; ascending.
+    /// Draining shards, sorted by id.
     pub drain: Vec<ShardId>,
-    /// Shards with a new weight; ascending.
+    /// Shards whose weight changed, sorted by id.
     pub reweight: Vec<(ShardId, Weight)>,
-    /// The operator's words; may be empty.
+    /// The reason given by the operator. May be empty.
     pub reason: String,
-    /// The copies every active shard is to have, where asked for.
+    /// The requested replica placement, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placement: Option<PlacementGoal>,
 }

@@ -8,18 +8,18 @@ use serde::{Deserialize, Serialize};
 
 use super::Invalid;
 
-/// Longest name of a cluster, shard, node or zone, in bytes.
+/// Maximum length of a cluster, shard, node or zone name.
 pub const NAME_MAX_BYTES: usize = 64;
 
-/// `[A-Za-z0-9]` first, then `[A-Za-z0-9._-]`, at most [`NAME_MAX_BYTES`]: no control, space, slash
-/// or bidi character can hide in a name.
+/// Accepts `[A-Za-z0-9][A-Za-z0-9._-]*` up to [`NAME_MAX_BYTES`]. This excludes control characters, spaces, slashes and
+/// bidirectional overrides.
 fn check_name(what: &'static str, text: &str) -> Result<(), Invalid> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
-    let begins = text.as_bytes().first().is_some_and(u8::is_ascii_alphanumeric);
-    if begins && text.len() <= NAME_MAX_BYTES && text.bytes().all(is_plain) {
+    let starts_alphanumeric = text.as_bytes().first().is_some_and(u8::is_ascii_alphanumeric);
+    if starts_alphanumeric && text.len() <= NAME_MAX_BYTES && text.bytes().all(is_plain) {
         return Ok(());
     }
-    let fault = if text.is_empty() {
+    let reason = if text.is_empty() {
         "is empty".to_owned()
     } else if text.len() > NAME_MAX_BYTES {
         format!("is longer than {NAME_MAX_BYTES} bytes")
@@ -30,7 +30,7 @@ fn check_name(what: &'static str, text: &str) -> Result<(), Invalid> {
         format!("has the character {:?}; only letters, digits, '.', '_' and '-' are allowed", bad.unwrap_or_default())
     };
     let shown: String = text.chars().take(NAME_MAX_BYTES).collect();
-    Err(Invalid::new(what, format!("{shown:?} {fault}")))
+    Err(Invalid::new(what, format!("{shown:?} {reason}")))
 }
 
 macro_rules! name_type {
@@ -41,10 +41,10 @@ macro_rules! name_type {
         pub struct $name(Arc<str>);
 
         impl $name {
-            /// Checks a name.
+            /// Validates a name.
             ///
             /// # Errors
-            /// [`Invalid`] naming the fault.
+            /// Returns [`Invalid`] if the name is empty, too long or contains a disallowed character.
             pub fn new(text: &str) -> Result<Self, Invalid> {
                 check_name($what, text)?;
                 Ok(Self(text.into()))
@@ -95,13 +95,13 @@ name_type!(
     /// The name of a cluster within one controller.
     ClusterName, "cluster name");
 name_type!(
-    /// The identity of a cluster for clients: it survives a rename, not a deletion.
+    /// The unique id by which clients identify a cluster. A cluster that is deleted and recreated gets a new id.
     ClusterId, "cluster id");
 name_type!(
     /// A shard: one primary node and its replicas. Slots belong to shards.
     ShardId, "shard id");
 name_type!(
-    /// A node. Of an imported Redis cluster: its 40 hex digits.
+    /// A node id. Redis nodes use their 40-digit hex id.
     NodeId, "node id");
 name_type!(
     /// A failure domain of nodes.
@@ -113,18 +113,17 @@ name_type!(
     /// A token, without its secret.
     TokenId, "token id");
 name_type!(
-    /// Who acts: the name of a token, or of a part of the controller such as `executor`.
+    /// The name of a token's owner or of a controller component, such as `executor`.
     PrincipalName, "principal name");
 
-/// Whether a text is a number as it is written here: decimal digits, no sign, no leading zeros. Otherwise one thing would
-/// have many names.
+/// Whether `text` is a decimal number in canonical form, without a sign or leading zeros.
 #[must_use]
 pub fn is_plain_number(text: &str) -> bool {
     let plain = text == "0" || !text.starts_with('0');
     plain && !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit())
 }
 
-/// Number of an action within its plan, from 1; shown as `a-1`.
+/// The 1-based index of an action in its plan. Displayed as `a-1`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ActionId(pub u32);
@@ -146,10 +145,10 @@ impl FromStr for ActionId {
     }
 }
 
-/// Most bytes of a peer's address: a host name, a colon, a port.
+/// Maximum length of a Raft peer address.
 const PEER_ADDRESS_MAX_BYTES: usize = 261;
 
-/// Whether a text is `HOST:PORT`, as members of the raft group dial each other.
+/// Whether `text` is a valid `HOST:PORT` address for a Raft peer.
 #[must_use]
 pub fn is_peer_address(text: &str) -> bool {
     let port = text.rsplit_once(':').filter(|(_, port)| is_plain_number(port));
@@ -157,5 +156,5 @@ pub fn is_peer_address(text: &str) -> bool {
     text.len() <= PEER_ADDRESS_MAX_BYTES && port.is_some_and(|(host, port)| !host.is_empty() && port > 0)
 }
 
-/// A member of the raft group.
+/// A member of the Raft group.
 pub type MemberId = u64;

@@ -1,4 +1,4 @@
-//! Time as a value: it comes in with a command and is never read from a clock in the pure rooms.
+//! Timestamps. The deterministic modules receive the time as input and never read a clock.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,19 +8,19 @@ use serde::{Deserialize, Serialize};
 pub struct Instant(pub u64);
 
 impl Instant {
-    /// This instant and a duration in milliseconds later; saturates.
+    /// Adds `ms` milliseconds, saturating on overflow.
     #[must_use]
     pub const fn plus_ms(self, ms: u64) -> Self {
         Self(self.0.saturating_add(ms))
     }
 
-    /// Milliseconds since an earlier instant; 0 when that lies ahead.
+    /// Returns the milliseconds elapsed since `earlier`, or 0 if `earlier` is later than `self`.
     #[must_use]
     pub const fn since_ms(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }
 
-    /// Whole seconds since the Unix epoch.
+    /// Returns the seconds since the Unix epoch, rounded down.
     #[must_use]
     pub const fn unix_seconds(self) -> u64 {
         self.0 / 1000

@@ -1,19 +1,19 @@
-//! A value that cannot be: what it should have been and why it is not.
+//! The validation error for domain values.
 
-/// A malformed value, found while it was read. Shown as `slot: 16384 is not in 0..=16383`.
+/// A value that failed validation. Displayed as `slot: 16384 is not in 0..=16383`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{what}: {why}")]
+#[error("{what}: {reason}")]
 pub struct Invalid {
     /// The kind of value, such as `slot range`.
     pub what: &'static str,
-    /// The fault, with the offending text.
-    pub why: String,
+    /// Describes the problem and quotes the offending input.
+    pub reason: String,
 }
 
 impl Invalid {
-    /// A fault in a value of this kind.
+    /// Creates an error for a value of kind `what`.
     #[must_use]
-    pub fn new(what: &'static str, why: impl Into<String>) -> Self {
-        Self { what, why: why.into() }
+    pub fn new(what: &'static str, reason: impl Into<String>) -> Self {
+        Self { what, reason: reason.into() }
     }
 }

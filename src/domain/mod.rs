@@ -1,21 +1,26 @@
-//! Values: slots, shards, topologies, plans. No IO, no clock, no randomness, no async; imports no other room.
+//! Core value types: slots, shards, topologies and plans.
+//!
+//! This module performs no I/O, uses no clock or randomness, and imports no other module of the crate.
 
 mod address;
 mod advice;
-mod blocking;
 mod cause;
 mod comparison;
 mod data_loss;
 mod digest;
+mod driver_kind;
 mod epoch;
-mod figures;
 mod goal;
 mod ids;
 mod instant;
 mod invalid;
+mod key_size;
+mod limits;
 mod node;
 mod placement;
 mod plan;
+mod plan_digest;
+mod plan_metrics;
 mod plan_state;
 mod policy;
 mod principal;
@@ -39,16 +44,15 @@ mod tests;
 
 pub use address::Address;
 pub use advice::{advised, split_advice};
-pub use blocking::{MIGRATE_BYTES_PER_MS, bearable_bytes};
 pub use cause::{Cause, CauseCode};
 pub use comparison::{
-    Balance, Comparison, CopyFigures, Evenness, Family, FamilyFigures, HotKeys, Millionths, MissCurve, Outcome,
-    PlacedNode, Takeover, ViewFigures,
+    Balance, Comparison, Evenness, Family, FamilyMetrics, HotKeys, Millionths, MissCurve, Outcome, PlacedNode,
+    ReplicaMetrics, Takeover, ViewMetrics,
 };
 pub use data_loss::{DataLoss, DataLossReport};
 pub use digest::{Digest, Fingerprint, hex};
+pub use driver_kind::{Capabilities, DriverKind};
 pub use epoch::{Epoch, Generation, Version};
-pub use figures::{Cost, Costs, CurvePoint, Figures, HotSlot, LoadFigures, Objective, ShardLoad};
 pub use goal::{Goal, Intent, LoadMetric, Tolerance};
 pub use ids::{
     ActionId, ClusterId, ClusterName, MemberId, NAME_MAX_BYTES, NodeId, PlanId, PrincipalName, ShardId, TokenId, Zone,
@@ -56,14 +60,17 @@ pub use ids::{
 };
 pub use instant::Instant;
 pub use invalid::Invalid;
+pub use key_size::{MIGRATE_BYTES_PER_MS, max_safe_key_bytes};
+pub use limits::Limits;
 pub use node::{Host, Node, NodeState};
 pub use placement::{PlacedHost, PlacedShard, Placement, PlacementGoal, Spread};
 pub use plan::{
     Action, ActionKind, Band, Base, Certificate, Check, CheckLevel, PairMove, Plan, PlanBody, Quota, ShardBounds,
     ShardChange, Summary,
 };
+pub use plan_metrics::{Cost, Costs, CurvePoint, HotSlot, LoadReport, Objective, PlanMetrics, ShardLoad};
 pub use plan_state::{PlanState, PlanVerb};
-pub use policy::{DriverKind, Limits, Policy};
+pub use policy::Policy;
 pub use principal::{Permission, Principal, Role};
 pub use rejection::Rejection;
 pub use rollout::{ActionProgress, ActionState, Rollout, RolloutActions, RolloutState, RolloutVerb};

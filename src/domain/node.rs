@@ -1,4 +1,4 @@
-//! A node: an address that serves slots, and the zone it stands in.
+//! Data nodes and their host names.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -14,10 +14,10 @@ use super::{Invalid, NodeId, Zone};
 pub struct Host(Arc<str>);
 
 impl Host {
-    /// Checks a host name, an IPv4 or an IPv6 address.
+    /// Validates a host name, IPv4 address or IPv6 address.
     ///
     /// # Errors
-    /// [`Invalid`] naming the fault.
+    /// Returns [`Invalid`] if `text` is none of these.
     pub fn new(text: &str) -> Result<Self, Invalid> {
         let label = |l: &str| {
             !l.is_empty()
@@ -35,7 +35,7 @@ impl Host {
         }
     }
 
-    /// The host as text, an IPv6 address without brackets.
+    /// Returns the host as text. IPv6 addresses have no brackets.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -61,24 +61,24 @@ impl From<Host> for String {
     }
 }
 
-/// What the operator wants of a node.
+/// The desired state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeState {
-    /// Serves.
+    /// In service.
     Active,
-    /// To be emptied, so that it can be removed.
+    /// Being emptied in preparation for removal.
     Draining,
-    /// To be emptied without reading from it: it is dead.
+    /// Declared dead. Plans replace the node without reading from it.
     Lost,
 }
 
 /// A node of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Node {
-    /// Its id, unique in the cluster.
+    /// The id, unique in the cluster.
     pub id: NodeId,
-    /// Where clients reach it.
+    /// The host that clients connect to.
     pub host: Host,
     /// Port for clients, 1..=65535.
     pub port: u16,
@@ -88,7 +88,7 @@ pub struct Node {
     pub state: NodeState,
 }
 
-/// `host:port`, an IPv6 host in brackets.
+/// Formats the node as `host:port`, with IPv6 hosts in brackets.
 impl fmt::Display for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.host.as_str().contains(':') {

@@ -1,21 +1,21 @@
-//! Which nodes hold the copies of which shard: what an operator asks for, and what a plan promises.
+//! Replica placement goals and results.
 
 use serde::{Deserialize, Serialize};
 
 use super::{NodeId, ShardId, Zone};
 
-/// What the copies of a shard must not share.
+/// The failure domain across which a shard's nodes are spread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Spread {
-    /// A zone, as far as there are enough of them, and never a host.
+    /// Use distinct zones where possible, and always distinct hosts.
     Zone,
-    /// A host.
+    /// Use distinct hosts.
     Host,
 }
 
 impl Spread {
-    /// The name as it is written in the API.
+    /// Returns the name used in the API.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -25,65 +25,67 @@ impl Spread {
     }
 }
 
-/// The copies that every active shard is to have.
+/// The desired replication of every active shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PlacementGoal {
-    /// Copies beside the primary, at least 1.
+    /// Number of replicas, excluding the primary. At least 1.
     pub replicas: u16,
-    /// Where they must not meet.
+    /// The anti-affinity rule.
     pub spread: Spread,
 }
 
-/// Where every copy is when the plan is done, and why no other placement changes fewer nodes: `changes` is the cost of a
-/// flow that nothing improves, which anyone can test by looking for a cycle of negative cost in what is left of it.
+/// The assignment of nodes to shards after the rollout.
+///
+/// `changes` is the cost of a minimum-cost flow. It is optimal if the residual graph has no negative cycle, which the
+/// verifier checks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
-    /// What was asked.
+    /// The requested placement.
     pub goal: PlacementGoal,
-    /// Nodes that get another shard.
+    /// Number of nodes that move to another shard.
     pub changes: u32,
-    /// No placement of the goal changes fewer.
+    /// Lower bound on `changes`.
     pub lower_bound: u32,
-    /// Shards that get another primary.
+    /// Number of shards whose primary changes.
     pub failovers: u32,
-    /// No choice of primaries that is spread as evenly needs fewer.
+    /// Lower bound on `failovers` for an equally even spread of primaries.
     pub failovers_lower_bound: u32,
-    /// Most copies of one shard in one zone.
+    /// Maximum number of nodes of one shard in one zone.
     pub per_zone: u32,
-    /// Nodes of active shards that count for nothing, since they are draining or lost; ascending.
+    /// Draining or lost nodes of active shards, sorted by id. They do not count toward the goal.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub left_out: Vec<NodeId>,
-    /// Every active shard, ascending by id.
+    /// Every active shard, sorted by id.
     pub shards: Vec<PlacedShard>,
-    /// Every host with copies, ascending by zone and name.
+    /// All hosts in the placement, sorted by zone and name.
     pub hosts: Vec<PlacedHost>,
 }
 
-/// The copies of one shard that count; further replicas stay where they are.
+/// The nodes that satisfy the goal for one shard. Surplus replicas are not listed and do not move.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlacedShard {
     /// The shard.
     pub shard: ShardId,
-    /// Its primary afterwards.
+    /// The primary after the rollout.
     pub primary: NodeId,
-    /// The other copies, ascending.
+    /// The replicas, sorted by id.
     pub replicas: Vec<NodeId>,
 }
 
-/// The copies on one host: the nodes of one address in one zone.
+/// Node counts for one host in one zone.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlacedHost {
-    /// Its zone.
+    /// The zone.
     pub zone: Option<Zone>,
-    /// Its address.
+    /// The address.
     pub host: super::Host,
-    /// Copies afterwards.
+    /// Number of primaries and replicas after the rollout.
     pub copies: u32,
-    /// Primaries afterwards.
+    /// Primaries after the rollout.
     pub primaries: u32,
-    /// Fewest primaries of an even spread: `⌊copies / (1 + replicas)⌋`.
+    /// Minimum primaries in an even spread: `⌊copies / (1 + replicas)⌋`.
     pub lo: u32,
-    /// Most: `⌈copies / (1 + replicas)⌉`.
+    /// Maximum primaries in an even spread: `⌈copies / (1 + replicas)⌉`.
     pub hi: u32,
 }
 

@@ -1,53 +1,53 @@
-//! A plan: an immutable proposal of actions that a person can check, approve and undo.
+//! Plans: immutable lists of actions that an operator reviews, approves and can revert.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ActionId, ClusterId, Figures, Fingerprint, Instant, Intent, Limits, NodeId, Placement, PlanId, Principal, Shard,
-    ShardId, ShardState, Slot, SlotRange, SlotSet, Version, Weight,
+    ActionId, ClusterId, Fingerprint, Instant, Intent, Limits, NodeId, Placement, PlanId, PlanMetrics, Principal,
+    Shard, ShardId, ShardState, Slot, SlotRange, SlotSet, Version, Weight,
 };
 
-/// What the plan was computed from.
+/// The cluster state from which a plan was computed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Base {
-    /// Which cluster.
+    /// The cluster id.
     pub cluster_id: ClusterId,
-    /// Its version then.
+    /// The topology version at planning time.
     pub version: Version,
-    /// Owners of the moved slots, shard set, weights, drain flags: what must not change until the start.
+    /// Hash of the state that must not change before the rollout starts.
     pub fingerprint: Fingerprint,
 }
 
 /// One step of a plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Action {
-    /// Its number within the plan, from 1.
+    /// The 1-based index within the plan.
     pub id: ActionId,
-    /// What it does.
+    /// The operation to perform.
     #[serde(flatten)]
     pub kind: ActionKind,
 }
 
-/// The kinds of steps.
+/// The operation that an action performs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "kind")]
 pub enum ActionKind {
     /// Move slots with their data.
     MoveSlots {
-        /// Owner before.
+        /// The source shard.
         from: ShardId,
-        /// Owner after.
+        /// The target shard.
         to: ShardId,
         /// The slots: ascending and disjoint.
         ranges: Vec<SlotRange>,
     },
-    /// Give slots an owner without reading a source: unassigned ones, or those of a lost shard.
+    /// Assign slots without migrating data. Used for unassigned slots and the slots of a lost shard.
     AssignSlots {
-        /// The lost shard that owned them; none when they were unassigned.
+        /// The lost shard, or `None` if the slots were unassigned.
         from: Option<ShardId>,
-        /// Owner after.
+        /// The target shard.
         to: ShardId,
         /// The slots: ascending and disjoint.
         ranges: Vec<SlotRange>,
@@ -56,23 +56,23 @@ pub enum ActionKind {
     Promote {
         /// The shard.
         shard: ShardId,
-        /// The primary before.
+        /// The old primary.
         from: NodeId,
-        /// The primary after.
+        /// The new primary.
         to: NodeId,
     },
     /// Make a node a replica of a shard.
     SetReplicaOf {
         /// The node.
         node: NodeId,
-        /// Its shard after.
+        /// The shard to replicate.
         shard: ShardId,
     },
-    /// Close an open slot so that this shard owns it.
+    /// Clear a slot's migration state and make all nodes agree on its owner.
     RepairSlot {
         /// The slot.
         slot: Slot,
-        /// The owner after: that of the table, unless the table gives the slot to nobody.
+        /// The resulting owner. Matches the slot table unless the slot is unassigned there.
         owner: ShardId,
     },
 }
@@ -87,7 +87,7 @@ impl ActionKind {
         }
     }
 
-    /// The nodes whose role it changes.
+    /// Returns the nodes whose role the action changes.
     #[must_use]
     pub fn nodes(&self) -> Vec<&NodeId> {
         match self {
@@ -103,15 +103,15 @@ impl ActionKind {
         self.ranges().iter().map(|range| range.count()).sum()
     }
 
-    /// Number of slots it is about: those whose owner changes, and one that is repaired.
+    /// Returns the number of slots that the action moves, assigns or repairs.
     #[must_use]
     pub fn touched(&self) -> usize {
         self.slots() + usize::from(matches!(self, Self::RepairSlot { .. }))
     }
 
-    /// Whether it changes the owner of this slot, or repairs it.
+    /// Whether the action moves, assigns or repairs `slot`.
     #[must_use]
-    pub fn is_about(&self, slot: Slot) -> bool {
+    pub fn affects_slot(&self, slot: Slot) -> bool {
         matches!(self, Self::RepairSlot { slot: repaired, .. } if *repaired == slot)
             || self.ranges().iter().any(|range| range.contains(slot))
     }
@@ -141,22 +141,22 @@ impl ActionKind {
 pub struct Band {
     /// The shard.
     pub shard: ShardId,
-    /// Fewest slots.
+    /// Minimum slot count.
     pub lo: u32,
-    /// Most slots.
+    /// Maximum slot count.
     pub hi: u32,
 }
 
-/// Why no plan moves fewer slots: `max(A, B − unassigned, 0)` is a lower bound, whoever computes it.
+/// Proof of minimality: every plan must move at least `max(surplus, deficit − unassigned, 0)` slots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificate {
-    /// `A`: slots above their shard's upper bound, Σ max(0, count − hi).
+    /// Slots above the shards' upper bounds: Σ max(0, count − hi).
     pub surplus: u32,
-    /// `B`: slots missing below their shard's lower bound, Σ max(0, lo − count).
+    /// Slots needed to reach the shards' lower bounds: Σ max(0, lo − count).
     pub deficit: u32,
     /// Slots without an owner.
     pub unassigned: u32,
-    /// The bands, ascending by shard id; one of each shard.
+    /// One band per shard, sorted by shard id.
     pub bands: Vec<Band>,
 }
 
@@ -170,20 +170,20 @@ pub struct Quota {
 }
 
 impl Quota {
-    /// Whole slots of it.
+    /// Returns the quota rounded down.
     #[must_use]
     pub const fn floor(self) -> u64 {
         self.numerator / self.denominator
     }
 
-    /// The same, rounded up.
+    /// Returns the quota rounded up.
     #[must_use]
     pub const fn ceil(self) -> u64 {
         self.numerator.div_ceil(self.denominator)
     }
 }
 
-/// `16384/5`, or `4096` when whole.
+/// Formats the quota as `16384/5`, or as `4096` if it is an integer.
 impl std::fmt::Display for Quota {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         if self.denominator == 1 {
@@ -199,21 +199,21 @@ impl std::fmt::Display for Quota {
 pub struct ShardChange {
     /// The shard.
     pub id: ShardId,
-    /// Its weight.
+    /// The weight.
     pub weight: Weight,
     /// Desired state.
     pub state: ShardState,
-    /// Its exact share.
+    /// The exact share.
     pub quota: Quota,
-    /// Slots now.
+    /// Current slot count.
     pub before: u32,
-    /// Slots when every action is done.
+    /// Slot count after the rollout.
     pub after: u32,
-    /// What else bound its share.
+    /// Additional constraints on the shard's slots.
     pub bounds: ShardBounds,
 }
 
-/// Bounds of a shard's share that the planner kept to, so that a plan can be checked by itself.
+/// The shard constraints at planning time, recorded so that the plan can be verified on its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardBounds {
     /// [`Shard::min_slots`].
@@ -230,122 +230,122 @@ impl From<&Shard> for ShardBounds {
     }
 }
 
-/// The figures a reviewer looks at first. Estimates are not part of the digest.
+/// Key statistics of a plan. The digest does not cover estimates.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
     /// Slots that change their owner.
     pub slots: u32,
-    /// Unassigned slots that get one.
+    /// Unassigned slots that get an owner.
     pub assigned: u32,
     /// Contiguous ranges now.
     pub ranges_before: u32,
-    /// Contiguous ranges afterwards.
+    /// Contiguous ranges after the rollout.
     pub ranges_after: u32,
-    /// No plan for this goal moves fewer slots.
+    /// Lower bound on `slots` for this goal.
     pub lower_bound: u32,
     /// Number of waves.
     pub waves: u32,
-    /// No order of these actions within the limits needs fewer.
+    /// Lower bound on `waves` for these actions and limits.
     pub waves_lower_bound: u32,
-    /// Keys in the moved slots, where statistics are known.
+    /// Keys in the moved slots, if statistics are available.
     pub keys_est: Option<u64>,
-    /// Bytes in the moved slots, where statistics are known.
+    /// Bytes in the moved slots, if statistics are available.
     pub bytes_est: Option<u64>,
-    /// Shortest and longest expected duration in seconds, where it can be told.
+    /// Minimum and maximum expected duration in seconds, if it can be estimated.
     pub eta_seconds: Option<(u64, u64)>,
-    /// Slots by which the worst shard is away from its quota now (negative: too few), rounded toward zero.
+    /// Largest current deviation of a shard from its quota, in slots, rounded toward zero. Negative for a deficit.
     pub worst_before: i64,
-    /// The same afterwards.
+    /// Largest deviation after the rollout.
     pub worst_after: i64,
 }
 
-/// What the planner computes: everything but who, when and under which policy.
+/// The planner's output: a plan without its author, timestamps and policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanBody {
-    /// Figures.
+    /// Key statistics.
     pub summary: Summary,
     /// Proof of the lower bound.
     pub certificate: Certificate,
-    /// Every shard, ascending by id.
+    /// Every shard, sorted by id.
     pub shards: Vec<ShardChange>,
-    /// The steps, in the order of their ids from `a-1`.
+    /// The actions in id order, starting at `a-1`.
     pub actions: Vec<Action>,
-    /// Ids of actions that may run together, in order; each action once.
+    /// Ordered groups of actions that may run concurrently. Each action appears exactly once.
     pub waves: Vec<Vec<ActionId>>,
-    /// What it tells beside its actions.
-    #[serde(default, skip_serializing_if = "Figures::is_empty")]
-    pub figures: Figures,
-    /// Why there is nothing to do, when there are no actions.
+    /// Informational metrics.
+    #[serde(default, skip_serializing_if = "PlanMetrics::is_empty")]
+    pub figures: PlanMetrics,
+    /// Explains why `actions` is empty.
     pub empty_because: Option<String>,
-    /// Where every copy is then, when that was asked for.
+    /// The resulting replica placement, if one was requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placement: Option<Placement>,
 }
 
-/// How serious a check's finding is.
+/// The severity of a check result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CheckLevel {
-    /// Nothing found.
+    /// The check passed.
     Ok,
-    /// Worth reading.
+    /// The plan can start but needs the reviewer's attention.
     Warn,
     /// The plan cannot start.
     Fail,
 }
 
-/// A check that came with the plan.
+/// The result of a review or preflight check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Check {
-    /// `C1`…, `W1`…, `F1`…: unique within the plan; a warning is acknowledged by it or by its name.
+    /// A code such as `C1`, `W1` or `F1`, unique within the plan. Warnings are acknowledged by code or by name.
     pub code: String,
     /// Stable name, such as `data-loss`.
     pub name: String,
-    /// How serious.
+    /// The severity.
     pub level: CheckLevel,
-    /// One sentence that names what it is about.
+    /// A one-sentence message.
     pub text: String,
     /// Whether an approval must acknowledge it.
     pub needs_ack: bool,
 }
 
-/// A plan, complete. Its life (state, approvals, rollout) is kept beside it, never in it.
+/// An immutable plan. Its state, approvals and rollout are stored separately.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
-    /// Its id.
+    /// The id.
     pub id: PlanId,
     /// The plan this one replaces.
     pub supersedes: Option<PlanId>,
     /// The plan this one undoes.
     pub reverts: Option<PlanId>,
-    /// Why.
+    /// The goal and the desired-state changes.
     pub intent: Intent,
-    /// From what.
+    /// The cluster state at planning time.
     pub base: Base,
-    /// What.
+    /// The actions and their proof.
     pub body: PlanBody,
-    /// What was looked at.
+    /// Results of the review and preflight checks.
     pub checks: Vec<Check>,
-    /// How fast.
+    /// Concurrency and rate limits for the rollout.
     pub limits: Limits,
     /// Approvals needed, `0..=2`.
     pub approvals_required: u8,
     /// Whether the author's approval counts.
     pub author_may_approve: bool,
-    /// Who proposed it.
+    /// The principal that proposed the plan.
     pub author: Principal,
-    /// When.
+    /// Creation time.
     pub created_at: Instant,
-    /// Until when it may be approved and started.
+    /// Deadline for approving and starting the plan.
     pub expires_at: Instant,
 }
 
 /// All moves between one pair of shards: the reviewer's view of the actions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PairMove {
-    /// Owner before; none for slots that had none.
+    /// The source shard, or `None` for unassigned slots.
     pub from: Option<ShardId>,
-    /// Owner after.
+    /// The target shard.
     pub to: ShardId,
     /// The slots, as maximal ranges.
     pub slots: SlotSet,
@@ -358,13 +358,13 @@ impl PlanBody {
         self.actions.get(usize::try_from(id.0).ok()?.checked_sub(1)?).filter(|action| action.id == id)
     }
 
-    /// Number of slots it moves or repairs. A promotion does neither: its shard keeps them.
+    /// Returns the number of slots that the plan moves, assigns or repairs. Promotions count as zero.
     #[must_use]
     pub fn touched(&self) -> usize {
         self.actions.iter().map(|action| action.kind.touched()).sum()
     }
 
-    /// The slots that are closed at their owners.
+    /// Returns the slots of all `RepairSlot` actions.
     #[must_use]
     pub fn repaired_slots(&self) -> SlotSet {
         let repaired = |action: &Action| match action.kind {
@@ -384,7 +384,7 @@ impl PlanBody {
         moved
     }
 
-    /// One entry per source and target: most slots first, then by source and target.
+    /// Groups the moves by source and target. Sorted by descending slot count, then by source and target.
     #[must_use]
     pub fn moves(&self) -> Vec<PairMove> {
         let mut pairs: BTreeMap<(Option<&ShardId>, &ShardId), SlotSet> = BTreeMap::new();

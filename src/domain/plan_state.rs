@@ -1,62 +1,62 @@
-//! The life of a plan as one table of transitions.
+//! The plan lifecycle.
 
 use serde::{Deserialize, Serialize};
 
-/// Where a plan is in its life.
+/// The lifecycle state of a plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PlanState {
-    /// Waits for approvals.
+    /// Waiting for approvals.
     Proposed,
-    /// May start.
+    /// Ready to start.
     Approved,
-    /// Its rollout is under way.
+    /// The rollout is in progress.
     Running,
-    /// Carried out.
+    /// The rollout completed.
     Succeeded,
     /// Every action is done, but the rollout lost keys.
     CompletedWithDataLoss,
-    /// Refused by a reviewer.
+    /// Rejected by a reviewer.
     Rejected,
-    /// Taken back by an operator.
+    /// Withdrawn by an operator.
     Withdrawn,
-    /// Waited too long.
+    /// Not started before its deadline.
     Expired,
     /// Replaced by another plan.
     Superseded,
-    /// Its rollout was stopped; moved slots stay where they are.
+    /// The rollout was aborted. Completed moves were kept.
     Aborted,
-    /// Its rollout was undone.
+    /// The rollout was rolled back.
     RolledBack,
 }
 
-/// What can happen to a plan.
+/// An event that changes the state of a plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PlanVerb {
-    /// The last approval needed came in.
+    /// The last required approval was given.
     Approve,
-    /// A reviewer says no.
+    /// A reviewer rejected the plan.
     Reject,
-    /// An operator takes it back.
+    /// An operator withdrew the plan.
     Withdraw,
-    /// Its time is over.
+    /// The plan's deadline passed.
     Expire,
     /// A successor was proposed.
     Supersede,
     /// The rollout starts.
     Start,
-    /// The rollout ended well.
+    /// The rollout completed.
     Succeed,
     /// The rollout completed, but lost keys.
     CompleteWithDataLoss,
-    /// The rollout ended aborted.
+    /// The rollout finished aborting.
     Abort,
-    /// The rollout ended rolled back.
+    /// The rollout finished rolling back.
     RollBack,
 }
 
 impl PlanState {
-    /// The life of a plan, whole: what is not listed is refused.
+    /// All valid transitions as `(from, verb, to)`.
     pub const TRANSITIONS: [(Self, PlanVerb, Self); 14] = [
         (Self::Proposed, PlanVerb::Approve, Self::Approved),
         (Self::Proposed, PlanVerb::Reject, Self::Rejected),
@@ -74,19 +74,19 @@ impl PlanState {
         (Self::Running, PlanVerb::RollBack, Self::RolledBack),
     ];
 
-    /// The state after the verb, or none when it is not possible here.
+    /// Returns the next state, or `None` if the transition is invalid.
     #[must_use]
     pub fn after(self, verb: PlanVerb) -> Option<Self> {
         Self::TRANSITIONS.iter().find(|(from, by, _)| (*from, *by) == (self, verb)).map(|(_, _, to)| *to)
     }
 
-    /// Whether nothing can happen to the plan any more.
+    /// Whether this is a terminal state.
     #[must_use]
     pub fn is_final(self) -> bool {
         !Self::TRANSITIONS.iter().any(|(from, _, _)| *from == self)
     }
 
-    /// The name as it is written in the API.
+    /// Returns the name used in the API.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {

@@ -1,4 +1,4 @@
-//! Who acts, and what they may do.
+//! Principals, roles and permissions.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,44 +7,44 @@ use serde::{Deserialize, Serialize};
 
 use super::{Invalid, PrincipalName, TokenId};
 
-/// A role of a token. What each may do is [`Role::may`].
+/// An authorization role. [`Role::may`] defines its permissions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
     /// A client library: reads topology only.
     Client,
-    /// An outside mover of the manual driver: reads, and acknowledges moves.
+    /// An external mover for the manual driver: reads state and reports action progress.
     Mover,
     /// Reads everything but tokens.
     Viewer,
-    /// Proposes, withdraws, starts, pauses, resumes, aborts, rolls back.
+    /// Proposes and withdraws plans, and controls rollouts.
     Operator,
     /// Approves and rejects.
     Approver,
-    /// Everything, and alone: policy, tokens, members, force.
+    /// Has every permission. Required for policy, tokens, members and forced operations.
     Admin,
     /// The controller itself: executor and expiry. No token has it.
     System,
-    /// A process that is to become a member of the raft group. Its token comes with `member add` and in no other way.
+    /// A process joining the Raft group. Only `member add` issues tokens with this role.
     Joiner,
 }
 
-/// What a request needs. Every route names exactly one.
+/// A permission. Each API route requires exactly one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Permission {
-    /// Topology, slots and key slots.
+    /// Read the topology and look up slots and keys.
     ReadTopology,
-    /// Clusters, nodes, shards, plans, rollouts, audit.
+    /// Read clusters, nodes, shards, plans, rollouts and the audit log.
     Read,
     /// Begin, finish and fail actions of the manual driver.
     Move,
-    /// Change the desired state, propose, withdraw, and steer rollouts.
+    /// Change the desired state, propose and withdraw plans, and control rollouts.
     Operate,
     /// Approve and reject plans.
     Review,
-    /// Clusters, policy, tokens, members.
+    /// Manage clusters, policies, tokens and members.
     Administer,
-    /// Join the raft group as the member that the token was made for.
+    /// Join the Raft group as the member that the token was made for.
     Join,
 }
 
@@ -59,7 +59,7 @@ impl Role {
     pub const OF_TOKENS: [Self; 6] =
         [Self::Client, Self::Mover, Self::Viewer, Self::Operator, Self::Approver, Self::Admin];
 
-    /// Whether the role grants the permission: the one table of rights.
+    /// Whether the role grants `permission`.
     #[must_use]
     pub const fn may(self, permission: Permission) -> bool {
         use Permission as P;
@@ -74,7 +74,7 @@ impl Role {
         }
     }
 
-    /// The name as it is written in tokens and the API.
+    /// Returns the name used in tokens and the API.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -105,24 +105,24 @@ impl FromStr for Role {
     }
 }
 
-/// Who submitted a command.
+/// The identity that submitted a command.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Principal {
-    /// The name of the token, or of a part of the controller.
+    /// The name of the token's owner or of a controller component.
     pub name: PrincipalName,
-    /// The role it acted in.
+    /// The role used for authorization.
     pub role: Role,
     /// The token used, if any.
     pub token: Option<TokenId>,
 }
 
 impl Principal {
-    /// A part of the controller, such as `executor`.
+    /// Returns the principal of a controller component, such as `executor`.
     ///
     /// # Panics
-    /// When the name is not a valid name: a defect in the caller.
+    /// Panics if `name` is not a valid name.
     #[must_use]
     pub fn system(name: &str) -> Self {
-        Self { name: PrincipalName::new(name).expect("names of parts are valid"), role: Role::System, token: None }
+        Self { name: PrincipalName::new(name).expect("component names are valid"), role: Role::System, token: None }
     }
 }

@@ -1,77 +1,78 @@
-//! Refusals: why a command changed nothing. Exhaustive, with stable codes.
+//! Reasons for which the state machine rejects a command.
 
 use serde::{Deserialize, Serialize};
 
-/// Why a well-formed command was refused. Serialised with its code; a code never changes its meaning.
+/// The error for a well-formed command that cannot be applied. Codes are stable. Rejections are returned to the caller
+/// and never stored, so their messages may change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "code")]
 pub enum Rejection {
-    /// Something the command names is not there.
+    /// The resource does not exist.
     #[error("{what} {id:?} does not exist")]
     NotFound {
-        /// Its kind: `cluster`, `node`, `shard`, `plan`, `action`, `token`.
+        /// The resource type, such as `cluster` or `node`.
         what: String,
-        /// Its name.
+        /// The name.
         id: String,
     },
-    /// Something with that name, or that address, is there already.
-    #[error("{what} {id:?} exists already")]
+    /// A resource with the same name or address already exists.
+    #[error("{what} {id:?} already exists")]
     Exists {
-        /// Its kind.
+        /// The resource type.
         what: String,
-        /// Its name.
+        /// The name.
         id: String,
     },
-    /// The resource has another revision than `If-Match` says.
+    /// The resource's revision does not match `If-Match`.
     #[error("{what} {id:?} has revision {actual}, not {expected}")]
     RevisionMismatch {
-        /// Its kind.
+        /// The resource type.
         what: String,
-        /// Its name.
+        /// The name.
         id: String,
         /// Revision in the request.
         expected: u64,
-        /// Revision now.
+        /// The current revision.
         actual: u64,
     },
-    /// The plan stands on something that changed since.
+    /// The cluster has changed in a way that invalidates the plan.
     #[error("the plan is stale: {}", changes.join("; "))]
     PlanStale {
-        /// Epoch now.
+        /// The current epoch.
         epoch: u64,
-        /// What changed, a sentence each.
+        /// One message per change.
         changes: Vec<String>,
     },
-    /// The digest is not that of the plan.
-    #[error("the digest given is not that of plan {plan}: it is {actual}")]
+    /// The digest in an approval does not match the plan.
+    #[error("digest mismatch: plan {plan} has digest {actual}")]
     DigestMismatch {
         /// The plan.
         plan: String,
-        /// Its digest.
+        /// The digest.
         actual: String,
     },
-    /// The plan's state does not allow it.
+    /// The operation is invalid in the plan's current state.
     #[error("plan {plan} is {state}: cannot {verb}")]
     PlanState {
         /// The plan.
         plan: String,
-        /// Its state.
+        /// The state.
         state: String,
-        /// What was asked.
+        /// The requested operation.
         verb: String,
     },
-    /// The rollout's state does not allow it.
+    /// The operation is invalid in the rollout's current state.
     #[error("the rollout of {plan} is {state}: cannot {verb}")]
     RolloutState {
         /// The plan.
         plan: String,
         /// The rollout's state.
         state: String,
-        /// What was asked.
+        /// The requested operation.
         verb: String,
     },
-    /// A rollout of the cluster is under way.
-    #[error("the rollout of {plan} is under way in cluster {cluster}")]
+    /// The operation is not allowed while a rollout is in progress.
+    #[error("the rollout of {plan} is in progress in cluster {cluster}")]
     RolloutActive {
         /// The cluster.
         cluster: String,
@@ -87,14 +88,14 @@ pub enum Rejection {
         author: String,
     },
     /// The reviewer has already approved the plan.
-    #[error("{who} may not approve plan {plan}: {why}")]
+    #[error("{who} may not approve plan {plan}: {reason}")]
     ApprovalRefused {
         /// The plan.
         plan: String,
-        /// Who tried.
+        /// The approver's name.
         who: String,
-        /// Why not.
-        why: String,
+        /// The reason.
+        reason: String,
     },
     /// A warning must be acknowledged by name first.
     #[error("plan {plan} needs acknowledgement of {}", missing.join(", "))]
@@ -109,48 +110,48 @@ pub enum Rejection {
     ChecksFailed {
         /// The plan.
         plan: String,
-        /// The failing checks, a sentence each.
+        /// One message per failed check.
         failed: Vec<String>,
     },
     /// The node or shard still owns slots, or is in use.
-    #[error("{what} {id:?} is in use: {why}")]
+    #[error("{what} {id:?} is in use: {reason}")]
     InUse {
-        /// Its kind.
+        /// The resource type.
         what: String,
-        /// Its name.
+        /// The name.
         id: String,
-        /// How.
-        why: String,
+        /// Describes what depends on the resource.
+        reason: String,
     },
-    /// The action's state, or the rollout's limits, do not allow it now.
-    #[error("action {action}: {why}")]
+    /// The action's state or the rollout's limits do not allow the operation.
+    #[error("action {action}: {reason}")]
     ActionRefused {
         /// The action.
         action: String,
-        /// Why not.
-        why: String,
+        /// The reason.
+        reason: String,
     },
-    /// The state does not allow it, for the reason given.
-    #[error("{why}")]
+    /// The operation conflicts with the current state.
+    #[error("{reason}")]
     Conflict {
-        /// Why.
-        why: String,
+        /// The reason.
+        reason: String,
     },
-    /// A field is well-formed but cannot be.
-    #[error("{field}: {why}")]
+    /// A field has an invalid value.
+    #[error("{field}: {reason}")]
     Invalid {
         /// The field.
         field: String,
-        /// Why not.
-        why: String,
+        /// The reason.
+        reason: String,
     },
-    /// A bound of the controller would be exceeded.
-    #[error("at most {most} {what}")]
+    /// The operation would exceed a resource limit.
+    #[error("too many {what} (limit {limit})")]
     LimitExceeded {
-        /// Of what.
+        /// The limited resource, in the plural.
         what: String,
-        /// The bound.
-        most: u64,
+        /// The maximum allowed.
+        limit: u64,
     },
     /// The idempotency key was used for another request.
     #[error("idempotency key {key:?} was used for another request")]
@@ -158,22 +159,22 @@ pub enum Rejection {
         /// The key.
         key: String,
     },
-    /// The role does not grant it.
+    /// The principal lacks the required permission.
     #[error("role {role} may not {action}")]
     Forbidden {
         /// The role.
         role: String,
-        /// What was tried.
+        /// The requested operation.
         action: String,
     },
-    /// Without this token nobody could administer the controller any more, or only until the others expire.
-    #[error("token {token} is the last of an admin that works and does not expire: create another such one first")]
+    /// Revoking the token would lock out all administrators, immediately or once the other tokens expire.
+    #[error("cannot revoke admin token {token}: create another admin token without an expiry first")]
     LastAdminToken {
         /// The token's id.
         token: String,
     },
-    /// The command's version is newer than this member knows.
-    #[error("command version {version} is not known to this member")]
+    /// This member does not support the command's version.
+    #[error("command version {version} is not supported by this member")]
     UnknownVersion {
         /// The version.
         version: u16,
@@ -181,7 +182,7 @@ pub enum Rejection {
 }
 
 impl Rejection {
-    /// The stable code, as in `type` and `code` of a problem.
+    /// Returns the stable code used in API error responses.
     #[must_use]
     pub const fn code(&self) -> &'static str {
         match self {
@@ -209,18 +210,18 @@ impl Rejection {
         }
     }
 
-    /// A missing thing.
+    /// Creates a [`Self::NotFound`].
     pub fn not_found(what: &str, id: &dyn std::fmt::Display) -> Self {
         Self::NotFound { what: what.to_owned(), id: id.to_string() }
     }
 
-    /// A conflict, in words.
-    pub fn conflict(why: impl Into<String>) -> Self {
-        Self::Conflict { why: why.into() }
+    /// Creates a [`Self::Conflict`].
+    pub fn conflict(reason: impl Into<String>) -> Self {
+        Self::Conflict { reason: reason.into() }
     }
 
-    /// A field that cannot be.
-    pub fn invalid(field: &str, why: &dyn std::fmt::Display) -> Self {
-        Self::Invalid { field: field.to_owned(), why: why.to_string() }
+    /// Creates a [`Self::Invalid`].
+    pub fn invalid(field: &str, reason: &dyn std::fmt::Display) -> Self {
+        Self::Invalid { field: field.to_owned(), reason: reason.to_string() }
     }
 }

@@ -1,4 +1,4 @@
-//! A rollout: an approved plan being carried out. Its life is one table of transitions.
+//! Rollouts: the execution state of approved plans.
 
 use std::ops::Deref;
 
@@ -6,45 +6,45 @@ use serde::{Deserialize, Serialize};
 
 use super::{ActionId, Cause, CauseCode, DataLoss, Instant, PlanId, Principal, PrincipalName, ShardId, SharedMap};
 
-/// Where a rollout is in its life.
+/// The lifecycle state of a rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RolloutState {
-    /// Starts actions.
+    /// Actions are being started.
     Running,
-    /// Starts none; those in flight finish.
+    /// No new actions start. In-flight actions continue.
     Paused,
-    /// Cannot go on by itself; the cause is kept.
+    /// The rollout cannot continue until an operator intervenes.
     Blocked,
-    /// Ends after the actions in flight.
+    /// Waiting for in-flight actions before stopping.
     Aborting,
-    /// Undoes what was done.
+    /// Completed actions are being reverted.
     RollingBack,
-    /// Ended: every action done and checked.
+    /// All actions completed and were verified.
     Succeeded,
-    /// Ended: every action is done and verified, but keys were lost.
+    /// Every action is done and verified, but keys were lost.
     CompletedWithDataLoss,
-    /// Ended: moved slots stay where they are.
+    /// Stopped early. Completed moves were kept.
     Aborted,
-    /// Ended: every action undone.
+    /// All completed actions were reverted.
     RolledBack,
 }
 
-/// What can happen to a rollout.
+/// An event that changes the state of a rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RolloutVerb {
-    /// An operator stops it for a while.
+    /// An operator paused the rollout.
     Pause,
-    /// An operator lets it go on; failed actions are tried again.
+    /// An operator resumed the rollout. Failed actions are retried.
     Resume,
-    /// The executor can do nothing more by itself.
+    /// The executor cannot make progress.
     Block,
-    /// An operator ends it where it is.
+    /// An operator requested an abort.
     Abort,
-    /// An operator wants everything back.
+    /// An operator requested a rollback.
     RollBack,
-    /// Everything is done and checked.
+    /// All actions completed and were verified.
     Succeed,
     /// The driver found evidence of lost keys.
     ReportDataLoss,
@@ -57,7 +57,7 @@ pub enum RolloutVerb {
 }
 
 impl RolloutState {
-    /// The life of a rollout, whole: what is not listed is refused.
+    /// All valid transitions as `(from, verb, to)`.
     pub const TRANSITIONS: [(Self, RolloutVerb, Self); 19] = [
         (Self::Running, RolloutVerb::Pause, Self::Paused),
         (Self::Running, RolloutVerb::Block, Self::Blocked),
@@ -80,7 +80,7 @@ impl RolloutState {
         (Self::Running, RolloutVerb::CompleteWithDataLoss, Self::CompletedWithDataLoss),
     ];
 
-    /// The state after the verb, or none when it is not possible here.
+    /// Returns the next state, or `None` if the transition is invalid.
     #[must_use]
     pub fn after(self, verb: RolloutVerb) -> Option<Self> {
         Self::TRANSITIONS.iter().find(|(from, by, _)| (*from, *by) == (self, verb)).map(|(_, _, to)| *to)
@@ -92,7 +92,7 @@ impl RolloutState {
         matches!(self, Self::Succeeded | Self::CompletedWithDataLoss | Self::Aborted | Self::RolledBack)
     }
 
-    /// The name as it is written in the API.
+    /// Returns the name used in the API.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -109,15 +109,15 @@ impl RolloutState {
     }
 }
 
-/// Where one action is. An action without an entry is pending.
+/// The state of a started action. Pending actions have no state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ActionState {
-    /// The intent is committed; the driver works on it.
+    /// The start is committed and the driver is executing the action.
     Begun,
     /// Done.
     Done,
-    /// The driver gave up; the slots stay with their source.
+    /// The action failed. The source still owns the slots.
     Failed,
     /// Being undone.
     Reverting,
@@ -128,28 +128,28 @@ pub enum ActionState {
 /// Progress of one action.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ActionProgress {
-    /// Where it is.
+    /// The current state.
     pub state: ActionState,
-    /// When it got there.
+    /// Time of the last state change.
     pub since: Instant,
-    /// Times it was begun.
+    /// Number of times the action was started.
     pub attempts: u32,
     /// Why the last attempt failed.
     pub error: Option<Cause>,
-    /// Of a done `SetReplicaOf`: the shard the node left, to undo it.
+    /// For a completed `SetReplicaOf`, the node's previous shard. Needed for rollback.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub came_from: Option<ShardId>,
-    /// Who began it: while it is in flight no other mover may take it.
+    /// The principal that started the action. No other mover can claim it while it is in flight.
     #[serde(default)]
     pub by: Option<PrincipalName>,
 }
 
-/// A rollout. Which actions there are stands in its plan.
+/// The execution state of a plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollout {
-    /// The plan carried out.
+    /// The plan being executed.
     pub plan: PlanId,
-    /// Where it is.
+    /// The current state.
     pub state: RolloutState,
     /// What the executor last reported as blocking or delaying the rollout. See also [`Self::effective_cause`].
     pub cause: Option<Cause>,
@@ -162,28 +162,27 @@ pub struct Rollout {
     /// Whether data loss blocked a rollback, so that resuming continues the rollback.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rollback_interrupted: bool,
-    /// Who started it.
+    /// The principal that started the rollout.
     pub started_by: Principal,
-    /// When.
+    /// Start time.
     pub started_at: Instant,
-    /// When it ended.
+    /// End time.
     pub ended_at: Option<Instant>,
-    /// A lower pace than the plan's.
+    /// An operator's throttle, at most the plan's rate limit.
     pub slots_per_second: Option<u32>,
-    /// It came into a new group, and nobody knows how old its record is: nothing is done for it, not even for what is in
-    /// flight, until somebody steers it.
+    /// Set after a restore, because the recorded progress may be outdated. No action runs, including those in flight,
+    /// until an operator resumes, aborts or rolls back.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restored: bool,
-    /// What has gone wrong for good, such as keys that were lost: that stays, whatever becomes of the rollout. The oldest first, and
-    /// of many the latest.
+    /// The most recent permanent side effects, oldest first. They are kept after the rollout ends.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<Cause>,
     /// Progress of every action that was begun.
     pub actions: RolloutActions,
 }
 
-/// Progress of every action that was begun, and which of them are in flight: what a batch costs must not grow with what
-/// was done before it.
+/// Progress of all started actions. In-flight actions are indexed so that the cost of a batch does not grow with the
+/// number of completed actions.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(from = "SharedMap<ActionId, ActionProgress>", into = "SharedMap<ActionId, ActionProgress>")]
 pub struct RolloutActions {
@@ -193,7 +192,7 @@ pub struct RolloutActions {
 }
 
 impl ActionState {
-    /// Whether somebody works on it.
+    /// Whether the action is being executed or reverted.
     #[must_use]
     pub const fn is_in_flight(self) -> bool {
         matches!(self, Self::Begun | Self::Reverting)
@@ -211,7 +210,7 @@ impl RolloutActions {
         self.all.insert(id, progress);
     }
 
-    /// Makes the actions that failed pending again.
+    /// Resets failed actions to pending.
     pub fn forget_failed(&mut self) {
         self.all.retain(|_, progress| progress.state != ActionState::Failed);
     }
@@ -301,7 +300,7 @@ impl Rollout {
         self.cause.clone()
     }
 
-    /// Where an action is; none while it is pending.
+    /// Returns the state of an action, or `None` if it is pending.
     #[must_use]
     pub fn state_of(&self, action: ActionId) -> Option<ActionState> {
         self.actions.get(&action).map(|progress| progress.state)
@@ -310,9 +309,9 @@ impl Rollout {
     /// Ids of the actions in one of the states, ascending.
     pub fn in_state(&self, states: &[ActionState]) -> impl Iterator<Item = ActionId> {
         let in_flight = states.iter().all(|state| state.is_in_flight());
-        let few = in_flight.then(|| self.actions.in_flight.iter().map(|(id, state)| (*id, *state)));
+        let indexed = in_flight.then(|| self.actions.in_flight.iter().map(|(id, state)| (*id, *state)));
         let all = (!in_flight).then(|| self.actions.all.iter().map(|(id, progress)| (*id, progress.state)));
-        let found = few.into_iter().flatten().chain(all.into_iter().flatten());
+        let found = indexed.into_iter().flatten().chain(all.into_iter().flatten());
         found.filter(move |(_, state)| states.contains(state)).map(|(id, _)| id)
     }
 

@@ -1,4 +1,4 @@
-//! A shard: one primary node, its replicas, and what the operator wants of it.
+//! Shards: a primary, its replicas and their desired share of the slots.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,10 +15,10 @@ impl Weight {
     /// The largest weight.
     pub const MAX: Self = Self(10_000);
 
-    /// Checks a weight.
+    /// Validates a weight.
     ///
     /// # Errors
-    /// [`Invalid`] above 10000.
+    /// Returns [`Invalid`] if `weight` exceeds 10000.
     pub fn new(weight: u32) -> Result<Self, Invalid> {
         if weight <= Self::MAX.0 {
             Ok(Self(weight))
@@ -47,20 +47,20 @@ impl From<Weight> for u32 {
     }
 }
 
-/// What the operator wants of a shard.
+/// The desired state of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ShardState {
     /// Owns its share of the slots.
     Active,
-    /// To be emptied.
+    /// Being emptied in preparation for removal.
     Draining,
 }
 
 /// A shard and its desired state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shard {
-    /// Its id, unique in the cluster.
+    /// The id, unique in the cluster.
     pub id: ShardId,
     /// Relative share of the slots.
     pub weight: Weight,
@@ -68,15 +68,16 @@ pub struct Shard {
     pub state: ShardState,
     /// The node that serves the shard's slots.
     pub primary: NodeId,
-    /// The nodes that copy it, ascending.
+    /// The replicas, sorted by id.
     pub replicas: Vec<NodeId>,
-    /// Never own fewer slots than this while active.
+    /// Minimum slot count while the shard is active.
     pub min_slots: Option<u16>,
-    /// Never own more slots than this.
+    /// Maximum slot count.
     pub max_slots: Option<u16>,
     /// Slots that must not leave the shard while it owns them.
     pub pinned: SlotSet,
-    /// When the table last followed a failover that no plan had asked for: the primary may have keys that the one before had given away.
+    /// Time at which the last unplanned failover was recorded. The new primary may still have keys that the old primary
+    /// had already migrated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed_over_at: Option<Instant>,
 }

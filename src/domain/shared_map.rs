@@ -1,8 +1,9 @@
-//! An ordered map whose copies share what neither has changed. A copy costs the same for any size, changing one entry
-//! copies one leaf of a few entries, and two copies are compared at the cost of what is different between them.
+//! An ordered copy-on-write map with structural sharing.
 //!
-//! Entries stand in leaves of at most [`LEAF_MAX`], the leaves in one list: with the few thousand entries that the state
-//! allows that is as quick as a tree, and it is small enough to be looked through.
+//! Cloning is O(1), an update copies one leaf, and diffing two clones skips the leaves that they share. The leaves form
+//! a flat list, which is as fast as a tree for the few thousand entries that the state allows.
+//!
+//! The `imbl` crate offers the same, but its MPL license would extend to the dependencies of SDK users.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -15,13 +16,13 @@ use std::sync::Arc;
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Most entries of a leaf; a fuller one is split in two.
+/// Maximum entries per leaf. A leaf that overflows is split.
 const LEAF_MAX: usize = 32;
 
 /// Never empty.
 type Leaf<K, V> = Arc<Vec<(K, V)>>;
 
-/// The map; see above. Serialised as a map, ascending by key.
+/// An ordered map whose clones share unchanged entries. Serialized as a map sorted by key.
 pub struct SharedMap<K, V> {
     leaves: Arc<Vec<Leaf<K, V>>>,
     len: usize,
@@ -46,10 +47,10 @@ impl<K, V> SharedMap<K, V> {
         self.len == 0
     }
 
-    /// The entries, ascending by key.
+    /// The entries, sorted by key.
     #[must_use]
     pub fn iter(&self) -> Iter<'_, K, V> {
-        Iter { leaves: self.leaves.iter(), leaf: [].iter(), left: self.len }
+        Iter { leaves: self.leaves.iter(), leaf: [].iter(), remaining: self.len }
     }
 
     /// The keys, ascending.
@@ -64,7 +65,7 @@ impl<K, V> SharedMap<K, V> {
         self.iter().map(|(_, value)| value)
     }
 
-    /// Whether this is a copy of the other that neither has changed since.
+    /// Whether both maps share the same storage, which implies that they are equal.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.leaves, &other.leaves)
@@ -78,9 +79,9 @@ impl<K: Ord, V> SharedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        let (leaf, place) = self.find(key);
-        let place = place.ok()?;
-        Some(&self.leaves[leaf][place].1)
+        let (leaf, offset) = self.find(key);
+        let offset = offset.ok()?;
+        Some(&self.leaves[leaf][offset].1)
     }
 
     /// Whether the key has a value.
@@ -92,40 +93,40 @@ impl<K: Ord, V> SharedMap<K, V> {
         self.find(key).1.is_ok()
     }
 
-    /// The leaf where the key is or belongs (0 in the empty map, which has none), and its place there.
+    /// Returns the index of the leaf for `key` (0 if the map is empty) and the binary search result within that leaf.
     fn find<Q: Ord + ?Sized>(&self, key: &Q) -> (usize, Result<usize, usize>)
     where
         K: Borrow<Q>,
     {
         let after = self.leaves.partition_point(|leaf| leaf[0].0.borrow() <= key);
         let leaf = after.saturating_sub(1);
-        let place = self.leaves.get(leaf).map_or(Err(0), |leaf| leaf.binary_search_by(|(at, _)| at.borrow().cmp(key)));
-        (leaf, place)
+        let offset = self.leaves.get(leaf).map_or(Err(0), |leaf| leaf.binary_search_by(|(at, _)| at.borrow().cmp(key)));
+        (leaf, offset)
     }
 
-    /// What is different in `after`, ascending by key: the key, the value here and the value there. Values for which
-    /// `same` holds are left out; it is not asked about what both share.
+    /// Yields `(key, old, new)` for each entry that differs in `after`, in key order. `same` compares values and is not
+    /// called for shared leaves.
     pub fn differences<'a>(
         &'a self,
         after: &'a Self,
         same: impl Fn(&V, &V) -> bool + 'a,
     ) -> impl Iterator<Item = (&'a K, Option<&'a V>, Option<&'a V>)> + 'a {
-        let (mut here, mut there) = (Cursor::of(self), Cursor::of(after));
+        let (mut old_cursor, mut new_cursor) = (Cursor::of(self), Cursor::of(after));
         std::iter::from_fn(move || {
             loop {
-                here.skip_shared(&mut there);
-                let order = match (here.entry(), there.entry()) {
+                old_cursor.skip_shared(&mut new_cursor);
+                let order = match (old_cursor.entry(), new_cursor.entry()) {
                     (None, None) => return None,
                     (Some(_), None) => Ordering::Less,
                     (None, Some(_)) => Ordering::Greater,
                     (Some(a), Some(b)) => a.0.cmp(&b.0),
                 };
-                let old = if order.is_le() { here.take() } else { None };
-                let new = if order.is_ge() { there.take() } else { None };
+                let old = if order.is_le() { old_cursor.take() } else { None };
+                let new = if order.is_ge() { new_cursor.take() } else { None };
                 match (old, new) {
                     (Some((_, old)), Some((_, new))) if same(old, new) => {}
                     (old, new) => {
-                        let (key, _) = new.or(old).expect("one of them is there");
+                        let (key, _) = new.or(old).expect("at least one cursor has an entry");
                         return Some((key, old.map(|(_, value)| value), new.map(|(_, value)| value)));
                     }
                 }
@@ -135,60 +136,62 @@ impl<K: Ord, V> SharedMap<K, V> {
 }
 
 impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
-    /// The value of a key, to be changed.
+    /// Returns a mutable reference to a value, copying its leaf if it is shared.
     pub fn get_mut<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
     where
         K: Borrow<Q>,
     {
-        let (leaf, place) = self.find(key);
-        let place = place.ok()?;
+        let (leaf, offset) = self.find(key);
+        let offset = offset.ok()?;
         let leaf = Arc::make_mut(&mut Arc::make_mut(&mut self.leaves)[leaf]);
-        Some(&mut leaf[place].1)
+        Some(&mut leaf[offset].1)
     }
 
-    /// Gives a key a value; the one it had.
+    /// Inserts an entry and returns the previous value.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
-        let (number, place) = self.find(&key);
+        let (leaf_index, offset) = self.find(&key);
         let leaves = Arc::make_mut(&mut self.leaves);
-        let Some(leaf) = leaves.get_mut(number).map(Arc::make_mut) else {
+        let Some(leaf) = leaves.get_mut(leaf_index).map(Arc::make_mut) else {
             leaves.push(Arc::new(vec![(key, value)]));
             self.len = 1;
             return None;
         };
-        let place = match place {
-            Ok(place) => return Some(std::mem::replace(&mut leaf[place].1, value)),
-            Err(place) => place,
+        let offset = match offset {
+            Ok(offset) => return Some(std::mem::replace(&mut leaf[offset].1, value)),
+            Err(offset) => offset,
         };
-        leaf.insert(place, (key, value));
+        leaf.insert(offset, (key, value));
         self.len += 1;
         if leaf.len() > LEAF_MAX {
-            // Keys that come in ascending order fill their leaves.
-            let at = if place + 1 == leaf.len() { LEAF_MAX } else { LEAF_MAX / 2 };
+            // Split at the end when appending, so that sorted inserts produce full leaves.
+            let at = if offset + 1 == leaf.len() { LEAF_MAX } else { LEAF_MAX / 2 };
             let upper = leaf.split_off(at);
-            leaves.insert(number + 1, Arc::new(upper));
+            leaves.insert(leaf_index + 1, Arc::new(upper));
         }
         None
     }
 
-    /// Removes a key; the value it had.
+    /// Removes an entry and returns its value.
     pub fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<V>
     where
         K: Borrow<Q>,
     {
-        let (number, place) = self.find(key);
-        let place = place.ok()?;
+        let (leaf_index, offset) = self.find(key);
+        let offset = offset.ok()?;
         let leaves = Arc::make_mut(&mut self.leaves);
-        let leaf = Arc::make_mut(&mut leaves[number]);
-        let (_, value) = leaf.remove(place);
+        let leaf = Arc::make_mut(&mut leaves[leaf_index]);
+        let (_, value) = leaf.remove(offset);
         self.len -= 1;
-        let left = leaf.len();
-        if left == 0 {
-            leaves.remove(number);
-        } else if left <= LEAF_MAX / 4 {
-            // Small leaves join the next, so that there are never many of them.
-            if let Some(next) = leaves.get(number + 1).filter(|next| left + next.len() <= LEAF_MAX / 2).cloned() {
-                Arc::make_mut(&mut leaves[number]).extend(next.iter().cloned());
-                leaves.remove(number + 1);
+        let remaining = leaf.len();
+        if remaining == 0 {
+            leaves.remove(leaf_index);
+        } else if remaining <= LEAF_MAX / 4 {
+            // Merge small neighbors to limit the number of leaves.
+            if let Some(next) =
+                leaves.get(leaf_index + 1).filter(|next| remaining + next.len() <= LEAF_MAX / 2).cloned()
+            {
+                Arc::make_mut(&mut leaves[leaf_index]).extend(next.iter().cloned());
+                leaves.remove(leaf_index + 1);
             }
         }
         Some(value)
@@ -196,42 +199,43 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
 
     /// Keeps the entries for which `keep` holds.
     pub fn retain(&mut self, mut keep: impl FnMut(&K, &V) -> bool) {
-        let gone: Vec<K> = self.iter().filter(|(key, value)| !keep(key, value)).map(|(key, _)| key.clone()).collect();
-        for key in &gone {
+        let removed: Vec<K> =
+            self.iter().filter(|(key, value)| !keep(key, value)).map(|(key, _)| key.clone()).collect();
+        for key in &removed {
             self.remove(key);
         }
     }
 }
 
-/// A place in a map.
+/// A position in a map.
 struct Cursor<'a, K, V> {
     leaves: &'a [Leaf<K, V>],
-    place: usize,
+    offset: usize,
 }
 
 impl<'a, K, V> Cursor<'a, K, V> {
     fn of(map: &'a SharedMap<K, V>) -> Self {
-        Self { leaves: &map.leaves, place: 0 }
+        Self { leaves: &map.leaves, offset: 0 }
     }
 
     fn entry(&self) -> Option<&'a (K, V)> {
-        self.leaves.first().map(|leaf| &leaf[self.place])
+        self.leaves.first().map(|leaf| &leaf[self.offset])
     }
 
     fn take(&mut self) -> Option<&'a (K, V)> {
         let entry = self.entry()?;
-        self.place += 1;
-        if self.place == self.leaves[0].len() {
-            (self.leaves, self.place) = (&self.leaves[1..], 0);
+        self.offset += 1;
+        if self.offset == self.leaves[0].len() {
+            (self.leaves, self.offset) = (&self.leaves[1..], 0);
         }
         Some(entry)
     }
 
-    /// Both go on after the leaves that both have. Both come to the beginning of such a leaf at the same time, because
-    /// everything before it has lower keys.
+    /// Advances both cursors past shared leaves. They reach a shared leaf together because all earlier keys are
+    /// smaller.
     fn skip_shared(&mut self, other: &mut Self) {
         while let (0, 0, [mine, rest @ ..], [theirs, others @ ..]) =
-            (self.place, other.place, self.leaves, other.leaves)
+            (self.offset, other.offset, self.leaves, other.leaves)
             && Arc::ptr_eq(mine, theirs)
         {
             (self.leaves, other.leaves) = (rest, others);
@@ -239,16 +243,16 @@ impl<'a, K, V> Cursor<'a, K, V> {
     }
 }
 
-/// The entries of a [`SharedMap`], ascending by key.
+/// The entries of a [`SharedMap`], sorted by key.
 pub struct Iter<'a, K, V> {
     leaves: std::slice::Iter<'a, Leaf<K, V>>,
     leaf: std::slice::Iter<'a, (K, V)>,
-    left: usize,
+    remaining: usize,
 }
 
 impl<K, V> Clone for Iter<'_, K, V> {
     fn clone(&self) -> Self {
-        Self { leaves: self.leaves.clone(), leaf: self.leaf.clone(), left: self.left }
+        Self { leaves: self.leaves.clone(), leaf: self.leaf.clone(), remaining: self.remaining }
     }
 }
 
@@ -262,12 +266,12 @@ impl<'a, K, V> Iterator for Iter<'a, K, V> {
             self.leaf = self.leaves.next()?.iter();
             self.leaf.next()?
         };
-        self.left -= 1;
+        self.remaining -= 1;
         Some((key, value))
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        (self.left, Some(self.left))
+        (self.remaining, Some(self.remaining))
     }
 }
 

@@ -1,4 +1,4 @@
-//! A slot number, and the slot of a key exactly as Redis Cluster computes it.
+//! Slot numbers and the Redis Cluster key hash.
 //!
 //! The shipped implementation is the `crc16` crate; the SDK has a faster table of its own and is
 //! tested against this one.
@@ -26,7 +26,7 @@ impl Slot {
     /// The slot with this number.
     ///
     /// # Errors
-    /// [`Invalid`] when the number is above 16383.
+    /// Returns [`Invalid`] if `number` exceeds 16383.
     pub fn new(number: u16) -> Result<Self, Invalid> {
         if usize::from(number) < SLOT_COUNT {
             Ok(Self(number))
@@ -50,7 +50,7 @@ impl Slot {
     /// The slot at an index below [`SLOT_COUNT`].
     ///
     /// # Panics
-    /// When the index is out of bounds: a defect in the caller.
+    /// Panics if `index` is out of bounds.
     #[must_use]
     pub fn at(index: usize) -> Self {
         assert!(index < SLOT_COUNT, "slot index {index} out of bounds");
@@ -72,8 +72,8 @@ impl Slot {
     }
 }
 
-/// The part of a key that is hashed: between the first `{` and the first `}` after it, unless that
-/// part is empty or missing; then the whole key.
+/// Returns the part of `key` that is hashed: the bytes between the first `{` and the next `}`, or the entire key if
+/// that part is empty or missing.
 #[must_use]
 pub fn hash_tag(key: &[u8]) -> &[u8] {
     let Some(open) = key.iter().position(|&b| b == b'{') else { return key };

@@ -1,4 +1,4 @@
-//! A contiguous range of slots, both ends included.
+//! Inclusive slot ranges.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Invalid, Slot};
 
-/// Slots `first..=last`; never empty. Serialised as `[first, last]`.
+/// Slots `first..=last`; never empty. Serialized as `[first, last]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "(Slot, Slot)", into = "(Slot, Slot)")]
 pub struct SlotRange {
@@ -22,7 +22,7 @@ impl SlotRange {
     /// The range from `first` to `last`, both included.
     ///
     /// # Errors
-    /// [`Invalid`] when `first` is above `last`.
+    /// Returns [`Invalid`] if `first` is above `last`.
     pub fn new(first: Slot, last: Slot) -> Result<Self, Invalid> {
         if first <= last {
             Ok(Self { first, last })
@@ -73,7 +73,7 @@ impl fmt::Display for SlotRange {
     }
 }
 
-/// Reads `n` or `a-b`.
+/// Parses `n` or `a-b`.
 impl FromStr for SlotRange {
     type Err = Invalid;
     fn from_str(text: &str) -> Result<Self, Invalid> {

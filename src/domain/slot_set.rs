@@ -1,4 +1,4 @@
-//! A set of slots as a bitmap of 2 KiB, or nothing while it is empty, with its maximal ranges.
+//! Sets of slots, stored as 2 KiB bitmaps.
 
 use std::fmt;
 
@@ -8,11 +8,11 @@ use super::{Invalid, SLOT_COUNT, Slot, SlotRange};
 
 const WORDS: usize = SLOT_COUNT / 64;
 
-/// A set of slots. Serialised as its maximal ranges, ascending.
+/// A set of slots. Serialized as its maximal ranges, ascending.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(try_from = "Vec<SlotRange>", into = "Vec<SlotRange>")]
 pub struct SlotSet {
-    /// None until the first slot comes: thousands of shards have no pins.
+    /// Allocated on first insert, because every shard has a set of pinned slots and most are empty.
     words: Option<Box<[u64; WORDS]>>,
 }
 
@@ -26,7 +26,7 @@ impl SlotSet {
     /// The union of ranges that do not overlap.
     ///
     /// # Errors
-    /// [`Invalid`] naming the first slot that two ranges share.
+    /// Returns [`Invalid`] for the first slot that two ranges share.
     pub fn from_ranges(ranges: impl IntoIterator<Item = SlotRange>) -> Result<Self, Invalid> {
         let mut set = Self::new();
         for range in ranges {
@@ -39,7 +39,7 @@ impl SlotSet {
         Ok(set)
     }
 
-    /// Adds a slot; false when it was there already.
+    /// Adds a slot. Returns `false` if it was already present.
     pub fn insert(&mut self, slot: Slot) -> bool {
         let (word, bit) = (slot.index() / 64, 1_u64 << (slot.index() % 64));
         let words = self.words.get_or_insert_with(|| Box::new([0; WORDS]));
@@ -55,7 +55,7 @@ impl SlotSet {
         }
     }
 
-    /// Removes a slot; false when it was not there.
+    /// Removes a slot. Returns `false` if it was absent.
     pub fn remove(&mut self, slot: Slot) -> bool {
         let (word, bit) = (slot.index() / 64, 1_u64 << (slot.index() % 64));
         let Some(words) = &mut self.words else { return false };
@@ -92,7 +92,7 @@ impl SlotSet {
         })
     }
 
-    /// All words, or none of an empty set.
+    /// Returns the bitmap, or an empty slice if it is not allocated.
     fn words(&self) -> &[u64] {
         self.words.as_ref().map_or(&[], |words| words.as_slice())
     }

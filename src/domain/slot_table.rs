@@ -1,7 +1,7 @@
-//! Who owns each of the 16384 slots.
+//! The mapping from slots to shards.
 //!
-//! Owners are indexes into a sorted list of shard ids, so a table is one small array, comparing it is cheap, and the
-//! order of indexes is the order of ids. Copies share what they hold until one of them is changed.
+//! Owners are stored as indexes into a sorted list of shard ids, which keeps the table small and cheap to compare.
+//! Clones are copy-on-write.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -10,26 +10,26 @@ use serde::{Deserialize, Serialize};
 
 use super::{Invalid, SLOT_COUNT, ShardId, Slot, SlotRange, SlotSet};
 
-/// Index of "nobody" in [`SlotTable::owners`].
+/// Marks an unassigned slot in [`SlotTable::owners`].
 pub const UNASSIGNED: u16 = u16::MAX;
 
-/// The owner of every slot: one shard of [`SlotTable::shards`], or nobody.
+/// Maps each slot to at most one shard.
 ///
-/// Every shard of the cluster is listed, also one that owns nothing. Serialised as the shards and the
-/// maximal runs `[first, last, index]` of owned slots.
+/// The table lists all shards, including empty ones. It is serialized as the shard list and the maximal runs
+/// `[first, last, shard index]` of assigned slots.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(try_from = "Encoded", into = "Encoded")]
 pub struct SlotTable {
     shards: Arc<Vec<ShardId>>,
     owners: Arc<[u16]>,
-    /// Computed when it is first asked for, for all copies that are not changed since.
+    /// Computed lazily and shared between unmodified clones.
     by_shard: Arc<OnceLock<ByShard>>,
 }
 
 /// The maximal ranges of every shard.
 #[derive(Debug)]
 struct ByShard {
-    /// Where the ranges of each shard begin, and the end of the last.
+    /// Offset of each shard's first entry in `ranges`, followed by the total length.
     starts: Vec<usize>,
     /// The ranges, ascending within a shard.
     ranges: Vec<SlotRange>,
@@ -52,14 +52,14 @@ impl SlotTable {
     /// A table of these shards, in any order, in which every slot is unassigned.
     ///
     /// # Errors
-    /// [`Invalid`] when a shard is listed twice, or there are more shards than slots.
+    /// Returns [`Invalid`] if a shard is listed twice, or there are more shards than slots.
     pub fn with_shards(mut shards: Vec<ShardId>) -> Result<Self, Invalid> {
         shards.sort_unstable();
-        if let Some((_, twice)) = shards.iter().zip(shards.iter().skip(1)).find(|(a, b)| a == b) {
-            return Err(Invalid::new("shard", format!("{twice} is listed twice")));
+        if let Some((_, duplicate)) = shards.iter().zip(shards.iter().skip(1)).find(|(a, b)| a == b) {
+            return Err(Invalid::new("shard", format!("{duplicate} is listed twice")));
         }
         if shards.len() > SLOT_COUNT {
-            return Err(Invalid::new("shards", format!("{} are more than there are slots", shards.len())));
+            return Err(Invalid::new("shards", format!("too many shards: {} (limit {SLOT_COUNT})", shards.len())));
         }
         Ok(Self::of(shards))
     }
@@ -69,7 +69,7 @@ impl SlotTable {
         Self { shards: Arc::new(shards), owners, by_shard: Arc::default() }
     }
 
-    /// The shards, ascending by id.
+    /// The shards, sorted by id.
     #[must_use]
     pub fn shards(&self) -> &[ShardId] {
         &self.shards
@@ -94,10 +94,10 @@ impl SlotTable {
         self.shards.get(usize::from(self.owners[slot.index()]))
     }
 
-    /// Lists a shard that owns nothing yet; false when it is listed already.
+    /// Adds an empty shard. Returns `false` if it already exists.
     ///
     /// # Panics
-    /// Above 16384 shards, which `state` refuses long before.
+    /// Panics if the table already has 16384 shards. The state machine enforces a lower limit.
     pub fn insert_shard(&mut self, shard: ShardId) -> bool {
         let Err(position) = self.shards.binary_search(&shard) else { return false };
         assert!(self.shards.len() < SLOT_COUNT, "more shards than slots");
@@ -108,10 +108,10 @@ impl SlotTable {
         true
     }
 
-    /// Strikes a shard off the list.
+    /// Removes an empty shard.
     ///
     /// # Errors
-    /// [`Invalid`] when it is not listed or still owns a slot.
+    /// Returns [`Invalid`] if it is not listed or still owns a slot.
     pub fn remove_shard(&mut self, shard: &ShardId) -> Result<(), Invalid> {
         let index =
             self.index_of(shard).ok_or_else(|| Invalid::new("shard", format!("{shard} is not in the table")))?;
@@ -126,10 +126,10 @@ impl SlotTable {
         Ok(())
     }
 
-    /// Gives every slot of the range to a listed shard, or to nobody.
+    /// Assigns `range` to `shard`, or unassigns it if `shard` is `None`.
     ///
     /// # Errors
-    /// [`Invalid`] when the shard is not listed.
+    /// Returns [`Invalid`] if the shard is not listed.
     pub fn assign(&mut self, range: SlotRange, shard: Option<&ShardId>) -> Result<(), Invalid> {
         let index = match shard {
             None => UNASSIGNED,
@@ -139,7 +139,7 @@ impl SlotTable {
         Ok(())
     }
 
-    /// The owners, to be changed.
+    /// Returns the owners for modification and invalidates the range cache.
     fn owners_mut(&mut self) -> &mut [u16] {
         match Arc::get_mut(&mut self.by_shard) {
             Some(mine) => drop(mine.take()),
@@ -153,7 +153,7 @@ impl SlotTable {
         self.all_runs().map(|(index, range)| (range, self.shards.get(usize::from(index))))
     }
 
-    /// The same of a part of the table.
+    /// Like [`Self::runs`], restricted to `part`.
     pub fn runs_in(&self, part: SlotRange) -> impl Iterator<Item = (Option<&ShardId>, SlotRange)> + '_ {
         let first = part.first().index();
         owner_runs(&self.owners[first..=part.last().index()]).map(move |(owner, slots)| {
@@ -166,7 +166,7 @@ impl SlotTable {
         self.all_runs().filter(|(index, _)| *index != UNASSIGNED)
     }
 
-    /// The maximal runs of slots with one owner (or none), and its index.
+    /// Like [`Self::runs`], with shard indexes instead of ids.
     fn all_runs(&self) -> impl Iterator<Item = (u16, SlotRange)> + '_ {
         owner_runs(&self.owners).map(|(owner, slots)| {
             let range = SlotRange::new(Slot::at(slots.start), Slot::at(slots.end - 1)).expect("runs are not empty");
@@ -215,56 +215,56 @@ impl SlotTable {
         ByShard { starts: starts.collect(), ranges: runs.into_iter().map(|(_, range)| range).collect() }
     }
 
-    /// The slots whose owners another table of the same shards has otherwise, ascending.
+    /// Returns the slots whose owner differs in `other`, in ascending order. Both tables must list the same shards.
     pub fn differing_slots<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = Slot> + 'a {
         let shared = Arc::ptr_eq(&self.owners, &other.owners);
         let theirs = if shared { &[] } else { &*other.owners };
         differing_owners(&self.owners, theirs).map(Slot::at)
     }
 
-    /// Whether this table lists the same shards as another one; at once for copies.
+    /// Whether both tables list the same shards. O(1) for clones.
     #[must_use]
     pub fn has_shards_of(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.shards, &other.shards) || self.shards == other.shards
     }
 
-    /// Number of slots that nobody owns.
+    /// Returns the number of unassigned slots.
     #[must_use]
     pub fn unassigned_count(&self) -> usize {
         self.owners.iter().filter(|&&owner| owner == UNASSIGNED).count()
     }
 
-    /// The slots that nobody owns.
+    /// Returns the unassigned slots.
     #[must_use]
     pub fn unassigned(&self) -> SlotSet {
         Slot::all().filter(|slot| self.owners[slot.index()] == UNASSIGNED).collect()
     }
 }
 
-/// Where two lists of owners differ, ascending, as far as both go. Pieces that are equal are passed over at once.
+/// Returns the indexes at which two owner lists differ, up to the shorter length. Compares in chunks for speed.
 pub fn differing_owners<'a>(mine: &'a [u16], theirs: &'a [u16]) -> impl Iterator<Item = usize> + 'a {
-    const PIECE: usize = 64;
-    let both = mine.len().min(theirs.len());
-    let pieces = mine[..both].chunks(PIECE).zip(theirs[..both].chunks(PIECE)).enumerate();
-    pieces.filter(|(_, (mine, theirs))| mine != theirs).flat_map(|(piece, (mine, theirs))| {
+    const CHUNK: usize = 64;
+    let len = mine.len().min(theirs.len());
+    let chunks = mine[..len].chunks(CHUNK).zip(theirs[..len].chunks(CHUNK)).enumerate();
+    chunks.filter(|(_, (mine, theirs))| mine != theirs).flat_map(|(chunk, (mine, theirs))| {
         let pairs = mine.iter().zip(theirs).enumerate().filter(|(_, (a, b))| a != b);
-        pairs.map(move |(at, _)| piece * PIECE + at)
+        pairs.map(move |(at, _)| chunk * CHUNK + at)
     })
 }
 
-/// The maximal runs of one owner in a list of owners, ascending; together they cover it. Long runs are looked at in pieces.
+/// Splits `owners` into maximal runs of equal values. Scans long runs in chunks for speed.
 pub fn owner_runs(owners: &[u16]) -> impl Iterator<Item = (u16, Range<usize>)> + '_ {
-    const PIECE: usize = 32;
+    const CHUNK: usize = 32;
     let mut first = 0;
     std::iter::from_fn(move || {
         let rest = &owners[first..];
         let owner = *rest.first()?;
-        let is_whole = |piece: &&[u16]| piece.iter().fold(0, |differs, other| differs | (other ^ owner)) == 0;
-        let alike = |slots: &[u16]| slots.iter().take_while(|other| **other == owner).count();
-        let mut len = alike(&rest[..rest.len().min(PIECE)]);
-        if len == PIECE {
-            len += rest[len..].chunks_exact(PIECE).take_while(is_whole).count() * PIECE;
-            len += alike(&rest[len..]);
+        let is_uniform = |chunk: &&[u16]| chunk.iter().fold(0, |differs, other| differs | (other ^ owner)) == 0;
+        let run_length = |slots: &[u16]| slots.iter().take_while(|other| **other == owner).count();
+        let mut len = run_length(&rest[..rest.len().min(CHUNK)]);
+        if len == CHUNK {
+            len += rest[len..].chunks_exact(CHUNK).take_while(is_uniform).count() * CHUNK;
+            len += run_length(&rest[len..]);
         }
         let slots = first..first + len;
         first = slots.end;
@@ -306,16 +306,16 @@ impl TryFrom<Encoded> for SlotTable {
         if !encoded.shards.is_sorted_by(|a, b| a < b) || encoded.shards.len() > SLOT_COUNT {
             return Err(Invalid::new("slot table", "the shards are not ascending and distinct".to_owned()));
         }
-        let listed = encoded.shards.len();
+        let shard_count = encoded.shards.len();
         let mut table = Self { shards: encoded.shards, ..Self::new() };
         let owners = table.owners_mut();
-        let mut seen = SlotSet::new();
+        let mut assigned = SlotSet::new();
         for (first, last, index) in encoded.runs {
             let range = SlotRange::new(first, last)?;
-            if usize::from(index) >= listed || !range.slots().all(|slot| seen.insert(slot)) {
+            if usize::from(index) >= shard_count || !range.slots().all(|slot| assigned.insert(slot)) {
                 return Err(Invalid::new(
                     "slot table",
-                    format!("run {range} of shard {index}: no such shard, or a slot twice"),
+                    format!("run {range} has an unknown shard index ({index}) or overlaps another run"),
                 ));
             }
             owners[first.index()..=last.index()].fill(index);

@@ -1,5 +1,5 @@
-//! Tests of the values. Expected numbers come from the Redis Cluster specification, from a naive model, or from
-//! `hashlib` over bytes written out by hand (`tests/fixtures/digest_golden.py`).
+//! Tests of the domain types. Expected values come from the Redis Cluster specification, from naive models and from
+//! `tests/fixtures/digest_golden.py`.
 
 use proptest::prelude::*;
 
@@ -14,12 +14,12 @@ fn shard(id: &str) -> ShardId {
 }
 
 #[test]
-fn the_check_value_of_crc16_xmodem_is_that_of_the_specification() {
+fn crc16_matches_specification_check_value() {
     assert_eq!(Slot::of_key(b"123456789").get(), 0x31c3 & 0x3fff);
 }
 
 #[test]
-fn hash_tags_are_those_of_the_specification() {
+fn hash_tags_match_specification() {
     for (key, hashed) in [
         ("{user1000}.following", "user1000"),
         ("foo{}{bar}", "foo{}{bar}"),
@@ -36,7 +36,7 @@ fn hash_tags_are_those_of_the_specification() {
 }
 
 #[test]
-fn slots_and_ranges_refuse_what_is_out_of_bounds() {
+fn out_of_range_slots_are_rejected() {
     assert!(Slot::new(16383).is_ok());
     assert_eq!(Slot::new(16384).unwrap_err().to_string(), "slot: 16384 is not in 0..=16383");
     assert_eq!("7".parse::<SlotRange>().unwrap(), SlotRange::single(slot(7)));
@@ -49,7 +49,7 @@ fn slots_and_ranges_refuse_what_is_out_of_bounds() {
 }
 
 #[test]
-fn names_refuse_what_could_hide_in_them() {
+fn names_reject_unsafe_characters() {
     for good in ["a", "shard-e", "10.0.0.1", &"a".repeat(64)] {
         assert!(ShardId::new(good).is_ok(), "{good:?}");
     }
@@ -71,7 +71,7 @@ fn hosts_are_names_or_addresses_without_port() {
 }
 
 #[test]
-fn versions_read_what_they_write_and_nothing_else() {
+fn version_round_trips_and_rejects_bad_input() {
     let version = Version { generation: Generation(1_772_460_300), epoch: Epoch(41) };
     assert_eq!(version.to_string(), "1772460300.41");
     assert_eq!("1772460300.41".parse::<Version>().unwrap(), version);
@@ -82,7 +82,7 @@ fn versions_read_what_they_write_and_nothing_else() {
 }
 
 #[test]
-fn an_action_has_one_name() {
+fn action_id_accepts_only_canonical_form() {
     for (text, id) in [("a-1", 1), ("a-0", 0), ("a-10", 10), ("a-4294967295", u32::MAX)] {
         assert_eq!(text.parse(), Ok(ActionId(id)));
         assert_eq!(ActionId(id).to_string(), text);
@@ -104,7 +104,7 @@ fn tolerances_are_percentages() {
 }
 
 #[test]
-fn roles_grant_what_the_design_says() {
+fn roles_grant_expected_permissions() {
     use Permission as P;
     let table: [(Role, &[Permission]); 8] = [
         (Role::Client, &[P::ReadTopology]),
@@ -124,7 +124,7 @@ fn roles_grant_what_the_design_says() {
 }
 
 #[test]
-fn a_rollout_never_leaves_a_final_state_and_blocked_needs_an_operator() {
+fn final_and_blocked_rollouts_have_no_automatic_exit() {
     for (from, _, _) in RolloutState::TRANSITIONS {
         assert!(!from.is_final(), "{from:?}");
     }
@@ -135,7 +135,7 @@ fn a_rollout_never_leaves_a_final_state_and_blocked_needs_an_operator() {
 }
 
 #[test]
-fn a_table_follows_its_shards() {
+fn adding_and_removing_shards_preserves_owners() {
     let mut table = SlotTable::new();
     assert!(table.insert_shard(shard("b")));
     table.assign("0-9".parse().unwrap(), Some(&shard("b"))).unwrap();
@@ -152,7 +152,7 @@ fn a_table_follows_its_shards() {
 }
 
 #[test]
-fn a_damaged_table_is_refused() {
+fn malformed_table_fails_to_deserialize() {
     for bad in [
         r#"{"shards":["b","a"],"runs":[]}"#,
         r#"{"shards":["a","a"],"runs":[]}"#,
@@ -171,7 +171,7 @@ fn naive_ranges(owners: &[Option<&ShardId>], shard: &ShardId) -> Vec<SlotRange> 
 
 proptest! {
     #[test]
-    fn a_set_agrees_with_a_naive_one(numbers in prop::collection::btree_set(0_u16..16384, 0..200)) {
+    fn slot_set_matches_btree_set(numbers in prop::collection::btree_set(0_u16..16384, 0..200)) {
         let set: SlotSet = numbers.iter().map(|&n| slot(n)).collect();
         prop_assert_eq!(set.len(), numbers.len());
         prop_assert_eq!(set.iter().map(Slot::get).collect::<Vec<_>>(), numbers.iter().copied().collect::<Vec<_>>());
@@ -185,7 +185,9 @@ proptest! {
     }
 
     #[test]
-    fn a_table_survives_its_serialisation(writes in prop::collection::vec((0_u16..16384, 0_u16..16384, 0_usize..4), 0..40)) {
+    fn slot_table_matches_model_and_round_trips(
+        writes in prop::collection::vec((0_u16..16384, 0_u16..16384, 0_usize..4), 0..40),
+    ) {
         let ids = ["a", "b", "c"].map(shard);
         let mut table = SlotTable::new();
         for id in &ids {
@@ -194,7 +196,7 @@ proptest! {
         let mut naive = vec![None; SLOT_COUNT];
         for (x, y, owner) in writes {
             let range = SlotRange::new(slot(x.min(y)), slot(x.max(y))).unwrap();
-            // A copy keeps what it was, and what it was asked before.
+            // A write must not affect a clone or its cached ranges.
             let (copy, then) = (table.clone(), naive.clone());
             prop_assert_eq!(copy.ranges_of(&ids[0]), naive_ranges(&naive, &ids[0]));
             table.assign(range, ids.get(owner)).unwrap();
@@ -270,7 +272,7 @@ fn golden_plan() -> Plan {
             shards: vec![],
             actions,
             waves: vec![vec![ActionId(1), ActionId(2)], vec![ActionId(3)]],
-            figures: Figures::default(),
+            figures: PlanMetrics::default(),
             empty_because: None,
             placement: None,
         },
@@ -285,7 +287,7 @@ fn golden_plan() -> Plan {
 }
 
 #[test]
-fn digest_and_fingerprint_are_frozen() {
+fn digest_and_fingerprint_match_golden_file() {
     let golden: std::collections::BTreeMap<String, String> =
         serde_json::from_str(include_str!("../../tests/fixtures/digest_golden.json")).unwrap();
     let plan = golden_plan();
@@ -294,7 +296,7 @@ fn digest_and_fingerprint_are_frozen() {
 }
 
 #[test]
-fn the_digest_names_what_is_approved_and_nothing_else() {
+fn digest_covers_only_approved_fields() {
     let plan = golden_plan();
     let digest = Digest::of_plan(&plan);
     let mut same = plan.clone();

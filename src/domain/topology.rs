@@ -1,4 +1,4 @@
-//! What clients see of a cluster at one version: shards, their nodes, and the slot table.
+//! The client-visible state of a cluster: shards, nodes and the slot table.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,11 +7,11 @@ use super::{ClusterId, Node, ShardId, ShardState, SlotRange, SlotTable, Version,
 /// A snapshot for clients. Two snapshots of one version are equal on every member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Topology {
-    /// Which cluster; a client refuses another one.
+    /// The cluster id. Clients reject a topology from a different cluster.
     pub cluster_id: ClusterId,
     /// Generation and epoch.
     pub version: Version,
-    /// The shards, ascending by id; the same ids as `table.shards()`.
+    /// The shards, sorted by id; the same ids as `table.shards()`.
     pub shards: Vec<TopologyShard>,
     /// The owner of each slot.
     pub table: SlotTable,
@@ -22,7 +22,7 @@ pub struct Topology {
 /// A shard as clients see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopologyShard {
-    /// Its id.
+    /// The id.
     pub id: ShardId,
     /// Relative share of the slots.
     pub weight: Weight,
@@ -30,29 +30,29 @@ pub struct TopologyShard {
     pub state: ShardState,
     /// The node that serves its slots.
     pub primary: Node,
-    /// The nodes that copy it.
+    /// The replicas.
     pub replicas: Vec<Node>,
 }
 
-/// Which end of a move serves the slots now.
+/// The shard that currently serves a moving range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Serving {
     /// The source, until an epoch gives the slots to the target.
     From,
-    /// The target already; the source may still hold cached values.
+    /// The target. The source may still have cached values.
     To,
 }
 
-/// A range of slots on its way from one shard to another.
+/// A slot range that is being moved between shards.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Moving {
     /// The slots.
     pub range: SlotRange,
-    /// The shard they leave.
+    /// The source shard.
     pub from: ShardId,
-    /// The shard they go to.
+    /// The target shard.
     pub to: ShardId,
-    /// Who serves them at this epoch; equals the owner in the slot table.
+    /// The serving shard at this epoch. Always the owner in the slot table.
     pub serving: Serving,
 }

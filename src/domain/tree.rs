@@ -1,7 +1,7 @@
-//! The random tree of a hot key (Karger et al. 1997): copies of the key on a tree of slots, so that many nodes serve it.
+//! Random cache trees for hot keys (Karger et al., 1997).
 //!
-//! Position 0 is the key's own slot, position i a slot of its own for every key; a reader asks a random leaf, and who has
-//! no copy asks its parent. Everybody computes the same tree from the key alone.
+//! A hot key is cached on a tree of slots so that many nodes can serve it. The root, position 0, is the key's own slot.
+//! A read starts at a random leaf and moves to the parent on a miss. All clients derive the same tree from the key.
 
 use twox_hash::XxHash3_64;
 
@@ -15,13 +15,13 @@ pub struct Tree {
 }
 
 impl Tree {
-    /// Children of a position where nothing else is agreed on.
+    /// The default number of children per position.
     pub const ARITY: u32 = 4;
 
-    /// A tree with so many positions, usually the number of shards, and so many children of each.
+    /// Creates a tree shape. `positions` is usually the number of shards.
     ///
     /// # Errors
-    /// [`Invalid`] without a position, with more than there are slots, or with fewer than 2 children.
+    /// Returns [`Invalid`] unless `positions` is in `1..=16384` and `arity` is in `2..=16384`.
     pub fn new(positions: u32, arity: u32) -> Result<Self, Invalid> {
         if !(1..=16_384).contains(&positions) {
             return Err(Invalid::new("positions", format!("{positions} is not in 1..=16384")));
@@ -38,7 +38,7 @@ impl Tree {
         self.positions - self.first_leaf()
     }
 
-    /// The position of a leaf, `number` below [`Self::leaves`].
+    /// Returns the position of a leaf. `number` must be less than [`Self::leaves`].
     #[must_use]
     pub const fn leaf(self, number: u32) -> u32 {
         self.first_leaf() + number
@@ -53,7 +53,8 @@ impl Tree {
         std::iter::successors(Some(position), move |&position| (position > 0).then(|| (position - 1) / self.arity))
     }
 
-    /// The slot at a position of a key's tree: the key's own at 0, else by XXH3 of the whole key with the position as seed.
+    /// Returns the slot at `position`: the key's own slot for the root, otherwise XXH3 of the key seeded with the
+    /// position.
     #[must_use]
     pub fn slot(key: &[u8], position: u32) -> Slot {
         if position == 0 {

@@ -1,4 +1,4 @@
-//! Weekly times, in UTC, in which a rollout may start actions.
+//! Weekly maintenance windows, in UTC, during which a rollout may start actions.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Instant, Invalid};
 
-/// Most windows of one policy.
+/// Maximum number of windows in a policy.
 pub const WINDOWS_MAX: usize = 32;
 
 const DAYS: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
@@ -17,12 +17,12 @@ const MINUTE_MS: u64 = 60_000;
 /// 1970-01-01 was a Thursday.
 const EPOCH_MINUTE: u64 = 3 * DAY_MINUTES as u64;
 
-/// Written `mon-fri 22:00-06:00` or `sun 00:00-24:00`: on each of these days from the one time to the other, which is of
-/// the next day when it is not later. The end is not part of it.
+/// A weekly window such as `mon-fri 22:00-06:00` or `sun 00:00-24:00`. The end time is exclusive and falls on the next
+/// day if it is earlier than the start time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Window {
-    /// Days from Monday, 0; both included, and beyond Sunday when the last is before the first.
+    /// Inclusive day range with Monday as 0. Wraps past Sunday if `last_day < first_day`.
     first_day: u8,
     last_day: u8,
     /// Minutes of the day, `0..1440`.
@@ -32,7 +32,7 @@ pub struct Window {
 }
 
 impl Window {
-    /// First minutes of its spans, from the beginning of a week, and how long each is.
+    /// Returns `(start minute of the week, length in minutes)` for each day of the window.
     fn spans(self) -> impl Iterator<Item = (u32, u32)> {
         let days = (u32::from(self.last_day) + 7 - u32::from(self.first_day)) % 7 + 1;
         let (from, to) = (u32::from(self.from), u32::from(self.to));
@@ -41,18 +41,18 @@ impl Window {
     }
 
     /// Whether it is open in this minute of the week.
-    fn has(self, minute: u32) -> bool {
+    fn contains(self, minute: u32) -> bool {
         self.spans().any(|(start, length)| (minute + WEEK_MINUTES - start) % WEEK_MINUTES < length)
     }
 }
 
-/// Whether actions may start now: always where there are no windows.
+/// Whether `now` is inside a window. An empty list is always open.
 #[must_use]
 pub fn is_open(windows: &[Window], now: Instant) -> bool {
-    windows.is_empty() || windows.iter().any(|window| window.has(minute_of_week(now)))
+    windows.is_empty() || windows.iter().any(|window| window.contains(minute_of_week(now)))
 }
 
-/// When actions may start again; none when they may now.
+/// Returns the start of the next window, or `None` if one is open at `now`.
 #[must_use]
 pub fn opens_at(windows: &[Window], now: Instant) -> Option<Instant> {
     if is_open(windows, now) {
@@ -64,10 +64,10 @@ pub fn opens_at(windows: &[Window], now: Instant) -> Option<Instant> {
     Some(Instant((now.0 / MINUTE_MS + u64::from(minutes)) * MINUTE_MS))
 }
 
-/// Whether the first are open only when the second are.
+/// Whether `outer` is open whenever `inner` is.
 #[must_use]
 pub fn are_within(inner: &[Window], outer: &[Window]) -> bool {
-    let open = |windows: &[Window], minute| windows.is_empty() || windows.iter().any(|window| window.has(minute));
+    let open = |windows: &[Window], minute| windows.is_empty() || windows.iter().any(|window| window.contains(minute));
     (0..WEEK_MINUTES).all(|minute| !open(inner, minute) || open(outer, minute))
 }
 
@@ -91,14 +91,14 @@ impl fmt::Display for Window {
 impl FromStr for Window {
     type Err = Invalid;
     fn from_str(text: &str) -> Result<Self, Invalid> {
-        let read = || {
+        let parse = || {
             let (days, times) = text.split_once(' ')?;
             let (first, last) = days.split_once('-').unwrap_or((days, days));
             let (from, to) = times.split_once('-')?;
             let window = Self { first_day: day(first)?, last_day: day(last)?, from: minutes(from)?, to: minutes(to)? };
             (u32::from(window.from) < DAY_MINUTES && window.to > 0 && window.from != window.to).then_some(window)
         };
-        read().ok_or_else(|| {
+        parse().ok_or_else(|| {
             let shown: String = text.chars().take(40).collect();
             Invalid::new("windows", format!("{shown:?} is not DAY[-DAY] HH:MM-HH:MM, such as \"mon-fri 22:00-06:00\""))
         })
@@ -109,14 +109,14 @@ fn day(name: &str) -> Option<u8> {
     u8::try_from(DAYS.iter().position(|day| *day == name)?).ok()
 }
 
-/// `00:00` to `24:00`.
+/// Parses `00:00` to `24:00` as minutes since midnight.
 fn minutes(text: &str) -> Option<u16> {
     let (hour, minute) = text.split_once(':')?;
-    let two = |digits: &str| {
+    let two_digits = |digits: &str| {
         let plain = digits.len() == 2 && digits.bytes().all(|b| b.is_ascii_digit());
         plain.then(|| digits.parse::<u16>().ok()).flatten()
     };
-    let (hour, minute) = (two(hour)?, two(minute)?);
+    let (hour, minute) = (two_digits(hour)?, two_digits(minute)?);
     (minute < 60 && hour * 60 + minute <= 24 * 60).then_some(hour * 60 + minute)
 }
 
@@ -141,7 +141,7 @@ mod tests {
         texts.iter().map(|text| text.parse().unwrap()).collect()
     }
 
-    /// Seconds since 1970 of moments whose weekday comes from `date -u`: 2026-03-02 was a Monday.
+    /// Unix time of Monday, 2026-03-02 00:00 UTC, checked with `date -u`.
     const MONDAY: u64 = 1_772_409_600;
 
     fn at(day: u64, hour: u64, minute: u64) -> Instant {
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn they_read_what_they_write_and_nothing_else() {
+    fn window_round_trips_and_rejects_bad_input() {
         for text in ["mon-fri 22:00-06:00", "sun 00:00-24:00", "sat-mon 09:30-09:31", "wed 23:59-00:01"] {
             assert_eq!(text.parse::<Window>().unwrap().to_string(), text);
         }
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn they_are_open_from_the_first_minute_to_before_the_last() {
+    fn start_is_inclusive_and_end_is_exclusive() {
         let nights = windows(&["mon-fri 22:00-06:00"]);
         for (day, hour, minute, open) in [
             (0, 21, 59, false),
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn they_tell_when_they_open() {
+    fn opens_at_returns_next_window_start() {
         let nights = windows(&["fri 22:00-24:00", "mon 01:00-02:00"]);
         assert_eq!(opens_at(&nights, at(0, 1, 30)), None);
         assert_eq!(opens_at(&nights, at(0, 2, 0)), Some(at(4, 22, 0)));
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn one_set_lies_within_another() {
+    fn are_within_checks_containment() {
         let (nights, late) = (windows(&["mon-fri 22:00-06:00"]), windows(&["tue 23:00-02:00"]));
         assert!(are_within(&late, &nights) && !are_within(&nights, &late));
         assert!(are_within(&nights, &[]) && !are_within(&[], &nights) && are_within(&[], &[]));

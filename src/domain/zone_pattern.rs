@@ -1,4 +1,4 @@
-//! The zone of a node by its host name.
+//! Patterns that extract a zone from a host name.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{Host, Invalid, Zone};
 
-/// What stands for the zone.
+/// The placeholder that captures the zone.
 const CAPTURE: &str = "{zone}";
 
-/// A host name with one `{zone}` in the place of the zone, and `*` for any characters: `*.{zone}.example.com`.
+/// A host name pattern with one `{zone}` placeholder and optional `*` wildcards, such as `*.{zone}.example.com`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ZonePattern {
@@ -19,17 +19,17 @@ pub struct ZonePattern {
 }
 
 impl ZonePattern {
-    /// The zone that a host's name tells; none when it is of another form. A zone has no dot, and is as long as it can be.
+    /// Extracts the zone, or returns `None` if `host` does not match. The capture is greedy but never includes a dot.
     #[must_use]
     pub fn zone_of(&self, host: &Host) -> Option<Zone> {
         let host = host.as_str();
-        // What stands before the zone takes as much as it can.
+        // The prefix is greedy too, so try the latest start first.
         for start in host.char_indices().map(|(at, _)| at).rev() {
             if !matches(&self.before, &host[..start]) {
                 continue;
             }
             let label = host[start..].find('.').map_or(host.len(), |dot| start + dot);
-            // The longest first: a pattern may end the zone within a label.
+            // The zone may end inside a DNS label. Try the longest candidate first.
             for end in (start + 1..=label).rev() {
                 if matches(&self.after, &host[end..]) {
                     return Zone::new(&host[start..end]).ok();
@@ -40,7 +40,7 @@ impl ZonePattern {
     }
 }
 
-/// Whether a text is of a form in which `*` stands for any characters, also none.
+/// Matches `text` against a glob in which `*` matches zero or more characters.
 fn matches(pattern: &str, text: &str) -> bool {
     let mut parts = pattern.split('*');
     let first = parts.next().unwrap_or_default();
@@ -64,20 +64,20 @@ impl FromStr for ZonePattern {
 
     fn from_str(text: &str) -> Result<Self, Invalid> {
         let shown: String = text.chars().take(80).collect();
-        let fault = |why: &str| Err(Invalid::new("zone pattern", format!("{shown:?} {why}")));
+        let invalid = |reason: &str| Err(Invalid::new("zone pattern", format!("{shown:?} {reason}")));
         if text.len() > 253 {
-            return fault("is longer than a host name");
+            return invalid("is longer than a host name");
         }
-        let Some((before, after)) = text.split_once(CAPTURE) else { return fault("has no {zone}") };
+        let Some((before, after)) = text.split_once(CAPTURE) else { return invalid("has no {zone}") };
         if after.contains(CAPTURE) {
-            return fault("has more than one {zone}");
+            return invalid("has more than one {zone}");
         }
         if before.ends_with('*') || after.starts_with('*') {
-            return fault("has a * beside {zone}: where the zone ends cannot be told");
+            return invalid("is ambiguous: * must not be adjacent to {zone}");
         }
-        let known = |c: char| c.is_ascii_alphanumeric() || "-_.*:".contains(c);
-        if let Some(bad) = before.chars().chain(after.chars()).find(|c| !known(*c)) {
-            return fault(&format!("has the character {bad:?}, which no host name has"));
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.*:".contains(c);
+        if let Some(bad) = before.chars().chain(after.chars()).find(|c| !is_allowed(*c)) {
+            return invalid(&format!("contains {bad:?}, which is not allowed in a host name"));
         }
         Ok(Self { before: before.to_owned(), after: after.to_owned() })
     }
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn zones_are_told_by_host_names() {
+    fn zone_is_extracted_from_matching_hosts() {
         for (pattern, host, zone) in [
             ("*.{zone}.example.com", "redis-1.eu-1.example.com", Some("eu-1")),
             ("*.{zone}.example.com", "a.b.eu-1.example.com", Some("eu-1")),
@@ -129,16 +129,16 @@ mod tests {
     }
 
     #[test]
-    fn patterns_that_tell_no_zone_are_refused() {
-        for (bad, words) in [
+    fn invalid_patterns_are_rejected() {
+        for (bad, expected) in [
             ("*.example", "has no {zone}"),
             ("{zone}.{zone}", "more than one"),
-            ("*{zone}.a", "beside"),
-            ("{zone}*", "beside"),
+            ("*{zone}.a", "adjacent"),
+            ("{zone}*", "adjacent"),
             ("a b.{zone}", "' '"),
             (&"x".repeat(300), "longer"),
         ] {
-            assert!(bad.parse::<ZonePattern>().unwrap_err().why.contains(words), "{bad}");
+            assert!(bad.parse::<ZonePattern>().unwrap_err().reason.contains(expected), "{bad}");
         }
     }
 }

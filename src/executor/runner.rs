@@ -216,7 +216,7 @@ impl RolloutRunner {
                 direction,
                 topology: Arc::clone(&topology),
                 came_from: record.rollout.as_ref().and_then(|rollout| rollout.actions.get(id)?.came_from.clone()),
-                failed_over: cluster.failed_over_under(record, *id),
+                failed_over: cluster.failovers_during(record, *id),
                 limits: record.plan.limits.clone(),
                 acks: Arc::clone(&acks),
                 ending,
@@ -300,7 +300,8 @@ impl RolloutRunner {
             return WaitFor::Nothing;
         };
         // The cluster has changed since planning. Defer this action so that the others can proceed.
-        if let (Step::Begin(_), ControlError::Rejected(Rejection::ActionRefused { action, why })) = (&step, &error)
+        if let (Step::Begin(_), ControlError::Rejected(Rejection::ActionRefused { action, reason: why })) =
+            (&step, &error)
             && let Ok(id) = action.parse::<ActionId>()
         {
             warn!(cluster = %self.cluster, %action, %error, "action cannot begin; deferring it");

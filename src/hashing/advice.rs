@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use super::question::Question;
-use crate::domain::{Comparison, Family, FamilyFigures, Millionths, SLOT_COUNT, ShardId};
+use crate::domain::{Comparison, Family, FamilyMetrics, Millionths, SLOT_COUNT, ShardId};
 
 /// Families whose waste differs by less are equal in it, however many keys there are: 1 %.
 const BAND_MIN: u64 = 10_000;
@@ -20,7 +20,7 @@ fn band(comparison: &Comparison) -> u64 {
 
 /// Sentences; the last tells which to choose.
 pub(super) fn advice(comparison: &Comparison) -> Vec<String> {
-    let mut ranked: Vec<(Family, &FamilyFigures)> = comparison
+    let mut ranked: Vec<(Family, &FamilyMetrics)> = comparison
         .outcomes
         .iter()
         .filter_map(|outcome| Some((outcome.family, outcome.figures.as_ref().ok()?)))
@@ -63,7 +63,7 @@ pub(super) fn uneven_start(question: &Question) -> Option<String> {
 }
 
 /// What a family does worse than could be: moves above the least, load above the share, keys that moved for nothing.
-fn waste(figures: &FamilyFigures, keys: u64) -> u64 {
+fn waste(figures: &FamilyMetrics, keys: u64) -> u64 {
     let above_one = |ratio: Millionths| ratio.0.saturating_sub(Millionths::ONE.0);
     figures.moved_to_least.map_or(Millionths::ratio(figures.keys_moved, keys).0, above_one)
         + above_one(figures.balance.heaviest)
@@ -80,7 +80,7 @@ fn refused(comparison: &Comparison) -> Option<String> {
     (!names.is_empty()).then(|| format!("Cannot carry this event: {}.", names.join(", ")))
 }
 
-fn worst(ranked: &[(Family, &FamilyFigures)], keys: u64, band: u64, uneven: bool) -> Option<String> {
+fn worst(ranked: &[(Family, &FamilyMetrics)], keys: u64, band: u64, uneven: bool) -> Option<String> {
     let (family, figures) = ranked.iter().max_by_key(|(_, figures)| waste(figures, keys))?;
     let best = ranked.first()?.1;
     if ranked.len() < 2 || waste(figures, keys) < waste(best, keys) + band {
@@ -89,7 +89,7 @@ fn worst(ranked: &[(Family, &FamilyFigures)], keys: u64, band: u64, uneven: bool
     Some(format!("Most wasteful: {family}; it {}.", what(figures, uneven)))
 }
 
-fn what(figures: &FamilyFigures, uneven: bool) -> String {
+fn what(figures: &FamilyMetrics, uneven: bool) -> String {
     let least = match figures.moved_to_least {
         Some(ratio) => format!(" ({ratio:.2} x the least)"),
         None => String::new(),
@@ -133,7 +133,7 @@ const fn needs_coordinator(family: Family) -> bool {
     matches!(family, Family::Anchor | Family::BoundedLoad | Family::Slots)
 }
 
-fn choice(ranked: &[(Family, &FamilyFigures)], comparison: &Comparison) -> String {
+fn choice(ranked: &[(Family, &FamilyMetrics)], comparison: &Comparison) -> String {
     let Some((best, figures)) = ranked.first() else {
         return "Which to choose: none of these can carry the event.".to_owned();
     };

@@ -3,7 +3,7 @@
 
 use super::curves::{self, curves};
 use super::svg::{Anchor, Svg};
-use crate::domain::{Comparison, FamilyFigures, Millionths, Outcome};
+use crate::domain::{Comparison, FamilyMetrics, Millionths, Outcome};
 
 const WIDTH: i64 = 1000;
 const ROW: i64 = 24;
@@ -67,7 +67,7 @@ fn clipped(text: &str) -> String {
     if text.chars().count() <= 80 { text.to_owned() } else { text.chars().take(79).chain(['…']).collect() }
 }
 
-fn figures(outcome: &Outcome) -> Option<&FamilyFigures> {
+fn figures(outcome: &Outcome) -> Option<&FamilyMetrics> {
     outcome.figures.as_ref().ok()
 }
 
@@ -157,7 +157,7 @@ fn percent(millionths: u64, decimals: usize) -> String {
 
 fn balance(svg: &mut Svg, comparison: &Comparison, bottom: i64) {
     let uneven = comparison.requests_are_uneven();
-    let heaviest = |figures: &FamilyFigures| {
+    let heaviest = |figures: &FamilyMetrics| {
         if uneven { figures.balance.heaviest.max(figures.heaviest_requests) } else { figures.balance.heaviest }
     };
     let most = comparison.outcomes.iter().filter_map(figures).map(|figures| heaviest(figures).0).max().unwrap_or(0);

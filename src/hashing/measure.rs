@@ -3,7 +3,7 @@
 use super::key::{Key, Numbers, drawn};
 use super::placement::{Member, Placement, preference};
 use super::question::Question;
-use crate::domain::{Balance, CopyFigures, Millionths, ViewFigures, Zone};
+use crate::domain::{Balance, Millionths, ReplicaMetrics, ViewMetrics, Zone};
 
 /// Keys that are looked up in stale views: so many for each node, at least so many, and at most so many look-ups.
 const VIEW_KEYS_A_NODE: usize = 400;
@@ -89,7 +89,7 @@ pub(super) fn least_moves(question: &Question, keys: usize) -> u64 {
 
 /// Karger's spread and load: clients that each know at least 1/t of the nodes, at random. Of the family, not of the keys that are
 /// asked about: there may be too few of those for each node.
-pub(super) fn views(question: &Question, placement: &dyn Placement) -> ViewFigures {
+pub(super) fn views(question: &Question, placement: &dyn Placement) -> ViewMetrics {
     let (members, terms) = (&question.after, &question.terms);
     let mut numbers = Numbers::seeded(u64::from(terms.view_part));
     let clients: Vec<Vec<Member>> = (0..terms.views).map(|_| view(members, terms.view_part, &mut numbers)).collect();
@@ -112,7 +112,7 @@ pub(super) fn views(question: &Question, placement: &dyn Placement) -> ViewFigur
         }
     }
     let count = u64::try_from(keys.len()).expect("few keys");
-    ViewFigures {
+    ViewMetrics {
         spread_max: most,
         spread_mean: Millionths::ratio(total, count),
         load_max: heaviest_seen(members, &halves, count),
@@ -148,7 +148,12 @@ fn view(members: &[Member], part: u32, numbers: &mut Numbers) -> Vec<Member> {
 }
 
 /// Copies of keys: on distinct nodes, in distinct zones, and how many the event moves.
-pub(super) fn copies(question: &Question, before: &dyn Placement, after: &dyn Placement, keys: &[Key]) -> CopyFigures {
+pub(super) fn copies(
+    question: &Question,
+    before: &dyn Placement,
+    after: &dyn Placement,
+    keys: &[Key],
+) -> ReplicaMetrics {
     let side = |members: &[Member]| {
         let mut zones: Vec<Option<Zone>> = vec![None; question.universe];
         for member in members {
@@ -176,7 +181,7 @@ pub(super) fn copies(question: &Question, before: &dyn Placement, after: &dyn Pl
         placed += u64::try_from(is.len()).expect("few copies");
     }
     let count = u64::try_from(keys.len()).expect("few keys");
-    CopyFigures {
+    ReplicaMetrics {
         copies: u32::try_from(now.0).expect("few copies"),
         distinct_nodes: Millionths::ratio(apart, count),
         distinct_zones: (now.1 > 0).then(|| Millionths::ratio(in_zones, count)),

@@ -8,7 +8,7 @@ use super::placement::{Member, Placement};
 use super::question::Question;
 use super::sample::Sample;
 use super::{build, hot, measure, misses, takeover};
-use crate::domain::{Comparison, Evenness, Family, FamilyFigures, Millionths, Outcome, PlacedNode, SLOT_COUNT};
+use crate::domain::{Comparison, Evenness, Family, FamilyMetrics, Millionths, Outcome, PlacedNode, SLOT_COUNT};
 
 /// What one family makes of the event. `clock` gives nanoseconds from any start.
 #[must_use]
@@ -22,7 +22,7 @@ fn figures(
     sample: &Sample,
     family: Family,
     clock: &dyn Fn() -> u64,
-) -> Result<FamilyFigures, HashingError> {
+) -> Result<FamilyMetrics, HashingError> {
     let before = build(family, &question.before, question.terms.tuning, question.table.as_ref())?;
     let after = before.changed(&question.after)?;
     let then = before.place(&sample.keys);
@@ -33,7 +33,7 @@ fn figures(
     let asked = measure::tally(&now, Some(&sample.counts), question.universe);
     let few = sample.thinned(measure::COPY_KEYS);
     let step_ms = misses::step_ms(question, sample, least);
-    Ok(FamilyFigures {
+    Ok(FamilyMetrics {
         keys_moved,
         moved_to_least: (least > 0).then(|| Millionths::ratio(keys_moved, least)),
         stray_moves,

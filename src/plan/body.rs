@@ -7,8 +7,8 @@ use super::layout::{self, Flow};
 use super::survey::Survey;
 use super::waves::{Edge, colour};
 use crate::domain::{
-    Action, ActionId, ActionKind, Band, Certificate, Figures, Limits, LoadMetric, PlanBody, Quota, Shard, ShardChange,
-    ShardState, Slot, SlotRange, Summary, differing_owners,
+    Action, ActionId, ActionKind, Band, Certificate, Limits, LoadMetric, PlanBody, PlanMetrics, Quota, Shard,
+    ShardChange, ShardState, Slot, SlotRange, Summary, differing_owners,
 };
 
 /// The owners that bring every shard to its target, with few ranges; only slots that `may_move` do.
@@ -65,7 +65,7 @@ pub(super) fn of_steps(survey: &Survey<'_>, aim: &Aim, after: &[u16], steps: &[S
         bands: survey.shards.iter().enumerate().map(band).collect(),
     };
     let shards = survey.shards.iter().enumerate().zip(survey.shares.quotas()).map(change).collect();
-    let figures = Figures::default();
+    let figures = PlanMetrics::default();
     PlanBody { summary, certificate, shards, actions, waves, figures, empty_because: None, placement: None }
 }
 

@@ -11,7 +11,7 @@ const WAVE_MS_MAX: u64 = 100;
 pub fn eta_seconds(body: &PlanBody, limits: &Limits, driver: DriverKind) -> Option<(u64, u64)> {
     let is_told = |kind: &ActionKind| match kind {
         ActionKind::RepairSlot { .. } => false,
-        ActionKind::SetReplicaOf { .. } => driver == DriverKind::Flip,
+        ActionKind::SetReplicaOf { .. } => !driver.capabilities().moves_data,
         _ => true,
     };
     if !body.actions.iter().all(|action| is_told(&action.kind)) {
@@ -19,7 +19,7 @@ pub fn eta_seconds(body: &PlanBody, limits: &Limits, driver: DriverKind) -> Opti
     }
     let slots = u64::from(body.summary.slots + body.summary.assigned);
     let by_slots = limits.slots_per_second.map(|pace| slots.div_ceil(pace.into()));
-    let bytes_per_second = limits.bytes_per_second.filter(|_| driver.counts_bytes());
+    let bytes_per_second = limits.bytes_per_second.filter(|_| driver.capabilities().counts_bytes);
     let by_bytes = body.summary.bytes_est.zip(bytes_per_second).map(|(bytes, pace)| bytes.div_ceil(pace));
     let shortest = by_slots.max(by_bytes)?;
     let more_ms = limits.overlap_ms + WAVE_MS_MAX * u64::from(body.summary.waves);
@@ -29,7 +29,7 @@ pub fn eta_seconds(body: &PlanBody, limits: &Limits, driver: DriverKind) -> Opti
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::{Action, ActionId, Certificate, Figures, Slot, Summary};
+    use crate::domain::{Action, ActionId, Certificate, PlanMetrics, Slot, Summary};
 
     fn body(bytes_est: Option<u64>) -> PlanBody {
         PlanBody {
@@ -38,7 +38,7 @@ mod tests {
             shards: vec![],
             actions: vec![],
             waves: vec![],
-            figures: Figures::default(),
+            figures: PlanMetrics::default(),
             empty_because: None,
             placement: None,
         }

@@ -4,7 +4,7 @@
 mod beyond;
 
 use crate::domain::{
-    Action, ActionKind, Band, Goal, HotSlot, LoadFigures, Objective, PlacementGoal, Plan, ShardChange, ShardId,
+    Action, ActionKind, Band, Goal, HotSlot, LoadReport, Objective, PlacementGoal, Plan, ShardChange, ShardId,
     ShardLoad, ShardState, Slot, SlotSet, Tolerance,
 };
 
@@ -21,7 +21,7 @@ pub struct Known<'a> {
 #[must_use]
 pub fn explain_slot(plan: &Plan, known: &Known<'_>, slot: Slot) -> Vec<String> {
     let told = Told::of(plan);
-    if let Some(action) = plan.body.actions.iter().find(|action| action.kind.is_about(slot)) {
+    if let Some(action) = plan.body.actions.iter().find(|action| action.kind.affects_slot(slot)) {
         return told.moves(known, slot, action);
     }
     let Some(owner) = known.owner else {
@@ -80,7 +80,7 @@ impl<'a> Told<'a> {
     }
 
     /// What it has of the load, where the plan balances that.
-    fn load(&self, shard: &ShardId) -> Option<(&'a LoadFigures, &'a ShardLoad)> {
+    fn load(&self, shard: &ShardId) -> Option<(&'a LoadReport, &'a ShardLoad)> {
         let figures = self.plan.body.figures.load.as_ref()?;
         Some((figures, figures.shards.iter().find(|load| load.shard == *shard)?))
     }
@@ -194,7 +194,7 @@ impl<'a> Told<'a> {
 
     /// The hot slots that a shard has or gives away: they are most of its load.
     fn hot(&self, shard: &ShardId) -> Vec<String> {
-        let source = |slot| self.plan.body.actions.iter().find(|action| action.kind.is_about(slot))?.kind.source();
+        let source = |slot| self.plan.body.actions.iter().find(|action| action.kind.affects_slot(slot))?.kind.source();
         let told = |(hot, alone): (&HotSlot, String)| {
             let (slot, to) = (hot.slot, &hot.shard);
             match source(slot) {
@@ -387,12 +387,12 @@ impl<'a> Told<'a> {
 }
 
 /// Which plans the bound is one on: where a slot hotter than a band goes is a choice, and another may take fewer moves.
-pub(super) fn like_it(load: Option<&LoadFigures>) -> &'static str {
+pub(super) fn like_it(load: Option<&LoadReport>) -> &'static str {
     if load.is_some_and(|load| !load.hot.is_empty()) { " with its hot slots at the same shards" } else { "" }
 }
 
 /// Statistics without any load: idle, or never measured.
-pub(super) fn no_load(load: &LoadFigures) -> String {
+pub(super) fn no_load(load: &LoadReport) -> String {
     format!("no slot has any {} by the statistics", load.metric.as_str())
 }
 

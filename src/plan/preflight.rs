@@ -6,7 +6,7 @@ use super::facts::{DriftFact, Facts, NodeFacts};
 use super::payload;
 use super::review::{Finding, listed};
 use crate::domain::{
-    ActionKind, CheckLevel, MIGRATE_BYTES_PER_MS, NodeId, PlanBody, Shard, ShardId, Slot, bearable_bytes,
+    ActionKind, CheckLevel, MIGRATE_BYTES_PER_MS, NodeId, PlanBody, Shard, ShardId, Slot, max_safe_key_bytes,
 };
 
 /// A replica that is farther behind would lose that much in a failover.
@@ -329,7 +329,7 @@ fn replica_lag(ends: &Ends<'_>, facts: &Facts) -> Option<Finding> {
 /// Keys that are large by the settings, or block their nodes for half of the time after which the others take these for dead.
 fn big_keys(ends: &Ends<'_>, body: &PlanBody, facts: &Facts) -> Option<Finding> {
     let timeout_ms = ends.all().values().filter_map(|node| node.node_timeout_ms).min();
-    let bearable = timeout_ms.map_or(u64::MAX, bearable_bytes);
+    let bearable = timeout_ms.map_or(u64::MAX, max_safe_key_bytes);
     let limit = facts.big_key_bytes.min(bearable);
     let big: Vec<_> = facts.sample.largest.iter().filter(|(.., bytes)| *bytes > limit).collect();
     let Some((.., largest)) = big.first() else {

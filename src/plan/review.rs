@@ -175,15 +175,14 @@ fn unobserved(looked: &Looked<'_>) -> Option<Finding> {
         .iter()
         .filter_map(|action| if let ActionKind::Promote { to, .. } = &action.kind { Some(to.as_str()) } else { None })
         .collect();
-    if promoted.is_empty() || looked.driver == DriverKind::Redis {
+    if promoted.is_empty() || looked.driver.capabilities().observes_nodes {
         return None;
     }
     let names = listed(promoted.iter().copied());
-    Some(match looked.driver {
-        DriverKind::Flip => Finding::ok("promotion", format!("{names} start with what they have cached")),
-        _ => {
-            Finding::warn("unobserved-sync", format!("nothing here sees whether {names} are in sync: make sure first"))
-        }
+    Some(if looked.driver.capabilities().moves_data {
+        Finding::warn("unobserved-sync", format!("nothing here sees whether {names} are in sync: make sure first"))
+    } else {
+        Finding::ok("promotion", format!("{names} start with what they have cached"))
     })
 }
 
@@ -205,12 +204,12 @@ fn data_loss(looked: &Looked<'_>) -> Option<Finding> {
     });
     let (from, slots): (BTreeSet<&ShardId>, Vec<usize>) = assigned.unzip();
     let (count, names) = (slots.iter().sum::<usize>(), listed(from.iter().map(|shard| shard.as_str())));
-    match (from.is_empty(), looked.driver) {
-        (true, _) => None,
-        (false, DriverKind::Flip) => {
+    match (!from.is_empty(), looked.driver.capabilities().moves_data) {
+        (false, _) => None,
+        (true, false) => {
             Some(Finding::warn("data-loss", format!("{count} slots of {names} start with an empty cache")))
         }
-        (false, _) => Some(Finding::ack(
+        (true, true) => Some(Finding::ack(
             "data-loss",
             format!(
                 "the keys in {count} slots of {names} are lost: the slots are assigned without reading their source"
@@ -249,7 +248,7 @@ fn not_emptied(looked: &Looked<'_>) -> Option<Finding> {
 /// Nodes that change shard copy everything anew; where all the replicas of a shard come anew there is none until then, unless
 /// the last one that was there leaves in a later wave than the first new one comes in.
 fn bare(looked: &Looked<'_>) -> Option<Finding> {
-    let placement = looked.body.placement.as_ref().filter(|_| looked.driver != DriverKind::Flip)?;
+    let placement = looked.body.placement.as_ref().filter(|_| looked.driver.capabilities().moves_data)?;
     let now: BTreeMap<&ShardId, &Shard> = looked.input.shards.iter().map(|shard| (&shard.id, shard)).collect();
     let waves = looked.body.waves.iter().zip(0_usize..);
     let waves: BTreeMap<ActionId, usize> =
@@ -283,7 +282,7 @@ fn bare(looked: &Looked<'_>) -> Option<Finding> {
 }
 
 fn stale_cache(looked: &Looked<'_>) -> Option<Finding> {
-    if looked.driver != DriverKind::Flip {
+    if looked.driver.capabilities().moves_data {
         return None;
     }
     Some(if looked.reverts {
@@ -304,8 +303,8 @@ fn unfenced(looked: &Looked<'_>) -> Option<Finding> {
 fn unenforced(looked: &Looked<'_>) -> Option<Finding> {
     let (driver, limits) = (looked.driver, looked.limits);
     // Movers begin whenever they like.
-    let slots = limits.slots_per_second.filter(|_| driver == DriverKind::Manual);
-    let bytes = limits.bytes_per_second.filter(|_| !driver.counts_bytes());
+    let slots = limits.slots_per_second.filter(|_| driver.capabilities().external_movers);
+    let bytes = limits.bytes_per_second.filter(|_| !driver.capabilities().counts_bytes);
     let slots = slots.map(|pace| format!("slots_per_second {pace}"));
     let unkept: Vec<String> = slots.into_iter().chain(bytes.map(|pace| format!("bytes_per_second {pace}"))).collect();
     let text = format!("driver {} does not keep to {}", driver.as_str(), unkept.join(", nor to "));
@@ -326,7 +325,7 @@ fn repairs(looked: &Looked<'_>) -> Option<Finding> {
 
 /// What a rollback does not take back: said before somebody approves it.
 fn one_way(looked: &Looked<'_>) -> Option<Finding> {
-    if !looked.driver.asks_nodes() {
+    if !looked.driver.capabilities().observes_nodes {
         return None;
     }
     let (mut assigned, mut repaired) = (0, 0);

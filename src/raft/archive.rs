@@ -249,7 +249,7 @@ impl Archive {
         if (span.last, &span.hash) != (end.seq, &end.hash) {
             return Err(ArchiveError::damaged("its head", "its audit ends elsewhere than that of the state"));
         }
-        match state.fault() {
+        match state.invariant_violation() {
             Some(fault) => Err(ArchiveError::damaged("its state", fault)),
             None => Ok(state),
         }
@@ -421,7 +421,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s");
         let (state, mut records) = sample();
-        records[1].summary.push('!');
+        records[1].events.clear();
         let end = &state.audit_head;
         let span = Span { first: 1, previous: String::new(), last: end.seq, hash: end.hash.clone() };
         let head = Head::new("group", &SnapshotMeta::default(), span, 3);

@@ -15,7 +15,7 @@ use super::archive::{self, Archive, ArchiveError, Head, Span};
 use super::store::{Identity, Offline, Staging};
 use super::types::{LogId, SnapshotMeta, StoredMembership, Vote};
 use crate::domain::{ClusterName, Instant, MemberId, Principal, Version, hex};
-use crate::state::{Restoration, State};
+use crate::state::{Restoration, RestoreSource, State};
 
 /// What a snapshot file holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,13 +54,8 @@ pub struct Act {
 }
 
 impl Act {
-    fn restoration<'a>(
-        &'a self,
-        action: &'static str,
-        from: &'a str,
-        members: &'a BTreeSet<MemberId>,
-    ) -> Restoration<'a> {
-        Restoration { at: self.at, by: &self.by, reason: &self.reason, action, from, members }
+    fn restoration<'a>(&'a self, source: RestoreSource, members: &'a BTreeSet<MemberId>) -> Restoration<'a> {
+        Restoration { at: self.at, by: &self.by, reason: &self.reason, source, members }
     }
 }
 
@@ -138,7 +133,7 @@ pub fn restore(
     let position = archive.head.meta.last_log_id;
     let group_id = new_group_id(&["restore", &old, &archive.sha256], members, act);
     let ids = members.keys().copied().collect();
-    let from = format!("restored from a snapshot of group {old} at index {}", position.map_or(0, |id| id.index));
+    let source = RestoreSource::Snapshot { group: old.clone(), index: position.map_or(0, |id| id.index) };
     let mut lines: Vec<String> = Vec::new();
     let mut span = archive.head.audit.clone();
     if archive.head.records == 0 {
@@ -149,7 +144,7 @@ pub fn restore(
         let record = record.map_err(|error| OpenError::damaged(snapshot, "the snapshot", &error))?;
         lines.push(text(&record));
     }
-    let action = act.restoration("group.restore", &from, &ids);
+    let action = act.restoration(source, &ids);
     lines.push(text(&state.restore(&action)));
     let term = act.at.unix_seconds();
     let start = Start { group_id, member_id, members: members.clone(), position, incarnation: None, term };
@@ -194,13 +189,13 @@ pub fn force_new_group(dir: &Path, address: Option<&str>, act: &Act) -> Result<M
     })?;
     let (members, ids) = (BTreeMap::from([(member_id, address)]), BTreeSet::from([member_id]));
     let group_id = new_group_id(&["force", &identity.group_id, &identity.incarnation], &members, act);
-    let from = format!(
-        "a new group of member {member_id} alone, from group {} at index {}",
-        identity.group_id,
-        position.map_or(0, |id| id.index)
-    );
+    let source = RestoreSource::Store {
+        member: member_id,
+        group: identity.group_id.clone(),
+        index: position.map_or(0, |id| id.index),
+    };
     let (span, mut lines) = offline.audit_until(&state, &added)?;
-    let action = act.restoration("group.force_new", &from, &ids);
+    let action = act.restoration(source, &ids);
     lines.push(text(&state.restore(&action)));
     let term = offline.loaded.vote.map_or(0, |vote| vote.leader_id.term).max(act.at.unix_seconds());
     let incarnation = Some(identity.incarnation);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::controller::{AuditRecord, Cluster, Member, Membership, PlanRecord, Receipt, Revised, Status, Token};
+use crate::controller::{AuditRecord, Cluster, Member, Membership, PlanRecord, Receipt, Status, Token, Versioned};
 use crate::domain::{
     ClusterName, Instant, Moving, Node, NodeId, Rollout, RolloutState, Shard, ShardId, Slot, SlotRange, Version,
     opens_at,
@@ -46,7 +46,7 @@ pub fn version_after(receipt: Option<&Receipt>, cluster: &Cluster) -> Version {
 
 /// A node of a cluster; none when it is not there.
 pub fn node(cluster: &Cluster, id: &NodeId) -> Option<NodeView> {
-    let Revised { revision, value } = &**cluster.nodes.get(id)?;
+    let Versioned { revision, value } = &**cluster.nodes.get(id)?;
     let Node { id, host, port, zone, state } = value.clone();
     let shard = &cluster.shard_of(&id).expect("every node belongs to a shard").value;
     let role = if shard.primary == id { NodeRole::Primary } else { NodeRole::Replica };
@@ -55,7 +55,7 @@ pub fn node(cluster: &Cluster, id: &NodeId) -> Option<NodeView> {
 
 /// A shard of a cluster; none when it is not there.
 pub fn shard(cluster: &Cluster, id: &ShardId) -> Option<ShardView> {
-    let Revised { revision, value } = &**cluster.shards.get(id)?;
+    let Versioned { revision, value } = &**cluster.shards.get(id)?;
     Some(ShardView::new(value, *revision, &cluster.table))
 }
 
@@ -67,20 +67,20 @@ pub fn plan(cluster: &Cluster, record: &PlanRecord) -> PlanView {
     // A node that is drained gives way to a replica, and its shard stays.
     let promotes = actions.iter().any(|action| matches!(action.kind, crate::domain::ActionKind::Promote { .. }));
     let asks = promotes
-        || !record.brought.is_empty()
+        || !record.staged.is_empty()
         || !(intent.add.is_empty() && intent.drain.is_empty() && intent.reweight.is_empty());
     let ended = record.ended.as_ref().map(|ended| EndedView {
         by: ended.by.name.clone(),
         at: ended.at.into(),
         reason: ended.reason.clone(),
-        reverted: ended.reverted.clone(),
-        kept: ended.kept.clone(),
+        reverted: ended.reverted.iter().map(ToString::to_string).collect(),
+        kept: ended.kept.iter().map(ToString::to_string).collect(),
         // One that was rolled back is ended only to take that back.
         still_desired: asks && record.rollout.is_none() && ended.reverted.is_empty() && ended.kept.is_empty(),
     });
     // A plan that is under way or over stands on nothing any more.
     let waits = matches!(record.state, crate::domain::PlanState::Proposed | crate::domain::PlanState::Approved);
-    let changes = if waits { cluster.stale_because(&record.plan) } else { Vec::new() };
+    let changes = if waits { cluster.stale_reasons(&record.plan) } else { Vec::new() };
     let members = |change: &crate::domain::ShardChange| {
         let shard = cluster.shards.get(&change.id)?;
         Some((change.id.clone(), shard.value.nodes().cloned().collect()))
@@ -195,7 +195,7 @@ pub fn rollout(
 /// One slot of a cluster.
 pub fn slot(cluster: &Cluster, slot: Slot) -> SlotView {
     let shard = cluster.table.owner(slot).cloned();
-    let primary = shard.as_ref().and_then(|id| cluster.shards.get(id)).map(|shard: &Arc<Revised<Shard>>| {
+    let primary = shard.as_ref().and_then(|id| cluster.shards.get(id)).map(|shard: &Arc<Versioned<Shard>>| {
         let node = cluster.nodes.get(&shard.value.primary).expect("a primary is a node of its cluster");
         NodeAddress::from(&node.value)
     });
@@ -225,12 +225,13 @@ pub fn token(token: &Token) -> TokenView {
 pub fn audit(record: AuditRecord) -> AuditView {
     AuditView {
         seq: record.seq,
+        summary: record.summary(),
+        events: record.events_json(),
         at: record.at.into(),
         by: (&record.by).into(),
         action: record.action,
         cluster: record.cluster,
         subject: record.subject,
-        summary: record.summary,
         reason: record.reason,
         generation: record.version.map(|version| version.generation.0),
         epoch: record.version.map(|version| version.epoch.0),

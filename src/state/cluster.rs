@@ -1,83 +1,83 @@
-//! The replicated state itself: values only, in fixed order. How it changes is in `apply`.
+//! The data types of the replicated state. The `apply` module modifies them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Answers, Brought, Members, Nodes, Receipt, Shards};
+use super::{AuditEvent, AuditHead, IdempotencyCache, Members, Nodes, Shards, StagedChanges, Versioned};
 use crate::domain::{
     ActionId, Check, ClusterId, ClusterName, Digest, DriverKind, Epoch, Generation, Instant, Moving, NodeId, Plan,
     PlanId, PlanState, Policy, Principal, PrincipalName, Role, Rollout, Shard, ShardId, SharedMap, SlotTable, TokenId,
     Version,
 };
 
-/// Most clusters of one controller.
+/// Maximum number of clusters.
 pub const CLUSTERS_MAX: usize = 256;
-/// Most finished plans kept of one cluster; the oldest go first.
+/// Maximum finished plans per cluster. The oldest are dropped first.
 pub const FINISHED_PLANS_MAX: usize = 100;
-/// Most plans of one cluster that are not finished.
+/// Maximum open plans per cluster.
 pub const OPEN_PLANS_MAX: usize = 32;
-/// Most shards of one cluster.
+/// Maximum shards per cluster.
 pub const SHARDS_MAX: usize = 4096;
-/// Most nodes of one cluster.
+/// Maximum nodes per cluster.
 pub const NODES_MAX: usize = 8192;
-/// Most removed nodes remembered of one cluster; the oldest go first.
+/// Maximum tombstones of removed nodes per cluster. The oldest are dropped first.
 pub const REMOVED_MAX: usize = 256;
-/// Most tokens of one controller.
+/// Maximum number of tokens.
 pub const TOKENS_MAX: usize = 1024;
-/// Most idempotency keys kept; the oldest go first.
+/// Maximum number of idempotency keys. The oldest are dropped first.
 pub const IDEMPOTENCY_KEYS_MAX: usize = 4096;
 /// How long an idempotency key is kept.
 pub const IDEMPOTENCY_TTL_MS: u64 = 24 * 3600 * 1000;
 
-/// Everything the controllers agree on.
+/// The state replicated through Raft.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
     /// The latest time of any command.
     pub now: Instant,
     /// Clusters by name; shared with readers, copied when changed.
     pub clusters: BTreeMap<ClusterName, Arc<Cluster>>,
-    /// The highest generation ever given.
+    /// The highest generation assigned so far.
     pub generation_high: Generation,
-    /// The highest revision of a cluster that was deleted, or of anything in it: what is new begins above it.
+    /// The highest revision in any deleted cluster. New clusters start above it.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub revision_high: u64,
     /// Tokens by id.
     pub tokens: SharedMap<TokenId, Token>,
-    /// Answers to requests with an `Idempotency-Key`, by `principal/key`.
-    pub remembered: Answers,
+    /// Receipts of requests that had an `Idempotency-Key`.
+    pub idempotency: IdempotencyCache,
     /// End of the audit chain.
     pub audit_head: AuditHead,
-    /// Numbers of the raft group's members; absent while there were only first members.
+    /// Member ids allocated or removed since the group was bootstrapped.
     #[serde(default, skip_serializing_if = "Members::is_empty")]
     pub members: Members,
-    /// The newest term whose executor began: what an earlier one submits is refused.
+    /// The term of the latest executor. Commands from earlier terms are rejected.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub executor_term: u64,
 }
 
-/// One named slot table with all that belongs to it. A copy costs little: it shares what is not changed.
+/// A managed cluster. Cloning is cheap because clones share unchanged data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cluster {
-    /// Its identity.
+    /// The unique id.
     pub id: ClusterId,
-    /// Its name.
+    /// The name.
     pub name: ClusterName,
     /// See [`Generation`].
     pub generation: Generation,
     /// See [`Epoch`].
     pub epoch: Epoch,
-    /// Revision of name, driver and policy; an import moves it as well.
+    /// Incremented by driver and policy changes and by imports.
     pub revision: u64,
-    /// The highest revision of a node or shard that was removed: what is new begins above it.
+    /// The highest revision of any removed node or shard. New nodes and shards start above it.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub revision_high: u64,
-    /// When it was created.
+    /// Creation time.
     pub created_at: Instant,
-    /// How its slots move.
+    /// The driver that executes actions.
     pub driver: DriverKind,
-    /// Review and pace.
+    /// Approval rules and rollout limits.
     pub policy: Policy,
     /// Nodes by id.
     pub nodes: Nodes,
@@ -91,116 +91,87 @@ pub struct Cluster {
     pub plans: SharedMap<PlanId, Arc<PlanRecord>>,
     /// Number of plans ever proposed: the next record's `sequence`.
     pub plans_proposed: u64,
-    /// The plan whose rollout is under way.
+    /// The plan whose rollout is in progress.
     pub active: Option<PlanId>,
-    /// The plan whose rollout was started last: of those that were rolled back, only that one can still be taken back.
+    /// The most recently started plan. It is the only rolled-back plan whose intent can still be reverted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub started: Option<PlanId>,
-    /// Nodes that were removed and must not come back unnoticed, the last one last; kept where the nodes are seen.
+    /// Tombstones of removed nodes, oldest first. Recorded only if the driver observes nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<NodeId>,
 }
 
-/// A value and the revision of it that `If-Match` names.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Revised<T> {
-    /// +1 per change; from 1, or from above all that were removed before, so that it never names another thing.
-    pub revision: u64,
-    /// The value.
-    pub value: T,
-}
-
-/// A plan and its life.
+/// A plan with its mutable lifecycle state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanRecord {
-    /// The plan itself, never changed.
+    /// The immutable plan.
     pub plan: Arc<Plan>,
-    /// Its digest.
+    /// The digest.
     pub digest: Digest,
     /// Order of proposal within the cluster, from 0.
     pub sequence: u64,
-    /// From 1, +1 per change of the record.
+    /// Starts at 1 and increases with each change to the record.
     pub revision: u64,
-    /// What came into the desired state with it.
-    #[serde(default, skip_serializing_if = "Brought::is_empty")]
-    pub brought: Arc<Brought>,
-    /// Where it is.
+    /// The desired-state changes submitted with the plan.
+    #[serde(default, skip_serializing_if = "StagedChanges::is_empty")]
+    pub staged: Arc<StagedChanges>,
+    /// The current state.
     pub state: PlanState,
-    /// Who approved it.
+    /// The approvals given so far.
     pub approvals: Vec<Approval>,
-    /// Warnings acknowledged with the approvals, each by its code or its name as it was given.
+    /// Codes or names of the warnings that approvers acknowledged.
     pub acks: BTreeSet<String>,
-    /// Who ended it and why, when it was rejected or withdrawn.
-    pub ended: Option<Ended>,
+    /// Set if the plan was rejected or withdrawn.
+    pub ended: Option<PlanClosure>,
     /// The plan that replaced it.
     pub superseded_by: Option<PlanId>,
-    /// Its rollout, once started.
+    /// The rollout, once started.
     pub rollout: Option<Rollout>,
 }
 
 /// One approval.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Approval {
-    /// Who.
+    /// The approver.
     pub by: Principal,
-    /// When.
+    /// Time of the approval.
     pub at: Instant,
     /// The digest as approved.
     pub digest: Digest,
 }
 
-/// How a plan ended before it started.
+/// Details of a plan's rejection or withdrawal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ended {
-    /// Who.
+pub struct PlanClosure {
+    /// The principal that closed the plan.
     pub by: Principal,
-    /// When.
+    /// Time of the decision.
     pub at: Instant,
-    /// Why.
+    /// The reason.
     pub reason: Option<String>,
-    /// What of the desired state went back with it, a sentence each.
+    /// The desired-state changes that were reverted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub reverted: Vec<String>,
-    /// What was asked to go back and did not, and why.
+    pub reverted: Vec<AuditEvent>,
+    /// The changes that could not be reverted, with reasons.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub kept: Vec<String>,
+    pub kept: Vec<AuditEvent>,
 }
 
-/// A token; its secret is kept by nobody.
+/// An API token. Only the hash of its secret is stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
-    /// Its id.
+    /// The id.
     pub id: TokenId,
-    /// Whose it is.
+    /// The owner's name.
     pub name: PrincipalName,
-    /// What it may do.
+    /// The granted role.
     pub role: Role,
     /// SHA-256 (hex) of the secret.
     pub secret_sha256: String,
-    /// When it was created.
+    /// Creation time.
     pub created_at: Instant,
-    /// When it stops working.
+    /// Expiry time.
     pub expires_at: Option<Instant>,
-}
-
-/// The answer given to a request with an `Idempotency-Key`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Remembered {
-    /// Hash of the request.
-    pub request: String,
-    /// The answer.
-    pub receipt: Receipt,
-    /// When it was given.
-    pub at: Instant,
-}
-
-/// The last record of the audit chain.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AuditHead {
-    /// Its number; 0 before the first.
-    pub seq: u64,
-    /// Its hash, hex; empty before the first.
-    pub hash: String,
 }
 
 impl Cluster {
@@ -218,13 +189,13 @@ impl Cluster {
 
     /// The shard a node belongs to.
     #[must_use]
-    pub fn shard_of(&self, node: &NodeId) -> Option<&Revised<Shard>> {
-        self.shards.get(self.shards.home(node)?).map(AsRef::as_ref)
+    pub fn shard_of(&self, node: &NodeId) -> Option<&Versioned<Shard>> {
+        self.shards.get(self.shards.containing(node)?).map(AsRef::as_ref)
     }
 
-    /// The ends of an action that have failed over since it was begun.
+    /// Returns the action's source and target shards that have failed over since it started.
     #[must_use]
-    pub fn failed_over_under(&self, record: &PlanRecord, id: ActionId) -> BTreeSet<ShardId> {
+    pub fn failovers_during(&self, record: &PlanRecord, id: ActionId) -> BTreeSet<ShardId> {
         let begun = record.rollout.as_ref().and_then(|rollout| Some(rollout.actions.get(&id)?.since));
         let Some((action, begun)) = record.plan.body.action(id).zip(begun) else { return BTreeSet::new() };
         let failed_over = |id: &&ShardId| {
@@ -235,15 +206,15 @@ impl Cluster {
 }
 
 impl PlanRecord {
-    /// The names of the checks that were acknowledged, by name or by code. Codes differ from plan to plan: drivers know names.
+    /// Returns the names of the acknowledged checks. Drivers match on names because codes differ between plans.
     #[must_use]
     pub fn acknowledged(&self) -> BTreeSet<String> {
-        let is_told = |check: &&Check| self.acks.contains(&check.code) || self.acks.contains(&check.name);
-        self.plan.checks.iter().filter(is_told).map(|check| check.name.clone()).collect()
+        let is_acknowledged = |check: &&Check| self.acks.contains(&check.code) || self.acks.contains(&check.name);
+        self.plan.checks.iter().filter(is_acknowledged).map(|check| check.name.clone()).collect()
     }
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "the shape serde asks for")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
 const fn is_zero(number: &u64) -> bool {
     *number == 0
 }

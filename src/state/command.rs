@@ -1,5 +1,4 @@
-//! What can be asked of the replicated state. A command is complete: time, principal and every id come in
-//! with it, so that applying it needs no clock and no randomness.
+//! Commands of the state machine. Each carries its time, principal and generated ids, so applying it is deterministic.
 
 mod clearable;
 
@@ -10,27 +9,27 @@ use serde::{Deserialize, Serialize};
 
 use crate::domain::{
     ActionId, Cause, ClusterId, ClusterName, DataLossReport, Digest, DriverKind, Host, Instant, MemberId, Node, NodeId,
-    Plan, PlanId, Policy, Principal, PrincipalName, Role, Shard, ShardId, SlotRange, SlotTable, TokenId, Version,
-    Weight, Zone,
+    Permission, Plan, PlanId, Policy, Principal, PrincipalName, Role, Shard, ShardId, SlotRange, SlotTable, TokenId,
+    Version, Weight, Zone,
 };
 
-/// Version of the commands this member writes. An apply rule never changes for a version that was released.
+/// The command version that this build writes. The behavior of a released version must never change.
 pub const COMMAND_VERSION: u16 = 1;
 
-/// One entry of the raft log.
+/// One entry of the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command {
-    /// Version of its meaning: [`COMMAND_VERSION`] when it was written.
+    /// The [`COMMAND_VERSION`] of the member that wrote the command.
     pub version: u16,
-    /// When it was submitted; apply never lets time go back.
+    /// Submission time. The state's clock never moves backward, even if this does.
     pub at: Instant,
-    /// Who submitted it.
+    /// The submitter.
     pub by: Principal,
-    /// Why, in the operator's words.
+    /// The reason given by the operator.
     pub reason: Option<String>,
     /// Makes a retry safe.
     pub idempotency: Option<Idempotency>,
-    /// What is asked.
+    /// The operation.
     pub op: Op,
 }
 
@@ -39,332 +38,326 @@ pub struct Command {
 pub struct Idempotency {
     /// The key, at most 128 bytes; scoped by the principal's name.
     pub key: String,
-    /// SHA-256 (hex) of method, path and body: the same key with another hash is refused.
+    /// Hex SHA-256 of the method, path and body. Reusing the key with a different hash is rejected.
     pub request: String,
 }
 
-/// What is asked.
+/// An operation on the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "op")]
 pub enum Op {
     /// Create an empty cluster. Its generation becomes max(highest ever + 1, Unix seconds).
     CreateCluster {
-        /// Its name.
+        /// The name.
         name: ClusterName,
-        /// Its identity, random.
+        /// A randomly generated id.
         id: ClusterId,
-        /// How its slots move.
+        /// The driver that executes actions.
         driver: DriverKind,
-        /// Review and pace.
+        /// Approval rules and rollout limits.
         policy: Policy,
     },
     /// Change a cluster's driver or policy.
     ConfigureCluster {
-        /// Which.
+        /// The cluster name.
         name: ClusterName,
-        /// The revision it must have.
+        /// The expected revision, from `If-Match`.
         if_match: Option<u64>,
         /// New driver.
         driver: Option<DriverKind>,
-        /// New policy, whole.
+        /// The complete new policy.
         policy: Option<Policy>,
     },
-    /// Delete a cluster; refused while a rollout runs.
+    /// Delete a cluster. Rejected during a rollout.
     DeleteCluster {
-        /// Which.
+        /// The cluster name.
         name: ClusterName,
-        /// The revision it must have.
+        /// The expected revision, from `If-Match`.
         if_match: Option<u64>,
     },
-    /// Change what is desired of a cluster, all or nothing, and propose a plan for it in the same step.
+    /// Atomically change a cluster's desired state and optionally propose a plan.
     Change {
-        /// Which.
+        /// The cluster name.
         cluster: ClusterName,
-        /// In this order.
+        /// The changes, applied in order.
         changes: Vec<Change>,
         /// The plan, computed from the state after the changes.
         plan: Option<Arc<Plan>>,
     },
     /// Approve a plan by its digest.
     Approve {
-        /// Which cluster.
+        /// The cluster name.
         cluster: ClusterName,
-        /// Which plan.
+        /// The plan id.
         plan: PlanId,
-        /// Its digest, as the reviewer saw it.
+        /// The digest of the plan that the approver reviewed.
         digest: Digest,
         /// Codes or names of the warnings acknowledged.
         acks: BTreeSet<String>,
     },
     /// Reject a plan.
     Reject {
-        /// Which cluster.
+        /// The cluster name.
         cluster: ClusterName,
-        /// Which plan.
+        /// The plan id.
         plan: PlanId,
-        /// Whether the desired state goes back too: what came with the plan and no other open plan asks for.
+        /// Whether to also revert the plan's desired-state changes, unless another open plan needs them.
         revert_intent: bool,
     },
     /// Withdraw a plan.
     Withdraw {
-        /// Which cluster.
+        /// The cluster name.
         cluster: ClusterName,
-        /// Which plan.
+        /// The plan id.
         plan: PlanId,
         /// As in `Reject`.
         revert_intent: bool,
     },
     /// Start an approved plan.
     Start {
-        /// Which cluster.
+        /// The cluster name.
         cluster: ClusterName,
-        /// Which plan.
+        /// The plan id.
         plan: PlanId,
     },
-    /// Steer a rollout as an operator: pause, resume, abort, roll back.
+    /// Pause, resume, abort or roll back a rollout.
     Steer {
-        /// Which cluster.
+        /// The cluster name.
         cluster: ClusterName,
-        /// Which plan.
+        /// The plan id.
         plan: PlanId,
-        /// What to do.
+        /// The requested transition.
         verb: SteerVerb,
         /// Acknowledgements, such as `stale-cache` for rolling a flip back.
         acks: BTreeSet<String>,
     },
-    /// Lower the pace of a rollout, or (none) return to the approved one.
+    /// Set or clear a rollout's throttle.
     Throttle {
-        /// Which cluster.
+        /// The cluster name.
         cluster: ClusterName,
-        /// Which plan.
+        /// The plan id.
         plan: PlanId,
-        /// Slots per second, at most the plan's.
+        /// The new rate, at most the plan's limit. `None` restores the plan's limit.
         slots_per_second: Option<u32>,
     },
-    /// Commit the intent to carry out actions (or, while rolling back, to undo them), as one batch.
+    /// Start a batch of actions, or start reverting them during a rollback.
     Begin {
-        /// Which cluster.
+        /// The cluster name.
         cluster: ClusterName,
-        /// Which plan.
+        /// The plan id.
         plan: PlanId,
-        /// Which actions.
+        /// The action ids.
         actions: Vec<ActionId>,
     },
-    /// Commit that actions are done (or undone), as one batch.
+    /// Mark a batch of actions as done or reverted.
     Finish {
-        /// Which cluster.
+        /// The cluster name.
         cluster: ClusterName,
-        /// Which plan.
+        /// The plan id.
         plan: PlanId,
-        /// Which actions.
+        /// The action ids.
         actions: Vec<ActionId>,
-        /// Whether they were undone; absent: whatever they are in flight for.
+        /// Whether the actions were reverted. `None` accepts either direction.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         undone: Option<bool>,
     },
-    /// Commit that an action failed; its slots stay where they are.
+    /// Mark an action as failed. Its slots keep their previous owner.
     Fail {
-        /// Which cluster.
+        /// The cluster name.
         cluster: ClusterName,
-        /// Which plan.
+        /// The plan id.
         plan: PlanId,
-        /// Which action.
+        /// The action id.
         action: ActionId,
-        /// Why.
+        /// The cause of the failure.
         error: Cause,
     },
     /// Set or clear what a rollout is waiting for, without changing its state.
     SetCause {
-        /// The cluster's name.
+        /// The cluster name.
         cluster: ClusterName,
-        /// The plan's id.
+        /// The plan id.
         plan: PlanId,
         /// The new cause, or `None` when the wait is over.
         cause: Option<Cause>,
     },
     /// Attach a permanent warning to a rollout.
     Warn {
-        /// The cluster's name.
+        /// The cluster name.
         cluster: ClusterName,
-        /// The plan's id.
+        /// The plan id.
         plan: PlanId,
         /// The warning.
         warning: Cause,
     },
     /// Record evidence of lost keys, and block the rollout until an operator acknowledges it.
     ReportDataLoss {
-        /// The cluster's name.
+        /// The cluster name.
         cluster: ClusterName,
-        /// The plan's id.
+        /// The plan id.
         plan: PlanId,
         /// The slots and the evidence.
         report: DataLossReport,
     },
-    /// The executor can do nothing more by itself.
+    /// Block a rollout because the executor cannot make progress.
     Block {
-        /// Which cluster.
+        /// The cluster name.
         cluster: ClusterName,
-        /// Which plan.
+        /// The plan id.
         plan: PlanId,
-        /// Why, naming the node or shard.
+        /// The condition that blocks the rollout.
         cause: Cause,
     },
-    /// Every action is done and the nodes agree.
+    /// End a rollout after the executor has verified its result.
     Complete {
-        /// Which cluster.
+        /// The cluster name.
         cluster: ClusterName,
-        /// Which plan.
+        /// The plan id.
         plan: PlanId,
     },
-    /// Follow what the nodes of a cluster did by themselves: another node of a shard is its primary. No slot moves.
+    /// Record failovers that the data nodes performed on their own.
     Observe {
-        /// Which cluster.
+        /// The cluster name.
         cluster: ClusterName,
-        /// What happened.
+        /// The failovers, at most one per shard.
         failovers: Vec<Failover>,
     },
-    /// Plans and idempotency keys whose time is over end; submitted by the leader.
+    /// Expire plans and idempotency keys. Submitted by the leader.
     Expire,
-    /// Change who belongs to the raft group. raft's own entries carry the change itself; this is what must outlive them.
+    /// Record a membership change. Raft's own membership entries perform the change.
     Member {
-        /// How.
+        /// The change.
         change: MemberChange,
     },
-    /// Keep in the audit what was asked of the group and changes nothing in the state.
+    /// Write an audit record without changing any other state.
     Note {
-        /// What.
-        what: Noted,
+        /// The audited operation.
+        what: AuditOnlyOp,
     },
-    /// Fence: from here on nothing is accepted that an executor of an earlier term submits.
+    /// Fence the executors of all earlier terms.
     Lead {
         /// The term of the new leader.
         term: u64,
     },
-    /// Another operation, submitted by the executor of one term: refused once a later term's has begun.
+    /// Apply an operation unless the executor of `term` has been fenced.
     InTerm {
         /// The term.
         term: u64,
-        /// What is asked.
+        /// The operation.
         what: Box<Op>,
     },
     /// Create a token.
     CreateToken {
-        /// Its id.
+        /// The id.
         id: TokenId,
-        /// Whose it is.
+        /// The owner's name.
         name: PrincipalName,
-        /// What it may do.
+        /// The granted role.
         role: Role,
         /// SHA-256 (hex) of the secret.
         secret_sha256: String,
-        /// When it stops working.
+        /// Expiry time.
         expires_at: Option<Instant>,
     },
     /// Revoke a token.
     RevokeToken {
-        /// Which.
+        /// The token id.
         id: TokenId,
-        /// Whether it may be the last one of an admin that works: nobody could create another after it.
-        #[serde(default = "may_be_last")]
+        /// Allows revoking the last admin token, which locks out all administrators.
         may_be_last: bool,
     },
 }
 
-/// What commands meant that did not say.
-const fn may_be_last() -> bool {
-    true
-}
-
-/// A shard whose primary changed by itself.
+/// An unplanned change of a shard's primary.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failover {
-    /// Which shard.
+    /// The shard id.
     pub shard: ShardId,
-    /// Its primary before.
+    /// The old primary.
     pub from: NodeId,
-    /// Its primary now, a replica of it before.
+    /// The promoted replica.
     pub to: NodeId,
 }
 
-/// A change of who belongs to the raft group.
+/// A change to the membership of the Raft group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "change")]
 pub enum MemberChange {
-    /// Allocate the number of a new member, never one that was used before, and the token it joins with.
+    /// Allocate an unused member id and a join token.
     Add {
-        /// `host:port` where the others will reach it.
+        /// The member's peer address as `host:port`.
         address: String,
-        /// The highest number that raft knows: that of a first member is recorded nowhere else.
+        /// The highest id in the Raft membership. The state does not know the ids of the initial members.
         above: MemberId,
         /// Id of its join token.
         token: TokenId,
         /// SHA-256 (hex) of that token's secret.
         secret_sha256: String,
-        /// When the token stops working.
+        /// Expiry time of the token.
         expires_at: Instant,
     },
-    /// A learner has become a voter: its join token ends.
+    /// Record that a learner became a voter, and revoke its join token.
     Promote {
-        /// Which.
+        /// The member id.
         member: MemberId,
     },
-    /// A member is to leave for good.
+    /// Permanently remove a member.
     Remove {
-        /// Which.
+        /// The member id.
         member: MemberId,
-        /// Whether or not a majority of those that stay answers.
+        /// Whether the operator skipped the check that a quorum of the remaining members is reachable.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         forced: bool,
     },
 }
 
-/// What is asked of the group without a change of the state.
+/// A group operation that is recorded only in the audit log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "note")]
-pub enum Noted {
-    /// The lead is to go to a member.
+pub enum AuditOnlyOp {
+    /// Leadership transfer.
     Transfer {
-        /// To which.
+        /// The new leader.
         member: MemberId,
     },
-    /// A member is to be reached at another address.
+    /// Change of a member's peer address.
     Move {
-        /// Which.
+        /// The member id.
         member: MemberId,
-        /// `host:port` where the others will reach it.
+        /// The new address as `host:port`.
         address: String,
     },
-    /// A snapshot is carried away, with everything in it.
+    /// Download of a full backup.
     Backup,
 }
 
-/// What an operator can do with a rollout.
+/// An operator command that controls a rollout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SteerVerb {
-    /// Start no more actions for now.
+    /// Stop starting new actions.
     Pause,
-    /// Go on; failed actions are tried again.
+    /// Continue and retry failed actions.
     Resume,
     /// End after the actions in flight.
     Abort,
-    /// Undo what was done.
+    /// Revert the completed actions.
     RollBack,
 }
 
-/// One change of what is desired of a cluster. Moves no slot, but for `Import`.
+/// A change to a cluster's desired state. Only `Import` changes slot ownership.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "change")]
 pub enum Change {
-    /// Adopt a running cluster. One new epoch.
+    /// Import the topology of an existing cluster as one epoch.
     Import {
         /// Every node.
         nodes: Vec<Node>,
         /// Every shard.
         shards: Vec<Shard>,
-        /// Who owns what.
+        /// The slot owners.
         table: SlotTable,
-        /// The version of the table that this one takes the place of; none: the cluster must have no shards yet.
+        /// The topology version to replace. If `None`, the cluster must be empty.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         replaces: Option<Version>,
     },
@@ -372,14 +365,14 @@ pub enum Change {
     AddNode {
         /// The node.
         node: Node,
-        /// Where.
+        /// The node's shard and role.
         place: Place,
     },
     /// Change a node's address or zone.
     SetNode {
-        /// Which.
+        /// The node id.
         node: NodeId,
-        /// The revision it must have.
+        /// The expected revision, from `If-Match`.
         if_match: Option<u64>,
         /// New host.
         host: Option<Host>,
@@ -389,30 +382,30 @@ pub enum Change {
         #[serde(default, skip_serializing_if = "Option::is_none", with = "clearable")]
         zone: Option<Option<Zone>>,
     },
-    /// Mark a node to be emptied; the last active node of a shard drains the shard.
+    /// Mark a node as draining. Draining the last active node also drains its shard.
     DrainNode {
-        /// Which.
+        /// The node id.
         node: NodeId,
-        /// It is dead: nothing is read from it.
+        /// Mark the node as lost, so that plans do not read from it.
         lost: bool,
     },
-    /// Take that back.
+    /// Mark a draining or lost node as active.
     UndrainNode {
-        /// Which.
+        /// The node id.
         node: NodeId,
     },
-    /// Remove a node that serves nothing: a replica, or the only node of a shard without slots (the shard goes too).
+    /// Remove a replica, or the only node of an empty shard together with that shard.
     RemoveNode {
-        /// Which.
+        /// The node id.
         node: NodeId,
-        /// The revision it must have.
+        /// The expected revision, from `If-Match`.
         if_match: Option<u64>,
     },
     /// Change a shard's weight, bounds or pins.
     SetShard {
-        /// Which.
+        /// The shard id.
         shard: ShardId,
-        /// The revision it must have.
+        /// The expected revision, from `If-Match`.
         if_match: Option<u64>,
         /// New weight.
         weight: Option<Weight>,
@@ -422,35 +415,138 @@ pub enum Change {
         /// New upper bound; `Some(None)` clears it.
         #[serde(default, skip_serializing_if = "Option::is_none", with = "clearable")]
         max_slots: Option<Option<u16>>,
-        /// New pins, whole.
+        /// Replaces all pinned slots.
         pinned: Option<Vec<SlotRange>>,
     },
-    /// Mark a shard to be emptied: all its nodes.
+    /// Mark all active nodes of a shard as draining.
     DrainShard {
-        /// Which.
+        /// The shard id.
         shard: ShardId,
     },
-    /// Take that back.
+    /// Mark all draining nodes of a shard as active.
     UndrainShard {
-        /// Which.
+        /// The shard id.
         shard: ShardId,
     },
 }
 
-/// Where a new node goes.
+/// The shard and role of a new node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "place")]
 pub enum Place {
-    /// It becomes the primary of a new shard.
+    /// The primary of a new shard.
     NewShard {
         /// The shard's id.
         shard: ShardId,
-        /// Its weight.
+        /// The weight.
         weight: Weight,
     },
-    /// It becomes a replica of a shard that is there.
+    /// A replica of an existing shard.
     ReplicaOf {
-        /// Which shard.
+        /// The shard id.
         shard: ShardId,
     },
+}
+
+impl Op {
+    /// Returns the name used in audit records and rejections, such as `plan.approve`.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::CreateCluster { .. } => "cluster.create",
+            Self::ConfigureCluster { .. } => "cluster.configure",
+            Self::DeleteCluster { .. } => "cluster.delete",
+            Self::Change { changes, plan, .. } => match changes.as_slice() {
+                [] if plan.is_some() => "plan.propose",
+                [change] => change.name(),
+                _ => "cluster.change",
+            },
+            Self::Approve { .. } => "plan.approve",
+            Self::Reject { .. } => "plan.reject",
+            Self::Withdraw { .. } => "plan.withdraw",
+            Self::Start { .. } => "rollout.start",
+            Self::Steer { verb, .. } => match verb {
+                SteerVerb::Pause => "rollout.pause",
+                SteerVerb::Resume => "rollout.resume",
+                SteerVerb::Abort => "rollout.abort",
+                SteerVerb::RollBack => "rollout.roll_back",
+            },
+            Self::Throttle { .. } => "rollout.throttle",
+            Self::Begin { .. } => "action.begin",
+            Self::Finish { .. } => "action.finish",
+            Self::Fail { .. } => "action.fail",
+            Self::Block { .. } => "rollout.block",
+            Self::SetCause { .. } => "rollout.set_cause",
+            Self::Warn { .. } => "rollout.warn",
+            Self::ReportDataLoss { .. } => "rollout.data_loss",
+            Self::Complete { .. } => "rollout.complete",
+            Self::Observe { .. } => "cluster.observe",
+            Self::Expire => "expire",
+            Self::Member { change } => match change {
+                MemberChange::Add { .. } => "member.add",
+                MemberChange::Promote { .. } => "member.promote",
+                MemberChange::Remove { .. } => "member.remove",
+            },
+            Self::Note { what } => match what {
+                AuditOnlyOp::Transfer { .. } => "member.transfer",
+                AuditOnlyOp::Move { .. } => "member.update",
+                AuditOnlyOp::Backup => "snapshot.save",
+            },
+            Self::Lead { .. } => "lead",
+            Self::InTerm { what, .. } => what.name(),
+            Self::CreateToken { .. } => "token.create",
+            Self::RevokeToken { .. } => "token.revoke",
+        }
+    }
+
+    /// Returns the required permission, or `None` if only the controller may submit the operation.
+    #[must_use]
+    pub fn permission(&self) -> Option<Permission> {
+        match self {
+            Self::CreateCluster { .. }
+            | Self::ConfigureCluster { .. }
+            | Self::DeleteCluster { .. }
+            | Self::Member { .. }
+            | Self::Note { .. }
+            | Self::CreateToken { .. }
+            | Self::RevokeToken { .. } => Some(Permission::Administer),
+            Self::Change { changes, .. } if changes.iter().any(|c| matches!(c, Change::Import { .. })) => {
+                Some(Permission::Administer)
+            }
+            Self::Change { .. }
+            | Self::Withdraw { .. }
+            | Self::Start { .. }
+            | Self::Steer { .. }
+            | Self::Throttle { .. } => Some(Permission::Operate),
+            Self::Approve { .. } | Self::Reject { .. } => Some(Permission::Review),
+            Self::Begin { .. } | Self::Finish { .. } | Self::Fail { .. } => Some(Permission::Move),
+            Self::InTerm { what, .. } => what.permission(),
+            Self::Block { .. }
+            | Self::SetCause { .. }
+            | Self::Warn { .. }
+            | Self::ReportDataLoss { .. }
+            | Self::Complete { .. }
+            | Self::Observe { .. }
+            | Self::Expire
+            | Self::Lead { .. } => None,
+        }
+    }
+}
+
+impl Change {
+    /// Returns the name used in audit records, such as `node.add`.
+    #[must_use]
+    pub const fn name(&self) -> &'static str {
+        match self {
+            Self::Import { .. } => "cluster.import",
+            Self::AddNode { .. } => "node.add",
+            Self::SetNode { .. } => "node.set",
+            Self::DrainNode { .. } => "node.drain",
+            Self::UndrainNode { .. } => "node.undrain",
+            Self::RemoveNode { .. } => "node.remove",
+            Self::SetShard { .. } => "shard.set",
+            Self::DrainShard { .. } => "shard.drain",
+            Self::UndrainShard { .. } => "shard.undrain",
+        }
+    }
 }

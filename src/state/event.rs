@@ -1,106 +1,78 @@
-//! What apply gives back: the answer, the events for the rest of the process, and the audit record.
+//! The output of applying a command.
 
 use serde::{Deserialize, Serialize};
 
+use super::AuditRecord;
 use crate::domain::{
-    ClusterName, Instant, MemberId, NodeId, PlanId, PlanState, Principal, Rejection, RolloutState, ShardId, TokenId,
-    Version,
+    ClusterName, MemberId, NodeId, PlanId, PlanState, Rejection, RolloutState, ShardId, TokenId, Version,
 };
 
-/// What applying one command gave.
+/// The result of applying one command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applied {
-    /// The answer.
+    /// The response for the submitter.
     pub outcome: Result<Receipt, Rejection>,
-    /// What happened; empty after a rejection.
+    /// Notifications for other components. Empty after a rejection.
     pub events: Vec<Event>,
-    /// The audit record; none after a rejection, a repeated request, or a command that changed nothing: an `Expire` that
-    /// ended no plan, a `Begin` or `Finish` of what is begun or done already, a warning that is kept already.
+    /// The audit record. `None` if the command was rejected, was a retry or had no effect.
     pub audit: Option<AuditRecord>,
 }
 
-/// The answer to an accepted command.
+/// The response to an accepted command.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Receipt {
-    /// Version of the cluster afterwards.
+    /// Version of the cluster after the command.
     pub version: Option<Version>,
     /// Revision of the resource changed.
     pub revision: Option<u64>,
-    /// The plan proposed, reviewed or steered.
+    /// The affected plan.
     pub plan: Option<PlanId>,
     /// The node added or changed.
     pub node: Option<NodeId>,
-    /// Its shard.
+    /// The affected shard.
     pub shard: Option<ShardId>,
     /// The token created or revoked.
     pub token: Option<TokenId>,
-    /// The member of the raft group added, promoted or removed.
+    /// The member of the Raft group added, promoted or removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub member: Option<MemberId>,
-    /// Whether this answers a repeated request: nothing was changed again.
+    /// Whether this receipt came from the idempotency cache.
     #[serde(default)]
     pub repeated: bool,
 }
 
-/// Something that happened.
+/// A state change notification.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "event")]
 pub enum Event {
-    /// Clients see a new version of a cluster.
+    /// A cluster has a new topology version.
     TopologyChanged {
-        /// Which.
+        /// The cluster name.
         cluster: ClusterName,
         /// The new version.
         version: Version,
     },
-    /// A cluster is gone.
+    /// A cluster was deleted.
     ClusterDeleted {
-        /// Which.
+        /// The cluster name.
         cluster: ClusterName,
     },
-    /// A plan got to a new state (or was proposed).
+    /// A plan was proposed or updated.
     PlanChanged {
-        /// Which cluster.
+        /// The cluster name.
         cluster: ClusterName,
-        /// Which plan.
+        /// The plan id.
         plan: PlanId,
-        /// Its state now.
+        /// The new state.
         state: PlanState,
     },
-    /// A rollout got to a new state, or an action of it did.
+    /// A rollout or one of its actions was updated.
     RolloutChanged {
-        /// Which cluster.
+        /// The cluster name.
         cluster: ClusterName,
-        /// Which plan.
+        /// The plan id.
         plan: PlanId,
         /// The rollout's state now.
         state: RolloutState,
     },
-}
-
-/// One link of the audit chain: `hash` is the SHA-256 (hex) of `previous` and every other field.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AuditRecord {
-    /// From 1, without gaps.
-    pub seq: u64,
-    /// When.
-    pub at: Instant,
-    /// Who.
-    pub by: Principal,
-    /// What: the name of the operation, such as `plan.approve`.
-    pub action: String,
-    /// On which cluster.
-    pub cluster: Option<ClusterName>,
-    /// On what within it: a plan, node, shard or token.
-    pub subject: Option<String>,
-    /// What changed, a sentence.
-    pub summary: String,
-    /// Why, in the operator's words.
-    pub reason: Option<String>,
-    /// Version of the cluster afterwards.
-    pub version: Option<Version>,
-    /// Hash of the record before; empty for the first.
-    pub previous: String,
-    /// Hash of this one.
-    pub hash: String,
 }

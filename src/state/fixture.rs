@@ -1,13 +1,13 @@
-//! Commands and plans for tests: by an admin, at fixed times, without the planner.
+//! Builders for test commands and plans. They use fixed timestamps and do not run the planner.
 
 use super::{COMMAND_VERSION, Change, Cluster, Command, Op};
 use crate::domain::{
-    Action, ActionId, ActionKind, Base, Certificate, ClusterId, ClusterName, DriverKind, Figures, Goal, Host, Instant,
-    Intent, Node, NodeId, NodeState, Plan, PlanBody, PlanId, Policy, Principal, PrincipalName, Quota, Role, Shard,
+    Action, ActionId, ActionKind, Base, Certificate, ClusterId, ClusterName, DriverKind, Goal, Host, Instant, Intent,
+    Node, NodeId, NodeState, Plan, PlanBody, PlanId, PlanMetrics, Policy, Principal, PrincipalName, Quota, Role, Shard,
     ShardBounds, ShardChange, ShardId, SlotTable, Summary, Tolerance, Weight,
 };
 
-/// Any name type from text.
+/// Parses an id of any type.
 pub(crate) fn id<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
     text.parse().unwrap()
 }
@@ -17,7 +17,7 @@ pub(crate) fn principal(name: &str, role: Role) -> Principal {
     Principal { name: PrincipalName::new(name).unwrap(), role, token: None }
 }
 
-/// A command of `root`, an admin, at 2026-01-01 and so many seconds.
+/// Builds a command from the admin `root`, timestamped `seconds` after 2026-01-01.
 pub(crate) fn command(seconds: u64, op: Op) -> Command {
     let at = Instant(1_767_225_600_000 + seconds * 1000);
     let by = principal("root", Role::Admin);
@@ -48,7 +48,7 @@ pub(crate) fn import(cluster: &str, shards: &[(&str, &str)]) -> Op {
     Op::Change { cluster: ClusterName::new(cluster).unwrap(), changes, plan: None }
 }
 
-/// A plan of `root` that stands on the cluster as it is and moves these ranges, one action each: (from, to, range).
+/// Builds a plan for the current cluster state, with one action per `(from, to, range)`.
 pub(crate) fn plan(cluster: &Cluster, name: &str, moves: &[(&str, &str, &str)]) -> Plan {
     let actions: Vec<_> = (1..)
         .zip(moves)
@@ -72,7 +72,7 @@ pub(crate) fn plan(cluster: &Cluster, name: &str, moves: &[(&str, &str, &str)]) 
         shards: shards.collect(),
         waves: actions.iter().map(|action| vec![action.id]).collect(),
         actions,
-        figures: Figures::default(),
+        figures: PlanMetrics::default(),
         empty_because: None,
         placement: None,
     };

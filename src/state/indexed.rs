@@ -1,24 +1,56 @@
-//! Collections with what is looked up in them: whose an address is, in which shard a node is, which answer is the
-//! oldest. The indexes are derived, never stored, and nothing but this file changes what they are derived from.
+//! Collections with secondary indexes: nodes by address, shards by node and idempotency records by age.
+//!
+//! The indexes are rebuilt on deserialization. All mutation goes through this module, which keeps them consistent.
 
 use std::ops::Deref;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Remembered, Revised};
+use super::Receipt;
 use crate::domain::{Host, Instant, Node, NodeId, Shard, ShardId, SharedMap};
 
-type NodeMap = SharedMap<NodeId, Arc<Revised<Node>>>;
-type ShardMap = SharedMap<ShardId, Arc<Revised<Shard>>>;
-type AnswerMap = SharedMap<String, Remembered>;
+type NodeMap = SharedMap<NodeId, Arc<Versioned<Node>>>;
+type ShardMap = SharedMap<ShardId, Arc<Versioned<Shard>>>;
+type RecordMap = SharedMap<String, IdempotencyRecord>;
+
+/// A value with the revision that serves as its `ETag`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Versioned<T> {
+    /// Increases with each change. It is never reused, even if the resource is removed and recreated.
+    pub revision: u64,
+    /// The value.
+    pub value: T,
+}
+
+impl<T: PartialEq> Versioned<T> {
+    /// Wraps a new value. `removed` is the highest revision of any removed resource.
+    pub(super) const fn above(removed: u64, value: T) -> Self {
+        Self { revision: removed + 1, value }
+    }
+
+    /// Returns the next revision with `value`, or `None` if the value is unchanged.
+    pub(super) fn after(&self, value: T) -> Option<Self> {
+        (self.value != value).then(|| Self { revision: self.revision + 1, value })
+    }
+}
+
+/// The stored result of a request that had an `Idempotency-Key`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IdempotencyRecord {
+    /// Hash of the request.
+    pub request: String,
+    /// The original response.
+    pub receipt: Receipt,
+    /// Time of the original request.
+    pub at: Instant,
+}
 
 /// The nodes of a cluster by id.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(from = "NodeMap", into = "NodeMap")]
 pub struct Nodes {
     all: NodeMap,
-    /// Who is where.
     addresses: SharedMap<(Host, u16), NodeId>,
 }
 
@@ -27,15 +59,14 @@ pub struct Nodes {
 #[serde(from = "ShardMap", into = "ShardMap")]
 pub struct Shards {
     all: ShardMap,
-    /// The shard of each node.
-    homes: SharedMap<NodeId, ShardId>,
+    by_node: SharedMap<NodeId, ShardId>,
 }
 
-/// Answers to requests with an `Idempotency-Key`, by `principal/key`.
+/// Idempotency records, keyed by `principal/key`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(from = "AnswerMap", into = "AnswerMap")]
-pub struct Answers {
-    all: AnswerMap,
+#[serde(from = "RecordMap", into = "RecordMap")]
+pub struct IdempotencyCache {
+    all: RecordMap,
     by_age: SharedMap<(Instant, String), ()>,
 }
 
@@ -46,19 +77,19 @@ impl Nodes {
         self.addresses.get(&(host.clone(), port))
     }
 
-    /// Puts a node in, in place of the one with its id; false when there was none.
-    pub(super) fn insert(&mut self, node: Revised<Node>) -> bool {
+    /// Inserts or replaces a node. Returns `true` if it replaced one.
+    pub(super) fn insert(&mut self, node: Versioned<Node>) -> bool {
         let value = &node.value;
         let (id, address) = (value.id.clone(), (value.host.clone(), value.port));
         if let Some(old) = self.all.get(&id).filter(|old| old.value.host != address.0 || old.value.port != address.1) {
             let old = (old.value.host.clone(), old.value.port);
-            forget(&mut self.addresses, &old, &id);
+            remove_if_equal(&mut self.addresses, &old, &id);
         }
         self.addresses.insert(address, id.clone());
         self.all.insert(id, Arc::new(node)).is_some()
     }
 
-    /// Changes a node that is there; its revision, which moves only when the value does.
+    /// Updates an existing node and returns its revision, which increases only if the value changed.
     pub(super) fn set(&mut self, value: Node) -> u64 {
         let current = self.all.get(&value.id).expect("the node was looked up before");
         let next = current.after(value);
@@ -71,39 +102,39 @@ impl Nodes {
 
     pub(super) fn remove(&mut self, id: &NodeId) {
         if let Some(old) = self.all.remove(id) {
-            forget(&mut self.addresses, &(old.value.host.clone(), old.value.port), id);
+            remove_if_equal(&mut self.addresses, &(old.value.host.clone(), old.value.port), id);
         }
     }
 
-    /// Whether the index is what the nodes say.
-    pub(super) fn is_sound(&self) -> bool {
+    /// Whether the index matches the nodes.
+    pub(super) fn is_consistent(&self) -> bool {
         self.addresses == Self::from(self.all.clone()).addresses
     }
 }
 
 impl Shards {
-    /// The shard a node is in.
+    /// Returns the id of the shard that contains `node`.
     #[must_use]
-    pub fn home(&self, node: &NodeId) -> Option<&ShardId> {
-        self.homes.get(node)
+    pub fn containing(&self, node: &NodeId) -> Option<&ShardId> {
+        self.by_node.get(node)
     }
 
-    /// Puts a shard in, in place of the one with its id; false when there was none.
-    pub(super) fn insert(&mut self, shard: Revised<Shard>) -> bool {
+    /// Inserts or replaces a shard. Returns `true` if it replaced one.
+    pub(super) fn insert(&mut self, shard: Versioned<Shard>) -> bool {
         let id = shard.value.id.clone();
         let old = self.all.get(&id).cloned();
         if old.as_ref().is_none_or(|old| !old.value.nodes().eq(shard.value.nodes())) {
             for node in old.iter().flat_map(|old| old.value.nodes()) {
-                forget(&mut self.homes, node, &id);
+                remove_if_equal(&mut self.by_node, node, &id);
             }
             for node in shard.value.nodes() {
-                self.homes.insert(node.clone(), id.clone());
+                self.by_node.insert(node.clone(), id.clone());
             }
         }
         self.all.insert(id, Arc::new(shard)).is_some()
     }
 
-    /// Changes a shard that is there; its revision, which moves only when the value does.
+    /// Updates an existing shard and returns its revision, which increases only if the value changed.
     pub(super) fn set(&mut self, value: Shard) -> u64 {
         let current = self.all.get(&value.id).expect("the shard was looked up before");
         let next = current.after(value);
@@ -117,25 +148,25 @@ impl Shards {
     pub(super) fn remove(&mut self, id: &ShardId) {
         if let Some(old) = self.all.remove(id) {
             for node in old.value.nodes() {
-                forget(&mut self.homes, node, id);
+                remove_if_equal(&mut self.by_node, node, id);
             }
         }
     }
 
-    /// Whether the index is what the shards say.
-    pub(super) fn is_sound(&self) -> bool {
-        self.homes == Self::from(self.all.clone()).homes
+    /// Whether the index matches the shards.
+    pub(super) fn is_consistent(&self) -> bool {
+        self.by_node == Self::from(self.all.clone()).by_node
     }
 }
 
-impl Answers {
-    pub(super) fn insert(&mut self, key: String, answer: Remembered) {
+impl IdempotencyCache {
+    pub(super) fn insert(&mut self, key: String, record: IdempotencyRecord) {
         self.remove(&key);
-        self.by_age.insert((answer.at, key.clone()), ());
-        self.all.insert(key, answer);
+        self.by_age.insert((record.at, key.clone()), ());
+        self.all.insert(key, record);
     }
 
-    /// The oldest answer's time and key; of several the one with the lowest key.
+    /// Returns the time and key of the oldest record. Ties are broken by key.
     #[must_use]
     pub fn oldest(&self) -> Option<&(Instant, String)> {
         self.by_age.keys().next()
@@ -147,14 +178,14 @@ impl Answers {
         }
     }
 
-    /// Whether the index is what the answers say.
-    pub(super) fn is_sound(&self) -> bool {
+    /// Whether the index matches the records.
+    pub(super) fn is_consistent(&self) -> bool {
         self.by_age == Self::from(self.all.clone()).by_age
     }
 }
 
-/// Removes an entry if it says this: another may have taken its place.
-fn forget<K: Ord + Clone, V: Eq + Clone>(index: &mut SharedMap<K, V>, key: &K, value: &V) {
+/// Removes an index entry unless it has already been overwritten with another value.
+fn remove_if_equal<K: Ord + Clone, V: Eq + Clone>(index: &mut SharedMap<K, V>, key: &K, value: &V) {
     if index.get(key) == Some(value) {
         index.remove(key);
     }
@@ -162,7 +193,7 @@ fn forget<K: Ord + Clone, V: Eq + Clone>(index: &mut SharedMap<K, V>, key: &K, v
 
 impl From<NodeMap> for Nodes {
     fn from(all: NodeMap) -> Self {
-        let address = |node: &Arc<Revised<Node>>| (node.value.host.clone(), node.value.port);
+        let address = |node: &Arc<Versioned<Node>>| (node.value.host.clone(), node.value.port);
         let addresses = all.iter().map(|(id, node)| (address(node), id.clone())).collect();
         Self { all, addresses }
     }
@@ -170,16 +201,16 @@ impl From<NodeMap> for Nodes {
 
 impl From<ShardMap> for Shards {
     fn from(all: ShardMap) -> Self {
-        let nodes = |shard: &Arc<Revised<Shard>>| shard.value.nodes().cloned().collect::<Vec<_>>();
-        let homes = all.iter().flat_map(|(id, shard)| nodes(shard).into_iter().map(|node| (node, id.clone())));
-        let homes = homes.collect();
-        Self { all, homes }
+        let nodes = |shard: &Arc<Versioned<Shard>>| shard.value.nodes().cloned().collect::<Vec<_>>();
+        let by_node = all.iter().flat_map(|(id, shard)| nodes(shard).into_iter().map(|node| (node, id.clone())));
+        let by_node = by_node.collect();
+        Self { all, by_node }
     }
 }
 
-impl From<AnswerMap> for Answers {
-    fn from(all: AnswerMap) -> Self {
-        let by_age = all.iter().map(|(key, answer)| ((answer.at, key.clone()), ())).collect();
+impl From<RecordMap> for IdempotencyCache {
+    fn from(all: RecordMap) -> Self {
+        let by_age = all.iter().map(|(key, record)| ((record.at, key.clone()), ())).collect();
         Self { all, by_age }
     }
 }
@@ -217,6 +248,6 @@ macro_rules! map_of {
     };
 }
 
-map_of!(Nodes, NodeMap, NodeId, Arc<Revised<Node>>);
-map_of!(Shards, ShardMap, ShardId, Arc<Revised<Shard>>);
-map_of!(Answers, AnswerMap, String, Remembered);
+map_of!(Nodes, NodeMap, NodeId, Arc<Versioned<Node>>);
+map_of!(Shards, ShardMap, ShardId, Arc<Versioned<Shard>>);
+map_of!(IdempotencyCache, RecordMap, String, IdempotencyRecord);

@@ -1,5 +1,4 @@
-//! What the log must remember of the raft group's members, because raft's own membership forgets it: which numbers were
-//! used, who was invited, and who has left.
+//! Membership history that Raft does not keep: allocated ids, pending invitations and removed members.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,23 +6,23 @@ use serde::{Deserialize, Serialize};
 
 use crate::domain::{MemberId, TokenId};
 
-/// Numbers of members.
+/// The allocation state of member ids.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Members {
-    /// The highest number ever given; the next is above it.
+    /// The highest id allocated so far.
     pub highest: MemberId,
-    /// Members that were added and have no vote yet.
+    /// Members that were added but are not yet voters.
     pub invited: BTreeMap<MemberId, Invited>,
-    /// Members that have left, or are leaving: their numbers are never used again.
+    /// Members that were removed or are being removed. Their ids are never reused.
     pub removed: BTreeSet<MemberId>,
 }
 
-/// A member that may join.
+/// An invitation to join the group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invited {
-    /// Where the others will reach it.
+    /// The member's peer address.
     pub address: String,
-    /// The token it joins with.
+    /// The join token.
     pub token: TokenId,
 }
 

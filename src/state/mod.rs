@@ -1,9 +1,9 @@
-//! The replicated machine: the same commands in the same order give the same state on every member, to the byte.
-//! No IO, no clock, no randomness; imports `domain` alone.
+//! The replicated state machine. The same command sequence produces byte-identical state on every member.
+//!
+//! This module performs no I/O, uses no clock or randomness, and imports only `domain`.
 
 mod apply;
 mod audit;
-mod brought;
 mod cluster;
 mod command;
 mod event;
@@ -12,18 +12,24 @@ pub(crate) mod fixture;
 mod indexed;
 mod invariants;
 mod members;
-mod op;
 mod restore;
+mod staged;
+mod text;
 mod view;
 
-pub use audit::BrokenChain;
-pub use brought::{Brought, Settings, Step};
-pub use cluster::{
-    Approval, AuditHead, CLUSTERS_MAX, Cluster, Ended, FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_TTL_MS,
-    NODES_MAX, OPEN_PLANS_MAX, PlanRecord, REMOVED_MAX, Remembered, Revised, SHARDS_MAX, State, TOKENS_MAX, Token,
+pub use audit::{
+    ActionBatch, AuditEvent, AuditHead, AuditRecord, BrokenChain, KeepReason, KeptItem, ProposedPlan, RemovalBlocker,
+    RestoreSource, SettingChange, ShardSettingsError,
 };
-pub use command::{COMMAND_VERSION, Change, Command, Failover, Idempotency, MemberChange, Noted, Op, Place, SteerVerb};
-pub use event::{Applied, AuditRecord, Event, Receipt};
-pub use indexed::{Answers, Nodes, Shards};
+pub use cluster::{
+    Approval, CLUSTERS_MAX, Cluster, FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_TTL_MS, NODES_MAX,
+    OPEN_PLANS_MAX, PlanClosure, PlanRecord, REMOVED_MAX, SHARDS_MAX, State, TOKENS_MAX, Token,
+};
+pub use command::{
+    AuditOnlyOp, COMMAND_VERSION, Change, Command, Failover, Idempotency, MemberChange, Op, Place, SteerVerb,
+};
+pub use event::{Applied, Event, Receipt};
+pub use indexed::{IdempotencyCache, IdempotencyRecord, Nodes, Shards, Versioned};
 pub use members::{Invited, Members};
 pub use restore::Restoration;
+pub use staged::{BeforeAfter, StagedChanges, StagedSettings};

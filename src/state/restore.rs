@@ -1,68 +1,75 @@
-//! A state that goes on in another group than the one it came from: restored from a backup, or the only copy left.
+//! Prepares a state for use in a new Raft group after disaster recovery.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{AuditRecord, State, invariants};
+use super::{AuditEvent, AuditRecord, RestoreSource, State, invariants};
 use crate::domain::{Generation, Instant, MemberId, Principal, RolloutVerb};
 
-/// Why a state goes on elsewhere.
+/// The parameters of a restore.
 #[derive(Clone, Debug)]
 pub struct Restoration<'a> {
-    /// When.
+    /// Time of the restore.
     pub at: Instant,
-    /// Who.
+    /// The operator.
     pub by: &'a Principal,
-    /// The operator's words.
+    /// The reason given by the operator.
     pub reason: &'a str,
-    /// The name of the act in the audit, such as `group.restore`.
-    pub action: &'static str,
-    /// What it was restored from, the beginning of a sentence for the audit.
-    pub from: &'a str,
+    /// The origin of the state.
+    pub source: RestoreSource,
     /// The members of the new group.
     pub members: &'a BTreeSet<MemberId>,
 }
 
 impl State {
-    /// Raises every cluster's generation above all that clients may have seen since this state was current, so that
-    /// they take the map over the one they hold; stops rollouts, and with them what they had in flight, because nobody
-    /// knows what was done in between; counts the members of the new group among the living, whatever the old one made
-    /// of their numbers; and gives the audit record.
+    /// Adapts the state to a new group and returns the audit record.
+    ///
+    /// Raises each cluster's generation so that clients prefer the restored topology to their cached one. Suspends
+    /// rollouts, including in-flight actions, because their recorded progress may be outdated.
     ///
     /// # Panics
-    /// When an invariant is broken: a defect.
+    /// Panics if the result violates an invariant.
     pub fn restore(&mut self, restoration: &Restoration<'_>) -> AuditRecord {
         self.now = self.now.max(restoration.at);
-        let mut changes = vec![restoration.from.to_owned()];
-        self.begin_with_members(restoration.members);
+        let mut events = vec![AuditEvent::GroupRestored { source: restoration.source.clone() }];
+        self.register_initial_members(restoration.members);
         for cluster in self.clusters.values_mut() {
             let cluster = Arc::make_mut(cluster);
             let raised = Generation((cluster.generation.0 + 1).max(restoration.at.unix_seconds()));
-            changes.push(format!("{}: generation {} to {raised}", cluster.name, cluster.generation));
+            events.push(AuditEvent::GenerationRaised {
+                cluster: cluster.name.clone(),
+                from: cluster.generation,
+                to: raised,
+            });
             cluster.generation = raised;
             self.generation_high = self.generation_high.max(raised);
             let active = cluster.active.clone().and_then(|id| cluster.plans.get_mut(&id));
             if let Some(record) = active.map(Arc::make_mut)
                 && let Some(rollout) = &mut record.rollout
             {
-                // One that was ending goes on with that later.
+                // An abort or rollback keeps its state and continues on resume.
                 rollout.state = rollout.state.after(RolloutVerb::Pause).unwrap_or(rollout.state);
                 rollout.restored = true;
                 rollout.cause = None;
                 record.revision += 1;
-                changes.push(format!("{}: rollout of {} paused", cluster.name, record.plan.id));
+                events
+                    .push(AuditEvent::RolloutSuspended { cluster: cluster.name.clone(), plan: record.plan.id.clone() });
             }
             invariants::assert_cluster(cluster);
         }
         invariants::assert_bounds(self);
+        let action = match restoration.source {
+            RestoreSource::Snapshot { .. } => "group.restore",
+            RestoreSource::Store { .. } => "group.force_new",
+        };
         self.audit_head.append(AuditRecord {
             seq: 0,
             at: self.now,
             by: restoration.by.clone(),
-            action: restoration.action.to_owned(),
+            action: action.to_owned(),
             cluster: None,
             subject: None,
-            summary: super::apply::cut(&changes.join("; "), super::apply::SUMMARY_MAX_BYTES),
+            events,
             reason: Some(restoration.reason.to_owned()),
             version: None,
             previous: String::new(),
@@ -88,8 +95,8 @@ mod tests {
         Op::Steer { cluster: id("main"), plan: id("p-1"), verb, acks: [].into() }
     }
 
-    /// A rollout with one action done, one in flight and one to come.
-    fn halfway() -> State {
+    /// Returns a state with one completed, one in-flight and one pending action.
+    fn mid_rollout() -> State {
         let mut state = State::default();
         submit(&mut state, create("main", DriverKind::Manual)).unwrap();
         submit(&mut state, import("main", &[("a", "0-8191"), ("b", "8192-16383"), ("c", "")])).unwrap();
@@ -110,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rollout_that_was_restored_goes_on_only_when_somebody_says_so() {
+    fn restored_rollout_waits_for_resume() {
         use crate::domain::{Cause, CauseCode};
         use RolloutState as S;
         let block =
@@ -122,16 +129,16 @@ mod tests {
             (Some(steer(SteerVerb::Abort)), S::Aborting, S::Aborting),
             (Some(steer(SteerVerb::RollBack)), S::RollingBack, S::RollingBack),
         ] {
-            let mut state = halfway();
+            let mut state = mid_rollout();
             if let Some(op) = before {
                 submit(&mut state, op).unwrap();
             }
             let (by, members) = (Principal::system("test"), [1].into());
-            let (action, from) = ("group.restore", "restored from a snapshot");
-            state.restore(&Restoration { at: Instant(9), by: &by, reason: "", action, from, members: &members });
+            let source = RestoreSource::Snapshot { group: "old".to_owned(), index: 1 };
+            state.restore(&Restoration { at: Instant(9), by: &by, reason: "", source, members: &members });
             let rollout = |state: &State| {
                 let cluster = &state.clusters[&id::<ClusterName>("main")];
-                assert_eq!(cluster.moving.len(), 1, "clients are told of what is in flight");
+                assert_eq!(cluster.moving.len(), 1, "the moving range must stay published");
                 cluster.plans[&id::<PlanId>("p-1")].rollout.clone().unwrap()
             };
             let found = rollout(&state);
@@ -140,7 +147,7 @@ mod tests {
             let cause = found.effective_cause().unwrap();
             assert_eq!((cause.code, found.cause), (CauseCode::Restored, None));
             assert!(cause.hint.unwrap().contains("rollout resume"));
-            // Not by a mover either, also not what the old record calls begun: it may have been done since.
+            // Even an action recorded as started is rejected, because it may have finished after the backup.
             for action in [1, 2] {
                 let begin = Op::Begin { cluster: id("main"), plan: id("p-1"), actions: vec![ActionId(action)] };
                 assert!(submit(&mut state, begin).unwrap_err().contains("was restored"), "a-{action}");
@@ -149,7 +156,7 @@ mod tests {
             let found = rollout(&state);
             assert_eq!((found.state, found.restored, found.effective_cause()), (resumed, false, None));
             let again = submit(&mut state, steer(SteerVerb::Resume));
-            assert!(again.is_err(), "only once");
+            assert!(again.is_err(), "a second resume must fail");
         }
     }
 }

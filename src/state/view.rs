@@ -1,4 +1,4 @@
-//! What clients see of a cluster, and whether two states of it look the same to them.
+//! Values derived from the state: the client-visible topology and the state hash.
 
 use std::io;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use super::{Cluster, State};
 use crate::domain::{Epoch, NodeId, Shard, Topology, TopologyShard, hex};
 
 impl Cluster {
-    /// What clients see.
+    /// Returns the client-visible topology.
     #[must_use]
     pub fn topology(&self) -> Topology {
         let node = |id: &NodeId| self.nodes[id].value.clone();
@@ -23,36 +23,34 @@ impl Cluster {
         Topology {
             cluster_id: self.id.clone(),
             version: self.version(),
-            shards: self.shards.values().map(|revised| shard(&revised.value)).collect(),
+            shards: self.shards.values().map(|entry| shard(&entry.value)).collect(),
             table: self.table.clone(),
             moving: self.moving.clone(),
         }
     }
 
-    /// Sets the epoch: one above `before` when clients see a difference, otherwise the same. True when it moved.
-    pub(super) fn seal(&mut self, before: &Self) -> bool {
-        let changed = !self.looks_like(before);
+    /// Sets the epoch to that of `before`, plus one if the topology changed. Returns whether it changed.
+    pub(super) fn update_epoch(&mut self, before: &Self) -> bool {
+        let changed = !self.has_same_topology(before);
         self.epoch = Epoch(before.epoch.0 + u64::from(changed));
         changed
     }
 
-    /// Whether the topologies are equal but for the epoch; compares in place, since it runs with every command.
-    fn looks_like(&self, other: &Self) -> bool {
-        fn seen(shard: &Shard) -> impl PartialEq {
+    /// Compares topologies, ignoring the epoch. Avoids building them because it runs for every command.
+    fn has_same_topology(&self, other: &Self) -> bool {
+        fn visible_fields(shard: &Shard) -> impl PartialEq {
             (&shard.id, shard.weight, shard.state, &shard.primary, &shard.replicas)
         }
         let nodes = self.nodes.differences(&other.nodes, |a, b| Arc::ptr_eq(a, b) || a.value == b.value);
-        let shards =
-            self.shards.differences(&other.shards, |a, b| Arc::ptr_eq(a, b) || seen(&a.value) == seen(&b.value));
+        let shards = self.shards.differences(&other.shards, |a, b| {
+            Arc::ptr_eq(a, b) || visible_fields(&a.value) == visible_fields(&b.value)
+        });
         self.table == other.table && self.moving == other.moving && nodes.count() == 0 && shards.count() == 0
     }
 }
 
 impl State {
-    /// SHA-256 (hex) of the whole state in its serialised form: equal on members that applied the same commands.
-    ///
-    /// # Panics
-    /// Never: every key of the state's maps is text or a number.
+    /// Returns the hex SHA-256 of the serialized state. Members that applied the same commands have the same hash.
     #[must_use]
     pub fn hash(&self) -> String {
         struct Hasher(Sha256);
@@ -66,8 +64,8 @@ impl State {
             }
         }
         let mut out = io::BufWriter::new(Hasher(Sha256::new()));
-        serde_json::to_writer(&mut out, self).expect("the state serialises");
-        let Ok(hasher) = out.into_inner() else { unreachable!("hashing takes every write") };
+        serde_json::to_writer(&mut out, self).expect("all map keys are strings or numbers");
+        let Ok(hasher) = out.into_inner() else { unreachable!("writing to a hasher cannot fail") };
         hex(&hasher.0.finalize())
     }
 }

@@ -20,7 +20,7 @@ pub struct PrincipalBody {
     pub token: Option<TokenId>,
 }
 
-/// One link of the audit chain: `hash` is the SHA-256 of `previous` and every other field.
+/// An audit record. `hash` is the SHA-256 of all other fields except `summary`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AuditView {
     /// From 1, without gaps.
@@ -37,8 +37,11 @@ pub struct AuditView {
     pub cluster: Option<ClusterName>,
     /// On what within it: a plan, node, shard or token.
     pub subject: Option<String>,
-    /// What changed, a sentence.
+    /// The events rendered as text. The wording may change between versions.
     pub summary: String,
+    /// The effects of the operation. In each object, `event` is the type and the other fields depend on it.
+    #[schema(value_type = Vec<Object>)]
+    pub events: serde_json::Value,
     /// Why, in the operator's words.
     pub reason: Option<String>,
     /// The cluster's generation afterwards.

@@ -7,7 +7,7 @@ use utoipa::ToSchema;
 
 use super::schema;
 use crate::domain::{
-    Comparison, CopyFigures, Family, FamilyFigures, HotKeys, Millionths, MissCurve, NodeId, PlacedNode, Takeover,
+    Comparison, Family, FamilyMetrics, HotKeys, Millionths, MissCurve, NodeId, PlacedNode, ReplicaMetrics, Takeover,
     Weight, Zone,
 };
 
@@ -352,8 +352,8 @@ impl From<&Comparison> for ComparisonView {
     }
 }
 
-impl From<&FamilyFigures> for FiguresView {
-    fn from(figures: &FamilyFigures) -> Self {
+impl From<&FamilyMetrics> for FiguresView {
+    fn from(figures: &FamilyMetrics) -> Self {
         Self {
             keys_moved: figures.keys_moved,
             moved_to_least: figures.moved_to_least.map(number),
@@ -376,8 +376,8 @@ impl From<&FamilyFigures> for FiguresView {
     }
 }
 
-impl From<CopyFigures> for CopiesView {
-    fn from(copies: CopyFigures) -> Self {
+impl From<ReplicaMetrics> for CopiesView {
+    fn from(copies: ReplicaMetrics) -> Self {
         Self {
             copies: copies.copies,
             on_distinct_nodes: number(copies.distinct_nodes),

@@ -76,6 +76,6 @@ impl Fault {
     /// A value of domain that cannot be, found in this field.
     #[must_use]
     pub fn in_field(field: impl Into<String>, invalid: &Invalid) -> Self {
-        Self::new(field, invalid.why.clone())
+        Self::new(field, invalid.reason.clone())
     }
 }

@@ -10,8 +10,6 @@ mod e2e;
 #[cfg(feature = "server")]
 mod harness;
 mod keyslot;
-#[cfg(feature = "server")]
-mod log_fixtures;
 mod linearizability;
 #[cfg(feature = "server")]
 mod life;
@@ -49,15 +47,9 @@ mod raft_versions;
 #[cfg(feature = "server")]
 mod rollout;
 #[cfg(feature = "server")]
-mod scene;
-#[cfg(feature = "server")]
-mod scripts;
-#[cfg(feature = "server")]
 mod simulation;
 #[cfg(feature = "server")]
 mod state;
-#[cfg(feature = "server")]
-mod state_bounds;
 #[cfg(feature = "server")]
 mod scripted;
 #[cfg(feature = "server")]

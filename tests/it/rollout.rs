@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::scene::id;
+use crate::state::script_parser::id;
 
 const DEADLINE: Duration = Duration::from_secs(60);
 

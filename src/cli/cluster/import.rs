@@ -12,7 +12,7 @@ use crate::cli::reason::ReasonArgs;
 use crate::cli::settings::Settings;
 use crate::cli::zones::ZoneArgs;
 use crate::cli::{input, table};
-use crate::domain::{Address, DriverKind, Host};
+use crate::domain::{Address, Host};
 use crate::wire::ImportRequest;
 
 /// What to adopt.
@@ -68,7 +68,7 @@ pub fn import(args: &ImportArgs, api: &Api, settings: &Settings) -> Result<(), F
         counted(cluster.unassigned, "slot"),
         answer.epoch
     );
-    if cluster.driver == DriverKind::Flip && args.file.is_some() {
+    if !cluster.driver.capabilities().moves_data && args.file.is_some() {
         let _ = writeln!(
             text,
             "Its driver is flip: rollouts change owners in this table, and the servers are told nothing. To have their slots moved:\n  \

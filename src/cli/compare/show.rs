@@ -2,7 +2,7 @@
 
 use crate::cli::output::{WIDTH, escape, wrap};
 use crate::cli::table::{left, render, right};
-use crate::domain::{Comparison, FamilyFigures, Millionths};
+use crate::domain::{Comparison, FamilyMetrics, Millionths};
 
 /// The whole screen.
 pub fn text(comparison: &Comparison) -> String {
@@ -62,7 +62,7 @@ fn event_table(comparison: &Comparison) -> String {
         right("MISSES"),
         right("PEAK/s"),
     ];
-    let row = |figures: &FamilyFigures| {
+    let row = |figures: &FamilyMetrics| {
         let takeover = figures.takeover;
         vec![
             figures.keys_moved.to_string(),
@@ -95,7 +95,7 @@ fn client_table(comparison: &Comparison) -> String {
         right("MEMORY"),
         right("TOLD"),
     ];
-    let row = |figures: &FamilyFigures| {
+    let row = |figures: &FamilyMetrics| {
         let copies = figures.copies;
         vec![
             figures.views.spread_mean.to_string(),
@@ -113,7 +113,7 @@ fn client_table(comparison: &Comparison) -> String {
 }
 
 /// A row for each family; dashes for one that cannot carry the event.
-fn rows(comparison: &Comparison, columns: usize, row: impl Fn(&FamilyFigures) -> Vec<String>) -> Vec<Vec<String>> {
+fn rows(comparison: &Comparison, columns: usize, row: impl Fn(&FamilyMetrics) -> Vec<String>) -> Vec<Vec<String>> {
     let of = |outcome: &crate::domain::Outcome| {
         let cells = outcome.figures.as_ref().map_or_else(|_| vec!["-".to_owned(); columns - 1], &row);
         [vec![outcome.family.to_string()], cells].concat()

@@ -198,7 +198,7 @@ fn window_or_none(text: &str) -> Result<WindowArg, String> {
     if text == "none" {
         return Ok(WindowArg(None));
     }
-    text.parse().map(|window| WindowArg(Some(window))).map_err(|fault: Invalid| fault.why)
+    text.parse().map(|window| WindowArg(Some(window))).map_err(|fault: Invalid| fault.reason)
 }
 
 impl LimitArgs {

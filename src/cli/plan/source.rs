@@ -44,7 +44,7 @@ impl Source {
         let is_json = text.iter().find(|b| !b.is_ascii_whitespace()) == Some(&b'{');
         let source = if is_json { Self::from_topology(text) } else { Self::from_nodes_text(&bytes) };
         let mut source = source.map_err(|fault| fault.about(shown))?;
-        source.notes.extend(zones.give(&mut source.nodes, &source.names));
+        source.notes.extend(zones.assign(&mut source.nodes, &source.names));
         Ok(source)
     }
 

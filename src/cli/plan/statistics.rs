@@ -189,7 +189,7 @@ mod tests {
         for (text, wanted) in [
             ("", "line 1: there is no header"),
             ("keys,bytes\n", "line 1: there is no column slot"),
-            ("slot\n", "line 1: columns: there is none of keys, bytes and ops"),
+            ("slot\n", "line 1: columns: expected at least one of keys, bytes and ops"),
             ("slot,keys,keys\n", "line 1: column keys is there twice"),
             ("slot,hits\n", "line 1: column \"hits\" is none of slot, keys, bytes and ops"),
             ("slot,keys\n1,2\n1,3\n", "line 3: slot: 1 is listed twice"),

@@ -231,7 +231,7 @@ async fn a_plan_whose_work_another_did_with_other_slots_is_stale() {
     };
     // Two plans of 8192 slots would leave a with nothing; two of 4096 come to the halves that both are for.
     for (goal, stale) in [
-        (Goal::Balance { tolerance: Tolerance(0) }, vec!["shard a had 16384 slots and has 8192: it would end with 0"]),
+        (Goal::Balance { tolerance: Tolerance(0) }, vec!["shard a went from 16384 to 8192 slots and would end with 0"]),
         (Goal::Budget { max_moves: 4096 }, vec![]),
     ] {
         let stage = Stage::of(DriverKind::Flip, &[("a", "0-16383")]).await;
@@ -241,7 +241,7 @@ async fn a_plan_whose_work_another_did_with_other_slots_is_stale() {
         let second = stage.change(Vec::new(), halves(goal)).await.unwrap().plan.unwrap();
         stage.carry_out(&second).await;
         stage.controller.change(&admin(), &main(), vec![pin(Vec::new())], None, false).await.unwrap();
-        let changes = stage.cluster().stale_because(&first.plan);
+        let changes = stage.cluster().stale_reasons(&first.plan);
         assert_eq!(changes.iter().take(1).collect::<Vec<_>>(), stale, "{goal:?}");
         if changes.is_empty() {
             stage.carry_out(&first).await;

@@ -111,13 +111,13 @@ async fn the_last_active_node_of_a_shard_does_not_go_back_and_is_named() {
 async fn a_placement_goes_stale_with_a_node_that_moves_to_another_zone() {
     let stage = crowded().await;
     let record = stage.change(Vec::new(), one_replica()).await.unwrap().plan.unwrap();
-    assert_eq!(Vec::<String>::new(), stage.cluster().stale_because(&record.plan));
+    assert_eq!(Vec::<String>::new(), stage.cluster().stale_reasons(&record.plan));
     let change =
         Change::SetNode { node: id("node-a"), if_match: None, host: None, port: None, zone: Some(Some(id("zone-b"))) };
     stage.controller.change(&admin(), &main(), vec![change], None, false).await.unwrap();
     assert_eq!(
-        vec!["a node of the placement has another zone or address".to_owned()],
-        stage.cluster().stale_because(&record.plan)
+        vec!["the zone or address of a node in the placement has changed".to_owned()],
+        stage.cluster().stale_reasons(&record.plan)
     );
 }
 

@@ -60,7 +60,7 @@ async fn what_a_plan_asked_for_can_be_taken_back_once_after_its_rollback() {
     let stage = Stage::of(DriverKind::Flip, &THIRDS).await;
     let plan = stage.rolled_back(vec![add("d", 7300), drain("node-a")]).await;
     assert_eq!(stage.cluster().shards[&id("a")].value.state, ShardState::Draining, "wanted still");
-    assert_eq!(stage.still_wanted(&plan), ["shard a is active again", "node node-d removed and its empty shard d"]);
+    assert_eq!(stage.still_wanted(&plan), ["shard a is active again", "node node-d and its empty shard d removed"]);
 
     let revert = stage.change(Vec::new(), Propose { reverts: Some(plan.clone()), ..balance() }).await.unwrap_err();
     assert!(revert.to_string().contains("plan withdraw PLAN --revert-intent"), "{revert}");
@@ -75,7 +75,7 @@ async fn what_a_plan_asked_for_can_be_taken_back_once_after_its_rollback() {
     stage.change(vec![drain("node-a")], balance()).await.unwrap();
     assert_eq!(stage.still_wanted(&plan), [""; 0]);
     let twice = stage.take_back(&plan).await.unwrap_err().to_string();
-    assert!(twice.ends_with("cannot take back twice what it asked for"), "{twice}");
+    assert!(twice.ends_with("cannot revert its changes twice"), "{twice}");
     assert_eq!(stage.cluster().shards[&id("a")].value.state, ShardState::Draining);
 }
 
@@ -94,7 +94,7 @@ async fn nothing_is_taken_back_after_a_rollback_once_another_plan_was_started() 
         }
         assert_eq!(stage.still_wanted(&plan), [""; 0]);
         let refused = stage.take_back(&plan).await.unwrap_err().to_string();
-        let why = format!("plan {started} was started since plan {plan} was rolled back: take back by hand");
+        let why = format!("plan {started} was started after plan {plan} was rolled back; revert the changes");
         assert!(refused.starts_with(&why), "{refused}");
         assert_eq!(stage.cluster().shards[&id("a")].value.state, ShardState::Draining, "its server is to go");
     }
@@ -114,9 +114,10 @@ async fn what_another_plan_has_done_stays_when_one_that_never_started_is_taken_b
         stage.take_back(&record.plan.id).await.unwrap();
         let cluster = stage.cluster();
         let ended = cluster.plans[&record.plan.id].ended.as_ref().unwrap();
-        let emptied = format!("{emptied} stays draining: it is empty by now");
-        assert_eq!(ended.kept, [emptied.as_str(), "node node-b stays draining: it was replaced by now"]);
-        assert_eq!(ended.reverted, [""; 0]);
+        let emptied = format!("{emptied} stays draining: it is already empty");
+        let kept: Vec<_> = ended.kept.iter().map(ToString::to_string).collect();
+        assert_eq!(kept, [emptied.as_str(), "node node-b stays draining: it was already replaced"]);
+        assert_eq!(ended.reverted, []);
     }
 }
 
@@ -127,7 +128,7 @@ async fn a_drained_primary_is_taken_back_with_any_plan_that_was_to_replace_it() 
     stage.controller.change(&admin(), &main(), vec![replica], None, false).await.unwrap();
     let first = stage.rolled_back(vec![drain("node-a")]).await;
     let second = stage.rolled_back(Vec::new()).await;
-    assert_eq!(stage.still_wanted(&second), ["node node-a of shard a is active again"]);
+    assert_eq!(stage.still_wanted(&second), ["node node-a of shard a marked active"]);
     stage.take_back(&second).await.unwrap();
     assert_eq!(stage.cluster().nodes[&id::<NodeId>("node-a")].value.state, NodeState::Active);
     assert_eq!(stage.still_wanted(&first), [""; 0]);
@@ -139,5 +140,5 @@ async fn the_end_of_a_drain_is_wanted_still_after_a_rollback() {
     let drained = stage.change(vec![drain("node-a")], balance()).await.unwrap().plan.unwrap();
     stage.carry_out(&drained).await;
     let plan = stage.rolled_back(vec![Change::UndrainNode { node: id("node-a") }]).await;
-    assert_eq!(stage.still_wanted(&plan), ["shard a is draining again"]);
+    assert_eq!(stage.still_wanted(&plan), ["shard a is draining (0 slots)"]);
 }

@@ -1,4 +1,4 @@
-//! The map beside `BTreeMap`, under random changes of copies of each other.
+//! Property tests of `SharedMap` against `BTreeMap`.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ enum Step {
     Insert(u16, u8),
     Change(u16),
     Remove(u16),
-    /// Removes from here on, so that leaves empty and join.
+    /// Removes a key range, which empties and merges leaves.
     RemoveFrom(u16, u16),
     Fill(u16, u16),
 }
@@ -22,23 +22,23 @@ fn step() -> impl Strategy<Value = Step> {
         4 => (key.clone(), any::<u8>()).prop_map(|(key, value)| Step::Insert(key, value)),
         2 => key.clone().prop_map(Step::Change),
         4 => key.clone().prop_map(Step::Remove),
-        1 => (key.clone(), 0..100_u16).prop_map(|(key, many)| Step::RemoveFrom(key, many)),
-        2 => (key, 0..100_u16).prop_map(|(key, many)| Step::Fill(key, many)),
+        1 => (key.clone(), 0..100_u16).prop_map(|(key, count)| Step::RemoveFrom(key, count)),
+        2 => (key, 0..100_u16).prop_map(|(key, count)| Step::Fill(key, count)),
     ]
 }
 
 type Pair = (SharedMap<u16, u8>, BTreeMap<u16, u8>);
 
-fn take((map, model): &mut Pair, step: &Step) {
+fn apply((map, model): &mut Pair, step: &Step) {
     match *step {
         Step::Insert(key, value) => assert_eq!(map.insert(key, value), model.insert(key, value)),
         Step::Remove(key) => assert_eq!(map.remove(&key), model.remove(&key)),
-        Step::RemoveFrom(from, many) => {
-            map.retain(|key, _| !(from..from + many).contains(key));
-            model.retain(|key, _| !(from..from + many).contains(key));
+        Step::RemoveFrom(from, count) => {
+            map.retain(|key, _| !(from..from + count).contains(key));
+            model.retain(|key, _| !(from..from + count).contains(key));
         }
-        Step::Fill(from, many) => {
-            for key in from..from + many {
+        Step::Fill(from, count) => {
+            for key in from..from + count {
                 assert_eq!(map.insert(key, 1), model.insert(key, 1));
             }
         }
@@ -70,31 +70,30 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
 
     #[test]
-    fn it_is_a_map_and_tells_every_difference_between_its_copies(
+    fn operations_and_diffs_match_btree_map(
         before in prop::collection::vec(step(), 0..40),
         after in prop::collection::vec(step(), 0..12),
         others in prop::collection::vec(step(), 0..12),
     ) {
         let mut old = Pair::default();
-        for step in &before { take(&mut old, step); }
+        for step in &before { apply(&mut old, step); }
         let (mut new, mut other) = (old.clone(), old.clone());
-        for step in &after { take(&mut new, step); }
-        for step in &others { take(&mut other, step); }
+        for step in &after { apply(&mut new, step); }
+        for step in &others { apply(&mut other, step); }
         for pair in [&old, &new, &other] {
             check(pair);
         }
         for (a, b) in [(&old, &new), (&new, &old), (&new, &other)] {
-            let told: Vec<_> = a.0.differences(&b.0, u8::eq).map(|(key, x, y)| (*key, x.copied(), y.copied())).collect();
+            let actual: Vec<_> = a.0.differences(&b.0, u8::eq).map(|(key, x, y)| (*key, x.copied(), y.copied())).collect();
             let all = (0..=u16::MAX).map(|key| (key, a.1.get(&key).copied(), b.1.get(&key).copied()));
-            prop_assert_eq!(told, all.filter(|(_, x, y)| x != y).collect::<Vec<_>>());
+            prop_assert_eq!(actual, all.filter(|(_, x, y)| x != y).collect::<Vec<_>>());
             prop_assert_eq!(a.0 == b.0, a.1 == b.1);
         }
     }
 }
 
-/// A thousand entries: one changed copies one leaf and asks about one leaf.
 #[test]
-fn what_is_not_changed_is_shared() {
+fn update_copies_and_diffs_only_one_leaf() {
     let before: SharedMap<u32, u32> = (0..1000).map(|key| (key, key)).collect();
     assert!(before.leaves.len() <= 1000_usize.div_ceil(LEAF_MAX), "ascending keys fill their leaves");
     let mut after = before.clone();
@@ -103,11 +102,11 @@ fn what_is_not_changed_is_shared() {
     assert!(!after.is_same(&before));
     let shared = before.leaves.iter().zip(after.leaves.iter()).filter(|(a, b)| std::sync::Arc::ptr_eq(a, b)).count();
     assert_eq!(shared, before.leaves.len() - 1);
-    let asked = std::cell::Cell::new(0);
+    let comparisons = std::cell::Cell::new(0);
     let same = |a: &u32, b: &u32| {
-        asked.set(asked.get() + 1);
+        comparisons.set(comparisons.get() + 1);
         a == b
     };
     assert_eq!(before.differences(&after, same).collect::<Vec<_>>(), [(&500, Some(&500), Some(&7))]);
-    assert!(asked.get() <= LEAF_MAX);
+    assert!(comparisons.get() <= LEAF_MAX);
 }

@@ -331,7 +331,7 @@ async fn node_timeout_ms(link: &Link) -> Result<u64, Fault> {
 
 /// How large a key may be whose move keeps both servers silent for no more than half of the time after which the others take them for dead.
 pub(super) async fn bearable_bytes(link: &Link) -> Result<u64, Fault> {
-    Ok(domain::bearable_bytes(node_timeout_ms(link).await?))
+    Ok(domain::max_safe_key_bytes(node_timeout_ms(link).await?))
 }
 
 async fn writes_log_first(link: &Link) -> Result<bool, Fault> {

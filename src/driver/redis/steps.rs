@@ -193,8 +193,9 @@ impl Mover<'_> {
     fn when_others_are_done(&mut self, giver: &Sight, taker: &Sight, slots: Vec<Slot>) -> Vec<Slot> {
         let job = self.job;
         let other = |end: &Sight, takes: bool| {
-            let is_other =
-                |open: &&Open| matches!(open.flag, Flag::Importing(_)) == takes && !job.action.kind.is_about(open.slot);
+            let is_other = |open: &&Open| {
+                matches!(open.flag, Flag::Importing(_)) == takes && !job.action.kind.affects_slot(open.slot)
+            };
             let slot = end.view.myself()?.open.iter().find(is_other)?.slot;
             let why = format!("{} has slot {slot} open, which goes the other way", end.node);
             Some(advised(&why, &to_close(job, &end.node, slot)))
@@ -306,7 +307,7 @@ impl Mover<'_> {
             replies = handover::take_over(&link, at, slots, busy).await?;
         } else {
             // Who takes slots himself may claim these anew with each of them, and is told at once. Of this action he takes none.
-            let is_of_this = |open: &Open| self.job.action.kind.is_about(open.slot);
+            let is_of_this = |open: &Open| self.job.action.kind.affects_slot(open.slot);
             let takes = at.imports() && !at.view.myself().is_some_and(|me| me.open.iter().all(is_of_this));
             if at.tells_others
                 && !takes
@@ -357,7 +358,7 @@ impl Mover<'_> {
 
 /// What a person can do about a slot that a server has open, and that others wait for: nothing where their own action closes it.
 pub(super) fn to_close(job: &Job, at: &Node, slot: Slot) -> String {
-    if job.action.kind.is_about(slot) {
+    if job.action.kind.affects_slot(slot) {
         return String::new();
     }
     if job.topology.moving.iter().any(|moving| moving.range.contains(slot)) {

@@ -72,7 +72,8 @@ pub fn next_step(
         return Step::Warn(warning.clone());
     }
     let (body, limits, surveys_max) = (&record.plan.body, &record.plan.limits, local.surveys_max);
-    let scheduler = Scheduler { body, limits, rollout, has_live_nodes: driver.asks_nodes(), surveys_max };
+    let scheduler =
+        Scheduler { body, limits, rollout, has_live_nodes: driver.capabilities().observes_nodes, surveys_max };
     let running = rollout.state == RolloutState::Running;
     let mut wakeup = NextWakeup(None);
     if executor_driven {
@@ -144,7 +145,7 @@ impl Scheduler<'_> {
         now_ms: u64,
         wakeup: &mut NextWakeup,
     ) -> Option<Step> {
-        let overlap_ms = if driver == DriverKind::Flip { self.limits.overlap_ms } else { 0 };
+        let overlap_ms = if driver.capabilities().moves_data { 0 } else { self.limits.overlap_ms };
         let (mut execute, mut finish) = (Vec::new(), Vec::new());
         for id in self.rollout.in_flight() {
             if local.executing.contains(&id) {

@@ -288,9 +288,9 @@ async fn warnings_are_committed_before_the_outcome_and_audited() {
         assert_eq!(fixture.rollout().cause, None, "a warning is not a cause");
         let audit = fixture.controller.audit(0, 1000).await.unwrap();
         let reported = audit.iter().filter(|record| record.action == "rollout.warn");
-        let reported: Vec<_> = reported.map(|record| (record.subject.as_deref(), record.summary.as_str())).collect();
+        let reported: Vec<_> = reported.map(|record| (record.subject.as_deref(), record.summary())).collect();
         let summaries = warnings.map(|warning| format!("warning: {warning}"));
-        assert_eq!(reported, [(Some("p-1"), summaries[0].as_str()), (Some("p-1"), summaries[1].as_str())]);
+        assert_eq!(reported, [(Some("p-1"), summaries[0].clone()), (Some("p-1"), summaries[1].clone())]);
     }
 }
 

@@ -460,7 +460,7 @@ async fn commands_from_a_deposed_leader_are_rejected() {
     let finish = Op::Finish { cluster: main_cluster(), plan: id("p-1"), actions: vec![late], undone: None };
     let late = Op::InTerm { term: 1, what: Box::new(finish) };
     let refused = fixture.controller.submit(&Caller::system("executor"), late).await.unwrap_err();
-    assert!(refused.to_string().contains("term 1 is deposed"), "{refused}");
+    assert!(refused.to_string().contains("term 1 is fenced"), "{refused}");
     gate.add_permits(100);
     fixture.until_rollout(RolloutState::Succeeded).await;
     let terms = fixture

@@ -2,7 +2,7 @@
 
 use super::super::{Event, Question, Sample, Terms, chart, conclude, generate, numbered, study};
 use super::*;
-use crate::domain::{Comparison, FamilyFigures, Millionths, Weight, Zone};
+use crate::domain::{Comparison, FamilyMetrics, Millionths, Weight, Zone};
 
 fn sample(count: u64) -> Sample {
     Sample::of_generated(generate(7, 0..count), false).unwrap()
@@ -17,7 +17,7 @@ fn grow(from: usize, to: usize) -> Question {
     Question::new(numbered(from, to).unwrap(), numbered(to, to).unwrap(), Terms::default(), None).unwrap()
 }
 
-fn of(comparison: &Comparison, family: Family) -> &FamilyFigures {
+fn of(comparison: &Comparison, family: Family) -> &FamilyMetrics {
     comparison.outcomes.iter().find(|outcome| outcome.family == family).unwrap().figures.as_ref().unwrap()
 }
 

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use super::{Faults, Input, Replay, figures, replay, share};
 use crate::domain::{
-    HotSlot, LoadFigures, LoadMetric, PlanBody, SLOT_COUNT, ShardState, Slot, SlotTable, Tolerance, UNASSIGNED,
+    HotSlot, LoadMetric, LoadReport, PlanBody, SLOT_COUNT, ShardState, Slot, SlotTable, Tolerance, UNASSIGNED,
 };
 
 mod bound;
@@ -225,7 +225,7 @@ impl<'a> Looked<'a> {
     }
 
     /// The figures of every shard, how far the farthest is, and whether it says so when it is too far.
-    fn loads(&self, replay: &Replay, shown: &LoadFigures, bands: &Bands, bound: &Bound, faults: &mut Faults) {
+    fn loads(&self, replay: &Replay, shown: &LoadReport, bands: &Bands, bound: &Bound, faults: &mut Faults) {
         let (before, after) = (self.sums(self.input.table), self.sums(&replay.after));
         if !shown.shards.iter().map(|load| &load.shard).eq(self.input.table.shards()) {
             return faults.add("load: it does not list every shard once, ascending by id");

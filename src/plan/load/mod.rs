@@ -12,7 +12,7 @@ use super::curve;
 use super::explain::no_load;
 use super::survey::Survey;
 use super::targets::Bands;
-use crate::domain::{HotSlot, Limits, LoadFigures, LoadMetric, PlanBody, ShardLoad, Slot, Tolerance};
+use crate::domain::{HotSlot, Limits, LoadMetric, LoadReport, PlanBody, ShardLoad, Slot, Tolerance};
 
 mod anneal;
 mod bag;
@@ -102,7 +102,7 @@ fn figures(
     bands: &LoadBands,
     bound: &Bound,
     [before, after]: [&[u64]; 2],
-) -> LoadFigures {
+) -> LoadReport {
     let (reached, farthest) = bands.farthest(after);
     let hot = bands.hot.iter().map(|&(slot, shard)| HotSlot {
         slot: Slot::at(usize::from(slot)),
@@ -118,7 +118,7 @@ fn figures(
         shed: bound.shed[i],
         fill: bound.fill[i],
     };
-    let mut figures = LoadFigures {
+    let mut figures = LoadReport {
         metric,
         total: loads.iter().sum(),
         asked,
@@ -138,7 +138,7 @@ fn figures(
 }
 
 /// Why the band was not reached, and what would help.
-fn why_not(survey: &Survey<'_>, figures: &LoadFigures, farthest: usize) -> String {
+fn why_not(survey: &Survey<'_>, figures: &LoadReport, farthest: usize) -> String {
     let (metric, asked, floor) = (figures.metric.as_str(), figures.asked.percent(), figures.floor.percent());
     if let Some(hot) = figures.hot.first() {
         let more = match figures.hot.len() {

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Finding, Looked, listed};
-use crate::domain::{ActionKind, DriverKind, NodeId, NodeState, Shard, ShardId};
+use crate::domain::{ActionKind, NodeId, NodeState, Shard, ShardId};
 
 pub(super) fn single_node(looked: &Looked<'_>) -> Option<Finding> {
-    if looked.driver == DriverKind::Flip {
+    if !looked.driver.capabilities().moves_data {
         return None;
     }
     let single = serving(looked).filter(|shard| active(looked, shard).len() < 2);

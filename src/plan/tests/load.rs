@@ -6,7 +6,7 @@ mod hot;
 
 use super::{Cluster, limits};
 use crate::domain::{
-    Goal, HotSlot, LoadFigures, LoadMetric, Objective, PlanBody, ShardState, Slot, Statistics, Tolerance,
+    Goal, HotSlot, LoadMetric, LoadReport, Objective, PlanBody, ShardState, Slot, Statistics, Tolerance,
 };
 use crate::plan::{check, plan, plan_for};
 
@@ -354,7 +354,7 @@ fn missing_statistics_are_refused_by_name() {
 
 #[test]
 fn damaged_load_figures_are_refused() {
-    type Damage = (&'static str, fn(&mut LoadFigures));
+    type Damage = (&'static str, fn(&mut LoadReport));
     let mut dice = Dice(9);
     let cluster = cluster(10, 1, &loads(&mut dice, Skew::LogNormal(0.6)));
     let sound = cluster.plan(goal("5"));

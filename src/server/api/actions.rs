@@ -7,7 +7,7 @@ use utoipa::IntoParams;
 
 use super::{PlanPath, WriteHeaders};
 use crate::controller::{Caller, Op};
-use crate::domain::{ActionId, Cause, CauseCode, ClusterName, DriverKind, PlanId, Rejection};
+use crate::domain::{ActionId, Cause, CauseCode, ClusterName, PlanId, Rejection};
 use crate::server::error::ApiError;
 use crate::server::input::{Input, Json as Body, MaybeJson};
 use crate::server::query::At;
@@ -38,7 +38,7 @@ impl App {
     /// Commits what a mover says of an action, and shows that action.
     async fn acknowledge(&self, caller: &Caller, path: ActionPath, op: Op) -> Result<Json<RolloutAnswer>, ApiError> {
         let driver = self.controller.cluster(&path.cluster)?.driver;
-        if driver != DriverKind::Manual {
+        if !driver.capabilities().external_movers {
             let why = format!("cluster {} moves its slots by itself: driver {}", path.cluster, driver.as_str());
             return Err(self.refuse(&path.cluster, Rejection::conflict(why).into()));
         }

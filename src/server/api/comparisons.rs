@@ -169,7 +169,7 @@ fn refuse(request: &ComparisonRequest, invalid: &Invalid) -> ApiError {
         "nodes after the event" => "drain",
         field => field,
     };
-    ApiError::invalid(field, &invalid.why)
+    ApiError::invalid(field, &invalid.reason)
 }
 
 #[cfg(test)]

@@ -125,7 +125,7 @@ fn proposal(request: &PlanRequest, cluster: &Cluster) -> Result<Propose, ApiErro
 /// A refusal that names the field as the request has it, and not as the plan or the shard.
 fn as_asked(error: ControlError) -> ControlError {
     match error {
-        ControlError::Rejected(Rejection::Invalid { field, why }) => {
+        ControlError::Rejected(Rejection::Invalid { field, reason: why }) => {
             let field = if field == "weight" { "reweight" } else { field.trim_start_matches("plan.") };
             Rejection::invalid(field, &why).into()
         }

@@ -397,7 +397,10 @@ async fn a_late_word_of_a_mover_does_not_confirm_the_way_back() {
     assert_eq!(json!("reverting"), state(&step("begin", "").await));
     let (status, late) = step("done", r#"{"undone":false}"#).await;
     assert_eq!((409, &json!("action-refused")), (status, &late["code"]));
-    assert!(late["detail"].as_str().unwrap().contains("a-1: it is being undone"), "{late}");
+    assert!(
+        late["detail"].as_str().unwrap().contains("a-1: reported as completed, but it is already being reverted"),
+        "{late}"
+    );
     assert_eq!(200, step("done", r#"{"undone":true}"#).await.0);
     let rollout = server.get(&format!("{href}/rollout")).await.json();
     assert_eq!(json!("rolled_back"), rollout["state"]);

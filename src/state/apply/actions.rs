@@ -1,98 +1,95 @@
-//! Actions begun, finished and failed. Each of the three is safe to repeat where the repetition can be told from a new
-//! request: what is so already is accepted and changes nothing.
+//! Starting, finishing and failing actions. Repeating a start or finish is accepted and has no effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::Cluster;
-use super::effect::{Way, arrive, depart, give_up};
-use super::fresh::refuse_state;
-use super::roles::hindrance;
-use super::rollout::{end_when_idle, running, running_mut};
-use super::{Context, Step, TEXT_MAX_BYTES, count};
+use super::effect::{Direction, apply_failure, apply_start, apply_success};
+use super::roles::role_change_blocker;
+use super::rollout::{active_rollout, active_rollout_mut, end_when_idle};
+use super::staleness::invalid_plan_state;
+use super::{Context, Outcome, TEXT_MAX_BYTES, pluralize};
 use crate::domain::{
-    Action, ActionId, ActionProgress, ActionState, Cause, DriverKind, PlanId, Rejection, Role, Rollout, RolloutState,
-    ShardId, opens_at,
+    Action, ActionId, ActionProgress, ActionState, Cause, PlanId, Rejection, Role, Rollout, RolloutState, ShardId,
+    opens_at,
 };
+use crate::state::{ActionBatch, AuditEvent, Cluster};
 
 pub(super) fn begin(
     cluster: &mut Cluster,
     context: &Context<'_>,
     id: &PlanId,
     ids: &[ActionId],
-) -> Result<Step, Rejection> {
+) -> Result<Outcome, Rejection> {
     use ActionState as S;
-    let (actions, rollout) = look_up(cluster, context, id, ids, "begin")?;
-    // Also what was begun: the record may be older than what became of it.
+    let (actions, rollout) = resolve(cluster, context, id, ids, "begin")?;
+    // This includes actions recorded as started: they may have finished after the backup was taken.
     if rollout.restored {
-        return Err(refuse(actions[0].id, "the rollout was restored and not resumed".to_owned()));
+        return Err(reject(actions[0].id, "the rollout was restored and not resumed".to_owned()));
     }
-    let back = rollout.state == RolloutState::RollingBack;
-    // The executor repeats itself after a change of leader; a mover that is told "begun" would move the data again.
-    let so_already: &[S] = match (back, cluster.driver == DriverKind::Manual) {
+    let rolling_back = rollout.state == RolloutState::RollingBack;
+    // The executor may repeat a start after a leader change. For an external mover, starting a completed action must
+    // fail, or it would move the data again.
+    let already_started: &[S] = match (rolling_back, cluster.driver.capabilities().external_movers) {
         (false, false) => &[S::Begun, S::Done],
         (false, true) => &[S::Begun],
         (true, false) => &[S::Reverting, S::Reverted],
         (true, true) => &[S::Reverting],
     };
-    let todo: Vec<_> = actions.iter().filter(|a| !is_in(rollout, a.id, so_already)).collect();
-    if todo.is_empty() {
-        return Ok(nothing(id));
+    let pending: Vec<_> = actions.iter().filter(|a| !is_in(rollout, a.id, already_started)).collect();
+    if pending.is_empty() {
+        return Ok(unchanged(id));
     }
-    running(cluster, id, "begin")?;
-    let way = match rollout.state {
-        RolloutState::Running => Way::Forward,
-        RolloutState::RollingBack => Way::Back,
-        state => return Err(refuse(todo[0].id, format!("the rollout is {}", state.as_str()))),
+    active_rollout(cluster, id, "begin")?;
+    let direction = match rollout.state {
+        RolloutState::Running => Direction::Forward,
+        RolloutState::RollingBack => Direction::Reverse,
+        state => return Err(reject(pending[0].id, format!("the rollout is {}", state.as_str()))),
     };
-    for action in &todo {
-        let why = match (way, rollout.state_of(action.id)) {
-            (Way::Forward, None | Some(S::Failed)) | (Way::Back, Some(S::Done)) => continue,
-            (Way::Back, Some(S::Begun)) => "it is in flight: finish it before it is undone",
-            (Way::Back, Some(S::Reverted)) => "it is undone already",
-            (Way::Back, _) => "it was not done: there is nothing to undo",
-            (Way::Forward, Some(S::Done)) => "it is done already",
-            (Way::Forward, _) => "it is being undone",
+    for action in &pending {
+        let reason = match (direction, rollout.state_of(action.id)) {
+            (Direction::Forward, None | Some(S::Failed)) | (Direction::Reverse, Some(S::Done)) => continue,
+            (Direction::Reverse, Some(S::Begun)) => "still in flight; finish it before reverting it",
+            (Direction::Reverse, Some(S::Reverted)) => "already reverted",
+            (Direction::Reverse, _) => "never completed, so there is nothing to revert",
+            (Direction::Forward, Some(S::Done)) => "already completed",
+            (Direction::Forward, _) => "currently being reverted",
         };
-        return Err(refuse(action.id, why.to_owned()));
+        return Err(reject(action.id, reason.to_owned()));
     }
     let limits = &cluster.plans[id].plan.limits;
-    // Undoing is never made to wait.
-    if let Some(opens) = opens_at(&limits.windows, context.now).filter(|_| way == Way::Forward) {
+    // Rollbacks ignore time windows.
+    if let Some(opens) = opens_at(&limits.windows, context.now).filter(|_| direction == Direction::Forward) {
         let minutes = usize::try_from(opens.since_ms(context.now).div_ceil(60_000)).expect("within a week");
-        return Err(refuse(
-            todo[0].id,
-            format!("outside of the plan's time windows; they open in {}", count(minutes, "minute")),
+        return Err(reject(
+            pending[0].id,
+            format!("outside of the plan's time windows; they open in {}", pluralize(minutes, "minute")),
         ));
     }
     let overlap_ms = limits.overlap_ms;
-    let mut load = Load::of(cluster, id);
-    let mut landed = 0;
-    for action in &todo {
+    let mut in_flight = InFlightCounts::of(cluster, id);
+    let mut completed = 0;
+    for action in &pending {
         let record = &cluster.plans[id];
-        let rollout = record.rollout.as_ref().expect("looked up before");
-        if let Some(why) = hindrance(cluster, &record.plan.body, rollout, action, way) {
-            return Err(refuse(action.id, why));
+        let rollout = record.rollout.as_ref().expect("checked by the caller");
+        if let Some(reason) = role_change_blocker(cluster, &record.plan.body, rollout, action, direction) {
+            return Err(reject(action.id, reason));
         }
-        load.admit(action, way)?;
-        let at_once = depart(cluster, action, way, overlap_ms);
-        let state = if way == Way::Back { S::Reverting } else { S::Begun };
+        in_flight.admit(action, direction)?;
+        let is_immediate = apply_start(cluster, action, direction, overlap_ms);
+        let state = if direction == Direction::Reverse { S::Reverting } else { S::Begun };
         update(cluster, context, id, action.id, state, |progress| {
-            progress.attempts += u32::from(way == Way::Forward);
+            progress.attempts += u32::from(direction == Direction::Forward);
             progress.by = Some(context.by.name.clone());
         })?;
-        if at_once {
-            land(cluster, context, id, action, way)?;
-            load.release(action, way);
-            landed += 1;
+        if is_immediate {
+            complete(cluster, context, id, action, direction)?;
+            in_flight.release(action, direction);
+            completed += 1;
         }
     }
-    let verb = match (way, landed == todo.len()) {
-        (Way::Forward, false) => "begun",
-        (Way::Forward, true) => "done",
-        (Way::Back, false) => "undoing",
-        (Way::Back, true) => "undone",
-    };
-    Ok(end_when_idle(cluster, context, id, format!("{verb} {}", describe(&todo))))
+    let batch = ActionBatch::new(&pending, direction == Direction::Reverse);
+    let event =
+        if completed == pending.len() { AuditEvent::ActionsFinished(batch) } else { AuditEvent::ActionsStarted(batch) };
+    Ok(end_when_idle(cluster, context, id, vec![event]))
 }
 
 pub(super) fn finish(
@@ -101,42 +98,42 @@ pub(super) fn finish(
     id: &PlanId,
     ids: &[ActionId],
     undone: Option<bool>,
-) -> Result<Step, Rejection> {
+) -> Result<Outcome, Rejection> {
     use ActionState as S;
-    let (actions, rollout) = look_up(cluster, context, id, ids, "finish")?;
-    // A late word of the way there must not end the way back, nor the other way round.
+    let (actions, rollout) = resolve(cluster, context, id, ids, "finish")?;
+    // A delayed report for one direction must not finish the action in the other direction.
     for action in &actions {
-        let why = match (undone, rollout.state_of(action.id)) {
-            (Some(false), Some(S::Reverting)) => "it is being undone: that it was carried out comes too late",
-            (Some(false), Some(S::Reverted)) => "it is undone: that it was carried out comes too late",
-            (Some(true), Some(S::Begun)) => "it is being carried out, not undone",
-            (Some(true), Some(S::Done)) => "it is done, and nobody has begun to undo it",
+        let reason = match (undone, rollout.state_of(action.id)) {
+            (Some(false), Some(S::Reverting)) => "reported as completed, but it is already being reverted",
+            (Some(false), Some(S::Reverted)) => "reported as completed, but it was already reverted",
+            (Some(true), Some(S::Begun)) => "reported as reverted, but it is still being executed",
+            (Some(true), Some(S::Done)) => "reported as reverted, but no revert was started",
             _ => continue,
         };
-        return Err(refuse(action.id, why.to_owned()));
+        return Err(reject(action.id, reason.to_owned()));
     }
-    let todo: Vec<_> = actions.iter().filter(|a| !is_in(rollout, a.id, &[S::Done, S::Reverted])).collect();
-    if todo.is_empty() {
-        return Ok(nothing(id));
+    let pending: Vec<_> = actions.iter().filter(|a| !is_in(rollout, a.id, &[S::Done, S::Reverted])).collect();
+    if pending.is_empty() {
+        return Ok(unchanged(id));
     }
-    let rollout = running(cluster, id, "finish")?;
+    let rollout = active_rollout(cluster, id, "finish")?;
     let mut steps = Vec::new();
-    for action in &todo {
+    for action in &pending {
         match rollout.state_of(action.id) {
-            Some(S::Begun) => steps.push((*action, Way::Forward)),
-            Some(S::Reverting) => steps.push((*action, Way::Back)),
-            _ => return Err(refuse(action.id, "it is not in flight".to_owned())),
+            Some(S::Begun) => steps.push((*action, Direction::Forward)),
+            Some(S::Reverting) => steps.push((*action, Direction::Reverse)),
+            _ => return Err(reject(action.id, "not in flight".to_owned())),
         }
     }
-    for (action, way) in &steps {
-        land(cluster, context, id, action, *way)?;
+    for (action, direction) in &steps {
+        complete(cluster, context, id, action, *direction)?;
     }
-    let summary = [(Way::Forward, "done"), (Way::Back, "undone")].into_iter().filter_map(|(way, verb)| {
-        let actions: Vec<_> = steps.iter().filter(|step| step.1 == way).map(|step| step.0).collect();
-        (!actions.is_empty()).then(|| format!("{verb} {}", describe(&actions)))
+    let audit = [Direction::Forward, Direction::Reverse].into_iter().filter_map(|direction| {
+        let actions: Vec<_> = steps.iter().filter(|outcome| outcome.1 == direction).map(|outcome| outcome.0).collect();
+        (!actions.is_empty())
+            .then(|| AuditEvent::ActionsFinished(ActionBatch::new(&actions, direction == Direction::Reverse)))
     });
-    let summary = summary.collect::<Vec<_>>().join("; ");
-    Ok(end_when_idle(cluster, context, id, summary))
+    Ok(end_when_idle(cluster, context, id, audit.collect()))
 }
 
 pub(super) fn fail(
@@ -145,25 +142,29 @@ pub(super) fn fail(
     id: &PlanId,
     action: ActionId,
     error: &Cause,
-) -> Result<Step, Rejection> {
-    let (actions, _) = look_up(cluster, context, id, &[action], "fail")?;
+) -> Result<Outcome, Rejection> {
+    let (actions, _) = resolve(cluster, context, id, &[action], "fail")?;
     let action = &actions[0];
-    let rollout = running(cluster, id, "fail")?;
-    let (way, state) = match rollout.state_of(action.id) {
-        Some(ActionState::Begun) => (Way::Forward, ActionState::Failed),
-        Some(ActionState::Reverting) => (Way::Back, ActionState::Done),
-        _ => return Err(refuse(action.id, "it is not in flight".to_owned())),
+    let rollout = active_rollout(cluster, id, "fail")?;
+    let (direction, state) = match rollout.state_of(action.id) {
+        Some(ActionState::Begun) => (Direction::Forward, ActionState::Failed),
+        Some(ActionState::Reverting) => (Direction::Reverse, ActionState::Done),
+        _ => return Err(reject(action.id, "not in flight".to_owned())),
     };
-    give_up(cluster, action, way);
+    apply_failure(cluster, action, direction);
     let error = error.truncated(TEXT_MAX_BYTES).for_action(action.id);
     update(cluster, context, id, action.id, state, |progress| progress.error = Some(error.clone()))?;
-    let what = if way == Way::Back { "could not be undone" } else { "failed" };
-    let summary = format!("{} {what} ({}): {}", action.id, count(action.kind.touched(), "slot"), error.message);
-    Ok(end_when_idle(cluster, context, id, summary))
+    let event = AuditEvent::ActionFailed {
+        action: action.id,
+        slots: action.kind.touched(),
+        reverting: direction == Direction::Reverse,
+        error,
+    };
+    Ok(end_when_idle(cluster, context, id, vec![event]))
 }
 
-/// The actions named, each once, and the rollout they belong to; also of one that has ended.
-fn look_up<'a>(
+/// Looks up the actions and their rollout, which may have ended, and checks that the caller may operate on them.
+fn resolve<'a>(
     cluster: &'a Cluster,
     context: &Context<'_>,
     id: &PlanId,
@@ -171,39 +172,46 @@ fn look_up<'a>(
     verb: &str,
 ) -> Result<(Vec<Action>, &'a Rollout), Rejection> {
     let record = cluster.record(id)?;
-    if context.by.role == Role::Mover && cluster.driver != DriverKind::Manual {
+    if context.by.role == Role::Mover && !cluster.driver.capabilities().external_movers {
         let action = format!("{verb} actions of the driver {}", cluster.driver.as_str());
         return Err(Rejection::Forbidden { role: context.by.role.to_string(), action });
     }
-    let rollout = record.rollout.as_ref().ok_or_else(|| refuse_state(id, record.state, verb))?;
+    let rollout = record.rollout.as_ref().ok_or_else(|| invalid_plan_state(id, record.state, verb))?;
     let unique: BTreeSet<_> = ids.iter().collect();
     if ids.is_empty() || unique.len() != ids.len() {
-        return Err(Rejection::invalid("actions", &"there are none, or one stands twice"));
+        return Err(Rejection::invalid("actions", &"must be a non-empty list without duplicates"));
     }
-    // Two that are told "begun" would both move the data, whatever their roles. An admin may end what a mover has left behind.
+    // Only one principal may start an action, or the data would be moved twice. An admin may finish or fail an action
+    // that a mover abandoned.
     let own_only = verb == "begin" || context.by.role == Role::Mover;
     for (id, progress) in ids.iter().filter_map(|id| Some((id, rollout.actions.get(id)?))) {
         let other = progress.by.as_ref().filter(|by| **by != context.by.name);
         if let (true, true, Some(other)) = (own_only, progress.state.is_in_flight(), other) {
-            return Err(refuse(*id, format!("it is in flight: {other} has begun it")));
+            return Err(reject(*id, format!("already started by {other}")));
         }
     }
     let find = |id: &ActionId| record.plan.body.action(*id).cloned().ok_or_else(|| Rejection::not_found("action", id));
     Ok((ids.iter().map(find).collect::<Result<_, _>>()?, rollout))
 }
 
-/// An action in flight comes to its end.
-fn land(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId, action: &Action, way: Way) -> Result<(), Rejection> {
-    let came_from = running(cluster, id, "finish")?.actions[&action.id].came_from.clone();
-    let came_from = arrive(cluster, action, way, came_from.as_ref());
-    let state = if way == Way::Back { ActionState::Reverted } else { ActionState::Done };
+/// Marks an in-flight action as done or reverted and applies its result.
+fn complete(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    id: &PlanId,
+    action: &Action,
+    direction: Direction,
+) -> Result<(), Rejection> {
+    let came_from = active_rollout(cluster, id, "finish")?.actions[&action.id].came_from.clone();
+    let came_from = apply_success(cluster, action, direction, came_from.as_ref());
+    let state = if direction == Direction::Reverse { ActionState::Reverted } else { ActionState::Done };
     update(cluster, context, id, action.id, state, |progress| {
         progress.came_from = came_from;
         progress.error = None;
     })
 }
 
-/// Brings an action to a state, and changes what else is known of its progress.
+/// Sets an action's state and applies `change` to its progress.
 fn update(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -212,7 +220,7 @@ fn update(
     state: ActionState,
     change: impl FnOnce(&mut ActionProgress),
 ) -> Result<(), Rejection> {
-    let actions = &mut running_mut(cluster, plan)?.actions;
+    let actions = &mut active_rollout_mut(cluster, plan)?.actions;
     let mut progress = actions.get(&action).cloned().unwrap_or_else(|| new_progress(context));
     change(&mut progress);
     (progress.state, progress.since) = (state, context.now);
@@ -220,61 +228,63 @@ fn update(
     Ok(())
 }
 
-/// Actions in flight by the shard they leave and by the shard they enter.
-struct Load {
+/// Number of in-flight actions per source and target shard.
+struct InFlightCounts {
     leaving: BTreeMap<ShardId, u32>,
     entering: BTreeMap<ShardId, u32>,
     per_source: u32,
     per_target: u32,
 }
 
-impl Load {
+impl InFlightCounts {
     fn of(cluster: &Cluster, id: &PlanId) -> Self {
         let record = &cluster.plans[id];
         let limits = &record.plan.limits;
-        let mut load = Self {
+        let mut in_flight = Self {
             leaving: BTreeMap::new(),
             entering: BTreeMap::new(),
             per_source: limits.moves_per_source,
             per_target: limits.moves_per_target,
         };
-        let rollout = record.rollout.as_ref().expect("looked up before");
-        for (state, way) in [(ActionState::Begun, Way::Forward), (ActionState::Reverting, Way::Back)] {
+        let rollout = record.rollout.as_ref().expect("checked by the caller");
+        for (state, direction) in
+            [(ActionState::Begun, Direction::Forward), (ActionState::Reverting, Direction::Reverse)]
+        {
             for action in rollout.in_state(&[state]).filter_map(|id| record.plan.body.action(id)) {
-                load.count(action, way, 1);
+                in_flight.count(action, direction, 1);
             }
         }
-        load
+        in_flight
     }
 
-    /// Counts an action in, unless a limit of the plan stands against it.
-    fn admit(&mut self, action: &Action, way: Way) -> Result<(), Rejection> {
-        self.count(action, way, 1);
-        let (source, target) = way.ends(&action.kind);
-        let over = |counts: &BTreeMap<ShardId, u32>, shard: Option<&ShardId>, most| {
-            shard.filter(|shard| counts.get(*shard).is_some_and(|&now| now > most)).cloned()
+    /// Counts an action as in flight. Fails if that exceeds the plan's concurrency limits.
+    fn admit(&mut self, action: &Action, direction: Direction) -> Result<(), Rejection> {
+        self.count(action, direction, 1);
+        let (source, target) = direction.endpoints(&action.kind);
+        let over = |counts: &BTreeMap<ShardId, u32>, shard: Option<&ShardId>, limit| {
+            shard.filter(|shard| counts.get(*shard).is_some_and(|&now| now > limit)).cloned()
         };
         if let Some(shard) = over(&self.leaving, source, self.per_source) {
-            return Err(refuse(
+            return Err(reject(
                 action.id,
-                format!("{} in flight from shard {shard} already", count(self.per_source as usize, "action")),
+                format!("source shard {shard} already has {} in flight", pluralize(self.per_source as usize, "action")),
             ));
         }
         if let Some(shard) = over(&self.entering, target, self.per_target) {
-            return Err(refuse(
+            return Err(reject(
                 action.id,
-                format!("{} in flight to shard {shard} already", count(self.per_target as usize, "action")),
+                format!("target shard {shard} already has {} in flight", pluralize(self.per_target as usize, "action")),
             ));
         }
         Ok(())
     }
 
-    fn release(&mut self, action: &Action, way: Way) {
-        self.count(action, way, -1);
+    fn release(&mut self, action: &Action, direction: Direction) {
+        self.count(action, direction, -1);
     }
 
-    fn count(&mut self, action: &Action, way: Way, by: i32) {
-        let (source, target) = way.ends(&action.kind);
+    fn count(&mut self, action: &Action, direction: Direction, by: i32) {
+        let (source, target) = direction.endpoints(&action.kind);
         for (counts, shard) in [(&mut self.leaving, source), (&mut self.entering, target)] {
             if let Some(shard) = shard {
                 let now = counts.entry(shard.clone()).or_default();
@@ -299,24 +309,13 @@ fn new_progress(context: &Context<'_>) -> ActionProgress {
     }
 }
 
-/// An accepted step that changes nothing.
-fn nothing(id: &PlanId) -> Step {
-    let mut step = Step::default();
-    step.receipt.plan = Some(id.clone());
-    step
+/// Returns the outcome of an accepted command that had no effect.
+fn unchanged(id: &PlanId) -> Outcome {
+    let mut outcome = Outcome::default();
+    outcome.receipt.plan = Some(id.clone());
+    outcome
 }
 
-fn refuse(action: ActionId, why: String) -> Rejection {
-    Rejection::ActionRefused { action: action.to_string(), why }
-}
-
-/// `3 actions (48 slots): a-1, a-2, a-3`.
-fn describe(actions: &[&Action]) -> String {
-    const SHOWN: usize = 16;
-    let slots = actions.iter().map(|action| action.kind.touched()).sum();
-    let mut ids: Vec<_> = actions.iter().take(SHOWN).map(|action| action.id.to_string()).collect();
-    if actions.len() > SHOWN {
-        ids.push("…".to_owned());
-    }
-    format!("{} ({}): {}", count(actions.len(), "action"), count(slots, "slot"), ids.join(", "))
+fn reject(action: ActionId, reason: String) -> Rejection {
+    Rejection::ActionRefused { action: action.to_string(), reason }
 }

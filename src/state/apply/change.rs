@@ -1,35 +1,21 @@
-//! Changing what is desired of a cluster: all changes or none, then the plan that comes with them.
+//! Atomic changes to a cluster's desired state, optionally with a plan.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::super::cluster::{NODES_MAX, SHARDS_MAX};
-use super::super::{Brought, Change, Cluster, Receipt};
-use super::{Context, Step, import, nodes, propose};
-use crate::domain::{NodeId, Plan, Rejection, SLOT_COUNT, Shard, ShardId, ShardState};
-
-/// What the changes did, for the receipt (of the last one) and the audit.
-#[derive(Default)]
-pub(super) struct Touched {
-    pub node: Option<NodeId>,
-    pub shard: Option<ShardId>,
-    pub revision: Option<u64>,
-    pub sentences: Vec<String>,
-    /// Nodes that were removed.
-    pub gone_nodes: BTreeSet<NodeId>,
-    /// Shards that were removed.
-    pub gone_shards: BTreeSet<ShardId>,
-}
+use super::{ChangeLog, Context, Outcome, import, nodes, propose};
+use crate::domain::{Plan, Rejection, SLOT_COUNT, Shard, ShardState};
+use crate::state::cluster::{NODES_MAX, SHARDS_MAX};
+use crate::state::{Change, Cluster, Receipt, StagedChanges};
 
 impl Cluster {
-    /// The cluster after these changes of the desired state, as `apply` would leave it; for planning ahead.
+    /// Returns a copy of the cluster with `changes` applied, for use as planner input.
     ///
     /// # Errors
-    /// The rejection that `apply` would give.
+    /// Returns the rejection that applying the command would produce.
     pub fn with_changes(&self, changes: &[Change]) -> Result<Self, Rejection> {
         let mut after = self.clone();
-        carry_out(&mut after, changes)?;
-        after.seal(self);
+        apply_changes(&mut after, changes)?;
+        after.update_epoch(self);
         Ok(after)
     }
 }
@@ -39,80 +25,82 @@ pub(super) fn change(
     context: &Context<'_>,
     changes: &[Change],
     plan: Option<&Arc<Plan>>,
-) -> Result<Step, Rejection> {
+) -> Result<Outcome, Rejection> {
     if changes.is_empty() && plan.is_none() {
-        return Err(Rejection::invalid("changes", &"there is neither a change nor a plan"));
+        return Err(Rejection::invalid("changes", &"expected at least one change or a plan"));
     }
-    // The plan is based on the cluster as it is after the changes; without one, the caller sees to the epoch.
+    // A plan is validated against the changed cluster, so the epoch must advance first.
     let planned = plan.map(|plan| (plan, cluster.clone()));
-    let mut touched = carry_out(cluster, changes)?;
-    let mut step = Step::default();
+    let mut log = apply_changes(cluster, changes)?;
+    let mut outcome = Outcome::default();
     if let Some((plan, before)) = planned {
-        cluster.seal(&before);
-        let brought = Brought::of(changes, &before, cluster);
-        touched.sentences.push(propose::propose(cluster, context, plan, brought, &mut step.events)?);
-        step.subject = Some(plan.id.to_string());
-        step.receipt.plan = Some(plan.id.clone());
+        cluster.update_epoch(&before);
+        let staged = StagedChanges::from_changes(changes, &before, cluster);
+        log.audit.push(propose::propose(cluster, context, plan, staged, &mut outcome.events)?);
+        outcome.subject = Some(plan.id.to_string());
+        outcome.receipt.plan = Some(plan.id.clone());
     }
-    step.subject = match (changes, &touched) {
-        ([_], Touched { node: Some(node), .. }) => Some(node.to_string()),
-        ([_], Touched { shard: Some(shard), .. }) => Some(shard.to_string()),
-        _ => step.subject,
+    outcome.subject = match (changes, &log) {
+        ([_], ChangeLog { node: Some(node), .. }) => Some(node.to_string()),
+        ([_], ChangeLog { shard: Some(shard), .. }) => Some(shard.to_string()),
+        _ => outcome.subject,
     };
-    step.summary = touched.sentences.join("; ");
-    step.receipt = Receipt { revision: touched.revision, node: touched.node, shard: touched.shard, ..step.receipt };
-    Ok(step)
+    outcome.audit = log.audit;
+    outcome.receipt = Receipt { revision: log.revision, node: log.node, shard: log.shard, ..outcome.receipt };
+    Ok(outcome)
 }
 
-fn carry_out(cluster: &mut Cluster, changes: &[Change]) -> Result<Touched, Rejection> {
-    let mut touched = Touched::default();
+fn apply_changes(cluster: &mut Cluster, changes: &[Change]) -> Result<ChangeLog, Rejection> {
+    let mut log = ChangeLog::default();
     if changes.is_empty() {
-        return Ok(touched);
+        return Ok(log);
     }
-    cluster.refuse_while_active()?;
+    cluster.ensure_no_rollout()?;
     for change in changes {
         match change {
             Change::Import { nodes, shards, table, replaces } => {
-                import::import(cluster, (nodes, shards, table), *replaces, &mut touched)?;
+                import::import(cluster, nodes, shards, table, *replaces, &mut log)?;
             }
             Change::AddNode { node, place } => {
-                nodes::add(cluster, node, place, &mut touched)?;
+                nodes::add(cluster, node, place, &mut log)?;
                 cluster.removed.retain(|removed| *removed != node.id);
             }
             Change::SetNode { node, if_match, host, port, zone } => {
-                let (host, zone) = (host.as_ref(), zone.as_ref());
-                nodes::set(cluster, node, *if_match, (host, *port, zone), &mut touched)?;
+                nodes::set(cluster, node, *if_match, host.as_ref(), *port, zone.as_ref(), &mut log)?;
             }
-            Change::DrainNode { node, lost } => nodes::drain(cluster, node, *lost, &mut touched)?,
-            Change::UndrainNode { node } => nodes::undrain(cluster, node, &mut touched)?,
+            Change::DrainNode { node, lost } => nodes::drain(cluster, node, *lost, &mut log)?,
+            Change::UndrainNode { node } => nodes::undrain(cluster, node, &mut log)?,
             Change::RemoveNode { node, if_match } => {
-                nodes::remove(cluster, node, *if_match, &mut touched)?;
-                nodes::bury(cluster, node);
+                nodes::remove(cluster, node, *if_match, &mut log)?;
+                nodes::add_tombstone(cluster, node);
             }
-            Change::SetShard { .. } => nodes::set_shard(cluster, change, &mut touched)?,
-            Change::DrainShard { shard } => nodes::drain_shard(cluster, shard, &mut touched)?,
-            Change::UndrainShard { shard } => nodes::undrain_shard(cluster, shard, &mut touched)?,
+            Change::SetShard { .. } => nodes::set_shard(cluster, change, &mut log)?,
+            Change::DrainShard { shard } => nodes::drain_shard(cluster, shard, &mut log)?,
+            Change::UndrainShard { shard } => nodes::undrain_shard(cluster, shard, &mut log)?,
         }
     }
-    nodes::forget(cluster, &touched);
-    check_bounds(cluster)?;
+    nodes::prune_staged_changes(cluster, &log);
+    check_size_limits(cluster)?;
     check_weights(cluster, changes)?;
-    Ok(touched)
+    Ok(log)
 }
 
-fn check_bounds(cluster: &Cluster) -> Result<(), Rejection> {
-    let exceeded = |what: &str, most: usize| Err(Rejection::LimitExceeded { what: what.to_owned(), most: most as u64 });
+fn check_size_limits(cluster: &Cluster) -> Result<(), Rejection> {
+    let exceeded =
+        |what: &str, limit: usize| Err(Rejection::LimitExceeded { what: what.to_owned(), limit: limit as u64 });
     if cluster.nodes.len() > NODES_MAX {
-        return exceeded("nodes of a cluster", NODES_MAX);
+        return exceeded("nodes in the cluster", NODES_MAX);
     }
     if cluster.shards.len() > SHARDS_MAX {
-        return exceeded("shards of a cluster", SHARDS_MAX);
+        return exceeded("shards in the cluster", SHARDS_MAX);
     }
     Ok(())
 }
 
-/// The slots must have somewhere to go. Looked at after all changes, so that "drain a, add b" may come in either order,
-/// and only when a change could have made it worse: a cluster may be imported with nothing but lost shards.
+/// Checks that some shard can still own slots.
+///
+/// Runs after all changes, so their order does not matter. Only changes that can reduce capacity trigger the check,
+/// because an imported cluster may consist entirely of lost shards.
 fn check_weights(cluster: &Cluster, changes: &[Change]) -> Result<(), Rejection> {
     for change in changes {
         match change {
@@ -138,9 +126,7 @@ pub(super) fn check_some_active(cluster: &Cluster) -> Result<(), Rejection> {
     }
     match SLOT_COUNT - cluster.table.unassigned_count() {
         0 => Ok(()),
-        owned => {
-            Err(Rejection::conflict(format!("no active shard would be left for the {owned} slots that are owned")))
-        }
+        owned => Err(Rejection::conflict(format!("no active shard would be left for the {owned} assigned slots"))),
     }
 }
 

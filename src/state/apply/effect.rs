@@ -1,45 +1,45 @@
-//! What one action does to owners, primaries and the list of moving ranges, in either direction.
+//! The effect of an action on slot owners, node roles and moving ranges.
 //!
-//! With `flip` the owner changes when the action begins and the range stays listed, served by its target, until it
-//! finishes; with the other drivers the range is listed, served by its source, and the owner changes at the end.
+//! If the driver moves data, the source serves a moving range and ownership changes when the action finishes. Otherwise
+//! ownership changes when the action starts and the target serves the range during the overlap.
 
-use super::super::Cluster;
-use super::nodes::follow_nodes;
-use crate::domain::{Action, ActionKind, DriverKind, Instant, Moving, NodeId, Serving, Shard, ShardId, SlotRange};
+use super::nodes::sync_shard_state;
+use crate::domain::{Action, ActionKind, Instant, Moving, NodeId, Serving, Shard, ShardId, SlotRange};
+use crate::state::Cluster;
 
-/// The direction an action is carried out in.
+/// The direction in which an action is executed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Way {
-    /// As the plan says.
+pub(super) enum Direction {
+    /// As planned.
     Forward,
-    /// Undone.
-    Back,
+    /// During a rollback.
+    Reverse,
 }
 
-impl Way {
-    /// The shards that slots leave and enter.
-    pub(super) const fn ends(self, kind: &ActionKind) -> (Option<&ShardId>, Option<&ShardId>) {
+impl Direction {
+    /// Returns the source and target shards for this direction.
+    pub(super) const fn endpoints(self, kind: &ActionKind) -> (Option<&ShardId>, Option<&ShardId>) {
         match self {
             Self::Forward => (kind.source(), kind.target()),
-            Self::Back => (kind.target(), kind.source()),
+            Self::Reverse => (kind.target(), kind.source()),
         }
     }
 }
 
-/// Begins an action. True when nothing is left to wait for: it may finish in the same step.
-pub(super) fn depart(cluster: &mut Cluster, action: &Action, way: Way, overlap_ms: u64) -> bool {
-    let flip = cluster.driver == DriverKind::Flip;
-    let (from, to) = way.ends(&action.kind);
-    // Only a move has a source to ask: assigned slots are not read from anywhere.
-    let listed = matches!(action.kind, ActionKind::MoveSlots { .. });
-    if flip {
+/// Applies the start of an action. Returns `true` if the action can finish immediately.
+pub(super) fn apply_start(cluster: &mut Cluster, action: &Action, direction: Direction, overlap_ms: u64) -> bool {
+    let assign_at_start = !cluster.driver.capabilities().moves_data;
+    let (from, to) = direction.endpoints(&action.kind);
+    // Assigned slots have no source that clients could read from, so only moves are published.
+    let is_move = matches!(action.kind, ActionKind::MoveSlots { .. });
+    if assign_at_start {
         assign(cluster, action.kind.ranges(), to);
-        if !listed || overlap_ms == 0 {
+        if !is_move || overlap_ms == 0 {
             return true;
         }
     }
-    if let (true, Some(from), Some(to)) = (listed, from, to) {
-        let serving = if flip { Serving::To } else { Serving::From };
+    if let (true, Some(from), Some(to)) = (is_move, from, to) {
+        let serving = if assign_at_start { Serving::To } else { Serving::From };
         for &range in action.kind.ranges() {
             let at = cluster.moving.partition_point(|moving| moving.range <= range);
             cluster.moving.insert(at, Moving { range, from: from.clone(), to: to.clone(), serving });
@@ -48,24 +48,30 @@ pub(super) fn depart(cluster: &mut Cluster, action: &Action, way: Way, overlap_m
     false
 }
 
-/// Ends an action well. `came_from` is what the way forward gave, for the way back of a `SetReplicaOf`.
-pub(super) fn arrive(cluster: &mut Cluster, action: &Action, way: Way, came_from: Option<&ShardId>) -> Option<ShardId> {
-    unlist(cluster, action);
-    assign(cluster, action.kind.ranges(), way.ends(&action.kind).1);
+/// Applies the result of a successful action. A forward `SetReplicaOf` returns the node's previous shard, which must be
+/// passed as `came_from` to revert it.
+pub(super) fn apply_success(
+    cluster: &mut Cluster,
+    action: &Action,
+    direction: Direction,
+    came_from: Option<&ShardId>,
+) -> Option<ShardId> {
+    clear_moving(cluster, action);
+    assign(cluster, action.kind.ranges(), direction.endpoints(&action.kind).1);
     match &action.kind {
         ActionKind::Promote { shard, from, to } => {
-            let (from, to) = if way == Way::Back { (to, from) } else { (from, to) };
+            let (from, to) = if direction == Direction::Reverse { (to, from) } else { (from, to) };
             promote(cluster, shard, from, to, None);
             None
         }
-        ActionKind::SetReplicaOf { node, shard } => match way {
-            Way::Forward => Some(move_replica(cluster, node, shard)),
-            Way::Back => {
-                move_replica(cluster, node, came_from.expect("it was done"));
+        ActionKind::SetReplicaOf { node, shard } => match direction {
+            Direction::Forward => Some(move_replica(cluster, node, shard)),
+            Direction::Reverse => {
+                move_replica(cluster, node, came_from.expect("a completed action records the previous shard"));
                 None
             }
         },
-        // The table says already who owns a slot that is repaired, unless it gave the slot to nobody.
+        // A repair changes the table only if the slot was unassigned.
         ActionKind::RepairSlot { slot, owner } if cluster.table.owner(*slot).is_none() => {
             assign(cluster, &[SlotRange::single(*slot)], Some(owner));
             None
@@ -74,13 +80,13 @@ pub(super) fn arrive(cluster: &mut Cluster, action: &Action, way: Way, came_from
     }
 }
 
-/// Ends an action in vain: the slots are where they were before it began.
-pub(super) fn give_up(cluster: &mut Cluster, action: &Action, way: Way) {
-    unlist(cluster, action);
-    assign(cluster, action.kind.ranges(), way.ends(&action.kind).0);
+/// Restores the slot owners after a failed action.
+pub(super) fn apply_failure(cluster: &mut Cluster, action: &Action, direction: Direction) {
+    clear_moving(cluster, action);
+    assign(cluster, action.kind.ranges(), direction.endpoints(&action.kind).0);
 }
 
-fn unlist(cluster: &mut Cluster, action: &Action) {
+fn clear_moving(cluster: &mut Cluster, action: &Action) {
     for range in action.kind.ranges() {
         if let Ok(at) = cluster.moving.binary_search_by_key(range, |moving| moving.range) {
             cluster.moving.remove(at);
@@ -90,11 +96,11 @@ fn unlist(cluster: &mut Cluster, action: &Action) {
 
 fn assign(cluster: &mut Cluster, ranges: &[SlotRange], owner: Option<&ShardId>) {
     for range in ranges {
-        cluster.table.assign(*range, owner).expect("the shards of a running plan are there");
+        cluster.table.assign(*range, owner).expect("shards cannot be removed during a rollout");
     }
 }
 
-/// Makes another node of a shard its primary. `failed_over_at`: now, where the nodes did it by themselves.
+/// Makes `to` the primary of `shard`. `failed_over_at` is set for unplanned failovers.
 pub(super) fn promote(
     cluster: &mut Cluster,
     shard: &ShardId,
@@ -102,7 +108,7 @@ pub(super) fn promote(
     to: &NodeId,
     failed_over_at: Option<Instant>,
 ) {
-    edit(cluster, shard, |value| {
+    edit_shard(cluster, shard, |value| {
         if value.primary == *to {
             return;
         }
@@ -115,17 +121,17 @@ pub(super) fn promote(
 
 fn move_replica(cluster: &mut Cluster, node: &NodeId, to: &ShardId) -> ShardId {
     let from = cluster.shard_of(node).expect("every node is in a shard").value.id.clone();
-    edit(cluster, &from, |value| value.replicas.retain(|replica| replica != node));
-    edit(cluster, to, |value| value.replicas.push(node.clone()));
-    // A mover may take actions in an order in which the last active node leaves a shard before others arrive.
+    edit_shard(cluster, &from, |value| value.replicas.retain(|replica| replica != node));
+    edit_shard(cluster, to, |value| value.replicas.push(node.clone()));
+    // External movers choose their own order, so a shard may temporarily have no active node.
     for shard in [&from, to] {
         let primary = cluster.shards[shard].value.primary.clone();
-        follow_nodes(cluster, &primary);
+        sync_shard_state(cluster, &primary);
     }
     from
 }
 
-fn edit(cluster: &mut Cluster, id: &ShardId, change: impl FnOnce(&mut Shard)) {
+fn edit_shard(cluster: &mut Cluster, id: &ShardId, change: impl FnOnce(&mut Shard)) {
     let mut value = cluster.shards[id].value.clone();
     change(&mut value);
     value.replicas.sort();

@@ -1,26 +1,26 @@
-//! Adopting a running cluster.
+//! Importing the topology of an existing cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 
-use super::super::{Cluster, Nodes, Revised, Shards};
-use super::change::Touched;
-use super::count;
-use super::nodes::{check_port, check_shard_bounds};
+use super::ChangeLog;
+use super::nodes::{check_port, check_shard_settings};
 use crate::domain::{Node, NodeId, NodeState, Rejection, Shard, ShardId, ShardState, SlotTable, Version};
+use crate::state::{AuditEvent, Cluster, Nodes, Shards, Versioned};
 
-/// In place of what the cluster had, where the caller says which version of it: whoever follows the cluster goes on with the new table.
-/// A shard is draining exactly when none of its nodes is active: where the import says only one of the two, the other
-/// follows.
+/// Sets the cluster's nodes, shards and slot table. The cluster must be empty or at version `replaces`. It keeps its
+/// id, so clients pick up the new topology.
 pub(super) fn import(
     cluster: &mut Cluster,
-    (nodes, shards, table): (&[Node], &[Shard], &SlotTable),
+    nodes: &[Node],
+    shards: &[Shard],
+    table: &SlotTable,
     replaces: Option<Version>,
-    touched: &mut Touched,
+    log: &mut ChangeLog,
 ) -> Result<(), Rejection> {
     let before = clear(cluster, replaces)?;
     if shards.is_empty() {
-        return Err(Rejection::invalid("shards", &"there are none"));
+        return Err(Rejection::invalid("shards", &"must not be empty"));
     }
     let mut addresses = BTreeSet::new();
     for node in nodes {
@@ -28,21 +28,21 @@ pub(super) fn import(
         if !addresses.insert((&node.host, node.port)) {
             return Err(Rejection::Exists { what: "address".to_owned(), id: node.to_string() });
         }
-        if cluster.nodes.insert(Revised::above(cluster.revision_high, node.clone())) {
+        if cluster.nodes.insert(Versioned::above(cluster.revision_high, node.clone())) {
             return Err(Rejection::Exists { what: "node".to_owned(), id: node.id.to_string() });
         }
     }
     let mut placed: BTreeMap<NodeId, ShardId> = BTreeMap::new();
     for shard in shards {
-        let shard = complete(cluster, shard, table)?;
+        let shard = normalize_shard(cluster, shard, table)?;
         for node in shard.nodes() {
             if let Some(other) = placed.insert(node.clone(), shard.id.clone()) {
-                let why = format!("node {node} is in shard {other} and in shard {}", shard.id);
-                return Err(Rejection::invalid("shards", &why));
+                let reason = format!("node {node} is in shard {other} and in shard {}", shard.id);
+                return Err(Rejection::invalid("shards", &reason));
             }
         }
         let id = shard.id.clone();
-        if cluster.shards.insert(Revised::above(cluster.revision_high, shard)) {
+        if cluster.shards.insert(Versioned::above(cluster.revision_high, shard)) {
             return Err(Rejection::Exists { what: "shard".to_owned(), id: id.to_string() });
         }
     }
@@ -50,74 +50,70 @@ pub(super) fn import(
         return Err(Rejection::invalid("nodes", &format!("node {node} is in no shard")));
     }
     if !cluster.shards.keys().eq(table.shards()) {
-        return Err(Rejection::invalid("table", &"it does not list the same shards as `shards`"));
+        return Err(Rejection::invalid("table", &"must list the same shards as `shards`"));
     }
     cluster.table = table.clone();
-    // Who saw it empty does not mean this one.
+    // Invalidate ETags that were issued before the import.
     cluster.revision += 1;
-    go_on(cluster, &before);
-    touched.gone_nodes.extend(before.0.keys().filter(|id| !cluster.nodes.contains_key(*id)).cloned());
-    touched.gone_shards.extend(before.1.keys().filter(|id| !cluster.shards.contains_key(*id)).cloned());
+    carry_over_revisions(cluster, &before);
+    log.removed_nodes.extend(before.0.keys().filter(|id| !cluster.nodes.contains_key(*id)).cloned());
+    log.removed_shards.extend(before.1.keys().filter(|id| !cluster.shards.contains_key(*id)).cloned());
     let unassigned = table.unassigned_count();
-    let instead = replaces.map_or_else(String::new, |version| format!(", in place of version {version}"));
-    touched.sentences.push(format!(
-        "imported {} with {}, {} slots owned, {unassigned} unassigned{instead}",
-        count(shards.len(), "shard"),
-        count(nodes.len(), "node"),
-        crate::domain::SLOT_COUNT - unassigned
-    ));
+    log.audit.push(AuditEvent::ClusterImported { shards: shards.len(), nodes: nodes.len(), unassigned, replaces });
     Ok(())
 }
 
-/// Takes nodes and shards out, if there are any.
+/// Checks that the topology may be replaced, then removes and returns all nodes and shards.
 fn clear(cluster: &mut Cluster, replaces: Option<Version>) -> Result<(Nodes, Shards), Rejection> {
-    let (name, shards, now) = (&cluster.name, cluster.shards.len(), cluster.version());
+    let (name, shards, current) = (&cluster.name, cluster.shards.len(), cluster.version());
     if replaces.is_none() && shards > 0 {
-        let why = format!("cluster {name} has {shards} shards already: import needs an empty one");
-        return Err(Rejection::conflict(why));
+        let reason = format!("cluster {name} already has {shards} shards; import requires an empty cluster");
+        return Err(Rejection::conflict(reason));
     }
-    if let Some(version) = replaces.filter(|version| *version != now) {
-        let why = format!("cluster {name} is at version {now}, and {version} was to be replaced: import it again");
-        return Err(Rejection::conflict(why));
+    if let Some(version) = replaces.filter(|version| *version != current) {
+        let reason = format!("cluster {name} is at version {current}, expected {version}; retry the import");
+        return Err(Rejection::conflict(reason));
     }
     if let Some(open) = cluster.plans.values().find(|record| !record.state.is_final()).filter(|_| shards > 0) {
         let (plan, state) = (&open.plan.id, open.state.as_str());
-        let why = format!("the table cannot be replaced while plan {plan} is {state}: end it first");
-        return Err(Rejection::conflict(why));
+        let reason = format!("the table cannot be replaced while plan {plan} is {state}: withdraw it first");
+        return Err(Rejection::conflict(reason));
     }
     cluster.table = SlotTable::new();
     cluster.revision_high = cluster.highest_revision();
     Ok((take(&mut cluster.nodes), take(&mut cluster.shards)))
 }
 
-/// What was there before goes on with its revisions: one that was seen then names nothing else now.
-fn go_on(cluster: &mut Cluster, (nodes, shards): &(Nodes, Shards)) {
+/// Continues the revisions of nodes and shards that existed before the import, so that their ETags stay valid only if
+/// they are unchanged.
+fn carry_over_revisions(cluster: &mut Cluster, (nodes, shards): &(Nodes, Shards)) {
     for old in nodes.values() {
-        if let Some(now) = cluster.nodes.get(&old.value.id).map(|now| now.value.clone()) {
+        if let Some(current) = cluster.nodes.get(&old.value.id).map(|current| current.value.clone()) {
             let revision = old.revision;
-            cluster.nodes.insert(old.after(now.clone()).unwrap_or(Revised { revision, value: now }));
+            cluster.nodes.insert(old.after(current.clone()).unwrap_or(Versioned { revision, value: current }));
         }
     }
     for old in shards.values() {
-        if let Some(now) = cluster.shards.get(&old.value.id).map(|now| now.value.clone()) {
+        if let Some(current) = cluster.shards.get(&old.value.id).map(|current| current.value.clone()) {
             let revision = old.revision;
-            cluster.shards.insert(old.after(now.clone()).unwrap_or(Revised { revision, value: now }));
+            cluster.shards.insert(old.after(current.clone()).unwrap_or(Versioned { revision, value: current }));
         }
     }
     let nodes = &cluster.nodes;
     cluster.removed.retain(|removed| !nodes.contains_key(removed));
 }
 
-fn complete(cluster: &mut Cluster, shard: &Shard, table: &SlotTable) -> Result<Shard, Rejection> {
+/// Validates a shard and makes its state consistent with its nodes: it is draining if and only if no node is active.
+fn normalize_shard(cluster: &mut Cluster, shard: &Shard, table: &SlotTable) -> Result<Shard, Rejection> {
     let mut shard = shard.clone();
     shard.replicas.sort();
-    check_shard_bounds(&shard, table)?;
+    check_shard_settings(&shard, table)?;
     let mut active = 0;
     for id in shard.nodes() {
         let mut node = cluster.nodes.get(id).ok_or_else(|| Rejection::not_found("node", id))?.value.clone();
         if shard.state == ShardState::Draining && node.state == NodeState::Active {
             node.state = NodeState::Draining;
-            cluster.nodes.insert(Revised::above(cluster.revision_high, node.clone()));
+            cluster.nodes.insert(Versioned::above(cluster.revision_high, node.clone()));
         }
         active += usize::from(node.state == NodeState::Active);
     }

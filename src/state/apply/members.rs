@@ -1,16 +1,16 @@
-//! Numbers for new members of the raft group, and the fence between the executors of two terms.
+//! Raft member ids, join tokens and executor fencing.
 
 use std::collections::BTreeSet;
 
-use super::super::{Invited, MemberChange, Noted, Receipt, State, Token};
-use super::Step;
+use super::Outcome;
 use crate::domain::{MemberId, PrincipalName, Rejection, Role, is_peer_address};
+use crate::state::{AuditEvent, AuditOnlyOp, Invited, MemberChange, Receipt, State, Token};
 
-/// Most members ever: bounds what is remembered of those that left.
+/// Maximum member id. Bounds the set of removed members.
 const MEMBERS_EVER_MAX: u64 = 10_000;
 
 impl State {
-    pub(super) fn change_members(&mut self, change: &MemberChange) -> Result<Step, Rejection> {
+    pub(super) fn change_members(&mut self, change: &MemberChange) -> Result<Outcome, Rejection> {
         match change {
             MemberChange::Add { .. } => self.add_member(change),
             MemberChange::Promote { member } => {
@@ -18,24 +18,23 @@ impl State {
                     return Err(Rejection::conflict(format!("member {member} was removed")));
                 }
                 self.end_invitation(*member);
-                Ok(step(*member, format!("member {member} has a vote")))
+                Ok(outcome(*member, vec![AuditEvent::MemberPromoted { member: *member }]))
             }
             MemberChange::Remove { member, .. } if self.members.removed.contains(member) => {
-                Ok(step(*member, String::new()))
+                Ok(outcome(*member, Vec::new()))
             }
             MemberChange::Remove { member, forced } => {
                 self.end_invitation(*member);
                 self.members.highest = self.members.highest.max(*member);
                 self.members.removed.insert(*member);
-                let how = if *forced { ", whether or not enough of the others answer" } else { "" };
-                Ok(step(*member, format!("member {member} is to leave the group{how}")))
+                Ok(outcome(*member, vec![AuditEvent::MemberRemovalRequested { member: *member, forced: *forced }]))
             }
         }
     }
 
-    fn add_member(&mut self, change: &MemberChange) -> Result<Step, Rejection> {
+    fn add_member(&mut self, change: &MemberChange) -> Result<Outcome, Rejection> {
         let MemberChange::Add { address, above, token, secret_sha256, expires_at } = change else {
-            unreachable!("called for an addition")
+            unreachable!("only called for MemberChange::Add")
         };
         if !is_peer_address(address) {
             return Err(Rejection::invalid("peer_address", &"is not HOST:PORT"));
@@ -45,7 +44,7 @@ impl State {
         }
         let member = self.members.highest.max(*above) + 1;
         if member > MEMBERS_EVER_MAX {
-            return Err(Rejection::LimitExceeded { what: "members ever".to_owned(), most: MEMBERS_EVER_MAX });
+            return Err(Rejection::LimitExceeded { what: "member ids allocated".to_owned(), limit: MEMBERS_EVER_MAX });
         }
         let name = PrincipalName::new(&format!("member-{member}")).expect("a valid name");
         self.insert_token(Token {
@@ -58,12 +57,12 @@ impl State {
         })?;
         self.members.highest = member;
         self.members.invited.insert(member, Invited { address: address.clone(), token: token.clone() });
-        Ok(step(member, format!("member {member} at {address} may join")))
+        Ok(outcome(member, vec![AuditEvent::MemberAdded { member, address: address.clone() }]))
     }
 
-    /// Whoever begins a group anew was neither removed from it nor has to be invited: otherwise its removal would be taken
-    /// for one that is in the audit already.
-    pub(in super::super) fn begin_with_members(&mut self, members: &BTreeSet<MemberId>) {
+    /// Registers the initial members of a restored group. Their ids must leave the removed set, or a later removal
+    /// would be treated as a retry and not be audited.
+    pub(in super::super) fn register_initial_members(&mut self, members: &BTreeSet<MemberId>) {
         for &member in members {
             self.members.removed.remove(&member);
             self.end_invitation(member);
@@ -77,35 +76,41 @@ impl State {
         }
     }
 
-    /// A new leader's executor begins: those before it are fenced off.
-    pub(super) fn lead(&mut self, term: u64) -> Result<Step, Rejection> {
-        self.refuse_deposed(term)?;
+    /// Records a new leader's term, which fences the executors of earlier terms.
+    pub(super) fn fence_executors(&mut self, term: u64) -> Result<Outcome, Rejection> {
+        self.check_term(term)?;
         self.executor_term = term;
-        Ok(Step::default())
+        Ok(Outcome::default())
     }
 
-    /// What an executor submitted while it led may arrive after its successor began, through that successor.
-    pub(super) fn refuse_deposed(&self, term: u64) -> Result<(), Rejection> {
+    /// Rejects a command from a fenced executor. A former leader can still forward commands to its successor.
+    pub(super) fn check_term(&self, term: u64) -> Result<(), Rejection> {
         if term < self.executor_term {
             let newest = self.executor_term;
-            return Err(Rejection::conflict(format!("the executor of term {term} is deposed: {newest} leads now")));
+            return Err(Rejection::conflict(format!(
+                "the executor of term {term} is fenced: the current term is {newest}"
+            )));
         }
         Ok(())
     }
 }
 
-/// What is asked of the group and changes nothing here.
-pub(super) fn note(what: &Noted) -> Step {
+/// Records a group operation that changes only the audit log.
+pub(super) fn note(what: &AuditOnlyOp) -> Outcome {
     match what {
-        Noted::Transfer { member } => step(*member, format!("member {member} is to lead")),
-        Noted::Move { member, address } => step(*member, format!("member {member} is to be reached at {address}")),
-        Noted::Backup => Step { summary: "a snapshot of everything is carried away".to_owned(), ..Step::default() },
+        AuditOnlyOp::Transfer { member } => {
+            outcome(*member, vec![AuditEvent::LeaderTransferRequested { member: *member }])
+        }
+        AuditOnlyOp::Move { member, address } => {
+            outcome(*member, vec![AuditEvent::AddressChangeRequested { member: *member, address: address.clone() }])
+        }
+        AuditOnlyOp::Backup => Outcome { audit: vec![AuditEvent::BackupRequested], ..Outcome::default() },
     }
 }
 
-fn step(member: MemberId, summary: String) -> Step {
+fn outcome(member: MemberId, audit: Vec<AuditEvent>) -> Outcome {
     let receipt = Receipt { member: Some(member), ..Receipt::default() };
-    Step { subject: Some(member.to_string()), summary, receipt, ..Step::default() }
+    Outcome { subject: Some(member.to_string()), audit, receipt, ..Outcome::default() }
 }
 
 #[cfg(test)]
@@ -113,7 +118,7 @@ mod tests {
     use super::*;
     use crate::domain::{Instant, TokenId};
     use crate::state::fixture::command;
-    use crate::state::{Applied, Op, Restoration};
+    use crate::state::{Applied, Op, Restoration, RestoreSource};
 
     fn submit(state: &mut State, op: Op) -> Applied {
         state.apply(&command(0, op))
@@ -138,13 +143,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_asked_of_the_group_is_in_the_audit_and_changes_nothing_else() {
+    fn audit_only_operations_change_only_the_audit_log() {
         let mut state = State::default();
-        let moved = Noted::Move { member: 3, address: "10.0.0.3:7474".into() };
+        let moved = AuditOnlyOp::Move { member: 3, address: "10.0.0.3:7474".into() };
         for (what, action, subject) in [
-            (Noted::Transfer { member: 2 }, "member.transfer", Some("2")),
+            (AuditOnlyOp::Transfer { member: 2 }, "member.transfer", Some("2")),
             (moved, "member.update", Some("3")),
-            (Noted::Backup, "snapshot.save", None),
+            (AuditOnlyOp::Backup, "snapshot.save", None),
         ] {
             let mut before = state.clone();
             let applied = submit(&mut state, Op::Note { what });
@@ -155,13 +160,13 @@ mod tests {
             assert_eq!(before, state);
         }
         let forced = submit(&mut state, Op::Member { change: MemberChange::Remove { member: 3, forced: true } });
-        assert!(forced.audit.unwrap().summary.contains("whether or not enough"));
+        assert_eq!(forced.audit.unwrap().events, [AuditEvent::MemberRemovalRequested { member: 3, forced: true }]);
     }
 
     #[test]
-    fn a_number_is_given_once_whatever_becomes_of_its_member() {
+    fn member_ids_are_never_reused() {
         let mut state = State::default();
-        // First members 1 to 3 are known to raft alone.
+        // The initial members 1 to 3 exist only in the Raft membership.
         assert_eq!(change(&mut state, remove(3)), Ok(3));
         assert_eq!(change(&mut state, add(1, 2)), Ok(4), "3 was used");
         assert_eq!(change(&mut state, remove(4)), Ok(4));
@@ -173,26 +178,26 @@ mod tests {
     }
 
     #[test]
-    fn who_begins_a_new_group_was_not_removed_from_it() {
+    fn restore_clears_removal_and_invitation_of_initial_members() {
         let by = crate::domain::Principal::system("test");
         let mut state = State::default();
         change(&mut state, remove(1)).unwrap();
         change(&mut state, remove(2)).unwrap();
         assert_eq!(change(&mut state, add(1, 3)), Ok(4));
         let members = [1, 4].into();
-        let restoration =
-            Restoration { at: Instant(9), by: &by, reason: "", action: "group.restore", from: "", members: &members };
+        let source = RestoreSource::Snapshot { group: "old".to_owned(), index: 1 };
+        let restoration = Restoration { at: Instant(9), by: &by, reason: "", source, members: &members };
         state.restore(&restoration);
-        assert!(state.members.invited.is_empty() && state.tokens.is_empty(), "4 is there");
-        for (member, told) in [(1, true), (2, false), (4, true), (4, false)] {
+        assert!(state.members.invited.is_empty() && state.tokens.is_empty(), "member 4 has joined");
+        for (member, audited) in [(1, true), (2, false), (4, true), (4, false)] {
             let applied = submit(&mut state, Op::Member { change: remove(member) });
-            assert_eq!(applied.audit.is_some_and(|record| record.action == "member.remove"), told, "{member}");
+            assert_eq!(applied.audit.is_some_and(|record| record.action == "member.remove"), audited, "{member}");
         }
         assert_eq!(change(&mut state, add(2, 1)), Ok(5));
     }
 
     #[test]
-    fn a_join_token_ends_with_the_invitation() {
+    fn promotion_or_removal_revokes_the_join_token() {
         let mut state = State::default();
         for (port, member) in [(1, 2), (2, 3)] {
             assert_eq!(change(&mut state, add(port, 1)), Ok(member));
@@ -211,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_executor_of_an_earlier_term_submits_is_refused() {
+    fn commands_from_earlier_terms_are_rejected() {
         let mut state = State::default();
         let system = |op| crate::state::Command { by: crate::domain::Principal::system("executor"), ..command(0, op) };
         let in_term = |term| system(Op::InTerm { term, what: Box::new(Op::Expire) });
@@ -220,8 +225,8 @@ mod tests {
         assert!(fenced.outcome.is_ok() && fenced.audit.is_none());
         assert!(state.apply(&in_term(5)).outcome.is_ok());
         let late = state.apply(&in_term(4)).outcome.unwrap_err();
-        assert!(late.to_string().contains("term 4 is deposed"), "{late}");
-        assert!(state.apply(&system(Op::Lead { term: 4 })).outcome.is_err(), "a fence does not go back");
-        assert!(submit(&mut state, Op::Lead { term: 9 }).outcome.is_err(), "an admin is no executor");
+        assert!(late.to_string().contains("term 4 is fenced"), "{late}");
+        assert!(state.apply(&system(Op::Lead { term: 4 })).outcome.is_err(), "the term must not decrease");
+        assert!(submit(&mut state, Op::Lead { term: 9 }).outcome.is_err(), "only the executor may fence");
     }
 }

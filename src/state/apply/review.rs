@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::super::{Approval, Cluster, Ended, PlanRecord, Receipt};
-use super::fresh::{check_fit, refuse_state};
-use super::revert::{Reverted, revert};
-use super::{Context, Step};
+use super::revert::{RevertReport, revert};
+use super::staleness::{check_startable, invalid_plan_state};
+use super::{Context, Outcome};
 use crate::domain::{Digest, Plan, PlanId, PlanState, PlanVerb, Rejection};
+use crate::state::{Approval, AuditEvent, Cluster, PlanClosure, PlanRecord, Receipt};
 
-/// How a plan ends before it started.
+/// The decision that closes a plan.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum How {
+pub(super) enum Decision {
     Rejected,
     Withdrawn,
 }
@@ -22,25 +22,24 @@ pub(super) fn approve(
     id: &PlanId,
     digest: Digest,
     acks: &BTreeSet<String>,
-) -> Result<Step, Rejection> {
+) -> Result<Outcome, Rejection> {
     let record = cluster.record(id)?;
     if record.state != PlanState::Proposed {
-        return Err(refuse_state(id, record.state, "approve"));
+        return Err(invalid_plan_state(id, record.state, "approve"));
     }
     if record.digest != digest {
         return Err(Rejection::DigestMismatch { plan: id.to_string(), actual: record.digest.to_string() });
     }
     let plan = &record.plan;
     let who = &context.by.name;
-    let refused =
-        |why: &str| Err(Rejection::ApprovalRefused { plan: id.to_string(), who: who.to_string(), why: why.to_owned() });
     if record.approvals.iter().any(|approval| approval.by.name == *who) {
-        return refused("has approved it already");
+        let reason = "already approved by this principal".to_owned();
+        return Err(Rejection::ApprovalRefused { plan: id.to_string(), who: who.to_string(), reason });
     }
     if plan.author.name == *who && !plan.author_may_approve {
         return Err(Rejection::SelfApproval { plan: id.to_string(), author: who.to_string() });
     }
-    check_fit(cluster, plan, context.now, "approve")?;
+    check_startable(cluster, plan, context.now, "approve")?;
     let mut all_acks = record.acks.clone();
     all_acks.extend(acks.iter().cloned());
     check_acks(plan, &all_acks)?;
@@ -52,13 +51,11 @@ pub(super) fn approve(
     if given >= usize::from(needed) {
         record.state = record.state.after(PlanVerb::Approve).expect("proposed plans can be approved");
     }
-    let acks: Vec<_> = acks.iter().map(String::as_str).collect();
-    let acks = if acks.is_empty() { String::new() } else { format!(", acknowledging {}", acks.join(", ")) };
-    let summary = format!("approval {given} of {}{acks}, {digest}", needed.max(1));
-    Ok(plan_step(cluster, id, summary))
+    let event = AuditEvent::PlanApproved { approvals: given, required: needed.max(1), acks: acks.clone(), digest };
+    Ok(plan_outcome(cluster, id, vec![event]))
 }
 
-/// Every warning that needs it is acknowledged by its code or name, and nothing else is.
+/// Checks that `acks` covers every warning that requires acknowledgement and names only checks of the plan.
 fn check_acks(plan: &Plan, acks: &BTreeSet<String>) -> Result<(), Rejection> {
     if let Some(ack) =
         acks.iter().find(|ack| !plan.checks.iter().any(|check| check.code == **ack || check.name == **ack))
@@ -80,84 +77,81 @@ fn check_acks(plan: &Plan, acks: &BTreeSet<String>) -> Result<(), Rejection> {
 }
 
 impl Cluster {
-    /// What is wanted still of a plan that was rolled back: what withdrawing it would take back now, a sentence each.
+    /// Describes the desired-state changes that withdrawing a rolled-back plan would revert.
     #[must_use]
     pub fn still_wanted(&self, record: &PlanRecord) -> Vec<String> {
-        if record.state != PlanState::RolledBack || self.check_left(record).is_err() {
+        if record.state != PlanState::RolledBack || self.check_revertible(record).is_err() {
             return Vec::new();
         }
-        revert(&mut self.clone(), &record.plan).map(|back| back.reverted).unwrap_or_default()
+        let report = revert(&mut self.clone(), &record.plan).unwrap_or_default();
+        report.reverted.iter().map(ToString::to_string).collect()
     }
 
-    /// What a plan asked for that was rolled back can be taken back once, and until another plan is started: that one does what is
-    /// wanted when it starts.
-    fn check_left(&self, record: &PlanRecord) -> Result<(), Rejection> {
+    /// The intent of a rolled-back plan can be reverted once, and only until another rollout starts, because that
+    /// rollout implements the current desired state.
+    fn check_revertible(&self, record: &PlanRecord) -> Result<(), Rejection> {
         let id = &record.plan.id;
         if record.ended.is_some() {
-            return Err(refuse_state(id, record.state, "take back twice what it asked for"));
+            return Err(invalid_plan_state(id, record.state, "revert its changes twice"));
         }
         match self.started.as_ref().filter(|started| *started != id) {
             None => Ok(()),
             Some(started) => Err(Rejection::conflict(format!(
-                "plan {started} was started since plan {id} was rolled back: take back by hand what is not wanted any more (node undrain, shard undrain, shard set, node remove)"
+                "plan {started} was started after plan {id} was rolled back; revert the changes manually with \
+                 `node undrain`, `shard undrain`, `shard set` or `node remove`"
             ))),
         }
     }
 }
 
-/// Rejects or withdraws a plan. With `revert_intent` what came with it goes back as far as it can: see [`revert`]. That is
-/// possible for a plan that was rolled back as well.
+/// Rejects or withdraws a plan. With `revert_intent`, also calls [`revert`]; that is allowed for rolled-back plans too.
 pub(super) fn end(
     cluster: &mut Cluster,
     context: &Context<'_>,
     id: &PlanId,
-    how: How,
+    decision: Decision,
     revert_intent: bool,
-) -> Result<Step, Rejection> {
-    let (verb, name, done) = match how {
-        How::Rejected => (PlanVerb::Reject, "reject", "rejected"),
-        How::Withdrawn => (PlanVerb::Withdraw, "withdraw", "withdrawn"),
+) -> Result<Outcome, Rejection> {
+    let (verb, name, event) = match decision {
+        Decision::Rejected => (PlanVerb::Reject, "reject", AuditEvent::PlanRejected),
+        Decision::Withdrawn => (PlanVerb::Withdraw, "withdraw", AuditEvent::PlanWithdrawn),
     };
     let record = cluster.record(id)?;
     let state = match record.state {
-        // Its slots are where they were, and what it asked for is wanted still.
+        // A rollback restores slot ownership but leaves the desired state unchanged.
         PlanState::RolledBack if revert_intent => {
-            cluster.check_left(record)?;
+            cluster.check_revertible(record)?;
             Some(PlanState::RolledBack)
         }
         now => now.after(verb),
     };
-    let state = state.ok_or_else(|| refuse_state(id, record.state, name))?;
+    let state = state.ok_or_else(|| invalid_plan_state(id, record.state, name))?;
     let plan = Arc::clone(&record.plan);
-    let mut back = Reverted::default();
+    let mut report = RevertReport::default();
     if revert_intent {
-        cluster.refuse_while_active()?;
-        back = revert(cluster, &plan)?;
+        cluster.ensure_no_rollout()?;
+        report = revert(cluster, &plan)?;
     }
-    let summary = [done]
-        .into_iter()
-        .chain(back.reverted.iter().chain(&back.kept).map(String::as_str))
-        .collect::<Vec<_>>()
-        .join("; ");
+    let audit = std::iter::once(event).chain(report.reverted.iter().chain(&report.kept).cloned()).collect();
     let record = cluster.record_mut(id)?;
     record.state = state;
-    record.ended = Some(Ended {
+    record.ended = Some(PlanClosure {
         by: context.by.clone(),
         at: context.now,
         reason: context.reason.map(str::to_owned),
-        reverted: back.reverted,
-        kept: back.kept,
+        reverted: report.reverted,
+        kept: report.kept,
     });
-    Ok(plan_step(cluster, id, summary))
+    Ok(plan_outcome(cluster, id, audit))
 }
 
-/// What every step about one plan has.
-pub(super) fn plan_step(cluster: &Cluster, id: &PlanId, summary: String) -> Step {
-    Step {
+/// Builds the outcome of a command that changed a plan.
+pub(super) fn plan_outcome(cluster: &Cluster, id: &PlanId, audit: Vec<AuditEvent>) -> Outcome {
+    Outcome {
         subject: Some(id.to_string()),
-        summary,
+        audit,
         receipt: Receipt { plan: Some(id.clone()), ..Receipt::default() },
         events: vec![cluster.plan_changed(id)],
-        ..Step::default()
+        ..Outcome::default()
     }
 }

@@ -1,15 +1,15 @@
-//! Who serves and who copies which shard: before an action may begin, and step by step through a plan that has not started.
+//! Preconditions of actions that change primary and replica roles.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::Cluster;
-use super::effect::Way;
+use super::effect::Direction;
 use crate::domain::{
-    Action, ActionKind, ActionState, DriverKind, NodeId, NodeState, Placement, PlanBody, Rollout, ShardId, ShardState,
+    Action, ActionKind, ActionState, NodeId, NodeState, Placement, PlanBody, Rollout, ShardId, ShardState,
 };
+use crate::state::Cluster;
 
-/// The roles as they would be after some of a plan's actions, in the order of their ids.
-pub(super) struct Roles<'a> {
+/// Simulates a plan's role changes without modifying the cluster.
+pub(super) struct RoleSimulator<'a> {
     cluster: &'a Cluster,
     shard_of: BTreeMap<&'a NodeId, &'a ShardId>,
     primary: BTreeMap<&'a ShardId, &'a NodeId>,
@@ -17,7 +17,7 @@ pub(super) struct Roles<'a> {
     active: BTreeMap<&'a ShardId, BTreeSet<&'a NodeId>>,
 }
 
-impl<'a> Roles<'a> {
+impl<'a> RoleSimulator<'a> {
     pub fn of(cluster: &'a Cluster) -> Self {
         let (mut shard_of, mut primary, mut active) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         for (id, shard) in &cluster.shards {
@@ -29,16 +29,16 @@ impl<'a> Roles<'a> {
         Self { cluster, shard_of, primary, active }
     }
 
-    /// Why a replica cannot take over its shard; otherwise it has.
+    /// Promotes `to`, or returns the reason why that is impossible.
     pub fn promote(&mut self, shard: &'a ShardId, from: &NodeId, to: &'a NodeId) -> Option<String> {
-        let Some(now) = self.primary.get(shard) else {
+        let Some(current) = self.primary.get(shard) else {
             return Some(format!("shard {shard} does not exist"));
         };
-        if *now != from {
-            return Some(format!("the primary of shard {shard} is {now}, not {from}"));
+        if *current != from {
+            return Some(format!("the primary of shard {shard} is {current}, not {from}"));
         }
         if self.shard_of.get(to) != Some(&shard) {
-            return Some(format!("node {to} is no replica of shard {shard}"));
+            return Some(format!("node {to} is not a replica of shard {shard}"));
         }
         if self.cluster.nodes[to].value.state == NodeState::Lost {
             return Some(format!("node {to} is lost"));
@@ -47,16 +47,16 @@ impl<'a> Roles<'a> {
         None
     }
 
-    /// Why a node cannot become a replica of a shard; otherwise it has.
+    /// Makes `node` a replica of `shard`, or returns the reason why that is impossible.
     pub fn move_replica(&mut self, node: &'a NodeId, shard: &'a ShardId) -> Option<String> {
-        let Some(now) = self.shard_of.get(node).copied() else {
+        let Some(current) = self.shard_of.get(node).copied() else {
             return Some(format!("node {node} does not exist"));
         };
-        if self.primary[now] == node {
-            return Some(format!("node {node} is the primary of shard {now}"));
+        if self.primary[current] == node {
+            return Some(format!("node {node} is the primary of shard {current}"));
         }
-        if now == shard {
-            return Some(format!("node {node} is a replica of shard {shard} already"));
+        if current == shard {
+            return Some(format!("node {node} is already a replica of shard {shard}"));
         }
         match self.cluster.shards.get(shard) {
             None => return Some(format!("shard {shard} does not exist")),
@@ -65,34 +65,35 @@ impl<'a> Roles<'a> {
             }
             Some(_) => {}
         }
-        let is_active = self.active[now].contains(node);
-        if is_active && self.active[now].len() == 1 {
-            return Some(format!("node {node} is the last active node of shard {now}"));
+        let is_active = self.active[current].contains(node);
+        if is_active && self.active[current].len() == 1 {
+            return Some(format!("node {node} is the last active node of shard {current}"));
         }
         if is_active {
-            self.active.get_mut(now).expect("looked up before").remove(node);
-            self.active.get_mut(shard).expect("looked up before").insert(node);
+            self.active.get_mut(current).expect("checked by the caller").remove(node);
+            self.active.get_mut(shard).expect("checked by the caller").insert(node);
         }
         self.shard_of.insert(node, shard);
         None
     }
 
-    /// What of a plan's placement is not as it was when it was computed: asked after all of its actions.
-    pub fn misplaced(&self, placement: &Placement) -> Option<String> {
+    /// Describes the first difference between the simulated roles and `placement`. Call it after simulating all
+    /// actions.
+    pub fn find_mismatch(&self, placement: &Placement) -> Option<String> {
         let mut found: BTreeMap<_, (u32, u32)> = BTreeMap::new();
         for placed in &placement.shards {
             let shard = &placed.shard;
             for node in placed.nodes() {
-                let Some(now) = self.cluster.nodes.get(node).map(|node| &node.value) else {
+                let Some(current) = self.cluster.nodes.get(node).map(|node| &node.value) else {
                     return Some(format!("node {node} does not exist"));
                 };
                 if self.shard_of.get(node) != Some(&shard) {
-                    return Some(format!("node {node} is not in shard {shard}, where the placement counts on it"));
+                    return Some(format!("node {node} is not in shard {shard}, as the placement requires"));
                 }
-                if now.state != NodeState::Active {
-                    return Some(format!("node {node} is not active any more"));
+                if current.state != NodeState::Active {
+                    return Some(format!("node {node} is no longer active"));
                 }
-                let counts = found.entry((now.zone.as_ref(), &now.host)).or_default();
+                let counts = found.entry((current.zone.as_ref(), &current.host)).or_default();
                 counts.0 += 1;
                 counts.1 += u32::from(*node == placed.primary);
             }
@@ -102,18 +103,18 @@ impl<'a> Roles<'a> {
         }
         let hosts =
             placement.hosts.iter().map(|host| ((host.zone.as_ref(), &host.host), (host.copies, host.primaries)));
-        (!found.into_iter().eq(hosts)).then(|| "a node of the placement has another zone or address".to_owned())
+        (!found.into_iter().eq(hosts)).then(|| "the zone or address of a node in the placement has changed".to_owned())
     }
 }
 
-/// Why an action about roles may not begin now: the nodes are not as it needs them, or an action in flight is about one of
-/// them. What has begun can then always finish.
-pub(super) fn hindrance(
+/// Returns the reason why a role change cannot start: the nodes have unexpected roles, or an in-flight action involves
+/// one of them. This guarantees that a started action can finish.
+pub(super) fn role_change_blocker(
     cluster: &Cluster,
     body: &PlanBody,
     rollout: &Rollout,
     action: &Action,
-    way: Way,
+    direction: Direction,
 ) -> Option<String> {
     let nodes = action.kind.nodes();
     if nodes.is_empty() {
@@ -122,30 +123,32 @@ pub(super) fn hindrance(
     let in_flight = rollout.in_state(&[ActionState::Begun, ActionState::Reverting]);
     for other in in_flight.filter(|id| *id != action.id).filter_map(|id| body.action(id)) {
         if let Some(node) = other.kind.nodes().into_iter().find(|node| nodes.contains(node)) {
-            return Some(format!("it waits for {}, which is about node {node} too", other.id));
+            return Some(format!("must wait for {}, which also changes node {node}", other.id));
         }
     }
     let shard_of = |node: &NodeId| cluster.shard_of(node).map(|shard| &shard.value);
     match &action.kind {
         ActionKind::Promote { shard, from, to } => {
-            let (from, to) = if way == Way::Back { (to, from) } else { (from, to) };
-            let now = &cluster.shards[shard].value;
-            // The nodes did it by themselves, and that was followed.
-            if now.primary == *to && now.replicas.contains(from) && cluster.driver == DriverKind::Redis {
+            let (from, to) = if direction == Direction::Reverse { (to, from) } else { (from, to) };
+            let current = &cluster.shards[shard].value;
+            // An observed failover has already produced the requested roles.
+            if current.primary == *to && current.replicas.contains(from) && cluster.driver.capabilities().observes_nodes
+            {
                 return None;
             }
-            if now.primary != *from {
-                return Some(format!("the primary of shard {shard} is {}, not {from}", now.primary));
+            if current.primary != *from {
+                return Some(format!("the primary of shard {shard} is {}, not {from}", current.primary));
             }
-            (!now.replicas.contains(to)).then(|| format!("node {to} is no replica of shard {shard} now"))
+            (!current.replicas.contains(to)).then(|| format!("node {to} is not a replica of shard {shard}"))
         }
         ActionKind::SetReplicaOf { node, shard } => {
-            let now = shard_of(node)?;
-            if now.primary == *node {
-                return Some(format!("node {node} is the primary of shard {} now", now.id));
+            let current = shard_of(node)?;
+            if current.primary == *node {
+                return Some(format!("node {node} is the primary of shard {} now", current.id));
             }
-            let should_be_there = way == Way::Back;
-            ((now.id == *shard) != should_be_there).then(|| format!("node {node} is a replica of shard {} now", now.id))
+            let expected_in_shard = direction == Direction::Reverse;
+            ((current.id == *shard) != expected_in_shard)
+                .then(|| format!("node {node} is a replica of shard {} now", current.id))
         }
         _ => None,
     }

@@ -1,61 +1,61 @@
-//! The life of a rollout but for its actions: start, steering, blocking, completion, and its ends.
+//! The rollout lifecycle: start, operator controls, blocking and completion.
 
 use std::collections::BTreeSet;
 
-use super::super::{Cluster, Event, PlanRecord, SteerVerb};
-use super::fresh::{check_fit, refuse_state};
-use super::propose::check_policy;
-use super::review::plan_step;
-use super::{Context, Step, TEXT_MAX_BYTES, count};
+use super::policy::check_policy;
+use super::review::plan_outcome;
+use super::staleness::{check_startable, invalid_plan_state};
+use super::{Context, Outcome, TEXT_MAX_BYTES};
 use crate::domain::{
-    ActionState, Cause, DataLossReport, DriverKind, PlanId, PlanState, PlanVerb, Rejection, Rollout, RolloutState,
-    RolloutVerb,
+    ActionState, Cause, DataLossReport, PlanId, PlanState, PlanVerb, Rejection, Rollout, RolloutState, RolloutVerb,
 };
+use crate::state::{AuditEvent, Cluster, Event, PlanRecord, SteerVerb};
 
-/// The warning that undoing a flip must acknowledge: the source may still hold what it cached before.
+/// The acknowledgement required to roll back a flip, because the source may still have outdated cached values.
 const STALE_CACHE: &str = "stale-cache";
-/// Most warnings that a rollout keeps; the audit has all of them.
+/// Maximum number of warnings stored on a rollout. The audit log has all of them.
 const WARNINGS_MAX: usize = 16;
 
-pub(super) fn start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Step, Rejection> {
+pub(super) fn start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Outcome, Rejection> {
     let record = cluster.record(id)?;
-    cluster.refuse_while_active()?;
-    let state = record.state.after(PlanVerb::Start).ok_or_else(|| refuse_state(id, record.state, "start"))?;
-    check_fit(cluster, &record.plan, context.now, "start")?;
+    cluster.ensure_no_rollout()?;
+    let state = record.state.after(PlanVerb::Start).ok_or_else(|| invalid_plan_state(id, record.state, "start"))?;
+    check_startable(cluster, &record.plan, context.now, "start")?;
     if record.approvals.is_empty() && !check_policy(cluster, &record.plan)? {
-        let why = "it was approved by policy for its size, and the policy asks for an approval now";
-        return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes: vec![why.to_owned()] });
+        let reason = "it was approved automatically, but the policy now requires an approval";
+        return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes: vec![reason.to_owned()] });
     }
     let record = cluster.record_mut(id)?;
     record.state = state;
     record.rollout = Some(Rollout::new(id.clone(), context.by.clone(), context.now));
     let body = &record.plan.body;
-    let slots = body.actions.iter().map(|action| action.kind.touched()).sum();
-    let summary = format!("rollout started: {}, {}", count(body.actions.len(), "action"), count(slots, "slot"));
+    let event = AuditEvent::RolloutStarted { actions: body.actions.len(), slots: body.touched() };
     cluster.active = Some(id.clone());
     cluster.started = Some(id.clone());
-    let mut step = rollout_step(cluster, id, summary);
-    step.events.insert(0, cluster.plan_changed(id));
-    Ok(step)
+    let mut outcome = rollout_outcome(cluster, id, vec![event]);
+    outcome.events.insert(0, cluster.plan_changed(id));
+    Ok(outcome)
 }
 
 pub(super) fn steer(
     cluster: &mut Cluster,
     context: &Context<'_>,
     id: &PlanId,
-    verb: SteerVerb,
+    command: SteerVerb,
     acks: &BTreeSet<String>,
-) -> Result<Step, Rejection> {
-    let (verb, name, done) = match verb {
-        SteerVerb::Pause => (RolloutVerb::Pause, "pause", "paused"),
-        SteerVerb::Resume => (RolloutVerb::Resume, "resume", "resumed"),
-        SteerVerb::Abort => (RolloutVerb::Abort, "abort", "aborting"),
-        SteerVerb::RollBack => (RolloutVerb::RollBack, "roll back", "rolling back"),
+) -> Result<Outcome, Rejection> {
+    let (verb, name) = match command {
+        SteerVerb::Pause => (RolloutVerb::Pause, "pause"),
+        SteerVerb::Resume => (RolloutVerb::Resume, "resume"),
+        SteerVerb::Abort => (RolloutVerb::Abort, "abort"),
+        SteerVerb::RollBack => (RolloutVerb::RollBack, "roll back"),
     };
-    let rollout = running(cluster, id, name)?;
-    let state = after(rollout, verb).ok_or_else(|| refuse_rollout(rollout, name))?;
-    let touched = rollout.in_state(&[ActionState::Begun, ActionState::Done, ActionState::Reverting]).next().is_some();
-    if verb == RolloutVerb::RollBack && cluster.driver == DriverKind::Flip && touched && !acks.contains(STALE_CACHE) {
+    let rollout = active_rollout(cluster, id, name)?;
+    let state = next_state(rollout, verb).ok_or_else(|| invalid_rollout_state(rollout, name))?;
+    let has_progress =
+        rollout.in_state(&[ActionState::Begun, ActionState::Done, ActionState::Reverting]).next().is_some();
+    let exposes_stale_cache = has_progress && !cluster.driver.capabilities().moves_data;
+    if verb == RolloutVerb::RollBack && exposes_stale_cache && !acks.contains(STALE_CACHE) {
         let missing = vec![STALE_CACHE.to_owned()];
         return Err(Rejection::AcknowledgementMissing { plan: id.to_string(), missing });
     }
@@ -63,7 +63,7 @@ pub(super) fn steer(
     if let Some(ack) = rollout.data_loss.required_ack().filter(|ack| moves_slots && !acks.contains(ack)) {
         return Err(Rejection::AcknowledgementMissing { plan: id.to_string(), missing: vec![ack] });
     }
-    let rollout = running_mut(cluster, id)?;
+    let rollout = active_rollout_mut(cluster, id)?;
     if moves_slots {
         rollout.data_loss.acknowledged = rollout.data_loss.reports.len();
     }
@@ -77,121 +77,118 @@ pub(super) fn steer(
     rollout.rollback_interrupted = false;
     rollout.restored = false;
     if state == RolloutState::Running {
-        // Pending again: an action without an entry. What went wrong stands in the audit.
+        // Retry failed actions. Their errors remain in the audit log.
         rollout.actions.forget_failed();
     }
     let in_flight = rollout.in_flight().count();
-    let summary = format!("rollout {done}, {} in flight", count(in_flight, "action"));
-    Ok(end_when_idle(cluster, context, id, summary))
+    Ok(end_when_idle(cluster, context, id, vec![AuditEvent::RolloutControlled { command, in_flight }]))
 }
 
-/// The state after an operator's verb. One that was restored while it ended goes on with that when it is resumed, or told to
-/// end in the same way.
-fn after(rollout: &Rollout, verb: RolloutVerb) -> Option<RolloutState> {
+/// Returns the state after an operator command. A rollout restored during an abort or rollback continues it on resume
+/// or when the same command is repeated.
+fn next_state(rollout: &Rollout, verb: RolloutVerb) -> Option<RolloutState> {
     if rollout.rollback_interrupted && verb == RolloutVerb::Resume {
         return Some(RolloutState::RollingBack);
     }
-    let goes_on = match rollout.state {
+    let continues = match rollout.state {
         RolloutState::Aborting => matches!(verb, RolloutVerb::Resume | RolloutVerb::Abort),
         RolloutState::RollingBack => matches!(verb, RolloutVerb::Resume | RolloutVerb::RollBack),
         _ => false,
     };
-    if rollout.restored && goes_on { Some(rollout.state) } else { rollout.state.after(verb) }
+    if rollout.restored && continues { Some(rollout.state) } else { rollout.state.after(verb) }
 }
 
-pub(super) fn throttle(cluster: &mut Cluster, id: &PlanId, pace: Option<u32>) -> Result<Step, Rejection> {
-    running(cluster, id, "throttle")?;
-    let most = cluster.plans[id].plan.limits.slots_per_second;
-    if let Some(pace) = pace {
-        if pace == 0 {
-            return Err(Rejection::invalid("slots_per_second", &"0 is not a pace: pause the rollout instead"));
+pub(super) fn throttle(cluster: &mut Cluster, id: &PlanId, rate: Option<u32>) -> Result<Outcome, Rejection> {
+    active_rollout(cluster, id, "throttle")?;
+    let limit = cluster.plans[id].plan.limits.slots_per_second;
+    if let Some(rate) = rate {
+        if rate == 0 {
+            return Err(Rejection::invalid("slots_per_second", &"must be at least 1; pause the rollout instead"));
         }
-        if let Some(most) = most.filter(|&most| pace > most) {
-            let why = format!("{pace} is more than the {most} that were approved");
-            return Err(Rejection::invalid("slots_per_second", &why));
+        if let Some(limit) = limit.filter(|&limit| rate > limit) {
+            let reason = format!("{rate} exceeds the approved limit of {limit}");
+            return Err(Rejection::invalid("slots_per_second", &reason));
         }
     }
-    running_mut(cluster, id)?.slots_per_second = pace;
-    let shown = |pace: Option<u32>| pace.map_or_else(|| "no limit".to_owned(), |pace| format!("{pace} slots/s"));
-    let summary = match pace {
-        Some(_) => format!("pace lowered to {}", shown(pace)),
-        None => format!("pace back to the approved one: {}", shown(most)),
+    active_rollout_mut(cluster, id)?.slots_per_second = rate;
+    let event = match rate {
+        Some(slots_per_second) => AuditEvent::ThrottleSet { slots_per_second },
+        None => AuditEvent::ThrottleCleared { slots_per_second: limit },
     };
-    Ok(rollout_step(cluster, id, summary))
+    Ok(rollout_outcome(cluster, id, vec![event]))
 }
 
-pub(super) fn block(cluster: &mut Cluster, id: &PlanId, cause: &Cause) -> Result<Step, Rejection> {
-    let rollout = running(cluster, id, "block")?;
-    // One that is ending goes on with that: only why it cannot is kept.
+pub(super) fn block(cluster: &mut Cluster, id: &PlanId, cause: &Cause) -> Result<Outcome, Rejection> {
+    let rollout = active_rollout(cluster, id, "block")?;
+    // An abort or rollback keeps its state and only records the cause.
     let ends = matches!(rollout.state, RolloutState::Aborting | RolloutState::RollingBack);
     let state = if ends { Some(rollout.state) } else { rollout.state.after(RolloutVerb::Block) };
-    let state = state.ok_or_else(|| refuse_rollout(rollout, "block"))?;
-    let rollout = running_mut(cluster, id)?;
+    let state = state.ok_or_else(|| invalid_rollout_state(rollout, "block"))?;
+    let rollout = active_rollout_mut(cluster, id)?;
     rollout.state = state;
-    let cause = rollout.cause.insert(cause.truncated(TEXT_MAX_BYTES));
-    let verb = if ends { "held up" } else { "blocked" };
-    let summary = format!("rollout {verb}: {cause}");
-    Ok(rollout_step(cluster, id, summary))
+    let cause = cause.truncated(TEXT_MAX_BYTES);
+    rollout.cause = Some(cause.clone());
+    Ok(rollout_outcome(cluster, id, vec![AuditEvent::RolloutBlocked { cause }]))
 }
 
 /// Sets or clears what a rollout is waiting for. The cause of an abort or a rollback is set by [`block`].
-pub(super) fn set_cause(cluster: &mut Cluster, id: &PlanId, cause: Option<&Cause>) -> Result<Step, Rejection> {
-    let rollout = running(cluster, id, "update")?;
+pub(super) fn set_cause(cluster: &mut Cluster, id: &PlanId, cause: Option<&Cause>) -> Result<Outcome, Rejection> {
+    let rollout = active_rollout(cluster, id, "update")?;
     match rollout.state {
         RolloutState::Running | RolloutState::Paused => {}
         RolloutState::Aborting | RolloutState::RollingBack if cause.is_none() => {}
-        _ => return Err(refuse_rollout(rollout, "update")),
+        _ => return Err(invalid_rollout_state(rollout, "update")),
     }
     let cause = cause.map(|cause| cause.truncated(TEXT_MAX_BYTES));
-    let summary = match &cause {
-        Some(cause) => format!("rollout waiting: {cause}"),
-        None => "rollout no longer waiting".to_owned(),
-    };
-    running_mut(cluster, id)?.cause = cause;
-    Ok(rollout_step(cluster, id, summary))
+    let event = AuditEvent::RolloutWaiting { cause: cause.clone() };
+    active_rollout_mut(cluster, id)?.cause = cause;
+    Ok(rollout_outcome(cluster, id, vec![event]))
 }
 
 /// Records evidence of lost keys and blocks the rollout. An abort continues, because it begins no actions.
 ///
 /// Repeating an unacknowledged report changes nothing. After an acknowledgement, the same report is new evidence.
-pub(super) fn report_data_loss(cluster: &mut Cluster, id: &PlanId, report: &DataLossReport) -> Result<Step, Rejection> {
+pub(super) fn report_data_loss(
+    cluster: &mut Cluster,
+    id: &PlanId,
+    report: &DataLossReport,
+) -> Result<Outcome, Rejection> {
     let report = DataLossReport { slots: report.slots.clone(), evidence: report.evidence.truncated(TEXT_MAX_BYTES) };
-    if running(cluster, id, "report data loss")?.data_loss.unacknowledged().contains(&report) {
-        return Ok(Step::default());
+    if active_rollout(cluster, id, "report data loss")?.data_loss.unacknowledged().contains(&report) {
+        return Ok(Outcome::default());
     }
-    let summary = format!("data loss in slots {}: {}", report.slots, report.evidence);
-    let rollout = running_mut(cluster, id)?;
+    let event = AuditEvent::DataLossReported { report: report.clone() };
+    let rollout = active_rollout_mut(cluster, id)?;
     rollout.data_loss.reports.push(report);
     rollout.rollback_interrupted |= rollout.state == RolloutState::RollingBack;
     rollout.state = rollout.state.after(RolloutVerb::ReportDataLoss).unwrap_or(rollout.state);
-    Ok(rollout_step(cluster, id, summary))
+    Ok(rollout_outcome(cluster, id, vec![event]))
 }
 
-/// Keeps what has gone wrong for good, in whatever state the rollout is. Once: the executor says it again where it did not hear that it
-/// was kept.
-pub(super) fn warn(cluster: &mut Cluster, id: &PlanId, warning: &Cause) -> Result<Step, Rejection> {
+/// Records a warning. Duplicates are ignored, because the executor retries if it misses the response.
+pub(super) fn warn(cluster: &mut Cluster, id: &PlanId, warning: &Cause) -> Result<Outcome, Rejection> {
     let warning = warning.truncated(TEXT_MAX_BYTES);
-    if running(cluster, id, "warn of")?.warnings.contains(&warning) {
-        return Ok(Step::default());
+    if active_rollout(cluster, id, "add a warning")?.warnings.contains(&warning) {
+        return Ok(Outcome::default());
     }
-    let summary = format!("warning: {warning}");
-    let warnings = &mut running_mut(cluster, id)?.warnings;
+    let event = AuditEvent::RolloutWarning { warning: warning.clone() };
+    let warnings = &mut active_rollout_mut(cluster, id)?.warnings;
     if warnings.len() == WARNINGS_MAX {
         warnings.remove(0);
     }
     warnings.push(warning);
-    Ok(rollout_step(cluster, id, summary))
+    Ok(rollout_outcome(cluster, id, vec![event]))
 }
 
-/// Ends a rollout whose every action is done and whose slots are where the plan wants them.
-pub(super) fn complete(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Step, Rejection> {
-    let rollout = running(cluster, id, "complete")?;
-    if let Some((verb, plan_verb, done)) = end_of(rollout) {
+/// Ends a rollout. Success requires that all actions are done and all slots have their planned owners.
+pub(super) fn complete(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Outcome, Rejection> {
+    let rollout = active_rollout(cluster, id, "complete")?;
+    if let Some((verb, plan_verb, event)) = final_transition(rollout) {
         finish_rollout(cluster, context, id, verb, plan_verb);
-        return Ok(rollout_step(cluster, id, format!("rollout {done}")));
+        return Ok(rollout_outcome(cluster, id, vec![event]));
     }
     if rollout.state.after(RolloutVerb::Succeed).is_none() {
-        return Err(refuse_rollout(rollout, "complete"));
+        return Err(invalid_rollout_state(rollout, "complete"));
     }
     let plan = &cluster.plans[id].plan;
     let actions = &plan.body.actions;
@@ -201,87 +198,96 @@ pub(super) fn complete(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId
         return Err(Rejection::conflict(format!("{open} of {all} actions of plan {id} are not done")));
     }
     for action in actions {
-        let misplaced = |to| {
+        let find_mismatch = |to| {
             let mut slots = action.kind.ranges().iter().flat_map(|range| range.slots());
             slots.find(|slot| cluster.table.owner(*slot) != Some(to))
         };
-        if let Some(slot) = action.kind.target().and_then(misplaced) {
-            return Err(Rejection::conflict(format!("slot {slot} is not where {} of plan {id} wants it", action.id)));
+        if let Some(slot) = action.kind.target().and_then(find_mismatch) {
+            return Err(Rejection::conflict(format!(
+                "slot {slot} is not owned by the target of {} in plan {id}",
+                action.id
+            )));
         }
     }
-    let summary = format!("rollout complete: {}", count(actions.len(), "action"));
+    let event = AuditEvent::RolloutCompleted { actions: actions.len(), data_loss: !rollout.data_loss.is_empty() };
     if rollout.data_loss.is_empty() {
         finish_rollout(cluster, context, id, RolloutVerb::Succeed, PlanVerb::Succeed);
     } else {
         finish_rollout(cluster, context, id, RolloutVerb::CompleteWithDataLoss, PlanVerb::CompleteWithDataLoss);
     }
-    Ok(rollout_step(cluster, id, summary))
+    Ok(rollout_outcome(cluster, id, vec![event]))
 }
 
-/// After an abort or a rollback the rollout ends as soon as nothing is left to wait for; where nodes can be asked, the executor
-/// asks them before it completes it.
-pub(super) fn end_when_idle(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId, summary: String) -> Step {
-    let rollout = cluster.plans[id].rollout.as_ref().expect("called for a rollout");
-    let Some((verb, plan_verb, done)) = end_of(rollout).filter(|_| !cluster.driver.asks_nodes()) else {
-        return rollout_step(cluster, id, summary);
-    };
-    finish_rollout(cluster, context, id, verb, plan_verb);
-    rollout_step(cluster, id, format!("{summary}; rollout {done}"))
+/// Ends an abort or rollback that has no work left. If the driver observes nodes, the executor ends it instead, after
+/// verifying them.
+pub(super) fn end_when_idle(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    id: &PlanId,
+    mut audit: Vec<AuditEvent>,
+) -> Outcome {
+    let rollout = cluster.plans[id].rollout.as_ref().expect("the plan has a rollout");
+    if !cluster.driver.capabilities().observes_nodes
+        && let Some((verb, plan_verb, event)) = final_transition(rollout)
+    {
+        finish_rollout(cluster, context, id, verb, plan_verb);
+        audit.push(event);
+    }
+    rollout_outcome(cluster, id, audit)
 }
 
-/// How a rollout that is aborted or rolled back ends, once nothing is left to wait for.
-fn end_of(rollout: &Rollout) -> Option<(RolloutVerb, PlanVerb, &'static str)> {
+/// Returns the transition that ends an abort or rollback, if no work is left.
+fn final_transition(rollout: &Rollout) -> Option<(RolloutVerb, PlanVerb, AuditEvent)> {
     let idle = rollout.in_flight().next().is_none();
     let undone = rollout.in_state(&[ActionState::Done]).next().is_none();
     match rollout.state {
-        RolloutState::Aborting if idle => Some((RolloutVerb::EndAbort, PlanVerb::Abort, "aborted")),
+        RolloutState::Aborting if idle => Some((RolloutVerb::EndAbort, PlanVerb::Abort, AuditEvent::RolloutAborted)),
         RolloutState::RollingBack if idle && undone => {
-            Some((RolloutVerb::EndRollBack, PlanVerb::RollBack, "rolled back"))
+            Some((RolloutVerb::EndRollBack, PlanVerb::RollBack, AuditEvent::RolloutRolledBack))
         }
         _ => None,
     }
 }
 
 fn finish_rollout(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId, verb: RolloutVerb, plan_verb: PlanVerb) {
-    let record = cluster.record_mut(id).expect("looked up before");
-    record.state = record.state.after(plan_verb).expect("its rollout runs");
-    let rollout = record.rollout.as_mut().expect("its rollout runs");
-    rollout.state = rollout.state.after(verb).expect("checked before");
+    let record = cluster.record_mut(id).expect("checked by the caller");
+    record.state = record.state.after(plan_verb).expect("the plan is running");
+    let rollout = record.rollout.as_mut().expect("the plan is running");
+    rollout.state = rollout.state.after(verb).expect("the caller checked the transition");
     rollout.ended_at = Some(context.now);
-    // What it waited for is over, also for somebody to look at it after a restore.
     (rollout.restored, rollout.cause) = (false, None);
     cluster.active = None;
 }
 
-/// The rollout, unless it has not started or has ended.
-pub(super) fn running<'a>(cluster: &'a Cluster, id: &PlanId, verb: &str) -> Result<&'a Rollout, Rejection> {
+/// Returns the plan's rollout. Fails if it has not started or has ended.
+pub(super) fn active_rollout<'a>(cluster: &'a Cluster, id: &PlanId, verb: &str) -> Result<&'a Rollout, Rejection> {
     let record = cluster.record(id)?;
     match &record.rollout {
         Some(rollout) if record.state == PlanState::Running => Ok(rollout),
-        Some(rollout) => Err(refuse_rollout(rollout, verb)),
-        None => Err(refuse_state(id, record.state, verb)),
+        Some(rollout) => Err(invalid_rollout_state(rollout, verb)),
+        None => Err(invalid_plan_state(id, record.state, verb)),
     }
 }
 
-pub(super) fn running_mut<'a>(cluster: &'a mut Cluster, id: &PlanId) -> Result<&'a mut Rollout, Rejection> {
+pub(super) fn active_rollout_mut<'a>(cluster: &'a mut Cluster, id: &PlanId) -> Result<&'a mut Rollout, Rejection> {
     let record: &mut PlanRecord = cluster.record_mut(id)?;
-    Ok(record.rollout.as_mut().expect("looked up before"))
+    Ok(record.rollout.as_mut().expect("checked by the caller"))
 }
 
-pub(super) fn refuse_rollout(rollout: &Rollout, verb: &str) -> Rejection {
+pub(super) fn invalid_rollout_state(rollout: &Rollout, verb: &str) -> Rejection {
     let (plan, state) = (rollout.plan.to_string(), rollout.state.as_str().to_owned());
     Rejection::RolloutState { plan, state, verb: verb.to_owned() }
 }
 
-/// What every step about one rollout has.
-pub(super) fn rollout_step(cluster: &Cluster, id: &PlanId, summary: String) -> Step {
-    let mut step = plan_step(cluster, id, summary);
-    let state = cluster.plans[id].rollout.as_ref().expect("called for a rollout").state;
+/// Builds the outcome of a command that changed a rollout.
+pub(super) fn rollout_outcome(cluster: &Cluster, id: &PlanId, audit: Vec<AuditEvent>) -> Outcome {
+    let mut outcome = plan_outcome(cluster, id, audit);
+    let state = cluster.plans[id].rollout.as_ref().expect("the plan has a rollout").state;
     let changed = Event::RolloutChanged { cluster: cluster.name.clone(), plan: id.clone(), state };
     if state.is_final() {
-        step.events.push(changed);
+        outcome.events.push(changed);
     } else {
-        step.events = vec![changed];
+        outcome.events = vec![changed];
     }
-    step
+    outcome
 }

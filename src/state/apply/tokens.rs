@@ -1,9 +1,9 @@
-//! Creating and revoking tokens. A secret never comes here, only its hash.
+//! Creating and revoking tokens. Only the hash of a secret is stored.
 
-use super::super::cluster::TOKENS_MAX;
-use super::super::{Receipt, State, Token};
-use super::Step;
+use super::Outcome;
 use crate::domain::{Instant, PrincipalName, Rejection, Role, TokenId};
+use crate::state::cluster::TOKENS_MAX;
+use crate::state::{AuditEvent, Receipt, State, Token};
 
 impl State {
     pub(super) fn create_token(
@@ -13,15 +13,15 @@ impl State {
         role: Role,
         secret_sha256: &str,
         expires_at: Option<Instant>,
-    ) -> Result<Step, Rejection> {
+    ) -> Result<Outcome, Rejection> {
         if self.tokens.contains_key(id) {
             return Err(Rejection::Exists { what: "token".to_owned(), id: id.to_string() });
         }
         if !Role::OF_TOKENS.contains(&role) {
-            return Err(Rejection::invalid("role", &format!("{role} is not a role of tokens")));
+            return Err(Rejection::invalid("role", &format!("{role} cannot be assigned to a token")));
         }
         if expires_at.is_some_and(|end| end <= self.now) {
-            return Err(Rejection::invalid("expires_at", &"is over already"));
+            return Err(Rejection::invalid("expires_at", &"must be in the future"));
         }
         self.insert_token(Token {
             id: id.clone(),
@@ -31,10 +31,10 @@ impl State {
             created_at: self.now,
             expires_at,
         })?;
-        Ok(step(id, format!("token created for {name}, role {role}")))
+        Ok(outcome(id, AuditEvent::TokenCreated { name: name.clone(), role }))
     }
 
-    /// Puts a token in whose role was looked at.
+    /// Stores a token. The caller must validate its role.
     pub(super) fn insert_token(&mut self, token: Token) -> Result<(), Rejection> {
         let secret_sha256 = &token.secret_sha256;
         if self.tokens.contains_key(&token.id) {
@@ -44,28 +44,30 @@ impl State {
             return Err(Rejection::invalid("secret_sha256", &"is not 64 lower-case hex digits"));
         }
         if self.tokens.len() >= TOKENS_MAX {
-            return Err(Rejection::LimitExceeded { what: "tokens".to_owned(), most: TOKENS_MAX as u64 });
+            return Err(Rejection::LimitExceeded { what: "tokens".to_owned(), limit: TOKENS_MAX as u64 });
         }
         self.tokens.insert(token.id.clone(), token);
         Ok(())
     }
 
-    pub(super) fn revoke_token(&mut self, id: &TokenId, may_be_last: bool) -> Result<Step, Rejection> {
+    pub(super) fn revoke_token(&mut self, id: &TokenId, may_be_last: bool) -> Result<Outcome, Rejection> {
         let token = self.tokens.get(id).cloned().ok_or_else(|| Rejection::not_found("token", id))?;
-        let opens = |token: &Token| token.role == Role::Admin && token.expires_at.is_none_or(|end| self.now < end);
-        let stays = |token: &Token| opens(token) && token.expires_at.is_none();
+        let is_valid_admin =
+            |token: &Token| token.role == Role::Admin && token.expires_at.is_none_or(|end| self.now < end);
+        let is_permanent_admin = |token: &Token| is_valid_admin(token) && token.expires_at.is_none();
         let others = |kind: &dyn Fn(&Token) -> bool| self.tokens.values().any(|other| other.id != *id && kind(other));
-        // One that expires takes nobody's place: when its time is over there would be none.
-        let is_last = (stays(&token) && !others(&stays)) || (opens(&token) && !others(&opens));
+        // An expiring token cannot replace a permanent one: administrators would be locked out when it expires.
+        let is_last = (is_permanent_admin(&token) && !others(&is_permanent_admin))
+            || (is_valid_admin(&token) && !others(&is_valid_admin));
         if !may_be_last && is_last {
             return Err(Rejection::LastAdminToken { token: id.to_string() });
         }
         self.tokens.remove(id);
-        Ok(step(id, format!("token of {}, role {}, revoked", token.name, token.role)))
+        Ok(outcome(id, AuditEvent::TokenRevoked { name: token.name, role: token.role }))
     }
 }
 
-fn step(id: &TokenId, summary: String) -> Step {
+fn outcome(id: &TokenId, event: AuditEvent) -> Outcome {
     let receipt = Receipt { token: Some(id.clone()), ..Receipt::default() };
-    Step { subject: Some(id.to_string()), summary, receipt, ..Step::default() }
+    Outcome { subject: Some(id.to_string()), audit: vec![event], receipt, ..Outcome::default() }
 }

@@ -1,4 +1,4 @@
-//! States that are broken on purpose, and whether it is found: by the whole check and by that of one step alike.
+//! Checks that the full and incremental invariant checks both detect corrupted states.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -7,19 +7,19 @@ use std::sync::{Arc, Once};
 use proptest::prelude::*;
 
 use super::super::fixture::{command, create, id, import, plan};
-use super::super::{Cluster, Op, Revised, State};
+use super::super::{Cluster, Op, State, Versioned};
 use super::*;
 use crate::domain::{
     ActionId, ClusterName, DriverKind, Epoch, Host, PlanId, RolloutState, SharedMap, Slot, SlotTable, Weight,
 };
 
 /// A cluster in the middle of a rollout: one action done, one in flight, one pending.
-fn midway() -> (State, Cluster) {
-    midway_with(DriverKind::Manual, &[])
+fn mid_rollout() -> (State, Cluster) {
+    mid_rollout_with(DriverKind::Manual, &[])
 }
 
-/// The same with more shards, which own nothing.
-fn midway_with(driver: DriverKind, others: &[String]) -> (State, Cluster) {
+/// Like [`mid_rollout`], with additional empty shards.
+fn mid_rollout_with(driver: DriverKind, others: &[String]) -> (State, Cluster) {
     let mut state = State::default();
     let name: ClusterName = id("main");
     let accept = |state: &mut State, op| {
@@ -51,85 +51,85 @@ fn record(cluster: &mut Cluster) -> &mut PlanRecord {
 }
 
 #[test]
-fn every_broken_invariant_of_a_cluster_is_found_and_named() {
+fn each_cluster_invariant_violation_is_reported() {
     type Breakage = (fn(&mut Cluster), &'static str);
     let broken: [Breakage; 18] = [
-        (|c| c.epoch = Epoch(0), "counts from 1"),
-        (|c| c.table = SlotTable::new(), "lists other shards"),
-        (|c| assert!(c.table.insert_shard(id("zz"))), "lists other shards"),
-        (|c| c.nodes.remove(&id::<NodeId>("node-a")), "is not there"),
+        (|c| c.epoch = Epoch(0), "has a zero epoch or revision"),
+        (|c| c.table = SlotTable::new(), "mismatched shard list"),
+        (|c| assert!(c.table.insert_shard(id("zz"))), "mismatched shard list"),
+        (|c| c.nodes.remove(&id::<NodeId>("node-a")), "does not exist"),
         (|c| edit_shard(c, 1, |shard| shard.replicas.push(id("node-a"))), "is in two shards"),
-        (|c| edit_shard(c, 0, |shard| shard.state = ShardState::Draining), "its nodes say otherwise"),
+        (|c| edit_shard(c, 0, |shard| shard.state = ShardState::Draining), "contradicts its nodes"),
         (|c| edit_shard(c, 0, |shard| (shard.min_slots, shard.max_slots) = (Some(2), Some(1))), "above"),
         (|c| edit_node(c, 1, |node| node.port = 7000), "share the address"),
         (|c| edit_node(c, 1, |node| node.port = 0), "malformed"),
-        (|c| c.active = None, "against `active`"),
-        (|c| c.plans_proposed = 0, "never counted"),
-        (|c| record(c).state = PlanState::Proposed, "against `active`"),
-        (|c| record(c).rollout = None, "against its rollout"),
-        (|c| c.moving.clear(), "not those of the actions in flight"),
+        (|c| c.active = None, "contradicts `active`"),
+        (|c| c.plans_proposed = 0, "invalid sequence number"),
+        (|c| record(c).state = PlanState::Proposed, "contradicts `active`"),
+        (|c| record(c).rollout = None, "contradicts its rollout"),
+        (|c| c.moving.clear(), "do not match the actions in flight"),
         (|c| c.moving.extend(c.moving.clone()), "overlap"),
         (|c| c.moving[0].serving = Serving::To, "not served by its owner"),
-        (|c| c.table.assign(id("0-0"), Some(&id("a"))).unwrap(), "not where its state says"),
-        (|c| c.table.assign(id("29"), None).unwrap(), "not where its state says"),
+        (|c| c.table.assign(id("0-0"), Some(&id("a"))).unwrap(), "have the wrong owner"),
+        (|c| c.table.assign(id("29"), None).unwrap(), "have the wrong owner"),
     ];
-    let (_, whole) = midway();
-    assert_cluster(&whole);
+    let (_, valid) = mid_rollout();
+    assert_cluster(&valid);
     for (number, (breakage, expected)) in broken.into_iter().enumerate() {
-        let mut cluster = whole.clone();
+        let mut cluster = valid.clone();
         breakage(&mut cluster);
         assert_panics(number, expected, || assert_cluster(&cluster));
-        assert_panics(number, expected, || step::assert_step(&whole, &cluster));
+        assert_panics(number, expected, || incremental::assert_changes(&valid, &cluster));
     }
 }
 
 #[test]
-fn a_cluster_under_another_name_or_ahead_of_its_generation_is_found() {
-    let (mut state, cluster) = midway();
+fn wrong_cluster_name_or_generation_is_reported() {
+    let (mut state, cluster) = mid_rollout();
     assert_bounds(&state);
     state.generation_high.0 -= 1;
     assert_panics(0, "ahead of the highest generation", || assert_bounds(&state));
     state.generation_high.0 += 1;
-    assert_eq!(state.fault(), None);
+    assert_eq!(state.invariant_violation(), None);
     state.clusters.insert(id("other"), Arc::new(cluster));
     assert_panics(1, "under the name other", || assert_bounds(&state));
-    assert!(state.fault().unwrap().contains("under the name other"));
+    assert!(state.invariant_violation().unwrap().contains("under the name other"));
 }
 
 fn assert_panics(number: usize, expected: &str, check: impl FnOnce()) {
-    let panic = catch_unwind(AssertUnwindSafe(check)).expect_err("nothing was found");
+    let panic = catch_unwind(AssertUnwindSafe(check)).expect_err("expected an invariant violation");
     let text = panic.downcast_ref::<String>().cloned().unwrap_or_default();
-    assert!(text.contains(expected), "{number}: {text:?} does not say {expected:?}");
+    assert!(text.contains(expected), "{number}: {text:?} does not contain {expected:?}");
 }
 
 fn edit_shard(cluster: &mut Cluster, number: usize, change: impl FnOnce(&mut Shard)) {
-    let mut shard = Revised::clone(cluster.shards.values().nth(number % cluster.shards.len()).unwrap());
+    let mut shard = Versioned::clone(cluster.shards.values().nth(number % cluster.shards.len()).unwrap());
     change(&mut shard.value);
     cluster.shards.insert(shard);
 }
 
 fn edit_node(cluster: &mut Cluster, number: usize, change: impl FnOnce(&mut Node)) {
-    let mut node = Revised::clone(cluster.nodes.values().nth(number % cluster.nodes.len()).unwrap());
+    let mut node = Versioned::clone(cluster.nodes.values().nth(number % cluster.nodes.len()).unwrap());
     change(&mut node.value);
     cluster.nodes.insert(node);
 }
 
-/// Does something to a cluster, from random numbers; some of it is harmless.
-#[expect(clippy::too_many_lines, reason = "a list of things to do")]
-fn tamper(c: &mut Cluster, [what, x, y]: [usize; 3]) {
+/// Applies a random mutation, which may or may not violate an invariant.
+#[expect(clippy::too_many_lines, reason = "one match arm per mutation")]
+fn tamper(c: &mut Cluster, [mutation, x, y]: [usize; 3]) {
     let shard_at = |c: &Cluster, number: usize| c.shards.keys().nth(number % c.shards.len()).unwrap().clone();
     let node_at = |c: &Cluster, number: usize| c.nodes.keys().nth(number % c.nodes.len()).unwrap().clone();
     if c.shards.len() < 2 || c.nodes.len() < 2 || !c.plans.contains_key(&id::<PlanId>("p-1")) {
         return;
     }
-    match what {
+    match mutation {
         0 => edit_shard(c, x, |shard| shard.weight = Weight::new(7).unwrap()),
         1 => {
             let node = node_at(c, y);
             edit_shard(c, x, |shard| shard.replicas.push(node));
         }
         2 => {
-            // A shard takes the only node of another one, which is gone: nothing is wrong with that.
+            // Remove a shard and move its only node to another shard, which can be valid.
             let (from, node) = (shard_at(c, x), c.shards[&shard_at(c, x)].value.primary.clone());
             c.shards.remove(&from);
             drop(c.table.remove_shard(&from));
@@ -187,9 +187,9 @@ fn tamper(c: &mut Cluster, [what, x, y]: [usize; 3]) {
             let (node, shard): (NodeId, ShardId) = (id("new"), id("new"));
             let host = Host::new("new").unwrap();
             let value = Node { id: node.clone(), host, port: 1, zone: None, state: NodeState::Active };
-            c.nodes.insert(Revised { revision: 1, value });
+            c.nodes.insert(Versioned { revision: 1, value });
             if !x.is_multiple_of(3) {
-                c.shards.insert(Revised { revision: 1, value: Shard::new(shard.clone(), node, Weight::ONE) });
+                c.shards.insert(Versioned { revision: 1, value: Shard::new(shard.clone(), node, Weight::ONE) });
                 c.table.insert_shard(shard);
             }
         }
@@ -205,14 +205,14 @@ fn tamper(c: &mut Cluster, [what, x, y]: [usize; 3]) {
     }
 }
 
-/// Clusters whose every invariant holds: in the middle of a rollout with either driver, and without one.
-fn whole_clusters() -> Vec<Cluster> {
+/// Returns valid clusters with running, rolling-back and finished rollouts.
+fn valid_clusters() -> Vec<Cluster> {
     let others: Vec<String> = (0..80).map(|number| format!("s-{number}")).collect();
     let mut found = Vec::new();
     for (driver, others) in
         [(DriverKind::Manual, &others[..]), (DriverKind::Flip, &others[..]), (DriverKind::Flip, &[])]
     {
-        let (mut state, cluster) = midway_with(driver, others);
+        let (mut state, cluster) = mid_rollout_with(driver, others);
         found.push(cluster);
         let steer =
             |verb| Op::Steer { cluster: id("main"), plan: id("p-1"), verb, acks: ["stale-cache".to_owned()].into() };
@@ -233,8 +233,8 @@ thread_local! {
     static QUIET: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether a check finds a fault; says nothing of it.
-fn finds(check: impl FnOnce()) -> bool {
+/// Whether `check` panics. Suppresses the panic message.
+fn panics(check: impl FnOnce()) -> bool {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
         let before = std::panic::take_hook();
@@ -253,23 +253,22 @@ fn finds(check: impl FnOnce()) -> bool {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, ..ProptestConfig::default() })]
 
-    /// Of whatever is done to a cluster that was whole, the check of the step says what the whole check says.
     #[test]
-    fn a_step_is_judged_as_the_whole_is(
+    fn incremental_check_agrees_with_full_check(
         which in any::<prop::sample::Index>(),
         steps in prop::collection::vec([0..26_usize, 0..128_usize, 0..128_usize], 1..4),
     ) {
         thread_local! {
-            static WHOLE: Vec<Cluster> = whole_clusters();
+            static VALID: Vec<Cluster> = valid_clusters();
         }
-        let before = WHOLE.with(|whole| which.get(whole).clone());
+        let before = VALID.with(|valid| which.get(valid).clone());
         let mut after = before.clone();
         for step in steps { tamper(&mut after, step); }
-        // Two nodes at one address, one of which goes elsewhere: the rules never let an index come to that.
+        // Rebuild the indexes. Temporary duplicates corrupt them, and real commands never create duplicates.
         after.nodes = SharedMap::from(after.nodes).into();
         after.shards = SharedMap::from(after.shards).into();
-        let whole = finds(|| assert_cluster(&after));
-        let step = finds(|| step::assert_step(&before, &after));
-        prop_assert_eq!(step, whole, "whether the step's check, and the whole one, finds a fault");
+        let full = panics(|| assert_cluster(&after));
+        let incremental = panics(|| incremental::assert_changes(&before, &after));
+        prop_assert_eq!(incremental, full);
     }
 }

@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::domain::{
-    Cost, Costs, CurvePoint, Figures, HotSlot, Invalid, LoadFigures, LoadMetric, Objective, ShardId, ShardLoad, Slot,
-    Tolerance,
+    Cost, Costs, CurvePoint, HotSlot, Invalid, LoadMetric, LoadReport, Objective, PlanMetrics, ShardId, ShardLoad,
+    Slot, Tolerance,
 };
 use crate::wire::schema;
 
@@ -121,8 +121,8 @@ impl From<CurvePoint> for CurvePointView {
     }
 }
 
-impl From<&LoadFigures> for LoadView {
-    fn from(load: &LoadFigures) -> Self {
+impl From<&LoadReport> for LoadView {
+    fn from(load: &LoadReport) -> Self {
         let hot = |hot: &HotSlot| HotSlotView { slot: hot.slot, load: hot.load, shard: hot.shard.clone() };
         let shard = |load: &ShardLoad| ShardLoadView {
             shard: load.shard.clone(),
@@ -148,7 +148,7 @@ impl From<&LoadFigures> for LoadView {
     }
 }
 
-impl From<&LoadView> for LoadFigures {
+impl From<&LoadView> for LoadReport {
     fn from(load: &LoadView) -> Self {
         let hot = |hot: &HotSlotView| HotSlot { slot: hot.slot, load: hot.load, shard: hot.shard.clone() };
         let shard = |load: &ShardLoadView| ShardLoad {
@@ -180,16 +180,16 @@ pub(super) fn figures(
     costs: Option<CostsView>,
     curve: &[CurvePointView],
     load: Option<&LoadView>,
-) -> Result<Figures, Invalid> {
+) -> Result<PlanMetrics, Invalid> {
     if let Some(load) = load
         && !load.shards.is_sorted_by(|a, b| a.shard < b.shard)
     {
         return Err(Invalid::new("load.shards", "a shard is listed twice or out of order"));
     }
     let point = |point: &CurvePointView| CurvePoint { tolerance: Tolerance(point.tolerance_ppm), moves: point.moves };
-    Ok(Figures {
+    Ok(PlanMetrics {
         costs: costs.map(Costs::from),
         curve: curve.iter().map(point).collect(),
-        load: load.map(LoadFigures::from),
+        load: load.map(LoadReport::from),
     })
 }

@@ -249,7 +249,8 @@ fn action(number: u32, view: &ActionView, seen: &mut SlotSet) -> Result<Action, 
     if kind.target().is_some() && kind.ranges().is_empty() {
         return Err(Invalid::new("actions", format!("{id} moves no slot")));
     }
-    claim("actions", kind.ranges(), seen).map_err(|fault| Invalid::new("actions", format!("{id}: {}", fault.why)))?;
+    claim("actions", kind.ranges(), seen)
+        .map_err(|fault| Invalid::new("actions", format!("{id}: {}", fault.reason)))?;
     Ok(Action { id, kind })
 }
 

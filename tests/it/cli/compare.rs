@@ -136,7 +136,7 @@ fn what_cannot_be_is_refused_by_name() {
         (&["--nodes", "a,b", "--weight", "x=2"], "weights: x is not one of the nodes"),
         (&["--nodes", "a,b", "--weight", "a"], "--weight \"a\" is not NAME=W"),
         (&["--nodes", "a=x", "--to", "2"], "the weight is not a number in 0..=10000"),
-        (&["--nodes", "3", "--to", "4", "--family", "crc"], "family: \"crc\" is unknown; there are modulo, ring"),
+        (&["--nodes", "3", "--to", "4", "--family", "crc"], "family: \"crc\" is unknown; expected one of modulo, ring"),
         (&["--nodes", "3", "--to", "4", "--sample", "0"], "--sample 0 is not in 1..="),
         (&["--nodes", "3", "--to", "4", "--keys", "/dev/null"], "/dev/null: keys: there is none"),
         (&["--nodes", "3", "--to", "4", "--keys", "/dev/zero"], "/dev/zero: key 1 is longer than 65536 bytes"),

@@ -4,7 +4,7 @@
 use serde_json::json;
 use slotkeeper::domain::{Instant, Principal, PrincipalName, Role};
 use slotkeeper::raft::{Act, Backup};
-use slotkeeper::state::{AuditHead, AuditRecord, COMMAND_VERSION, Command, Noted, Op, State};
+use slotkeeper::state::{AuditHead, AuditOnlyOp, AuditRecord, COMMAND_VERSION, Command, Op, State};
 
 use super::*;
 use crate::harness::Group;
@@ -66,7 +66,7 @@ async fn a_token_that_expires_takes_no_admins_place_and_a_loopback_start_lets_on
     assert!(created.status.success());
     let refused = member.cli(&["token", "revoke", "first", "--yes"]);
     let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(refused.status.code() == Some(3) && said.contains("does not expire"), "{said}");
+    assert!(refused.status.code() == Some(3) && said.contains("without an expiry"), "{said}");
     assert_eq!(member.get("/v1/tokens").await.status, 200);
 
     // The secret is lost: whoever has the machine gets in over loopback and makes another.
@@ -92,7 +92,7 @@ async fn aged_backup(path: &std::path::Path) -> Vec<AuditRecord> {
     let mut records = Vec::new();
     let by = Principal { name: PrincipalName::new("root").unwrap(), role: Role::Admin, token: None };
     for number in 0..20 {
-        let op = Op::Note { what: Noted::Transfer { member: number } };
+        let op = Op::Note { what: AuditOnlyOp::Transfer { member: number } };
         let at = Instant(1_700_000_000_000 + number);
         let command = Command { version: COMMAND_VERSION, at, by: by.clone(), reason: None, idempotency: None, op };
         records.extend(state.apply(&command).audit);

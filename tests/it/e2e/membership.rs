@@ -327,7 +327,7 @@ async fn term_of(member: &Member) -> u64 {
     member.get("/v1/status").await.expect(200)["term"].as_u64().unwrap()
 }
 
-/// `begun 3 actions (48 slots): …` is 3.
+/// `started 3 actions (48 slots): …` is 3.
 fn numbered(summary: &str) -> usize {
     summary.split(' ').nth(1).and_then(|count| count.parse().ok()).unwrap_or_else(|| panic!("{summary}"))
 }

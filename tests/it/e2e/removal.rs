@@ -72,7 +72,7 @@ async fn a_removal_by_force_that_leaves_no_majority_says_so_and_is_done_when_the
     let removals: Vec<_> = audit.iter().filter(|record| record["action"] == "member.remove").collect();
     assert_eq!(removals.len(), 1, "{removals:?}");
     assert_eq!(removals[0]["reason"], "in doubt");
-    assert!(removals[0]["summary"].as_str().unwrap().contains("whether or not enough of the others answer"));
+    assert!(removals[0]["summary"].as_str().unwrap().contains("marked for removal (forced)"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

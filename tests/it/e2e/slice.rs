@@ -124,7 +124,7 @@ async fn an_outside_mover_carries_a_plan_out_by_hand() {
     member.token.clone_from(&movers[1]);
     for verb in ["begin", "done"] {
         let refused = member.post(&format!("{claimed}/{verb}"), json!({})).await.expect(409);
-        assert!(refused["detail"].as_str().unwrap().contains("mover-1 has begun it"), "{refused}");
+        assert!(refused["detail"].as_str().unwrap().contains("already started by mover-1"), "{refused}");
     }
     member.token.clone_from(&movers[0]);
     member.post(&format!("{claimed}/done"), json!({})).await.expect(200);

@@ -26,7 +26,7 @@ async fn any_node_leads_to_the_whole_cluster() {
     std::fs::write(&file, zones).unwrap();
     let said = stage.member.cli_ok(&["cluster", "import", "--seed", &seed, "--zones", file.to_str().unwrap()]);
     assert!(said.contains("6 nodes in 3 shards, 0 slots without an owner"), "{said}");
-    assert!(said.contains("zones are told of what is no node: 10.9.9.9"), "{said}");
+    assert!(said.contains("zones specified for unknown nodes: 10.9.9.9"), "{said}");
     assert!(said.contains("the driver is redis now, and was flip"), "{said}");
     assert!(said.contains("3 masters run redis 7."), "{said}");
     let topology = stage.topology().await;

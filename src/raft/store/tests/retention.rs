@@ -2,7 +2,7 @@
 
 use super::super::snapshots::AUDIT_RETAINED;
 use super::*;
-use crate::state::{AuditHead, Noted};
+use crate::state::{AuditHead, AuditOnlyOp};
 
 /// Records beyond the bound: more than one snapshot's worth.
 const SURPLUS: u64 = 700;
@@ -11,7 +11,7 @@ const SURPLUS: u64 = 700;
 fn note(index: u64) -> Entry {
     let by = Principal::system("test");
     let by = Principal { role: crate::domain::Role::Admin, ..by };
-    let op = Op::Note { what: Noted::Backup };
+    let op = Op::Note { what: AuditOnlyOp::Backup };
     let command = Command { version: COMMAND_VERSION, at: Instant(index), by, reason: None, idempotency: None, op };
     Entry { log_id: log_id(index), payload: EntryPayload::Normal(Request(Arc::new(command))) }
 }

@@ -1,24 +1,24 @@
-//! What a command changed, looked at alone: when everything held before, everything holds after. The same rules as in
-//! `invariants`, which says of the same states that they are broken; a test compares the two.
+//! Incremental invariant checks, which examine only what a command changed. A property test verifies that they agree
+//! with the full check.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{
     assert_action, assert_actions, assert_counts, assert_moving, assert_moving_count, assert_node, assert_plan_counts,
-    assert_plans, assert_record, assert_served, assert_shard, assert_table, listed,
+    assert_plans, assert_record, assert_served, assert_shard, assert_table, moving_range_count,
 };
 use crate::domain::{Action, ActionId, ActionState, Node, NodeId, Rollout, Shard, Slot, SlotSet, UNASSIGNED};
-use crate::state::{Cluster, PlanRecord, Revised};
+use crate::state::{Cluster, PlanRecord, Versioned};
 
-/// Everything that must hold of a cluster, when it held before.
-pub(in super::super) fn assert_step(before: &Cluster, after: &Cluster) {
+/// Checks the invariants of `after`, assuming that they hold for `before`.
+pub(in super::super) fn assert_changes(before: &Cluster, after: &Cluster) {
     assert_counts(after);
-    assert_table_step(before, after);
-    assert_shards_step(before, after);
-    assert_plans_step(before, after);
-    if let Some(running) = running_on(before, after) {
-        running.assert_step(before, after);
+    assert_table_changes(before, after);
+    assert_shard_changes(before, after);
+    assert_plan_changes(before, after);
+    if let Some(diff) = rollout_diff(before, after) {
+        diff.assert_changes(before, after);
     } else {
         assert_moving(after);
         if let Some(record) = after.active_plan() {
@@ -27,7 +27,7 @@ pub(in super::super) fn assert_step(before: &Cluster, after: &Cluster) {
     }
 }
 
-fn assert_table_step(before: &Cluster, after: &Cluster) {
+fn assert_table_changes(before: &Cluster, after: &Cluster) {
     let mut shards = before.shards.differences(&after.shards, Arc::ptr_eq);
     let same_shards = after.table.has_shards_of(&before.table)
         && after.table.owners().len() == before.table.owners().len()
@@ -43,28 +43,28 @@ fn assert_table_step(before: &Cluster, after: &Cluster) {
     }
 }
 
-/// Nodes and shards. Every node was in one shard: a node that is new in a shard without being new, and did not leave
-/// another one, is in two; one that left a shard must be gone, or in another.
-fn assert_shards_step(before: &Cluster, after: &Cluster) {
+/// Checks that every node is still in exactly one shard. A node that joins a shard must be new or have left another. A
+/// node that leaves a shard must be removed or have joined another.
+fn assert_shard_changes(before: &Cluster, after: &Cluster) {
     let name = &after.name;
     let shards: Vec<_> = before.shards.differences(&after.shards, Arc::ptr_eq).collect();
     let nodes: Vec<_> = before.nodes.differences(&after.nodes, Arc::ptr_eq).collect();
-    let members = |shard: &Arc<Revised<Shard>>| shard.value.nodes().cloned().collect::<Vec<_>>();
-    let left: BTreeSet<NodeId> = shards.iter().filter_map(|(_, old, _)| *old).flat_map(members).collect();
+    let members = |shard: &Arc<Versioned<Shard>>| shard.value.nodes().cloned().collect::<Vec<_>>();
+    let previous_members: BTreeSet<NodeId> = shards.iter().filter_map(|(_, old, _)| *old).flat_map(members).collect();
     let mut placed = BTreeSet::new();
     for (id, shard) in shards.iter().filter_map(|(id, _, new)| Some((id, (*new)?))) {
         for node in shard.value.nodes() {
-            let stays_elsewhere = !left.contains(node) && before.nodes.contains_key(node);
+            let stays_elsewhere = !previous_members.contains(node) && before.nodes.contains_key(node);
             assert!(placed.insert(node) && !stays_elsewhere, "node {node} of {name} is in two shards");
         }
         assert_shard(after, id, &shard.value);
     }
-    for node in left.iter().filter(|node| !placed.contains(node)) {
+    for node in previous_members.iter().filter(|node| !placed.contains(node)) {
         assert!(!after.nodes.contains_key(node), "node {node} of {name} is in no shard");
     }
     for (id, old, new) in &nodes {
         match new {
-            None => assert!(left.contains(*id), "node {id} of a shard of {name} is not there"),
+            None => assert!(previous_members.contains(*id), "node {id} of a shard of {name} does not exist"),
             Some(node) => {
                 assert_node(after, id, &node.value);
                 assert!(old.is_some() || placed.contains(*id), "node {id} of {name} is in no shard");
@@ -76,15 +76,15 @@ fn assert_shards_step(before: &Cluster, after: &Cluster) {
             }
         }
     }
-    assert_addresses_step(
+    assert_address_changes(
         before,
         after,
         &nodes.iter().filter_map(|(id, _, new)| Some((*id, &new.as_ref()?.value))).collect::<Vec<_>>(),
     );
 }
 
-/// An address was nobody's, or that of a node that has another one now.
-fn assert_addresses_step(before: &Cluster, after: &Cluster, changed: &[(&NodeId, &Node)]) {
+/// Checks that each new address was unused or has been vacated.
+fn assert_address_changes(before: &Cluster, after: &Cluster, changed: &[(&NodeId, &Node)]) {
     let mut taken = BTreeSet::new();
     for (id, node) in changed {
         let shared = || format!("two nodes of {} share the address {node}", after.name);
@@ -96,7 +96,7 @@ fn assert_addresses_step(before: &Cluster, after: &Cluster, changed: &[(&NodeId,
     }
 }
 
-fn assert_plans_step(before: &Cluster, after: &Cluster) {
+fn assert_plan_changes(before: &Cluster, after: &Cluster) {
     if after.plans_proposed < before.plans_proposed {
         return assert_plans(after);
     }
@@ -117,32 +117,33 @@ fn assert_plans_step(before: &Cluster, after: &Cluster) {
 }
 
 /// One rollout before and after.
-struct Running<'a> {
+struct RolloutDiff<'a> {
     record: &'a PlanRecord,
     before: &'a Rollout,
     after: &'a Rollout,
 }
 
-/// The rollout that was under way before and still is; none when something else changed that all of it depends on.
-fn running_on<'a>(before: &'a Cluster, after: &'a Cluster) -> Option<Running<'a>> {
+/// Returns the active rollout in both states, or `None` if the plan, driver or shard set changed and a full check is
+/// needed.
+fn rollout_diff<'a>(before: &'a Cluster, after: &'a Cluster) -> Option<RolloutDiff<'a>> {
     let (old, new) = (before.active_plan()?, after.active_plan()?);
     let same = Arc::ptr_eq(&old.plan, &new.plan)
         && before.active == after.active
         && before.driver == after.driver
         && after.table.has_shards_of(&before.table);
     let (before, after) = (old.rollout.as_ref()?, new.rollout.as_ref()?);
-    same.then_some(Running { record: new, before, after })
+    same.then_some(RolloutDiff { record: new, before, after })
 }
 
-impl Running<'_> {
-    fn assert_step(&self, before: &Cluster, after: &Cluster) {
+impl RolloutDiff<'_> {
+    fn assert_changes(&self, before: &Cluster, after: &Cluster) {
         let (mut touched, mut expected) = (SlotSet::new(), before.moving.len());
         for action in self.changed() {
             assert_action(after, self.after, action);
             action.kind.ranges().iter().for_each(|range| touched.insert_range(*range));
             let in_flight = |rollout: &Rollout| rollout.state_of(action.id).is_some_and(ActionState::is_in_flight);
-            expected += if in_flight(self.after) { listed(action) } else { 0 };
-            expected = expected.saturating_sub(if in_flight(self.before) { listed(action) } else { 0 });
+            expected += if in_flight(self.after) { moving_range_count(action) } else { 0 };
+            expected = expected.saturating_sub(if in_flight(self.before) { moving_range_count(action) } else { 0 });
         }
         let moved: Vec<Slot> = after.table.differing_slots(&before.table).collect();
         if !moved.iter().all(|slot| touched.contains(*slot)) {
@@ -159,7 +160,7 @@ impl Running<'_> {
         assert_moving_count(after, expected);
     }
 
-    /// The actions that came to another state.
+    /// Returns the actions whose state changed.
     fn changed(&self) -> impl Iterator<Item = &Action> {
         let changed = self.before.actions.differences(&self.after.actions, |a, b| a.state == b.state);
         changed.filter_map(|(id, ..): (&ActionId, _, _)| self.record.plan.body.action(*id))

@@ -1,5 +1,5 @@
-//! Commands of the state machine in one line each, for scripts and for random runs. Plans are made here, not by the
-//! planner: what apply accepts must not depend on who wrote a plan.
+//! Parses one-line state machine commands for scripts and property tests. Plans are built without the planner, because
+//! the state machine must validate plans from any source.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -7,15 +7,15 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use slotkeeper::domain::{
-    Action, ActionId, ActionKind, Base, Cause, CauseCode, Certificate, Check, CheckLevel, DriverKind, Figures, Goal,
-    Host, Instant, Intent, Limits, Node, NodeState, Plan, PlanBody, Policy, Principal, PrincipalName, Quota, Role,
-    Shard, ShardBounds, ShardChange, ShardId, SlotTable, Summary, Tolerance, Weight,
+    Action, ActionId, ActionKind, Base, Cause, CauseCode, Certificate, Check, CheckLevel, DriverKind, Goal, Host,
+    Instant, Intent, Limits, Node, NodeState, Plan, PlanBody, PlanMetrics, Policy, Principal, PrincipalName, Quota,
+    Role, Shard, ShardBounds, ShardChange, ShardId, SlotTable, Summary, Tolerance, Weight,
 };
 use slotkeeper::state::{
     COMMAND_VERSION, Change, Cluster, Command, Failover, Idempotency, Op, Place, State, SteerVerb,
 };
 
-/// Words of a line: bare ones, and `key=value` ones.
+/// A line split into positional words and `key=value` pairs.
 pub struct Words<'a> {
     pub line: &'a str,
     bare: Vec<&'a str>,
@@ -42,7 +42,7 @@ impl<'a> Words<'a> {
     }
 
     /// `key=none` clears, `key=5` sets.
-    #[expect(clippy::option_option, reason = "the shape of the fields it is for")]
+    #[expect(clippy::option_option, reason = "matches the command fields")]
     fn clearable<T: FromStr<Err: Debug>>(&self, key: &str) -> Option<Option<T>> {
         self.get::<String>(key).map(|value| (value != "none").then(|| id(&value)))
     }
@@ -64,7 +64,7 @@ pub fn principal(name: &str, role: Role) -> Principal {
     Principal { name: PrincipalName::new(name).unwrap(), role, token: None }
 }
 
-/// The command of a line at a time. `by=NAME:ROLE[:TOKEN]`, `reason=A_B`, `key=K`, `version=N` go with any.
+/// Parses a command. Every command accepts `by=NAME:ROLE[:TOKEN]`, `reason=A_B`, `key=K` and `version=N`.
 pub fn command(state: &State, line: &str, at: Instant) -> Command {
     let words = Words::of(line);
     let system = matches!(words.word(0), "block" | "complete" | "observe" | "expire");
@@ -128,7 +128,7 @@ fn op(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
         "abort" => steer(SteerVerb::Abort),
         "rollback" => steer(SteerVerb::RollBack),
         "throttle" => {
-            let slots_per_second = words.clearable("pace").expect("pace=N or pace=none");
+            let slots_per_second = words.clearable("rate").expect("rate=N or rate=none");
             Op::Throttle { cluster: name(), plan: plan(), slots_per_second }
         }
         "begin" => Op::Begin { cluster: name(), plan: plan(), actions: words.actions(3) },
@@ -159,7 +159,7 @@ fn op(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
             expires_at: words.get("expires").map(|seconds: u64| Instant(seconds * 1000)),
         },
         "revoke" => Op::RevokeToken { id: id(words.word(1)), may_be_last: !words.has("keep") },
-        other => panic!("{other:?} is no command of a script"),
+        other => panic!("unknown command {other:?}"),
     }
 }
 
@@ -168,7 +168,7 @@ fn driver_kind(name: &str) -> DriverKind {
         "flip" => DriverKind::Flip,
         "manual" => DriverKind::Manual,
         "redis" => DriverKind::Redis,
-        other => panic!("{other:?} is no driver"),
+        other => panic!("unknown driver {other:?}"),
     }
 }
 
@@ -187,7 +187,7 @@ fn limits(words: &Words<'_>, base: &Limits) -> Limits {
         moves_per_source: words.get("per_source").unwrap_or(base.moves_per_source),
         moves_per_target: words.get("per_target").unwrap_or(base.moves_per_target),
         slots_per_move: words.get("per_move").unwrap_or(base.slots_per_move),
-        slots_per_second: words.clearable("pace").unwrap_or(base.slots_per_second),
+        slots_per_second: words.clearable("rate").unwrap_or(base.slots_per_second),
         bytes_per_second: words.clearable("bytes").unwrap_or(base.bytes_per_second),
         overlap_ms: words.get("overlap").unwrap_or(base.overlap_ms),
         windows: words.get::<String>("windows").map_or_else(
@@ -206,17 +206,17 @@ fn change(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
         _ => rest.split_once("=>").map_or((rest, None), |(specs, plan)| (specs, Some(plan))),
     };
     let specs = specs.split(';').map(str::trim).filter(|spec| !spec.is_empty());
-    let changes: Vec<_> = specs.map(|spec| one_change(&Words::of(spec))).collect();
+    let changes: Vec<_> = specs.map(|spec| parse_change(&Words::of(spec))).collect();
     let plan = plan.and_then(|line| {
         let before = state.clusters.get(&cluster)?;
-        // A plan for changes that are refused is made for what there is: the answer is the refusal.
+        // If the changes are invalid, the command is rejected regardless of the plan's base.
         let after = before.with_changes(&changes).unwrap_or_else(|_| Cluster::clone(before));
-        Some(Arc::new(plan_of(&after, &Words::of(line), by, at)))
+        Some(Arc::new(parse_plan(&after, &Words::of(line), by, at)))
     });
     Op::Change { cluster, changes, plan }
 }
 
-fn one_change(words: &Words<'_>) -> Change {
+fn parse_change(words: &Words<'_>) -> Change {
     let node = || id(words.word(1));
     let shard = || id(words.word(1));
     match words.word(0) {
@@ -251,11 +251,11 @@ fn one_change(words: &Words<'_>) -> Change {
         },
         "drain-shard" => Change::DrainShard { shard: shard() },
         "undrain-shard" => Change::UndrainShard { shard: shard() },
-        other => panic!("{other:?} is no change"),
+        other => panic!("unknown change {other:?}"),
     }
 }
 
-/// `a=0-99,200`, with replicas `a=0-99+r1+r2`; the primary of `a` is `node-a`; `replaces=1001.2`.
+/// Parses shards such as `a=0-99,200` or, with replicas, `a=0-99+r1+r2`. The primary of shard `a` is `node-a`.
 fn import(words: &Words<'_>) -> Change {
     let mut table = SlotTable::new();
     let (mut nodes, mut shards) = (Vec::new(), Vec::new());
@@ -278,15 +278,15 @@ fn import(words: &Words<'_>) -> Change {
     Change::Import { nodes, shards, table, replaces: words.get("replaces") }
 }
 
-/// A node; its host is its own name unless another is given.
+/// Builds an active node. The host defaults to its name.
 pub fn node_at(name: &str, host: Option<String>, port: Option<u16>) -> Node {
     let host = Host::new(&host.unwrap_or_else(|| name.to_owned())).unwrap();
     Node { id: id(name), host, port: port.unwrap_or(6379), zone: None, state: NodeState::Active }
 }
 
-/// `P FROM>TO:RANGES… [lost>…] [-]>TO:… promote:SHARD:FROM:TO replica:NODE:SHARD repair:SLOT:SHARD`, with
-/// `warn=NAME,…`, `ack_needed=NAME`, `failing=NAME`, `supersedes=P`, `reverts=P`, `added=S`, `drained=S`.
-fn plan_of(cluster: &Cluster, words: &Words<'_>, by: &Principal, at: Instant) -> Plan {
+/// Parses `PLAN ACTION…`. An action is `FROM>TO:RANGES`, `!LOST>TO:RANGES`, `>TO:RANGES`, `promote:SHARD:FROM:TO`,
+/// `replica:NODE:SHARD` or `repair:SLOT:SHARD`.
+fn parse_plan(cluster: &Cluster, words: &Words<'_>, by: &Principal, at: Instant) -> Plan {
     let kinds = words.bare[1..].iter().map(|word| action(cluster, word)).collect();
     let mut plan = plan(cluster, words.word(0), kinds, by, at);
     plan.supersedes = words.get("supersedes");
@@ -310,13 +310,13 @@ fn plan_of(cluster: &Cluster, words: &Words<'_>, by: &Principal, at: Instant) ->
 }
 
 fn action(cluster: &Cluster, word: &str) -> ActionKind {
-    if let Some((ends, ranges)) = word.split_once('>').and_then(|(from, rest)| Some((from, rest.split_once(':')?))) {
+    if let Some((source, ranges)) = word.split_once('>').and_then(|(from, rest)| Some((from, rest.split_once(':')?))) {
         let (to, ranges) = (id(ranges.0), ranges.1.split(',').map(id).collect());
         let lost = |from: &ShardId| {
             let primary = cluster.shards.get(from).map(|shard| &shard.value.primary);
             primary.is_some_and(|primary| cluster.nodes[primary].value.state == NodeState::Lost)
         };
-        return match ends {
+        return match source {
             "" => ActionKind::AssignSlots { from: None, to, ranges },
             from if from.starts_with('!') || lost(&id(from)) => {
                 ActionKind::AssignSlots { from: Some(id(from.trim_start_matches('!'))), to, ranges }
@@ -331,11 +331,11 @@ fn action(cluster: &Cluster, word: &str) -> ActionKind {
         ["repair", slot, owner] => {
             ActionKind::RepairSlot { slot: slotkeeper::domain::Slot::new(id(slot)).unwrap(), owner: id(owner) }
         }
-        _ => panic!("{word:?} is no action"),
+        _ => panic!("unknown action {word:?}"),
     }
 }
 
-/// A plan that stands on the cluster as it is, one wave per action.
+/// Builds a plan for the current cluster state, with one wave per action.
 pub fn plan(cluster: &Cluster, name: &str, kinds: Vec<ActionKind>, by: &Principal, at: Instant) -> Plan {
     let actions: Vec<_> = (1..).zip(kinds).map(|(number, kind)| Action { id: ActionId(number), kind }).collect();
     let shards = cluster.shards.values().map(|shard| ShardChange {
@@ -353,7 +353,7 @@ pub fn plan(cluster: &Cluster, name: &str, kinds: Vec<ActionKind>, by: &Principa
         shards: shards.collect(),
         waves: actions.iter().map(|action| vec![action.id]).collect(),
         actions,
-        figures: Figures::default(),
+        figures: PlanMetrics::default(),
         empty_because: None,
         placement: None,
     };

@@ -1,8 +1,8 @@
-//! Conversations with the state machine: `tests/scripts/*.txt` hold commands and what came of them. A line `> …` is a
-//! command (see `scene`), the lines under it are the answer, the events and the audit; `> show CLUSTER` prints the
-//! state. `SLOTKEEPER_BLESS=1` (`make bless`) rewrites the answers.
+//! Golden tests of the state machine.
 //!
-//! Every conversation is also replayed from its start: the hash of the state must come out the same.
+//! In `tests/scripts/*.txt`, a line that starts with `> ` is a command (see `script_parser`). The lines below it are
+//! the expected response, events and audit record. `> show CLUSTER` prints the state. `make bless` updates the expected
+//! output.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -10,25 +10,25 @@ use std::path::{Path, PathBuf};
 use slotkeeper::domain::{ActionState, ClusterName, Instant, NodeState, PlanId, Rollout, ShardState};
 use slotkeeper::state::{Applied, AuditHead, Cluster, Command, Event, PlanRecord, State};
 
-use crate::scene::{Words, command, id};
+use super::script_parser::{Words, command, id};
 
-/// Conversations start at this second; every command is one second later than the one before.
+/// The initial clock value. Each command advances the clock by one second.
 const START_SECONDS: u64 = 1000;
 
 #[derive(Default)]
-struct Stage {
+struct ScriptRunner {
     state: State,
     seconds: u64,
     chain: AuditHead,
     log: Vec<Command>,
 }
 
-impl Stage {
+impl ScriptRunner {
     fn new() -> Self {
         Self { seconds: START_SECONDS, ..Self::default() }
     }
 
-    fn answer(&mut self, line: &str) -> String {
+    fn execute(&mut self, line: &str) -> String {
         let words = Words::of(line);
         match words.word(0) {
             "show" => show(&self.state.clusters[&id::<ClusterName>(words.word(1))]),
@@ -52,12 +52,14 @@ impl Stage {
             assert_eq!(State { now: self.state.now, ..before }, self.state, "a rejection changed something: {line}");
         }
         self.chain = self.chain.verify(&applied.audit).unwrap();
+        let json = serde_json::to_string(&applied).unwrap();
+        assert_eq!(serde_json::from_str::<Applied>(&json).unwrap(), applied, "{line}");
         self.log.push(command);
         describe(&applied)
     }
 
-    /// The same log on another member, and the state by way of a snapshot.
-    fn replay(&self) {
+    /// Asserts that replaying the log and reloading a snapshot both reproduce the state.
+    fn assert_replay_matches(&self) {
         let mut other = State::default();
         for command in &self.log {
             other.apply(command);
@@ -101,12 +103,12 @@ fn describe(applied: &Applied) -> String {
     }
     if let Some(record) = &applied.audit {
         let subject = record.subject.as_ref().map_or_else(String::new, |subject| format!(" {subject}"));
-        writeln!(text, "  #{} {}{subject}: {}", record.seq, record.action, record.summary).unwrap();
+        writeln!(text, "  #{} {}{subject}: {}", record.seq, record.action, record.summary()).unwrap();
     }
     without_digests(&text)
 }
 
-/// Digests are tested elsewhere; here they would hide what changed.
+/// Masks digests, which are tested elsewhere and would clutter diffs.
 fn without_digests(text: &str) -> String {
     let mut shown = String::new();
     let mut rest = text;
@@ -170,7 +172,7 @@ fn show_plan(text: &mut String, cluster: &Cluster, id: &PlanId, record: &PlanRec
     }
     text.push('\n');
     if !record.state.is_final() && record.rollout.is_none() {
-        for change in cluster.stale_because(&record.plan) {
+        for change in cluster.stale_reasons(&record.plan) {
             writeln!(text, "    stale: {change}").unwrap();
         }
     }
@@ -201,27 +203,27 @@ fn progress(rollout: &Rollout) -> String {
     text
 }
 
-/// Plays one script and gives it back with the answers as they are now.
-fn play(script: &str) -> String {
-    let mut stage = Stage::new();
-    let mut played = String::new();
+/// Runs a script and returns it with the actual output.
+fn run_script(script: &str) -> String {
+    let mut runner = ScriptRunner::new();
+    let mut actual = String::new();
     for line in script.lines() {
-        if let Some(asked) = line.strip_prefix("> ") {
-            writeln!(played, "{line}\n{}", stage.answer(asked).trim_end()).unwrap();
-            // An empty answer leaves no line behind.
-            if played.ends_with("\n\n") {
-                played.pop();
+        if let Some(input) = line.strip_prefix("> ") {
+            writeln!(actual, "{line}\n{}", runner.execute(input).trim_end()).unwrap();
+            // Commands without output add no blank line.
+            if actual.ends_with("\n\n") {
+                actual.pop();
             }
         } else if line.is_empty() || line.starts_with("# ") {
-            writeln!(played, "{line}").unwrap();
+            writeln!(actual, "{line}").unwrap();
         }
     }
-    stage.replay();
-    played
+    runner.assert_replay_matches();
+    actual
 }
 
 #[test]
-fn conversations_go_as_written() {
+fn scripts_produce_expected_output() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
     let mut scripts: Vec<PathBuf> = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect();
     scripts.retain(|path| path.extension().is_some_and(|extension| extension == "txt"));
@@ -229,15 +231,15 @@ fn conversations_go_as_written() {
     assert!(scripts.len() >= 8, "the scripts are missing");
     let bless = std::env::var_os("SLOTKEEPER_BLESS").is_some();
     for path in scripts {
-        let written = std::fs::read_to_string(&path).unwrap();
-        let played = play(&written);
+        let expected = std::fs::read_to_string(&path).unwrap();
+        let actual = run_script(&expected);
         if bless {
-            std::fs::write(&path, &played).unwrap();
+            std::fs::write(&path, &actual).unwrap();
         }
-        let difference = played.lines().zip(written.lines()).position(|(now, then)| now != then);
+        let difference = actual.lines().zip(expected.lines()).position(|(now, then)| now != then);
         assert!(
-            bless || played == written,
-            "{} line {}: it goes otherwise now; read it, then `make bless`\n{played}",
+            bless || actual == expected,
+            "{} line {}: output differs; review it and run `make bless`\n{actual}",
             path.display(),
             difference.map_or(0, |line| line + 1)
         );

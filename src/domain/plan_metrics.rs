@@ -1,23 +1,24 @@
-//! What a plan tells beside its actions: both costs, the curve of moves against tolerance, loads. Figures, not
-//! decisions: the digest does not cover them, the checker recomputes every one.
+//! Informational plan metrics: costs, the tolerance curve and shard loads.
+//!
+//! The plan digest does not cover these values. The verifier recomputes them.
 
 use serde::{Deserialize, Serialize};
 
 use super::{LoadMetric, ShardId, Slot, Tolerance};
 
-/// Which slots are chosen once it is settled how many move.
+/// What to minimize when selecting slots, once the number of moves is fixed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Objective {
-    /// Few contiguous ranges afterwards.
+    /// Minimize the number of contiguous ranges.
     #[default]
     Ranges,
-    /// Few bytes moved; needs statistics.
+    /// Minimize the bytes moved. Requires slot statistics.
     Bytes,
 }
 
 impl Objective {
-    /// Its name.
+    /// Returns the name used in the API.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -27,32 +28,32 @@ impl Objective {
     }
 }
 
-/// What one choice of slots costs.
+/// The cost of a slot selection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cost {
-    /// Contiguous ranges afterwards.
+    /// Contiguous ranges after the rollout.
     pub ranges: u32,
     /// Bytes in the moved slots.
     pub bytes: u64,
 }
 
-/// Both costs of the plan, and of what the other objective would have chosen.
+/// The cost of a plan compared with the cost under the other objective.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Costs {
-    /// What the slots were chosen for.
+    /// The objective that the plan uses.
     pub objective: Objective,
-    /// What this plan costs.
+    /// The cost of this plan.
     pub chosen: Cost,
-    /// What the other objective would have cost with as many moves.
+    /// The cost of the same number of moves under the other objective.
     pub other: Cost,
 }
 
-/// One step of the curve: so many moves bring every shard within the tolerance.
+/// The number of moves needed to bring every shard within a tolerance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CurvePoint {
-    /// Half-width of the band.
+    /// Allowed deviation from a shard's share.
     pub tolerance: Tolerance,
-    /// The fewest moves; of a load plan no fewer than these.
+    /// The minimum number of moves. For a load plan, this is a lower bound.
     pub moves: u32,
 }
 
@@ -61,76 +62,76 @@ pub struct CurvePoint {
 pub struct ShardLoad {
     /// The shard.
     pub shard: ShardId,
-    /// Load now.
+    /// Current load.
     pub before: u64,
-    /// Load when every action is done.
+    /// Load after the rollout.
     pub after: u64,
-    /// Least load it is to have.
+    /// Minimum target load.
     pub lo: u64,
-    /// Most load it is to have.
+    /// Maximum target load.
     pub hi: u64,
-    /// Moves counted where they leave, at least so many whoever plans; prices included.
+    /// This shard's term in the lower bound on outgoing moves, including slot prices.
     pub shed: u32,
-    /// Moves counted where they arrive, at least so many whoever plans; prices included.
+    /// This shard's term in the lower bound on incoming moves, including slot prices.
     pub fill: u32,
 }
 
-/// A slot that alone is above the band of every shard that could have it.
+/// A slot whose load exceeds the maximum target load of every eligible shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HotSlot {
     /// The slot.
     pub slot: Slot,
-    /// Its load.
+    /// The load.
     pub load: u64,
-    /// Who has it afterwards.
+    /// The owner after the rollout.
     pub shard: ShardId,
 }
 
-/// What a plan that balances load reaches, and the proof of its lower bound: `max(Σ shed, Σ fill − unassigned)`, or more where cases
-/// were told apart.
+/// The result of load balancing and the proof of its lower bound. The bound is `max(Σ shed, Σ fill − unassigned)`
+/// unless branch and bound improved it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LoadFigures {
-    /// What is balanced.
+pub struct LoadReport {
+    /// The balanced metric.
     pub metric: LoadMetric,
-    /// All of it.
+    /// Total load of the cluster.
     pub total: u64,
-    /// What was asked for.
+    /// The requested tolerance.
     pub asked: Tolerance,
-    /// How far the farthest shard is from its share now, rounded up.
+    /// Largest deviation of a shard from its share before the rollout, rounded up.
     pub before: Tolerance,
-    /// How far it is afterwards.
+    /// Largest deviation after the rollout.
     pub reached: Tolerance,
-    /// No owners of these slots bring every shard nearer than this.
+    /// Lower bound on the largest deviation under any slot assignment.
     pub floor: Tolerance,
-    /// Why `reached` is above `asked`, and what would help.
+    /// Explains why the requested tolerance was not reached and what would help.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unreached: Option<String>,
     /// Slots that are too hot, hottest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hot: Vec<HotSlot>,
-    /// In how many cases, by where the hottest slots end, the lower bound was looked for; 0 where it is that of `shards`.
+    /// Number of branch-and-bound cases explored. Zero if the bound follows from `shards` alone.
     #[serde(default)]
     pub cases: u32,
-    /// Every shard, ascending by id.
+    /// Every shard, sorted by id.
     pub shards: Vec<ShardLoad>,
 }
 
-/// Everything a plan tells beside its actions.
+/// Optional metrics attached to a plan.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Figures {
-    /// Both costs, where the bytes of the slots are known.
+pub struct PlanMetrics {
+    /// Present if slot sizes are known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub costs: Option<Costs>,
-    /// The fewest moves by tolerance, from 0 on.
+    /// Minimum moves for increasing tolerances, starting at 0.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub curve: Vec<CurvePoint>,
-    /// The loads, where the goal is to balance them.
+    /// Present if the goal is to balance load.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub load: Option<LoadFigures>,
+    pub load: Option<LoadReport>,
 }
 
-impl Figures {
-    /// Whether there are none.
+impl PlanMetrics {
+    /// Whether no metrics are present.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.costs.is_none() && self.curve.is_empty() && self.load.is_none()

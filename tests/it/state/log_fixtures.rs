@@ -1,9 +1,8 @@
-//! What version 1 wrote is read for ever: logs with every kind of command, a store, a backup, and the states they must
-//! come to, kept under `tests/fixtures/log/v1`. A new kind of command is not in them, and fails
-//! [`every_kind_of_command_is_in_a_recorded_log`] until a log with it is recorded beside them.
+//! Compatibility tests for command version 1. `tests/fixtures/log/v1` contains logs that cover every command, a store,
+//! a backup and the expected state hashes.
 //!
-//! `SLOTKEEPER_RECORD_LOG=1 cargo test --test it log_fixtures` records them anew. That is for the time before a release:
-//! once version 1 is out its files never change, and what a later version adds goes into a folder of its own.
+//! `make bless` records the entire directory again. Once version 1 is released, these files must never change: record
+//! later versions in a new directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -11,24 +10,24 @@ use std::path::{Path, PathBuf};
 
 use slotkeeper::domain::{ActionId, Cause, CauseCode, DataLossReport, Instant, Principal, PrincipalName, Role, Slot};
 use slotkeeper::raft::{self, Act, Config, FatalHook, Raft, Tuning};
-use slotkeeper::state::{COMMAND_VERSION, Change, Command, MemberChange, Noted, Op, Place, State, SteerVerb};
+use slotkeeper::state::{AuditOnlyOp, COMMAND_VERSION, Change, Command, MemberChange, Op, Place, State, SteerVerb};
 use tempfile::TempDir;
 
+use super::script_parser::{Words, command};
 use crate::harness::eventually;
-use crate::scene::{Words, command};
 
-/// The conversation whose log is kept as a store.
+/// The script from which the store and the backup are recorded.
 const STORED: &str = "03-grow-with-manual";
 
-fn folder() -> PathBuf {
+fn fixture_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/log/v1")
 }
 
-fn recording() -> bool {
-    std::env::var_os("SLOTKEEPER_RECORD_LOG").is_some_and(|value| value == "1")
+fn is_blessing() -> bool {
+    std::env::var_os("SLOTKEEPER_BLESS").is_some()
 }
 
-/// The commands of a conversation with the state machine, as `scripts` submits them.
+/// Returns the commands that the script runner submits for `script`.
 fn commands_of(script: &Path) -> Vec<Command> {
     let (mut state, mut seconds, mut log) = (State::default(), 1000, Vec::new());
     for line in fs::read_to_string(script).unwrap().lines().filter_map(|line| line.strip_prefix("> ")) {
@@ -48,7 +47,7 @@ fn commands_of(script: &Path) -> Vec<Command> {
     log
 }
 
-/// What no conversation has: members that come and go, and executors of terms.
+/// Returns the commands that scripts cannot express, such as membership changes and fencing.
 fn members_and_terms() -> Vec<Command> {
     let admin = Principal { name: PrincipalName::new("root").unwrap(), role: Role::Admin, token: None };
     let add = MemberChange::Add {
@@ -70,9 +69,9 @@ fn members_and_terms() -> Vec<Command> {
         member(MemberChange::Promote { member: 4 }),
         member(MemberChange::Remove { member: 4, forced: false }),
         member(MemberChange::Remove { member: 3, forced: true }),
-        note(Noted::Transfer { member: 2 }),
-        note(Noted::Move { member: 2, address: "10.0.0.12:7474".into() }),
-        note(Noted::Backup),
+        note(AuditOnlyOp::Transfer { member: 2 }),
+        note(AuditOnlyOp::Move { member: 2, address: "10.0.0.12:7474".into() }),
+        note(AuditOnlyOp::Backup),
         executor(Op::SetCause {
             cluster: "main".parse().unwrap(),
             plan: "p-1".parse().unwrap(),
@@ -111,20 +110,19 @@ fn hash_of(log: &[Command]) -> String {
     state.hash()
 }
 
-/// Every recorded log by name, with the hash of the state that it must come to.
+/// Reads each recorded log and its expected state hash, keyed by name.
 fn recorded() -> BTreeMap<String, (Vec<Command>, String)> {
-    let hashes = fs::read_to_string(folder().join("hashes.txt")).unwrap();
+    let hashes = fs::read_to_string(fixture_dir().join("hashes.txt")).unwrap();
     let hashes = hashes.lines().map(|line| line.split_once(' ').unwrap());
     let read = |name: &str| -> Vec<Command> {
-        let path = folder().join(format!("{name}.jsonl"));
+        let path = fixture_dir().join(format!("{name}.jsonl"));
         let text = fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     };
     hashes.map(|(hash, name)| (name.to_owned(), (read(name), hash.to_owned()))).collect()
 }
 
-fn record_logs() {
-    fs::create_dir_all(folder()).unwrap();
+fn generate_logs() -> Vec<(String, Vec<Command>)> {
     let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
     let mut names: Vec<_> = fs::read_dir(scripts).unwrap().map(|entry| entry.unwrap().path()).collect();
     names.sort();
@@ -132,17 +130,26 @@ fn record_logs() {
         .iter()
         .map(|script| (script.file_stem().unwrap().to_str().unwrap().to_owned(), commands_of(script)))
         .collect();
-    logs.push(("17-members-and-terms".to_owned(), members_and_terms()));
-    let mut hashes = Vec::new();
-    for (name, log) in logs {
-        let lines: Vec<_> = log.iter().map(|command| serde_json::to_string(command).unwrap() + "\n").collect();
-        fs::write(folder().join(format!("{name}.jsonl")), lines.concat()).unwrap();
-        hashes.push(format!("{} {name}\n", hash_of(&log)));
-    }
-    fs::write(folder().join("hashes.txt"), hashes.concat()).unwrap();
+    logs.push(("members-and-terms".to_owned(), members_and_terms()));
+    logs
 }
 
-/// Names of the variants of a type, and which one a value is: a variant that is not listed does not compile.
+fn record_logs() {
+    // Start empty so that logs of renamed or deleted scripts do not remain.
+    if fixture_dir().exists() {
+        fs::remove_dir_all(fixture_dir()).unwrap();
+    }
+    fs::create_dir_all(fixture_dir()).unwrap();
+    let mut hashes = Vec::new();
+    for (name, log) in generate_logs() {
+        let lines: Vec<_> = log.iter().map(|command| serde_json::to_string(command).unwrap() + "\n").collect();
+        fs::write(fixture_dir().join(format!("{name}.jsonl")), lines.concat()).unwrap();
+        hashes.push(format!("{} {name}\n", hash_of(&log)));
+    }
+    fs::write(fixture_dir().join("hashes.txt"), hashes.concat()).unwrap();
+}
+
+/// Defines the list of an enum's variant names and a function that names a value. An unlisted variant fails to compile.
 macro_rules! kinds {
     ($of:ident, $all:ident, $type:ident { $($variant:ident),+ $(,)? }) => {
         const $all: &[&str] = &[$(stringify!($variant)),+];
@@ -191,48 +198,54 @@ kinds!(
 );
 kinds!(verb_kind, VERBS, SteerVerb { Pause, Resume, Abort, RollBack });
 kinds!(place_kind, PLACES, Place { NewShard, ReplicaOf });
-kinds!(noted_kind, NOTES, Noted { Transfer, Move, Backup });
+kinds!(audit_only_kind, AUDIT_ONLY_OPS, AuditOnlyOp { Transfer, Move, Backup });
 kinds!(member_kind, MEMBER_CHANGES, MemberChange { Add, Promote, Remove });
 
 #[test]
-fn every_kind_of_command_is_in_a_recorded_log() {
-    let mut seen = BTreeSet::new();
-    for command in recorded().into_values().flat_map(|(log, _)| log) {
-        seen.insert(op_kind(&command.op));
+fn recorded_logs_cover_every_command() {
+    // During `make bless` the other test rewrites the files concurrently, so check the logs that it writes.
+    let commands: Vec<_> = if is_blessing() {
+        generate_logs().into_iter().flat_map(|(_, log)| log).collect()
+    } else {
+        recorded().into_values().flat_map(|(log, _)| log).collect()
+    };
+    let mut covered = BTreeSet::new();
+    for command in commands {
+        covered.insert(op_kind(&command.op));
         match &command.op {
-            Op::Member { change } => drop(seen.insert(member_kind(change))),
-            Op::Note { what } => drop(seen.insert(noted_kind(what))),
-            Op::Steer { verb, .. } => drop(seen.insert(verb_kind(verb))),
+            Op::Member { change } => drop(covered.insert(member_kind(change))),
+            Op::Note { what } => drop(covered.insert(audit_only_kind(what))),
+            Op::Steer { verb, .. } => drop(covered.insert(verb_kind(verb))),
             Op::Change { changes, .. } => {
                 for change in changes {
-                    seen.insert(change_kind(change));
+                    covered.insert(change_kind(change));
                     if let Change::AddNode { place, .. } = change {
-                        seen.insert(place_kind(place));
+                        covered.insert(place_kind(place));
                     }
                 }
             }
             _ => {}
         }
     }
-    let all = [OPS, CHANGES, VERBS, PLACES, MEMBER_CHANGES, NOTES].concat();
-    let missing: Vec<_> = all.into_iter().filter(|kind| !seen.contains(kind)).collect();
-    assert!(missing.is_empty(), "in no recorded log: {missing:?}");
+    let all = [OPS, CHANGES, VERBS, PLACES, MEMBER_CHANGES, AUDIT_ONLY_OPS].concat();
+    let missing: Vec<_> = all.into_iter().filter(|kind| !covered.contains(kind)).collect();
+    assert!(missing.is_empty(), "commands missing from the recorded logs: {missing:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_version_1_wrote_comes_to_the_same_states() {
-    if recording() {
+async fn version_1_logs_store_and_backup_yield_recorded_state() {
+    if is_blessing() {
         record_logs();
         record_store().await;
     }
     let recorded = recorded();
     assert!(recorded.len() >= 15);
     for (name, (log, hash)) in &recorded {
-        assert_eq!(hash_of(log), *hash, "{name} comes to another state than it did");
+        assert_eq!(hash_of(log), *hash, "replaying {name} produced a different state");
     }
 
-    // The store: its snapshot, the log after it, and the audit.
-    let store = copy(&folder().join("store"));
+    // Opening the store loads its snapshot, replays the remaining log and reads the audit records.
+    let store = copy(&fixture_dir().join("store"));
     let raft = open(store.path()).await;
     let (log, hash) = &recorded[STORED];
     assert_eq!(raft.state_hash().1, *hash);
@@ -244,8 +257,8 @@ async fn what_version_1_wrote_comes_to_the_same_states() {
     assert_eq!(audit, accepted(log));
     raft.shutdown().await;
 
-    // The backup: what it says of itself, and a group made of it.
-    let backup = folder().join("backup.snapshot");
+    // The backup must have matching metadata and be restorable.
+    let backup = fixture_dir().join("backup.snapshot");
     let summary = raft::inspect(&backup).unwrap();
     assert_eq!(summary.state_hash, *hash);
     assert_eq!(summary.audit, Some((1, audit.len() as u64)));
@@ -269,7 +282,7 @@ async fn open(dir: &Path) -> Raft {
     raft
 }
 
-/// Commands submitted to a real member, which snapshots and purges in between.
+/// Records a store and a backup from a real member that takes a snapshot halfway through the log.
 async fn record_store() {
     let dir = TempDir::new().unwrap();
     let raft = open(dir.path()).await;
@@ -281,12 +294,11 @@ async fn record_store() {
         }
     }
     let backup = raft.backup().await.unwrap().into_stream();
-    let pieces: Vec<_> = futures::StreamExt::collect::<Vec<_>>(backup).await;
-    let bytes: Vec<u8> = pieces.into_iter().flat_map(|piece| piece.unwrap()).collect();
-    fs::write(folder().join("backup.snapshot"), bytes).unwrap();
+    let chunks: Vec<_> = futures::StreamExt::collect::<Vec<_>>(backup).await;
+    let bytes: Vec<u8> = chunks.into_iter().flat_map(|chunk| chunk.unwrap()).collect();
+    fs::write(fixture_dir().join("backup.snapshot"), bytes).unwrap();
     raft.shutdown().await;
-    let store = folder().join("store");
-    let _ = fs::remove_dir_all(&store);
+    let store = fixture_dir().join("store");
     fs::create_dir_all(&store).unwrap();
     for entry in fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap()) {
         let name = entry.file_name().into_string().unwrap();

@@ -1,0 +1,41 @@
+//! Checks a plan against the cluster policy when it is proposed, approved and started.
+
+use crate::domain::{CheckLevel, Limits, Plan, Rejection, are_within};
+use crate::state::Cluster;
+
+/// Checks that `plan` is at least as strict as the cluster's policy. Returns `true` if it needs no approval.
+pub(super) fn check_policy(cluster: &Cluster, plan: &Plan) -> Result<bool, Rejection> {
+    let policy = &cluster.policy;
+    check_limits(&plan.limits, &policy.limits)?;
+    let clean = plan.checks.iter().all(|check| !check.needs_ack && check.level != CheckLevel::Fail);
+    let small = policy.is_small(&plan.body) && !plan.checks.iter().any(|check| check.needs_ack);
+    if plan.approvals_required > 2 || (plan.approvals_required < policy.approvals && !small) {
+        let reason = format!("is {}, but the policy requires {}", plan.approvals_required, policy.approvals);
+        return Err(Rejection::invalid("plan.approvals_required", &reason));
+    }
+    if plan.author_may_approve && !policy.author_may_approve {
+        return Err(Rejection::invalid("plan.author_may_approve", &"the policy does not allow it"));
+    }
+    Ok(clean && (plan.approvals_required == 0 || small))
+}
+
+fn check_limits(limits: &Limits, policy: &Limits) -> Result<(), Rejection> {
+    let field = |name: &str| format!("plan.limits.{name}");
+    limits.validate().map_err(|invalid| Rejection::invalid(&field(invalid.what), &invalid.reason))?;
+    let bounds = [
+        ("moves_per_source", Some(limits.moves_per_source.into()), Some(policy.moves_per_source.into())),
+        ("moves_per_target", Some(limits.moves_per_target.into()), Some(policy.moves_per_target.into())),
+        ("slots_per_move", Some(limits.slots_per_move.into()), Some(policy.slots_per_move.into())),
+        ("slots_per_second", limits.slots_per_second.map(u64::from), policy.slots_per_second.map(u64::from)),
+        ("bytes_per_second", limits.bytes_per_second, policy.bytes_per_second),
+    ];
+    for (name, requested, limit) in bounds {
+        if let Some(limit) = limit.filter(|&limit| requested.is_none_or(|requested| requested > limit)) {
+            return Err(Rejection::invalid(&field(name), &format!("exceeds the policy limit of {limit}")));
+        }
+    }
+    if !are_within(&limits.windows, &policy.windows) {
+        return Err(Rejection::invalid(&field("windows"), &"must lie within the policy's windows"));
+    }
+    Ok(())
+}

@@ -1,0 +1,217 @@
+//! Detects plans that were invalidated by later changes to the cluster.
+//!
+//! The reasons are computed on demand and never stored.
+
+use super::policy::check_policy;
+use super::roles::RoleSimulator;
+use crate::domain::{
+    Action, ActionKind, CheckLevel, Fingerprint, Goal, Instant, NodeState, Plan, PlanId, PlanState, Rejection,
+    ShardBounds, ShardChange, ShardId, ShardState, SlotRange, SlotSet,
+};
+use crate::state::Cluster;
+
+/// Maximum number of cluster changes reported per plan.
+const REASONS_MAX: usize = 20;
+
+impl Cluster {
+    /// Returns the reasons why `plan` is stale, or an empty list if it is still valid. Only meaningful before the
+    /// rollout starts.
+    #[must_use]
+    pub fn stale_reasons(&self, plan: &Plan) -> Vec<String> {
+        let mut changes = self.base_changes(plan);
+        // A stricter policy also applies to plans that were proposed earlier.
+        changes.extend(check_policy(self, plan).err().map(|rejection| {
+            let reason = rejection.to_string();
+            format!("the policy is stricter now: {}", reason.trim_start_matches("plan."))
+        }));
+        changes
+    }
+
+    /// Describes the changes to shards and slots that invalidate `plan`.
+    pub(super) fn base_changes(&self, plan: &Plan) -> Vec<String> {
+        if plan.base.cluster_id != self.id || plan.base.version.generation != self.generation {
+            return vec![format!(
+                "the plan is for cluster {} of generation {}, and this is {} of generation {}",
+                plan.base.cluster_id, plan.base.version.generation, self.id, self.generation
+            )];
+        }
+        let moved = plan.body.moved_slots();
+        let same = self.fingerprint(&moved) == plan.base.fingerprint;
+        let mut changes = if same { Vec::new() } else { self.shard_changes(plan) };
+        changes.extend(plan.body.shards.iter().filter_map(|planned| self.changed_bounds(planned)));
+        changes.extend(self.action_conflicts(plan));
+        if !same && changes.is_empty() {
+            changes.push("a shard's primary or the set of shards has changed".to_owned());
+        }
+        // Slot counts are irrelevant to revert plans and to plans that move no slots.
+        if changes.is_empty() && plan.reverts.is_none() && !moved.is_empty() {
+            changes.extend(self.overshoots(plan));
+        }
+        changes.truncate(REASONS_MAX);
+        changes
+    }
+
+    /// Returns the current fingerprint for a plan that moves the slots in `moved`.
+    #[must_use]
+    pub fn fingerprint(&self, moved: &SlotSet) -> Fingerprint {
+        Fingerprint::of(&self.table, self.shards.values().map(|shard| &shard.value), moved)
+    }
+
+    fn shard_changes(&self, plan: &Plan) -> Vec<String> {
+        let mut changes = Vec::new();
+        for planned in &plan.body.shards {
+            let id = &planned.id;
+            match self.shards.get(id).map(|shard| &shard.value) {
+                None => changes.push(format!("shard {id} was removed")),
+                Some(now) => {
+                    if now.weight != planned.weight {
+                        let (planned, now) = (planned.weight.get(), now.weight.get());
+                        changes.push(format!("the weight of shard {id} changed from {planned} to {now}"));
+                    }
+                    if now.state != planned.state {
+                        let draining = now.state == ShardState::Draining;
+                        let now = if draining { "is draining now" } else { "is no longer draining" };
+                        changes.push(format!("shard {id} {now}"));
+                    }
+                }
+            }
+        }
+        let known = |id: &ShardId| plan.body.shards.iter().any(|planned| planned.id == *id);
+        changes.extend(self.shards.keys().filter(|id| !known(id)).map(|id| format!("shard {id} was added")));
+        changes
+    }
+
+    /// Compares the slot bounds, which the fingerprint does not cover.
+    fn changed_bounds(&self, planned: &ShardChange) -> Option<String> {
+        let now = ShardBounds::from(&self.shards.get(&planned.id)?.value);
+        let (planned, id) = (&planned.bounds, &planned.id);
+        let shown = |bound: Option<u16>| bound.map_or_else(|| "none".to_owned(), |bound| bound.to_string());
+        [("min_slots", planned.min_slots, now.min_slots), ("max_slots", planned.max_slots, now.max_slots)]
+            .into_iter()
+            .find(|(_, planned, now)| planned != now)
+            .map(|(name, old, new)| format!("{name} of shard {id} changed from {} to {}", shown(old), shown(new)))
+    }
+
+    /// Finds shards that the plan would push past their target because another rollout has already moved other slots.
+    /// Falling short of the target is allowed.
+    fn overshoots(&self, plan: &Plan) -> impl Iterator<Item = String> {
+        // Slot quotas and bands do not apply to load plans.
+        let by_load = matches!(plan.intent.goal, Goal::BalanceLoad { .. });
+        plan.body.shards.iter().zip(&plan.body.certificate.bands).filter_map(move |(planned, band)| {
+            let (before, after, now) = (planned.before, planned.after, self.table.count_of(&planned.id));
+            let (mut min, mut max) = (u64::from(after), u64::from(after));
+            if !by_load {
+                min = min.min(band.lo.into()).min(planned.quota.floor());
+                max = max.max(band.hi.into()).max(planned.quota.ceil());
+            }
+            let end = u64::from((now + after).saturating_sub(before));
+            (after < before && end < min || after > before && end > max)
+                .then(|| format!("shard {} went from {before} to {now} slots and would end with {end}", planned.id))
+        })
+    }
+
+    /// Simulates the role changes among `kinds` in order and describes the first one that is impossible.
+    #[must_use]
+    pub fn role_conflict<'a>(&'a self, kinds: impl IntoIterator<Item = &'a ActionKind>) -> Option<String> {
+        let mut roles = RoleSimulator::of(self);
+        kinds.into_iter().find_map(|kind| match kind {
+            ActionKind::Promote { shard, from, to } => roles.promote(shard, from, to),
+            ActionKind::SetReplicaOf { node, shard } => roles.move_replica(node, shard),
+            _ => None,
+        })
+    }
+
+    /// Describes the actions and placement assumptions that conflict with the current cluster.
+    fn action_conflicts(&self, plan: &Plan) -> Vec<String> {
+        let changes_role =
+            |action: &Action| matches!(action.kind, ActionKind::Promote { .. } | ActionKind::SetReplicaOf { .. });
+        let placement = plan.body.placement.as_ref();
+        let needed = placement.is_some() || plan.body.actions.iter().any(changes_role);
+        let mut roles = needed.then(|| RoleSimulator::of(self));
+        let mut unmet: Vec<String> =
+            plan.body.actions.iter().filter_map(|action| self.action_conflict(action, roles.as_mut())).collect();
+        if let (Some(placement), Some(roles)) = (placement, &roles)
+            && unmet.is_empty()
+        {
+            unmet.extend(roles.find_mismatch(placement));
+        }
+        unmet
+    }
+
+    fn action_conflict<'a>(&'a self, action: &'a Action, roles: Option<&mut RoleSimulator<'a>>) -> Option<String> {
+        let id = action.id;
+        match &action.kind {
+            ActionKind::MoveSlots { from, to, ranges } => self
+                .target_conflict(to)
+                .or_else(|| self.owner_conflict(ranges, Some(from)))
+                .or_else(|| self.pin_conflict(ranges, from)),
+            ActionKind::AssignSlots { from, to, ranges } => self
+                .target_conflict(to)
+                .or_else(|| self.owner_conflict(ranges, from.as_ref()))
+                .or_else(|| from.as_ref().and_then(|from| self.loss_conflict(from))),
+            ActionKind::Promote { shard, from, to } => roles?.promote(shard, from, to),
+            ActionKind::SetReplicaOf { node, shard } => roles?.move_replica(node, shard),
+            ActionKind::RepairSlot { owner, .. } if !self.shards.contains_key(owner) => {
+                Some(format!("shard {owner} does not exist"))
+            }
+            // A repair may assign an unassigned slot to any shard.
+            ActionKind::RepairSlot { slot, .. } if self.table.owner(*slot).is_none() => None,
+            ActionKind::RepairSlot { slot, owner } => self.owner_conflict(&[SlotRange::single(*slot)], Some(owner)),
+        }
+        .map(|reason| format!("{id}: {reason}"))
+    }
+
+    fn target_conflict(&self, to: &ShardId) -> Option<String> {
+        match self.shards.get(to) {
+            None => Some(format!("shard {to} does not exist")),
+            Some(shard) if shard.value.state == ShardState::Draining => Some(format!("shard {to} is draining")),
+            Some(_) => None,
+        }
+    }
+
+    fn owner_conflict(&self, ranges: &[SlotRange], owner: Option<&ShardId>) -> Option<String> {
+        let name = |shard: Option<&ShardId>| {
+            shard.map_or_else(|| "unassigned".to_owned(), |id| format!("owned by shard {id}"))
+        };
+        let mut slots = ranges.iter().flat_map(|range| range.slots());
+        let other = slots.find(|slot| self.table.owner(*slot) != owner)?;
+        Some(format!(
+            "slot {other} is {}, but the plan expects it to be {}",
+            name(self.table.owner(other)),
+            name(owner)
+        ))
+    }
+
+    fn pin_conflict(&self, ranges: &[SlotRange], from: &ShardId) -> Option<String> {
+        let pinned = &self.shards.get(from)?.value.pinned;
+        let slot = ranges.iter().flat_map(|range| range.slots()).find(|slot| pinned.contains(*slot))?;
+        Some(format!("slot {slot} is pinned to shard {from}"))
+    }
+
+    /// Reassigning slots without migration requires every node of the source to be lost. Any surviving node may still
+    /// have the data.
+    fn loss_conflict(&self, from: &ShardId) -> Option<String> {
+        let shard = &self.shards.get(from)?.value;
+        let survivor = shard.nodes().find(|node| self.nodes[*node].value.state != NodeState::Lost)?;
+        let role = if *survivor == shard.primary { "primary" } else { "replica" };
+        Some(format!("the {role} {survivor} of shard {from} is not lost"))
+    }
+}
+
+/// Checks that a plan can be approved or started: it is not expired or stale, and none of its checks failed.
+pub(super) fn check_startable(cluster: &Cluster, plan: &Plan, now: Instant, verb: &str) -> Result<(), Rejection> {
+    if now >= plan.expires_at {
+        return Err(invalid_plan_state(&plan.id, PlanState::Expired, verb));
+    }
+    let changes = cluster.stale_reasons(plan);
+    if !changes.is_empty() {
+        return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes });
+    }
+    let failing = plan.checks.iter().filter(|check| check.level == CheckLevel::Fail);
+    let failed: Vec<_> = failing.map(|check| format!("{} {}: {}", check.code, check.name, check.text)).collect();
+    if failed.is_empty() { Ok(()) } else { Err(Rejection::ChecksFailed { plan: plan.id.to_string(), failed }) }
+}
+
+pub(super) fn invalid_plan_state(plan: &PlanId, state: PlanState, verb: &str) -> Rejection {
+    Rejection::PlanState { plan: plan.to_string(), state: state.as_str().to_owned(), verb: verb.to_owned() }
+}

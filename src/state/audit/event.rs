@@ -1,0 +1,196 @@
+//! Typed audit events.
+//!
+//! The serialized form is hashed into the audit chain, so variant and field names are a storage format. A field added
+//! after a release must be omitted when it has its default value. Strings must be identifiers or text copied from the
+//! command, never messages composed during apply.
+
+#![allow(missing_docs, reason = "`render.rs` gives the message for each variant")]
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::domain::{
+    Action, ActionId, Address, Cause, ClusterName, DataLossReport, Digest, DriverKind, Epoch, Generation, MemberId,
+    NodeId, NodeState, PlanId, PrincipalName, Role, ShardId, Slot, Version, Weight, Zone,
+};
+use crate::state::SteerVerb;
+
+/// One effect of a command. The `Display` implementation renders it for operators.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", tag = "event")]
+pub enum AuditEvent {
+    ClusterCreated { driver: DriverKind, generation: Generation },
+    ClusterConfigured { changes: Vec<SettingChange> },
+    ClusterImported { shards: usize, nodes: usize, unassigned: usize, replaces: Option<Version> },
+    ClusterDeleted { shards: usize, epoch: Epoch },
+
+    NodeAdded { node: NodeId, address: Address, shard: ShardId, new_shard_weight: Option<Weight> },
+    NodeUpdated { node: NodeId, address: Address, zone: Option<Zone> },
+    NodeStateChanged { node: NodeId, shard: ShardId, state: NodeState },
+    NodeRecovered { node: NodeId },
+    NodeRemoved { node: NodeId, shard: ShardId, shard_removed: bool },
+    NodeNotForgotten { node: NodeId },
+
+    ShardConfigured { shard: ShardId, changes: Vec<SettingChange> },
+    ShardDraining { shard: ShardId, slots: usize },
+    ShardReactivated { shard: ShardId },
+    EmptyShardRemoved { shard: ShardId },
+    FailoverObserved { shard: ShardId, from: NodeId, to: NodeId },
+
+    PlanProposed(ProposedPlan),
+    PlanApproved { approvals: usize, required: u8, acks: BTreeSet<String>, digest: Digest },
+    PlanRejected,
+    PlanWithdrawn,
+    PlanExpired { cluster: ClusterName, plan: PlanId },
+    ChangeKept { item: KeptItem, reason: KeepReason },
+
+    RolloutStarted { actions: usize, slots: usize },
+    RolloutControlled { command: SteerVerb, in_flight: usize },
+    RolloutBlocked { cause: Cause },
+    RolloutWaiting { cause: Option<Cause> },
+    RolloutWarning { warning: Cause },
+    DataLossReported { report: DataLossReport },
+    RolloutCompleted { actions: usize, data_loss: bool },
+    RolloutAborted,
+    RolloutRolledBack,
+    ThrottleSet { slots_per_second: u32 },
+    ThrottleCleared { slots_per_second: Option<u32> },
+
+    ActionsStarted(ActionBatch),
+    ActionsFinished(ActionBatch),
+    ActionFailed { action: ActionId, slots: usize, reverting: bool, error: Cause },
+
+    TokenCreated { name: PrincipalName, role: Role },
+    TokenRevoked { name: PrincipalName, role: Role },
+
+    MemberAdded { member: MemberId, address: String },
+    MemberPromoted { member: MemberId },
+    MemberRemovalRequested { member: MemberId, forced: bool },
+    AddressChangeRequested { member: MemberId, address: String },
+    LeaderTransferRequested { member: MemberId },
+    BackupRequested,
+
+    GroupRestored { source: RestoreSource },
+    GenerationRaised { cluster: ClusterName, from: Generation, to: Generation },
+    RolloutSuspended { cluster: ClusterName, plan: PlanId },
+
+    Omitted { count: usize },
+}
+
+impl AuditEvent {
+    /// Keeps the first `max` events and replaces the rest with [`Self::Omitted`].
+    pub(in crate::state) fn limit(mut events: Vec<Self>, max: usize) -> Vec<Self> {
+        if events.len() > max {
+            let count = events.len() - max;
+            events.truncate(max);
+            events.push(Self::Omitted { count });
+        }
+        events
+    }
+}
+
+/// The old and new value of a cluster or shard setting.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SettingChange {
+    pub name: String,
+    pub from: Value,
+    pub to: Value,
+}
+
+impl SettingChange {
+    pub(in crate::state) fn new<T: Into<Value>>(name: &str, from: T, to: T) -> Self {
+        Self { name: name.to_owned(), from: from.into(), to: to.into() }
+    }
+}
+
+/// The identity and size of a newly proposed plan.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProposedPlan {
+    pub plan: PlanId,
+    pub auto_approved: bool,
+    pub actions: usize,
+    pub slots: usize,
+    pub base_epoch: Epoch,
+    pub supersedes: Option<PlanId>,
+    pub digest: Digest,
+}
+
+/// Actions that were started or finished by one command.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ActionBatch {
+    pub actions: usize,
+    pub slots: usize,
+    /// The ids of up to 16 of the actions.
+    pub first_ids: Vec<ActionId>,
+    pub reverting: bool,
+}
+
+impl ActionBatch {
+    pub(in crate::state) fn new(actions: &[&Action], reverting: bool) -> Self {
+        Self {
+            actions: actions.len(),
+            slots: actions.iter().map(|action| action.kind.touched()).sum(),
+            first_ids: actions.iter().take(16).map(|action| action.id).collect(),
+            reverting,
+        }
+    }
+}
+
+/// A part of the desired state that was not reverted with its plan.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum KeptItem {
+    Node(NodeId),
+    NodeState { node: NodeId, state: NodeState },
+    Shard(ShardId),
+    ShardDrain(ShardId),
+    ShardSetting { shard: ShardId, name: String },
+    ShardSettings(ShardId),
+}
+
+/// The reason why a [`KeptItem`] was not reverted.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum KeepReason {
+    ChangedLater,
+    RequiredBy(PlanId),
+    NodeLost,
+    ShardLost,
+    AlreadyEmpty,
+    AlreadyReplaced,
+    OwnsSlots,
+    NotRemovable(RemovalBlocker),
+    InvalidSettings(ShardSettingsError),
+}
+
+/// The reason why a node cannot be removed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RemovalBlocker {
+    LastActiveNode { shard: ShardId },
+    OtherNodesLost { shard: ShardId, slots: usize },
+    HasReplicas { shard: ShardId },
+    IsPrimary { shard: ShardId },
+    OwnsSlots { shard: ShardId, slots: usize },
+}
+
+/// An invalid slot bound or pin.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ShardSettingsError {
+    OutOfRange { field: String, value: u16 },
+    MinAboveMax { min: u16, max: u16 },
+    PinNotOwned { slot: Slot, shard: ShardId },
+}
+
+/// The origin of a restored state. `group` and `index` are the old group's id and last log index.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RestoreSource {
+    /// A snapshot or backup file.
+    Snapshot { group: String, index: u64 },
+    /// The data directory of a surviving member.
+    Store { member: MemberId, group: String, index: u64 },
+}

@@ -1,0 +1,262 @@
+//! Messages for audit events. This text is never stored, so it can be changed freely.
+
+use std::fmt::{self, Display, Formatter};
+
+use serde_json::Value;
+
+use super::{
+    ActionBatch, AuditEvent, KeepReason, KeptItem, ProposedPlan, RemovalBlocker, RestoreSource, SettingChange,
+    ShardSettingsError,
+};
+use crate::domain::{NodeState, Rejection, SLOT_COUNT, Zone};
+use crate::state::SteerVerb;
+use crate::state::text::pluralize;
+
+impl Display for AuditEvent {
+    #[expect(clippy::too_many_lines, reason = "one match arm per event")]
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::ClusterCreated { driver, generation } => {
+                write!(f, "created with driver {}, generation {generation}", driver.as_str())
+            }
+            Self::ClusterConfigured { changes } if changes.is_empty() => f.write_str("configuration unchanged"),
+            Self::ClusterConfigured { changes } => f.write_str(&join(changes, "; ")),
+            Self::ClusterImported { shards, nodes, unassigned, replaces } => {
+                let (shards, nodes) = (pluralize(*shards, "shard"), pluralize(*nodes, "node"));
+                let owned = SLOT_COUNT.saturating_sub(*unassigned);
+                write!(f, "imported {shards} with {nodes}, {owned} slots owned, {unassigned} unassigned")?;
+                replaces.map_or(Ok(()), |version| write!(f, ", replacing version {version}"))
+            }
+            Self::ClusterDeleted { shards, epoch } => {
+                write!(f, "deleted with {} at epoch {epoch}", pluralize(*shards, "shard"))
+            }
+
+            Self::NodeAdded { node, address, shard, new_shard_weight } => {
+                write!(f, "node {node} at {address} added as ")?;
+                match new_shard_weight {
+                    Some(weight) => write!(f, "primary of the new shard {shard} with weight {}", weight.get()),
+                    None => write!(f, "replica of shard {shard}"),
+                }
+            }
+            Self::NodeUpdated { node, address, zone } => {
+                write!(f, "node {node} is at {address}, zone {}", zone.as_ref().map_or("none", Zone::as_str))
+            }
+            Self::NodeStateChanged { node, shard, state } => {
+                write!(f, "node {node} of shard {shard} marked {}", state_name(*state))
+            }
+            Self::NodeRecovered { node } => write!(f, "node {node} is no longer marked lost"),
+            Self::NodeRemoved { node, shard, shard_removed: true } => {
+                write!(f, "node {node} and its empty shard {shard} removed")
+            }
+            Self::NodeRemoved { node, shard, .. } => write!(f, "replica {node} removed from shard {shard}"),
+            Self::NodeNotForgotten { node } => write!(
+                f,
+                "node {node} is still a member of the Redis cluster: run CLUSTER FORGET on the other nodes, \
+                 or add it again"
+            ),
+
+            Self::ShardConfigured { shard, changes } if changes.is_empty() => write!(f, "shard {shard}: unchanged"),
+            Self::ShardConfigured { shard, changes } => write!(f, "shard {shard}: {}", join(changes, ", ")),
+            Self::ShardDraining { shard, slots } => {
+                write!(f, "shard {shard} is draining ({})", pluralize(*slots, "slot"))
+            }
+            Self::ShardReactivated { shard } => write!(f, "shard {shard} is active again"),
+            Self::EmptyShardRemoved { shard } => write!(f, "empty shard {shard} removed with its nodes"),
+            Self::FailoverObserved { shard, from, to } => write!(f, "shard {shard} failed over from {from} to {to}"),
+
+            Self::PlanProposed(plan) => plan.fmt(f),
+            Self::PlanApproved { approvals, required, acks, digest } => {
+                write!(f, "approval {approvals} of {required}")?;
+                if !acks.is_empty() {
+                    write!(f, ", acknowledging {}", join(acks, ", "))?;
+                }
+                write!(f, ", {digest}")
+            }
+            Self::PlanRejected => f.write_str("rejected"),
+            Self::PlanWithdrawn => f.write_str("withdrawn"),
+            Self::PlanExpired { cluster, plan } => write!(f, "plan {cluster}/{plan} expired"),
+            Self::ChangeKept { item, reason } => write!(f, "{item}: {reason}"),
+
+            Self::RolloutStarted { actions, slots } => {
+                write!(f, "rollout started: {}, {}", pluralize(*actions, "action"), pluralize(*slots, "slot"))
+            }
+            Self::RolloutControlled { command, in_flight } => {
+                let state = match command {
+                    SteerVerb::Pause => "paused",
+                    SteerVerb::Resume => "resumed",
+                    SteerVerb::Abort => "aborting",
+                    SteerVerb::RollBack => "rolling back",
+                };
+                write!(f, "rollout {state}, {} in flight", pluralize(*in_flight, "action"))
+            }
+            Self::RolloutBlocked { cause } => write!(f, "rollout blocked: {cause}"),
+            Self::RolloutWaiting { cause: Some(cause) } => write!(f, "rollout waiting: {cause}"),
+            Self::RolloutWaiting { cause: None } => f.write_str("rollout no longer waiting"),
+            Self::RolloutWarning { warning } => write!(f, "warning: {warning}"),
+            Self::DataLossReported { report } => write!(f, "data loss in slots {}: {}", report.slots, report.evidence),
+            Self::RolloutCompleted { actions, data_loss } => {
+                let loss = if *data_loss { " with data loss" } else { "" };
+                write!(f, "rollout complete{loss}: {}", pluralize(*actions, "action"))
+            }
+            Self::RolloutAborted => f.write_str("rollout aborted"),
+            Self::RolloutRolledBack => f.write_str("rollout rolled back"),
+            Self::ThrottleSet { slots_per_second } => write!(f, "throttled to {slots_per_second} slots/s"),
+            Self::ThrottleCleared { slots_per_second: Some(rate) } => {
+                write!(f, "throttle cleared: limit is {rate} slots/s")
+            }
+            Self::ThrottleCleared { slots_per_second: None } => f.write_str("throttle cleared: no limit"),
+
+            Self::ActionsStarted(batch) => {
+                write!(f, "{} {batch}", if batch.reverting { "reverting" } else { "started" })
+            }
+            Self::ActionsFinished(batch) => {
+                write!(f, "{} {batch}", if batch.reverting { "reverted" } else { "completed" })
+            }
+            Self::ActionFailed { action, slots, reverting, error } => {
+                let result = if *reverting { "could not be reverted" } else { "failed" };
+                write!(f, "{action} {result} ({}): {}", pluralize(*slots, "slot"), error.message)
+            }
+
+            Self::TokenCreated { name, role } => write!(f, "token created for {name}, role {role}"),
+            Self::TokenRevoked { name, role } => write!(f, "token revoked for {name}, role {role}"),
+
+            Self::MemberAdded { member, address } => write!(f, "member {member} at {address} invited to join"),
+            Self::MemberPromoted { member } => write!(f, "member {member} promoted to voter"),
+            Self::MemberRemovalRequested { member, forced } => {
+                write!(f, "member {member} marked for removal{}", if *forced { " (forced)" } else { "" })
+            }
+            Self::AddressChangeRequested { member, address } => {
+                write!(f, "address change of member {member} to {address} requested")
+            }
+            Self::LeaderTransferRequested { member } => write!(f, "leadership transfer to member {member} requested"),
+            Self::BackupRequested => f.write_str("backup requested"),
+
+            Self::GroupRestored { source } => source.fmt(f),
+            Self::GenerationRaised { cluster, from, to } => write!(f, "{cluster}: generation {from} to {to}"),
+            Self::RolloutSuspended { cluster, plan } => write!(f, "{cluster}: rollout of {plan} paused"),
+
+            Self::Omitted { count } => write!(f, "and {count} more"),
+        }
+    }
+}
+
+impl Display for SettingChange {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {} -> {}", self.name, format_value(&self.from), format_value(&self.to))
+    }
+}
+
+impl Display for ProposedPlan {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let state = if self.auto_approved { "approved by policy" } else { "proposed" };
+        let (actions, slots) = (pluralize(self.actions, "action"), pluralize(self.slots, "slot"));
+        write!(f, "plan {} {state}: {actions}, {slots}, base epoch {}", self.plan, self.base_epoch)?;
+        if let Some(old) = &self.supersedes {
+            write!(f, ", superseding {old}")?;
+        }
+        write!(f, ", {}", self.digest)
+    }
+}
+
+impl Display for ActionBatch {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let (actions, slots) = (pluralize(self.actions, "action"), pluralize(self.slots, "slot"));
+        let ellipsis = if self.actions > self.first_ids.len() { ", …" } else { "" };
+        write!(f, "{actions} ({slots}): {}{ellipsis}", join(&self.first_ids, ", "))
+    }
+}
+
+impl Display for KeptItem {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Node(node) => write!(f, "node {node} not removed"),
+            Self::NodeState { node, state } => write!(f, "node {node} stays {}", state_name(*state)),
+            Self::Shard(shard) => write!(f, "shard {shard} not removed"),
+            Self::ShardDrain(shard) => write!(f, "shard {shard} stays draining"),
+            Self::ShardSetting { shard, name } => write!(f, "`{name}` of shard {shard} not reverted"),
+            Self::ShardSettings(shard) => write!(f, "settings of shard {shard} not reverted"),
+        }
+    }
+}
+
+impl Display for KeepReason {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::ChangedLater => f.write_str("it was changed after the plan"),
+            Self::RequiredBy(plan) => write!(f, "open plan {plan} depends on it"),
+            Self::NodeLost => f.write_str("run `node undrain` once it has recovered"),
+            Self::ShardLost => f.write_str("all of its nodes are lost"),
+            Self::AlreadyEmpty => f.write_str("it is already empty"),
+            Self::AlreadyReplaced => f.write_str("it was already replaced"),
+            Self::OwnsSlots => f.write_str("it owns slots"),
+            Self::NotRemovable(blocker) => blocker.fmt(f),
+            Self::InvalidSettings(error) => Rejection::from(error.clone()).fmt(f),
+        }
+    }
+}
+
+impl Display for RemovalBlocker {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        const DRAIN_FIRST: &str = "run `node drain` and roll out the plan first";
+        match self {
+            Self::LastActiveNode { shard } => write!(f, "it is the last active node of shard {shard}"),
+            Self::OtherNodesLost { shard, slots } => {
+                let slots = pluralize(*slots, "slot");
+                write!(f, "every other node of shard {shard}, which owns {slots}, is lost; run `plan create` first")
+            }
+            Self::HasReplicas { shard } => write!(f, "it is the primary of shard {shard}; remove its replicas first"),
+            Self::IsPrimary { shard } => write!(f, "it is the primary of shard {shard}; {DRAIN_FIRST}"),
+            Self::OwnsSlots { shard, slots } => {
+                write!(f, "its shard {shard} owns {}; {DRAIN_FIRST}", pluralize(*slots, "slot"))
+            }
+        }
+    }
+}
+
+impl From<ShardSettingsError> for Rejection {
+    fn from(error: ShardSettingsError) -> Self {
+        match error {
+            ShardSettingsError::OutOfRange { field, value } => {
+                Self::invalid(&field, &format!("{value} is not in 0..={SLOT_COUNT}"))
+            }
+            ShardSettingsError::MinAboveMax { min, max } => {
+                Self::invalid("min_slots", &format!("{min} is above max_slots {max}"))
+            }
+            ShardSettingsError::PinNotOwned { slot, shard } => {
+                Self::invalid("pinned", &format!("slot {slot} is not owned by shard {shard}"))
+            }
+        }
+    }
+}
+
+impl Display for RestoreSource {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Snapshot { group, index } => write!(f, "restored from a snapshot of group {group} at index {index}"),
+            Self::Store { member, group, index } => {
+                write!(f, "forced a new group from member {member} of group {group} at index {index}")
+            }
+        }
+    }
+}
+
+fn format_value(value: &Value) -> String {
+    match value {
+        Value::Array(items) if !items.is_empty() => join(items.iter().map(format_value), ", "),
+        Value::Null | Value::Array(_) => "none".to_owned(),
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
+    }
+}
+
+fn join(items: impl IntoIterator<Item: Display>, separator: &str) -> String {
+    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(separator)
+}
+
+const fn state_name(state: NodeState) -> &'static str {
+    match state {
+        NodeState::Active => "active",
+        NodeState::Draining => "draining",
+        NodeState::Lost => "lost",
+    }
+}

@@ -1,0 +1,7 @@
+//! Tests of the replicated state machine.
+
+mod limits;
+mod log_fixtures;
+mod properties;
+pub mod script_parser;
+mod scripts;
