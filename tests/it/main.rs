@@ -12,9 +12,10 @@ mod harness;
 mod keyslot;
 mod linearizability;
 #[cfg(feature = "server")]
-mod life;
+mod redis;
 #[cfg(feature = "server")]
-mod live;
+#[path = "../support/mod.rs"]
+mod test_support;
 #[cfg(feature = "server")]
 mod network;
 #[cfg(feature = "server")]
