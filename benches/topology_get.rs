@@ -57,7 +57,7 @@ async fn start(shards: usize) -> ([(SocketAddr, String); 3], usize) {
         .expect("sound");
     let body = loop {
         match controller.publisher().newest(&cluster) {
-            Some(newest) if newest.topology.version == imported.cluster.version() => break newest.whole.json.clone(),
+            Some(newest) if newest.topology.version == imported.cluster.version() => break newest.full.json.clone(),
             _ => tokio::time::sleep(Duration::from_millis(1)).await,
         }
     };

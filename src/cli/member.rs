@@ -13,7 +13,7 @@ use super::reason::ReasonArgs;
 use super::settings::{Settings, duration};
 use super::table::{left, render, right};
 use crate::domain::MemberId;
-use crate::wire::{MemberAdd, MemberAdded, MemberPatch, MemberStanding, MemberView};
+use crate::wire::{MemberAdd, MemberAdded, MemberPatch, MemberRole, MemberView};
 
 /// Pause between two looks at a new member.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
@@ -148,7 +148,7 @@ fn remove(args: &RemoveArgs, api: &Api, settings: &Settings) -> Result<(), Fault
 
 /// What a removal by force comes to when no majority of the voters that stay answers.
 fn consequence(members: &[MemberView], leaving: MemberId) -> Option<String> {
-    let voters = members.iter().filter(|member| member.standing == MemberStanding::Voter);
+    let voters = members.iter().filter(|member| member.standing == MemberRole::Voter);
     let stay: Vec<&MemberView> = voters.filter(|member| member.id != leaving).collect();
     let answers =
         |member: &&&MemberView| member.leader || member.last_contact_ms.is_some_and(|ms| ms < HEARD_WITHIN_MS);
@@ -249,8 +249,8 @@ fn make_voter(args: &AddArgs, added: &MemberAdded, api: &Api, settings: &Setting
         let member = members.iter().find(|member| member.id == id);
         let (ready, now) = match member {
             None => return Err(Fault::conflict(format!("member {id} was removed meanwhile"))),
-            Some(MemberView { standing: MemberStanding::Voter, .. }) => break,
-            Some(MemberView { standing: MemberStanding::Invited, .. }) => (false, "has not joined yet".to_owned()),
+            Some(MemberView { standing: MemberRole::Voter, .. }) => break,
+            Some(MemberView { standing: MemberRole::Invited, .. }) => (false, "has not joined yet".to_owned()),
             Some(MemberView { lag: Some(lag), last_contact_ms: Some(ms), .. }) if *ms < HEARD_WITHIN_MS => {
                 (*lag <= CAUGHT_UP, format!("is a learner, {lag} entries behind"))
             }

@@ -14,7 +14,7 @@ use super::reason::ReasonArgs;
 use super::settings::Settings;
 use super::table::{left, notes, render};
 use crate::domain::{Address, Host, Invalid, NodeState, Weight};
-use crate::wire::{DrainRequest, NodeAdd, NodeAnswer, NodePatch, NodeRole, NodeSpec, NodeView};
+use crate::wire::{DrainRequest, NodeAdd, NodePatch, NodeResponse, NodeRole, NodeSpec, NodeView};
 
 /// Nodes of a cluster.
 #[derive(Subcommand, Clone, Debug)]
@@ -164,7 +164,7 @@ pub fn run(command: NodeCommand, settings: &Settings) -> Result<(), Fault> {
             can_ask(settings)?;
             let node = api.call(cluster.node(&api.node(&args.node)?))?;
             confirm(settings, &format!("Remove node {} from cluster {}?", named(&node), settings.cluster))?;
-            let because = args.reason.text()?.map(|reason| cluster.because(reason));
+            let because = args.reason.text()?.map(|reason| cluster.with_reason(reason));
             let handle = because.as_ref().unwrap_or(cluster);
             let removed = api.call(handle.remove_node(&node.id, node.revision))?;
             if settings.output.is_for_people() {
@@ -218,7 +218,7 @@ fn set(args: &SetArgs, api: &Api, settings: &Settings) -> Result<(), Fault> {
     answer(&api.call(api.cluster.set_node(&node.id, node.revision, &body))?, "is changed", settings)
 }
 
-fn answer(answer: &NodeAnswer, what: &str, settings: &Settings) -> Result<(), Fault> {
+fn answer(answer: &NodeResponse, what: &str, settings: &Settings) -> Result<(), Fault> {
     if !settings.output.is_for_people() {
         return settings.output.json(answer);
     }

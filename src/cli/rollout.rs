@@ -19,7 +19,7 @@ use super::reason::ReasonArgs;
 use super::settings::Settings;
 use crate::client::{ClientError, PlanHandle, Steer};
 use crate::domain::{PlanId, RolloutState, split_advice};
-use crate::wire::{ActionStatus, RolloutAction, RolloutAnswer, RolloutView, SteerRequest, Text, ThrottleRequest};
+use crate::wire::{ActionStatus, RolloutAction, RolloutResponse, RolloutView, SteerRequest, Text, ThrottleRequest};
 
 /// Most actions listed without `--full`.
 const ACTIONS_SHOWN: usize = 20;
@@ -204,22 +204,22 @@ fn refused(error: ClientError, verb: Steer, plan: &PlanId, settings: &Settings) 
             Some(format!("rollout rollback {plan}{acks}"))
         }
         // Otherwise the rollout is blocked first, when nothing else can proceed.
-        ("rollout-state", Steer::Resume, Some("running")) => {
+        ("invalid-rollout-state", Steer::Resume, Some("running")) => {
             let again = format!("slotkeeper{} rollout resume {plan}", settings.globals());
             Some(format!("rollout pause {plan} && {again}    # tries what failed again"))
         }
-        ("rollout-state", Steer::Pause, Some("rolling_back")) => {
+        ("invalid-rollout-state", Steer::Pause, Some("rolling_back")) => {
             Some(format!("rollout abort {plan}    # ends it where it is"))
         }
         // What ended is undone by a plan of its own.
-        ("rollout-state", Steer::RollBack, Some("aborted" | "succeeded")) => {
+        ("invalid-rollout-state", Steer::RollBack, Some("aborted" | "succeeded")) => {
             Some(format!("plan create --revert {plan}"))
         }
         _ => None,
     })
 }
 
-fn show_answer(answer: &RolloutAnswer, settings: &Settings) -> Result<(), Fault> {
+fn show_answer(answer: &RolloutResponse, settings: &Settings) -> Result<(), Fault> {
     if settings.output.is_for_people() { show(&answer.rollout, false, settings) } else { settings.output.json(answer) }
 }
 
@@ -299,7 +299,7 @@ fn line(rollout: &RolloutView) -> String {
     if let Some(pace) = rollout.slots_per_second.or(rollout.slots_per_second_max) {
         let _ = write!(text, ", {pace} slots/s");
     }
-    if let Some(until) = rollout.waits_until {
+    if let Some(until) = rollout.next_window_at {
         let _ = write!(text, ", waits for its time window until {until}");
     }
     if let Some(ms) = rollout.eta_ms.filter(|_| !rollout.state.is_final()) {

@@ -14,7 +14,7 @@ use super::settings::Settings;
 use super::table::{left, render, right};
 use crate::cli::output::Format;
 use crate::domain::{ShardState, SlotRange};
-use crate::wire::{ShardAnswer, ShardDrainRequest, ShardPatch, ShardView};
+use crate::wire::{ShardDrainRequest, ShardPatch, ShardResponse, ShardView};
 
 /// Shards of a cluster.
 #[derive(Subcommand, Clone, Debug)]
@@ -153,7 +153,7 @@ fn patch(args: &SetArgs) -> Result<ShardPatch, Fault> {
     Ok(body)
 }
 
-fn answer(answer: &ShardAnswer, what: &str, settings: &Settings) -> Result<(), Fault> {
+fn answer(answer: &ShardResponse, what: &str, settings: &Settings) -> Result<(), Fault> {
     if !settings.output.is_for_people() {
         return settings.output.json(answer);
     }

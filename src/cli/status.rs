@@ -20,7 +20,7 @@ pub fn run(settings: &Settings) -> Result<(), Fault> {
     }
     let who = api.call(api.client.whoami())?;
     // As this member holds them: one that is alone has to be able to say so.
-    let clusters = api.call(api.client.clusters_held())?;
+    let clusters = api.call(api.client.clusters_local())?;
     let leader = status.leader.map_or_else(|| "none".to_owned(), |leader| leader.to_string());
     let ready = if status.ready { "ready" } else { "NOT READY" };
     let mut text = format!(

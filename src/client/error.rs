@@ -1,51 +1,53 @@
-//! Why a request to a controller was not answered as asked.
+//! The client's error type.
 
 use std::time::Duration;
 
 use crate::wire::Problem;
 
-/// Why a request was not answered as asked.
+/// An error from configuring the client or sending a request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClientError {
-    /// The controller answered with a problem: refused, not found, or unavailable everywhere.
+    /// The controller returned an error response.
     #[error("{} ({})", .0.detail, .0.code)]
     Problem(Box<Problem>),
-    /// No endpoint could be reached. Nothing was carried out, unless a connection broke after the request was sent.
+    /// No endpoint was reachable. A write may still have been applied if a connection failed after it was sent.
     #[error("no controller could be reached: {}", tried.join("; "))]
     Unreachable {
-        /// Each endpoint with the last fault.
+        /// Each endpoint and its last error.
         tried: Vec<String>,
     },
-    /// No answer in time: the outcome of a write is unknown.
-    #[error("no answer from {endpoint} within {} ms{}", after.as_millis(), earlier(told.as_deref()))]
+    /// The request timed out. The outcome of a write is unknown.
+    #[error("no response from {endpoint} within {} ms{}", after.as_millis(), format_last_problem(last_problem.as_deref()))]
     Timeout {
-        /// The endpoint asked last.
+        /// Last endpoint that timed out.
         endpoint: String,
         /// The time limit.
         after: Duration,
-        /// What a controller answered to an earlier attempt: as a rule the reason.
-        told: Option<Box<Problem>>,
+        /// Error response to an earlier attempt, which often explains the timeout.
+        last_problem: Option<Box<Problem>>,
     },
-    /// The answer is not one of this API.
-    #[error("{endpoint} does not answer as a slotkeeper controller: {why}")]
+    /// The response does not conform to the API.
+    #[error("unexpected response from {endpoint}: {reason}")]
     Protocol {
-        /// Who answered.
+        /// Endpoint that responded.
         endpoint: String,
-        /// What is wrong with it.
-        why: String,
+        /// Why the response is invalid.
+        reason: String,
     },
-    /// The client was configured with something that cannot be.
-    #[error("{what}: {why}")]
+    /// A client setting is invalid.
+    #[error("{setting}: {reason}")]
     Config {
-        /// Which setting.
-        what: &'static str,
-        /// Why it cannot be.
-        why: String,
+        /// Name of the setting.
+        setting: &'static str,
+        /// Why the value is invalid.
+        reason: String,
     },
 }
 
-fn earlier(told: Option<&Problem>) -> String {
-    told.map_or_else(String::new, |problem| format!("; an earlier answer was: {} ({})", problem.detail, problem.code))
+fn format_last_problem(last_problem: Option<&Problem>) -> String {
+    last_problem.map_or_else(String::new, |problem| {
+        format!("; an earlier attempt failed with: {} ({})", problem.detail, problem.code)
+    })
 }
 
 impl ClientError {

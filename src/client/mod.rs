@@ -1,4 +1,4 @@
-//! The SDK: typed HTTP client, topology cache, routing of keys. Needs nothing of the server.
+//! The SDK: a typed HTTP client, a topology cache and key routing. Builds without the server features.
 
 mod backoff;
 mod cache;
@@ -9,6 +9,6 @@ mod routes;
 
 pub use cache::{CacheError, CacheOptions, CacheStatus, TopologyCache};
 pub use error::ClientError;
-pub use http::{Client, ClientBuilder, Cluster, Download, PlanHandle, PollAnswer, Received, Request, Steer};
+pub use http::{Client, ClientBuilder, Cluster, Download, PlanHandle, PollResponse, RawResponse, Request, Steer};
 pub use keyslot::slot_of_key;
 pub use routes::Routes;

@@ -1,4 +1,4 @@
-//! A topology as the hot path reads it: one array look-up from slot to node.
+//! Key routing with constant-time lookup from slot to node.
 
 use std::sync::Arc;
 
@@ -10,12 +10,12 @@ use crate::domain::{ClusterId, Node, Serving, Slot, Topology, TopologyShard, Ver
 #[derive(Debug)]
 pub struct Routes {
     topology: Topology,
-    /// By the index of their shard: the primaries.
+    /// Primaries by shard index.
     primaries: Vec<Arc<Node>>,
 }
 
 impl Routes {
-    /// The routes of a topology.
+    /// Builds the routes of a topology.
     #[must_use]
     pub fn new(topology: Topology) -> Self {
         assert!(
@@ -26,58 +26,60 @@ impl Routes {
         Self { topology, primaries }
     }
 
-    /// Which cluster.
+    /// Returns the cluster ID.
     #[must_use]
     pub const fn cluster_id(&self) -> &ClusterId {
         &self.topology.cluster_id
     }
 
-    /// Generation and epoch.
+    /// Returns the topology version.
     #[must_use]
     pub const fn version(&self) -> Version {
         self.topology.version
     }
 
-    /// The whole topology.
+    /// Returns the underlying topology.
     #[must_use]
     pub const fn topology(&self) -> &Topology {
         &self.topology
     }
 
-    /// The node that serves a key; none when nobody owns its slot.
+    /// Returns the primary for `key`, or `None` if its slot is unassigned.
     #[inline]
     #[must_use]
     pub fn route(&self, key: &[u8]) -> Option<&Arc<Node>> {
         self.node(slot_of_key(key))
     }
 
-    /// The node that serves a slot.
+    /// Returns the primary for `slot`, or `None` if it is unassigned.
     #[inline]
     #[must_use]
     pub fn node(&self, slot: Slot) -> Option<&Arc<Node>> {
         self.primaries.get(usize::from(self.topology.table.owners()[slot.index()]))
     }
 
-    /// Where to read a hot key: the nodes from a random leaf of its tree up to its owner, each once; the first that has a
-    /// copy answers, and those before it take one. Everybody with one topology climbs the same tree. Empty when nobody owns the
-    /// key's slot.
+    /// Returns the nodes to try for a hot key, from a random leaf of its read tree up to its owner, without duplicates.
+    /// The path is empty if the slot is unassigned.
+    ///
+    /// Read from the first node that has the value, then cache it on the nodes before that one. All clients with the
+    /// same topology use the same tree.
     #[must_use]
     pub fn read_path(&self, key: &[u8]) -> Vec<Arc<Node>> {
         self.path_from(key, rand::random())
     }
 
-    /// The path from the leaf that a draw picks.
+    /// Returns the path from the leaf selected by `draw`.
     fn path_from(&self, key: &[u8], draw: u32) -> Vec<Arc<Node>> {
         let Some(owner) = self.route(key) else { return Vec::new() };
         let positions = u32::try_from(self.primaries.len()).expect("at most as many shards as slots");
-        let tree = Tree::new(positions, Tree::ARITY).expect("somebody owns a slot");
+        let tree = Tree::new(positions, Tree::ARITY).expect("there is at least one shard");
         let mut path: Vec<Arc<Node>> = Vec::new();
         for position in tree.path(tree.leaf(draw % tree.leaves())) {
             let Some(node) = self.node(Tree::slot(key, position)) else { continue };
-            if !path.iter().any(|seen| Arc::ptr_eq(seen, node)) {
+            if !path.iter().any(|visited| Arc::ptr_eq(visited, node)) {
                 path.push(Arc::clone(node));
             }
-            // Whatever is above has no more than the owner.
+            // The owner is authoritative, so the path ends there.
             if Arc::ptr_eq(node, owner) {
                 break;
             }
@@ -91,13 +93,13 @@ impl Routes {
         self.topology.shards.get(usize::from(self.topology.table.owners()[slot.index()]))
     }
 
-    /// The node that served a slot until just now and may still hold its cached values: ask it after a miss, before the
-    /// origin. Only while the slot is listed as moving and its new owner serves it already.
+    /// Returns the previous primary of a slot that was just flipped and is still listed as moving. After a cache miss,
+    /// try this node before the origin.
     #[must_use]
     pub fn previous_node(&self, slot: Slot) -> Option<&Arc<Node>> {
         let moving = &self.topology.moving;
-        let at = moving.partition_point(|moving| moving.range.last() < slot);
-        let moving = moving.get(at).filter(|moving| moving.range.contains(slot) && moving.serving == Serving::To)?;
+        let index = moving.partition_point(|moving| moving.range.last() < slot);
+        let moving = moving.get(index).filter(|moving| moving.range.contains(slot) && moving.serving == Serving::To)?;
         self.primaries.get(usize::from(self.topology.table.index_of(&moving.from)?))
     }
 }
@@ -130,18 +132,18 @@ mod tests {
     }
 
     #[test]
-    fn every_slot_leads_to_its_owners_primary() {
+    fn slots_route_to_their_primaries() {
         let routes = routes();
         for (slot, port) in [(0, 1), (7999, 1), (8000, 2), (12738, 2), (12739, 1), (12740, 2), (16000, 2)] {
-            assert_eq!(routes.node(Slot::at(slot)).map(|node| node.port), Some(port), "slot {slot}");
+            assert_eq!(routes.node(Slot::index(slot)).map(|node| node.port), Some(port), "slot {slot}");
         }
-        assert_eq!(routes.node(Slot::at(16001)), None);
+        assert_eq!(routes.node(Slot::index(16001)), None);
         assert_eq!(routes.route(b"123456789").unwrap().port, 1, "its slot is 12739");
-        assert_eq!(routes.shard(Slot::at(5)).unwrap().replicas[0].port, 3);
+        assert_eq!(routes.shard(Slot::index(5)).unwrap().replicas[0].port, 3);
     }
 
     #[test]
-    fn a_read_path_climbs_from_a_random_leaf_to_the_owner() {
+    fn read_path_leads_from_a_random_leaf_to_the_owner() {
         let ids: Vec<String> = (0..40).map(|n| format!("s{n:02}")).collect();
         let shard = |(n, id): (u16, &String)| {
             let node = json!({"id": id, "host": "10.0.0.1", "port": n + 1, "zone": null});
@@ -158,7 +160,7 @@ mod tests {
         let mut leaves = std::collections::BTreeSet::new();
         for draw in 0..30 {
             let path = routes.path_from(b"hot", draw);
-            assert_eq!(path.last(), routes.route(b"hot"), "the owner is asked last");
+            assert_eq!(path.last(), routes.route(b"hot"), "the path ends at the owner");
             // 40 positions, four children each: a leaf is two or three steps below the root.
             assert!(path.len() <= 4, "{path:?}");
             let nodes: std::collections::BTreeSet<&str> = path.iter().map(|node| node.id.as_str()).collect();
@@ -173,9 +175,9 @@ mod tests {
     }
 
     #[test]
-    fn the_previous_node_is_told_only_after_a_flip() {
+    fn previous_node_is_returned_only_after_a_flip() {
         let routes = routes();
-        let previous = |slot| routes.previous_node(Slot::at(slot)).map(|node| node.port);
+        let previous = |slot| routes.previous_node(Slot::index(slot)).map(|node| node.port);
         assert_eq!([29, 30, 39, 40].map(previous), [None, Some(2), Some(2), None]);
         assert_eq!(previous(9000), Some(1));
         assert_eq!(previous(15), None, "the source still serves it");

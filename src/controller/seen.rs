@@ -208,7 +208,7 @@ async fn compared<T: Send + 'static>(compare: impl FnOnce() -> T + Send + 'stati
 
 /// Whether it may be news on its way.
 const fn passes(kind: DriftKind) -> bool {
-    matches!(kind, DriftKind::Disagreement | DriftKind::Failover | DriftKind::ClusterDown | DriftKind::TakenForFailed)
+    matches!(kind, DriftKind::Disagreement | DriftKind::Failover | DriftKind::ClusterDown | DriftKind::MarkedFailed)
 }
 
 /// What is under way in a cluster, or was settled before.

@@ -356,7 +356,7 @@ fn down(seen: &Seen<'_>, found: &[Drift]) -> Vec<Drift> {
     for (node, by) in failed {
         let what = format!("{} answers, and {} has it marked fail", seen.name(node), seen.names(&by));
         let (node, shard) = (Some(node.clone()), seen.shard_of(node).cloned());
-        told.push(Drift { node, shard, ..finding(DriftKind::TakenForFailed, what) });
+        told.push(Drift { node, shard, ..finding(DriftKind::MarkedFailed, what) });
     }
     // Who takes one that is dead for the owner of slots is down for want of it, and a repair ends both.
     let errs = |node: &NodeId| {

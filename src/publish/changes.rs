@@ -1,5 +1,6 @@
-//! What each publication changed, for clients that are some versions behind: which slots and shards, not their values. Those are of
-//! the newest topology, so that what changed twice is told once.
+//! The history of changed slots and shards, used to build deltas.
+//!
+//! Only slot ranges and shard IDs are stored. A delta takes their values from the newest topology.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -8,40 +9,41 @@ use crate::domain::{
     ShardId, Slot, SlotRange, SlotSet, SlotTable, Topology, TopologyShard, UNASSIGNED, Version, ranges_of,
 };
 
-/// Most publications that are kept, and most ranges and shards in all of them.
-const KEPT: usize = 1024;
-const ENTRIES: usize = 16_384;
+/// Maximum number of publications in the history.
+const HISTORY_MAX: usize = 1024;
+/// Maximum total number of ranges and shards in the history.
+const ENTRIES_MAX: usize = 16_384;
 
-/// What one publication changed.
+/// The difference between two consecutive publications.
 #[derive(Debug)]
 struct Change {
-    /// The version before.
-    after: Version,
+    /// The earlier version.
+    base: Version,
     slots: Vec<SlotRange>,
-    /// Shards that came, went, or changed otherwise than in their slots.
+    /// Shards that were added, removed, or changed in anything other than their slots.
     shards: Vec<ShardId>,
 }
 
-/// The last publications of one cluster and generation, oldest first.
+/// Recent changes of one cluster and generation, oldest first.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Changes {
-    all: VecDeque<Arc<Change>>,
-    /// Ranges and shards in all of them.
+    history: VecDeque<Arc<Change>>,
+    /// Total size of `history`, as counted by [`Change::entries`].
     entries: usize,
 }
 
 impl Change {
-    fn between(before: &Topology, now: &Topology) -> Self {
+    fn between(previous: &Topology, current: &Topology) -> Self {
         let is_in = |topology: &Topology, shard: &TopologyShard| {
-            let at = topology.shards.binary_search_by(|other| other.id.cmp(&shard.id));
-            at.is_ok_and(|at| topology.shards[at] == *shard)
+            let index = topology.shards.binary_search_by(|other| other.id.cmp(&shard.id));
+            index.is_ok_and(|index| topology.shards[index] == *shard)
         };
-        let gone = before.shards.iter().filter(|shard| !is_in(now, shard));
-        let come = now.shards.iter().filter(|shard| !is_in(before, shard));
-        let shards: BTreeSet<&ShardId> = gone.chain(come).map(|shard| &shard.id).collect();
+        let removed = previous.shards.iter().filter(|shard| !is_in(current, shard));
+        let added = current.shards.iter().filter(|shard| !is_in(previous, shard));
+        let shards: BTreeSet<&ShardId> = removed.chain(added).map(|shard| &shard.id).collect();
         Self {
-            after: before.version,
-            slots: moved(&before.table, &now.table),
+            base: previous.version,
+            slots: changed_slots(&previous.table, &current.table),
             shards: shards.into_iter().cloned().collect(),
         }
     }
@@ -51,41 +53,43 @@ impl Change {
     }
 }
 
-/// The slots with another owner now.
-fn moved(before: &SlotTable, now: &SlotTable) -> Vec<SlotRange> {
-    if now.has_shards_of(before) {
-        return ranges_of(now.differing_slots(before));
+/// Returns the slots whose owner changed.
+fn changed_slots(previous: &SlotTable, current: &SlotTable) -> Vec<SlotRange> {
+    if current.has_shards_of(previous) {
+        return ranges_of(current.differing_slots(previous));
     }
-    // The index now of each shard then. One that is gone has no slots now: whatever stands for it differs.
-    let known: Vec<Option<u16>> = before.shards().iter().map(|shard| now.index_of(shard)).collect();
-    let then = |owner: u16| if owner == UNASSIGNED { Some(UNASSIGNED) } else { known[usize::from(owner)] };
-    let owners = before.owners().iter().zip(now.owners()).enumerate();
-    ranges_of(owners.filter(|(_, (was, is))| then(**was) != Some(**is)).map(|(slot, _)| Slot::at(slot)))
+    // Map old shard indexes to new ones. A removed shard maps to `None`, so all its slots count as changed.
+    let new_indexes: Vec<Option<u16>> = previous.shards().iter().map(|shard| current.index_of(shard)).collect();
+    let remap = |owner: u16| if owner == UNASSIGNED { Some(UNASSIGNED) } else { new_indexes[usize::from(owner)] };
+    let owners = previous.owners().iter().zip(current.owners()).enumerate();
+    ranges_of(owners.filter(|(_, (old, new))| remap(**old) != Some(**new)).map(|(slot, _)| Slot::index(slot)))
 }
 
 impl Changes {
-    /// These and what leads from one published topology to the next; nothing of another cluster or generation.
-    pub fn and(&self, before: &Topology, now: &Topology) -> Self {
-        if before.cluster_id != now.cluster_id || before.version.generation != now.version.generation {
+    /// Returns the history extended by one publication. A different cluster ID or generation resets it.
+    pub fn with_publication(&self, previous: &Topology, current: &Topology) -> Self {
+        if previous.cluster_id != current.cluster_id || previous.version.generation != current.version.generation {
             return Self::default();
         }
-        let change = Change::between(before, now);
+        let change = Change::between(previous, current);
         let mut changes = self.clone();
         changes.entries += change.entries();
-        changes.all.push_back(Arc::new(change));
-        while changes.all.len() > KEPT || changes.entries > ENTRIES {
-            let Some(oldest) = changes.all.pop_front() else { break };
+        changes.history.push_back(Arc::new(change));
+        while changes.history.len() > HISTORY_MAX || changes.entries > ENTRIES_MAX {
+            let Some(oldest) = changes.history.pop_front() else { break };
             changes.entries -= oldest.entries();
         }
         changes
     }
 
-    /// The slots and shards that may have changed after a version; none where that is not known. Members publish some versions only, and of
-    /// one in between nothing is known: what was otherwise there and is as before now would be left out.
+    /// Returns the slots and shards that may have changed since `version`, or `None` if it is not in the history.
+    ///
+    /// Members may skip versions. Using an earlier base for a skipped version would miss changes that were later
+    /// reverted.
     pub fn since(&self, version: Version) -> Option<(SlotSet, BTreeSet<ShardId>)> {
-        let first = self.all.binary_search_by_key(&version, |change| change.after).ok()?;
+        let first = self.history.binary_search_by_key(&version, |change| change.base).ok()?;
         let (mut slots, mut shards) = (SlotSet::new(), BTreeSet::new());
-        for change in self.all.range(first..) {
+        for change in self.history.range(first..) {
             change.slots.iter().for_each(|range| slots.insert_range(*range));
             shards.extend(change.shards.iter().cloned());
         }

@@ -1,4 +1,4 @@
-//! Rendered topology snapshots: one per epoch, swapped in whole, waited for. Never renders inside apply.
+//! Renders each topology version once and wakes the long polls waiting for it. Rendering runs outside Raft apply.
 
 mod changes;
 
@@ -20,74 +20,74 @@ use self::changes::Changes;
 use crate::domain::{ClusterName, Epoch, Topology, Version};
 use crate::wire;
 
-/// What clients get for one version of one cluster: all of it rendered once, and what changed before as it is asked for.
+/// One version of a cluster's topology, with its rendered responses.
 #[derive(Debug)]
 pub struct Snapshot {
-    /// The values.
+    /// The topology that was rendered.
     pub topology: Topology,
-    /// All of it (`wire::TopologyBody`).
-    pub whole: Rendered,
+    /// The rendered [`wire::TopologyBody`].
+    pub full: Rendered,
     changes: Changes,
-    /// What changed since these epochs, as far as somebody asked; none where all of it is less, or nothing is known.
+    /// Cached deltas by base epoch. `None` means that the client needs the full topology.
     deltas: Mutex<BTreeMap<Epoch, Option<Arc<Rendered>>>>,
 }
 
-/// A body in each coding, with its headers.
+/// A response body and its headers, uncompressed and gzip-encoded.
 #[derive(Debug)]
 pub struct Rendered {
-    /// As JSON, identity coding.
+    /// Uncompressed JSON.
     pub json: Bytes,
-    /// The same, gzip.
+    /// Gzip-encoded JSON.
     pub json_gzip: Bytes,
     /// Strong entity tag of `json`, with its quotes.
     pub etag: String,
     /// Strong entity tag of `json_gzip`, with its quotes.
     pub etag_gzip: String,
-    /// The headers that go with `json`: what it is, its tag and its version, and places for [`FILLED_IN`].
+    /// Response headers for `json`, including [`PLACEHOLDER_HEADERS`].
     pub headers: HeaderMap,
-    /// The headers that go with `json_gzip`.
+    /// Response headers for `json_gzip`.
     pub headers_gzip: HeaderMap,
 }
 
-/// Most epochs that one snapshot is compared with: clients that follow are one or a few behind.
-const DELTAS: usize = 64;
+/// Maximum cached deltas per snapshot. Polling clients are usually only a few epochs behind.
+const DELTAS_MAX: usize = 64;
 
-/// What the answering member says of itself and of the request: among the headers from the first, so that a copy of them
-/// needs no more room.
-pub const FILLED_IN: [HeaderName; 4] = [ROLE, LEADER, STALE_MS, HeaderName::from_static("x-request-id")];
+/// Headers that the server sets per response. They are inserted in advance so that the cloned map does not have to
+/// grow.
+pub const PLACEHOLDER_HEADERS: [HeaderName; 4] = [ROLE, LEADER, STALE_MS, HeaderName::from_static("x-request-id")];
 
-/// What the member is in its group.
+/// The responding member's Raft role.
 pub const ROLE: HeaderName = HeaderName::from_static("slotkeeper-role");
-/// Number of the leader.
+/// The leader's member ID.
 pub const LEADER: HeaderName = HeaderName::from_static("slotkeeper-leader");
-/// Age of what the member has.
+/// The staleness of the responding member's state, in milliseconds.
 pub const STALE_MS: HeaderName = HeaderName::from_static("slotkeeper-stale-ms");
 const CLUSTER: HeaderName = HeaderName::from_static("slotkeeper-cluster");
 const GENERATION: HeaderName = HeaderName::from_static("slotkeeper-generation");
 const EPOCH: HeaderName = HeaderName::from_static("slotkeeper-epoch");
 
 impl Snapshot {
-    /// Renders a topology that nothing is known before.
+    /// Renders a topology without a change history.
     #[must_use]
     pub fn render(topology: Topology) -> Self {
         Self::with_changes(topology, Changes::default())
     }
 
-    /// Renders the topology that comes after this one, and what changed since: whoever waits asks for that.
-    fn followed_by(&self, topology: Topology) -> Self {
-        let changes = self.changes.and(&self.topology, &topology);
+    /// Renders the next topology, and the delta from this one that pending long polls will request.
+    fn render_next(&self, topology: Topology) -> Self {
+        let changes = self.changes.with_publication(&self.topology, &topology);
         let next = Self::with_changes(topology, changes);
         _ = next.since(self.topology.version);
         next
     }
 
     fn with_changes(topology: Topology, changes: Changes) -> Self {
-        let whole = Rendered::new(&topology, text(&wire::TopologyBody::from(&topology)));
-        Self { topology, whole, changes, deltas: Mutex::default() }
+        let full = Rendered::new(&topology, to_json(&wire::TopologyBody::from(&topology)));
+        Self { topology, full, changes, deltas: Mutex::default() }
     }
 
-    /// What changed since a version (`wire::TopologyDelta`), rendered once for all who ask; none where that is not known, or all of it is
-    /// no more.
+    /// Returns the rendered [`wire::TopologyDelta`] from `version`. Returns `None` if the version is unknown, the delta
+    /// is not smaller than the full topology, or the cache is full.
     #[must_use]
     pub fn since(&self, version: Version) -> Option<Arc<Rendered>> {
         if version.generation != self.topology.version.generation {
@@ -97,14 +97,14 @@ impl Snapshot {
         if let Some(known) = deltas.get(&version.epoch) {
             return known.clone();
         }
-        if deltas.len() == DELTAS {
+        if deltas.len() == DELTAS_MAX {
             return None;
         }
         let delta = self
             .changes
             .since(version)
-            .map(|(slots, shards)| text(&wire::TopologyDelta::new(version.epoch, &self.topology, &slots, &shards)));
-        let delta = delta.filter(|json| json.len() < self.whole.json.len());
+            .map(|(slots, shards)| to_json(&wire::TopologyDelta::new(version.epoch, &self.topology, &slots, &shards)));
+        let delta = delta.filter(|json| json.len() < self.full.json.len());
         let delta = delta.map(|json| Arc::new(Rendered::new(&self.topology, json)));
         deltas.insert(version.epoch, delta.clone());
         delta
@@ -114,7 +114,7 @@ impl Snapshot {
 impl Rendered {
     fn new(topology: &Topology, json: Vec<u8>) -> Self {
         let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
-        let json_gzip = encoder.write_all(&json).and_then(|()| encoder.finish()).expect("a Vec takes every write");
+        let json_gzip = encoder.write_all(&json).and_then(|()| encoder.finish()).expect("writing to a Vec cannot fail");
         let (etag, etag_gzip) = (entity_tag(&json), entity_tag(&json_gzip));
         let headers = headers(topology, &etag, &json);
         let mut headers_gzip = self::headers(topology, &etag_gzip, &json_gzip);
@@ -123,7 +123,7 @@ impl Rendered {
     }
 }
 
-fn text(body: &impl Serialize) -> Vec<u8> {
+fn to_json(body: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(body).expect("the bodies of a topology have string keys only")
 }
 
@@ -138,11 +138,11 @@ fn headers(topology: &Topology, etag: &str, body: &[u8]) -> HeaderMap {
     headers.insert(CLUSTER, text(topology.cluster_id.as_str()));
     headers.insert(GENERATION, topology.version.generation.0.into());
     headers.insert(EPOCH, topology.version.epoch.0.into());
-    headers.extend(FILLED_IN.map(|name| (name, HeaderValue::from_static(""))));
+    headers.extend(PLACEHOLDER_HEADERS.map(|name| (name, HeaderValue::from_static(""))));
     headers
 }
 
-/// A strong entity tag: equal bytes have equal tags, also on other members and after a restart.
+/// Derives a strong entity tag from the content, so that it is stable across members and restarts.
 fn entity_tag(bytes: &[u8]) -> String {
     let hash = Sha256::digest(bytes);
     let prefix = u128::from_be_bytes(*hash.first_chunk().expect("32 bytes"));
@@ -155,33 +155,32 @@ pub struct Publisher {
     inner: Arc<Inner>,
 }
 
-/// One channel per cluster; dropping it wakes those who wait for it.
+/// One channel per cluster. Dropping a sender wakes its waiters.
 type Channels = BTreeMap<ClusterName, watch::Sender<Arc<Snapshot>>>;
 
 struct Inner {
     channels: RwLock<Channels>,
-    /// Counts the channels ever made: wakes those who wait for a cluster that is not published yet.
-    made: watch::Sender<u64>,
+    /// Signals new channels to requests that wait for an unpublished cluster.
+    created: watch::Sender<u64>,
     waiting: AtomicUsize,
 }
 
 impl Default for Inner {
     fn default() -> Self {
-        Self { channels: RwLock::default(), made: watch::Sender::new(0), waiting: AtomicUsize::new(0) }
+        Self { channels: RwLock::default(), created: watch::Sender::new(0), waiting: AtomicUsize::new(0) }
     }
 }
 
 impl Publisher {
-    /// The newest snapshot of a cluster; none when there is no such cluster (or it is not published yet).
+    /// Returns the newest snapshot, or `None` if the cluster is not published.
     #[must_use]
     pub fn newest(&self, cluster: &ClusterName) -> Option<Arc<Snapshot>> {
         self.with_channels(|channels| channels.get(cluster).map(|channel| channel.borrow().clone()))
     }
 
-    /// Waits until the newest snapshot's version exceeds `than`, at most `wait`; none at the end of the wait, and when
-    /// the cluster is deleted meanwhile. Subscribes first, then compares.
+    /// Waits up to `wait` for a version newer than `than`. Returns `None` on timeout or if the cluster is deleted.
     pub async fn wait_newer(&self, cluster: &ClusterName, than: Version, wait: Duration) -> Option<Arc<Snapshot>> {
-        let _waiting = Waiting::enter(&self.inner.waiting);
+        let _waiting = WaiterGuard::enter(&self.inner.waiting);
         timeout(wait, async {
             let mut channel = self.subscribe(cluster).await;
             let found = channel.wait_for(|snapshot| snapshot.topology.version > than).await;
@@ -192,14 +191,14 @@ impl Publisher {
         .flatten()
     }
 
-    /// Renders a topology and swaps it in, unless its version is not above the one published: never backwards.
+    /// Renders and publishes `topology` if it is newer than the current snapshot.
     pub fn publish(&self, cluster: &ClusterName, topology: Topology) {
         let newest = self.newest(cluster);
         if newest.as_ref().is_some_and(|newest| newest.topology.version >= topology.version) {
             return;
         }
         let snapshot = Arc::new(match newest {
-            Some(newest) => newest.followed_by(topology),
+            Some(newest) => newest.render_next(topology),
             None => Snapshot::render(topology),
         });
         let known = self.with_channels(|channels| {
@@ -210,51 +209,51 @@ impl Publisher {
         });
         if !known {
             let mut channels = self.inner.channels.write().unwrap_or_else(PoisonError::into_inner);
-            // Another publication may have made the channel between the two locks.
+            // A concurrent call may have created the channel since the read lock was released.
             let channel = channels.entry(cluster.clone()).or_insert_with(|| watch::Sender::new(Arc::clone(&snapshot)));
             swap_if_newer(channel, &snapshot);
             drop(channels);
-            self.inner.made.send_modify(|made| *made += 1);
+            self.inner.created.send_modify(|created| *created += 1);
         }
     }
 
-    /// Forgets a deleted cluster and wakes those who wait for it.
+    /// Removes a deleted cluster and wakes its waiters.
     pub fn forget(&self, cluster: &ClusterName) {
         self.inner.channels.write().unwrap_or_else(PoisonError::into_inner).remove(cluster);
     }
 
-    /// Number of requests waiting now.
+    /// Returns the number of pending [`Self::wait_newer`] calls.
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.inner.waiting.load(Ordering::Relaxed)
     }
 
-    /// The version published of a cluster.
+    /// Returns a cluster's published version.
     #[must_use]
     pub fn version(&self, cluster: &ClusterName) -> Option<Version> {
         self.with_channels(|channels| channels.get(cluster).map(|channel| channel.borrow().topology.version))
     }
 
-    /// The names of the published clusters, ascending.
+    /// Returns the sorted names of the published clusters.
     #[must_use]
     pub fn published(&self) -> Vec<ClusterName> {
         self.with_channels(|channels| channels.keys().cloned().collect())
     }
 
-    /// The cluster's channel, as soon as there is one.
+    /// Waits until the cluster has a channel and subscribes to it.
     async fn subscribe(&self, cluster: &ClusterName) -> watch::Receiver<Arc<Snapshot>> {
-        let mut made = self.inner.made.subscribe();
+        let mut created = self.inner.created.subscribe();
         loop {
-            made.borrow_and_update();
+            created.borrow_and_update();
             if let Some(channel) = self.with_channels(|channels| channels.get(cluster).map(watch::Sender::subscribe)) {
                 return channel;
             }
-            made.changed().await.expect("the publisher holds the sender");
+            created.changed().await.expect("the publisher holds the sender");
         }
     }
 
-    fn with_channels<R>(&self, look: impl FnOnce(&Channels) -> R) -> R {
-        look(&self.inner.channels.read().unwrap_or_else(PoisonError::into_inner))
+    fn with_channels<R>(&self, read: impl FnOnce(&Channels) -> R) -> R {
+        read(&self.inner.channels.read().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
@@ -268,17 +267,17 @@ fn swap_if_newer(channel: &watch::Sender<Arc<Snapshot>>, snapshot: &Arc<Snapshot
     });
 }
 
-/// Counts one waiting request for as long as it lives, also when the request is dropped.
-struct Waiting<'a>(&'a AtomicUsize);
+/// Counts a waiter until it is dropped, which includes cancellation.
+struct WaiterGuard<'a>(&'a AtomicUsize);
 
-impl<'a> Waiting<'a> {
+impl<'a> WaiterGuard<'a> {
     fn enter(count: &'a AtomicUsize) -> Self {
         count.fetch_add(1, Ordering::Relaxed);
         Self(count)
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }

@@ -1,4 +1,4 @@
-//! Tests of publishing: never back, no lost wake, one rendering per version.
+//! Version ordering, wakeups and deltas.
 
 use std::io::Read as _;
 use std::time::Duration;
@@ -34,7 +34,7 @@ fn newest(publisher: &Publisher) -> Version {
 const LONG: Duration = Duration::from_secs(3600);
 
 #[test]
-fn a_version_never_goes_back() {
+fn published_version_never_decreases() {
     let publisher = Publisher::default();
     assert!(publisher.newest(&name()).is_none());
     publisher.publish(&name(), topology(7, 5));
@@ -47,10 +47,10 @@ fn a_version_never_goes_back() {
 }
 
 #[test]
-fn tags_are_strong_and_differ_per_coding() {
+fn etags_are_strong_and_differ_by_encoding() {
     let (one, again, other) =
         (Snapshot::render(topology(1, 1)), Snapshot::render(topology(1, 1)), Snapshot::render(topology(1, 2)));
-    let (one, again, other) = (one.whole, again.whole, other.whole);
+    let (one, again, other) = (one.full, again.full, other.full);
     assert_eq!((&one.etag, &one.etag_gzip), (&again.etag, &again.etag_gzip));
     assert_ne!(one.etag, one.etag_gzip);
     assert_ne!(one.etag, other.etag);
@@ -63,11 +63,11 @@ fn tags_are_strong_and_differ_per_coding() {
 }
 
 #[tokio::test]
-async fn a_waiter_wakes_on_the_next_version_only() {
+async fn waiter_wakes_only_for_a_newer_version() {
     let publisher = Publisher::default();
     publisher.publish(&name(), topology(1, 1));
-    let answer = publisher.wait_newer(&name(), version(1, 0), LONG).await.unwrap();
-    assert_eq!(answer.topology.version, version(1, 1), "what is newer already is answered at once");
+    let snapshot = publisher.wait_newer(&name(), version(1, 0), LONG).await.unwrap();
+    assert_eq!(snapshot.topology.version, version(1, 1), "a newer version is returned immediately");
 
     let waiter = tokio::spawn({
         let publisher = publisher.clone();
@@ -84,7 +84,7 @@ async fn a_waiter_wakes_on_the_next_version_only() {
 }
 
 #[tokio::test]
-async fn the_wait_ends_without_news() {
+async fn wait_times_out_without_a_newer_version() {
     let publisher = Publisher::default();
     publisher.publish(&name(), topology(1, 1));
     let before = tokio::time::Instant::now();
@@ -93,7 +93,7 @@ async fn the_wait_ends_without_news() {
 }
 
 #[tokio::test]
-async fn a_deleted_cluster_wakes_its_waiters() {
+async fn deleting_a_cluster_wakes_its_waiters() {
     let publisher = Publisher::default();
     publisher.publish(&name(), topology(1, 1));
     let waiter = tokio::spawn({
@@ -107,7 +107,7 @@ async fn a_deleted_cluster_wakes_its_waiters() {
 }
 
 #[tokio::test]
-async fn a_cluster_not_published_yet_is_waited_for() {
+async fn waiter_wakes_on_the_first_publication() {
     let publisher = Publisher::default();
     let waiter = tokio::spawn({
         let publisher = publisher.clone();
@@ -121,21 +121,21 @@ async fn a_cluster_not_published_yet_is_waited_for() {
     assert_eq!(waiter.await.unwrap().unwrap().topology.version, version(1, 1));
 }
 
-/// A publisher on one thread, waiters on others that ask for the next version each time: none misses a wake.
+/// Sixteen waiters repeatedly request the next version while another thread publishes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn no_wake_is_lost() {
+async fn concurrent_waiters_miss_no_wakeup() {
     const LAST: u64 = 400;
     let publisher = Publisher::default();
     let waiters: Vec<_> = (0..16)
         .map(|_| {
             let publisher = publisher.clone();
             tokio::spawn(async move {
-                let mut seen = Version::default();
-                while seen < version(1, LAST) {
-                    let next = publisher.wait_newer(&name(), seen, Duration::from_secs(20)).await;
-                    let next = next.expect("a wake was lost").topology.version;
-                    assert!(next > seen);
-                    seen = next;
+                let mut current = Version::default();
+                while current < version(1, LAST) {
+                    let next = publisher.wait_newer(&name(), current, Duration::from_secs(20)).await;
+                    let next = next.expect("lost wakeup").topology.version;
+                    assert!(next > current);
+                    current = next;
                 }
             })
         })
@@ -150,24 +150,24 @@ async fn no_wake_is_lost() {
 }
 
 /// Knuth's MMIX generator.
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
-    fn below(&mut self, most: usize) -> usize {
+impl Rng {
+    fn below(&mut self, bound: usize) -> usize {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        usize::try_from(self.0 >> 33).unwrap() % most
+        usize::try_from(self.0 >> 33).unwrap() % bound
     }
 }
 
-/// The next topology of a cluster where anything may change: shards come and go, nodes and weights are others, slots move.
-fn changed(before: &Topology, dice: &mut Dice) -> Topology {
+/// Returns the next topology after a random change to shards, nodes or slots.
+fn mutate(before: &Topology, rng: &mut Rng) -> Topology {
     let mut next = before.clone();
-    next.version.epoch.0 += 1 + dice.below(3) as u64;
+    next.version.epoch.0 += 1 + rng.below(3) as u64;
     next.moving.clear();
-    let id = ShardId::new(&format!("s{}", dice.below(6))).unwrap();
-    let at = next.shards.binary_search_by(|shard| shard.id.cmp(&id));
-    match (at, dice.below(4)) {
-        (Err(at), _) => {
+    let id = ShardId::new(&format!("s{}", rng.below(6))).unwrap();
+    let index = next.shards.binary_search_by(|shard| shard.id.cmp(&id));
+    match (index, rng.below(4)) {
+        (Err(index), _) => {
             let node = Node {
                 id: NodeId::new(&format!("n-{id}")).unwrap(),
                 host: Host::new("10.0.0.1").unwrap(),
@@ -183,21 +183,21 @@ fn changed(before: &Topology, dice: &mut Dice) -> Topology {
                 replicas: Vec::new(),
             };
             next.table.insert_shard(id.clone());
-            next.shards.insert(at, shard);
+            next.shards.insert(index, shard);
         }
-        (Ok(at), 0) => {
+        (Ok(index), 0) => {
             for range in next.table.ranges_of(&id) {
                 next.table.assign(range, None).unwrap();
             }
             next.table.remove_shard(&id).unwrap();
-            next.shards.remove(at);
+            next.shards.remove(index);
             return next;
         }
-        (Ok(at), 1) => next.shards[at].primary.port += 1,
+        (Ok(index), 1) => next.shards[index].primary.port += 1,
         (Ok(_), _) => {}
     }
-    let (first, more) = (dice.below(16_000), dice.below(300));
-    let range = SlotRange::new(Slot::at(first), Slot::at(first + more)).unwrap();
+    let (first, more) = (rng.below(16_000), rng.below(300));
+    let range = SlotRange::new(Slot::index(first), Slot::index(first + more)).unwrap();
     next.table.assign(range, Some(&id)).unwrap();
     if let Some(from) = next.shards.iter().find(|shard| shard.id != id) {
         next.moving = vec![Moving { range, from: from.id.clone(), to: id, serving: Serving::To }];
@@ -205,17 +205,16 @@ fn changed(before: &Topology, dice: &mut Dice) -> Topology {
     next
 }
 
-/// Whoever has a version that this member published gets the newest from what changed since; of the others nothing is told, for what they
-/// have otherwise may be again as it was.
+/// A version that this member skipped must get no delta, because it may contain changes that were later reverted.
 #[test]
-fn what_changed_leads_from_every_published_version_to_the_newest() {
-    let mut dice = Dice(7);
+fn deltas_from_published_versions_yield_the_newest() {
+    let mut rng = Rng(7);
     let publisher = Publisher::default();
     let mut all = vec![(topology(3, 1), true)];
     publisher.publish(&name(), all[0].0.clone());
     let mut deltas = 0;
     for step in 0..300 {
-        let next = changed(&all.last().unwrap().0, &mut dice);
+        let next = mutate(&all.last().unwrap().0, &mut rng);
         // Some versions are published by other members only.
         let is_published = step % 3 > 0;
         if is_published {
@@ -223,13 +222,13 @@ fn what_changed_leads_from_every_published_version_to_the_newest() {
         }
         all.push((next, is_published));
         let snapshot = publisher.newest(&name()).unwrap();
-        let older = all.iter().filter(|(held, _)| held.version < snapshot.topology.version);
-        for (held, was_published) in older.rev().take(20) {
-            let Some(changed) = snapshot.since(held.version) else { continue };
-            assert!(was_published, "{}", held.version);
-            assert!(changed.json.len() < snapshot.whole.json.len());
-            let delta: wire::TopologyDelta = serde_json::from_slice(&changed.json).unwrap();
-            assert_eq!(delta.apply(held).unwrap(), snapshot.topology, "from {}", held.version);
+        let older = all.iter().filter(|(base, _)| base.version < snapshot.topology.version);
+        for (base, was_published) in older.rev().take(20) {
+            let Some(rendered) = snapshot.since(base.version) else { continue };
+            assert!(was_published, "{}", base.version);
+            assert!(rendered.json.len() < snapshot.full.json.len());
+            let delta: wire::TopologyDelta = serde_json::from_slice(&rendered.json).unwrap();
+            assert_eq!(delta.apply(base).unwrap(), snapshot.topology, "from {}", base.version);
             deltas += 1;
         }
     }
@@ -237,36 +236,36 @@ fn what_changed_leads_from_every_published_version_to_the_newest() {
 }
 
 #[test]
-fn what_is_not_known_to_have_changed_is_not_told() {
-    let mut dice = Dice(1);
+fn unknown_base_versions_get_no_delta() {
+    let mut rng = Rng(1);
     let publisher = Publisher::default();
     let mut newest = topology(3, 5);
     let mut epoch = 0;
     for _ in 0..40 {
         epoch = publisher.version(&name()).map_or(0, |version| version.epoch.0);
         publisher.publish(&name(), newest.clone());
-        newest = changed(&newest, &mut dice);
+        newest = mutate(&newest, &mut rng);
     }
     let since = |generation, epoch| publisher.newest(&name()).unwrap().since(version(generation, epoch)).is_some();
-    assert!(since(3, epoch), "what is known is told");
+    assert!(since(3, epoch), "a published version has a delta");
     assert_eq!([since(3, 4), since(2, 900), since(4, 5)], [false; 3]);
-    // A new generation may have anything; and so may another cluster of the name.
+    // A new generation resets the change history.
     newest.version = version(4, 0);
     publisher.publish(&name(), newest.clone());
     assert_eq!([since(3, epoch), since(4, 0)], [false; 2]);
 }
 
 #[test]
-fn what_those_who_wait_will_ask_for_is_rendered_when_it_is_published() {
-    let (publisher, mut dice) = (Publisher::default(), Dice(2));
+fn delta_from_the_previous_version_is_prerendered() {
+    let (publisher, mut rng) = (Publisher::default(), Rng(2));
     let mut next = topology(3, 1);
     for _ in 0..20 {
         publisher.publish(&name(), next.clone());
-        next = changed(&next, &mut dice);
+        next = mutate(&next, &mut rng);
     }
     let before = publisher.version(&name()).unwrap();
     publisher.publish(&name(), next);
     let snapshot = publisher.newest(&name()).unwrap();
-    let known = snapshot.deltas.lock().unwrap().get(&before.epoch).cloned();
-    assert!(known.flatten().is_some(), "no request waits for it");
+    let cached = snapshot.deltas.lock().unwrap().get(&before.epoch).cloned();
+    assert!(cached.flatten().is_some(), "the delta should already be cached");
 }

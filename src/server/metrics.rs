@@ -1,9 +1,9 @@
-//! Metrics in the text format of `OpenMetrics`: requests, waiters, epochs, raft, rollouts, and the process.
+//! HTTP, Raft, cluster and process metrics in the `OpenMetrics` text format.
 
 use std::collections::{BTreeMap, HashMap};
-use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use std::{fmt, fs};
 
 use axum::http::{Method, StatusCode};
 use prometheus_client::collector::Collector;
@@ -17,14 +17,13 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 
-use super::process;
 use super::routes::ROUTES;
 use crate::controller::{BOUNDS_US, CommitTimes, Controller};
 
 /// The media type of [`Metrics::render`].
 pub const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Counters of this server, and the registry they are shown by.
+/// The server's metrics and their registry.
 pub struct Metrics {
     registry: Registry,
     requests: Family<RequestLabels, Counter>,
@@ -33,17 +32,17 @@ pub struct Metrics {
     routes: HashMap<&'static str, RouteMetrics>,
 }
 
-/// What is looked up once per route rather than with every request.
+/// Cached metric handles of a route, which avoid a label lookup per request.
 struct RouteMetrics {
     label: Arc<str>,
     duration: OnceLock<Histogram>,
-    /// Of the requests with GET and 200.
-    got: OnceLock<Counter>,
+    /// Counts `GET` requests with status 200.
+    get_ok: OnceLock<Counter>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct RequestLabels {
-    method: Verb,
+    method: MethodLabel,
     route: Arc<str>,
     status: u16,
 }
@@ -53,9 +52,9 @@ struct RouteLabels {
     route: Arc<str>,
 }
 
-/// A method out of few: clients can invent others.
+/// The method label. Unknown methods share one value to bound the label's cardinality.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Verb {
+enum MethodLabel {
     Get,
     Head,
     Post,
@@ -64,7 +63,7 @@ enum Verb {
     Other,
 }
 
-impl EncodeLabelValue for Verb {
+impl EncodeLabelValue for MethodLabel {
     fn encode(&self, encoder: &mut LabelValueEncoder<'_>) -> Result<(), fmt::Error> {
         let name = match self {
             Self::Get => "GET",
@@ -79,47 +78,46 @@ impl EncodeLabelValue for Verb {
 }
 
 impl Metrics {
-    /// Metrics of a controller.
     #[must_use]
     pub fn new(controller: Controller) -> Self {
-        let mut registry = Registry::with_prefix("slotkeeper");
+        let mut root = Registry::default();
+        root.register_collector(Box::new(ProcessCollector));
+        let registry = root.sub_registry_with_prefix("slotkeeper");
         let requests = Family::<RequestLabels, Counter>::default();
-        registry.register("http_requests", "Requests answered", requests.clone());
+        registry.register("http_requests", "Completed HTTP requests", requests.clone());
         // From a quarter of a millisecond to about four seconds.
         let duration = Family::<RouteLabels, Histogram>::new_with_constructor(|| {
             Histogram::new(prometheus_client::metrics::histogram::exponential_buckets(0.000_25, 4.0, 8))
         });
-        let help = "Time to an answer, waits for a new epoch included";
+        let help = "HTTP request latency, including long polls";
         registry.register_with_unit("http_request_duration", help, Unit::Seconds, duration.clone());
         let panics = Counter::default();
-        registry.register("http_panics", "Requests that ran into a defect", panics.clone());
-        registry.register_collector(Box::new(Observed { controller }));
-        registry.register_collector(Box::new(process::Process));
+        registry.register("http_panics", "Requests whose handler panicked", panics.clone());
+        registry.register_collector(Box::new(ControllerCollector { controller }));
         let route =
-            |path| (path, RouteMetrics { label: Arc::from(path), duration: OnceLock::new(), got: OnceLock::new() });
+            |path| (path, RouteMetrics { label: Arc::from(path), duration: OnceLock::new(), get_ok: OnceLock::new() });
         let routes = ROUTES.iter().map(|listed| route(listed.path)).chain([route("none")]).collect();
-        Self { registry, requests, duration, panics, routes }
+        Self { registry: root, requests, duration, panics, routes }
     }
 
-    /// Counts an answer.
-    pub fn answered(&self, method: &Method, route: &str, status: StatusCode, took: Duration) {
+    pub fn record_request(&self, method: &Method, route: &str, status: StatusCode, elapsed: Duration) {
         let method = match method.as_str() {
-            "GET" => Verb::Get,
-            "HEAD" => Verb::Head,
-            "POST" => Verb::Post,
-            "PATCH" => Verb::Patch,
-            "DELETE" => Verb::Delete,
-            _ => Verb::Other,
+            "GET" => MethodLabel::Get,
+            "HEAD" => MethodLabel::Head,
+            "POST" => MethodLabel::Post,
+            "PATCH" => MethodLabel::Patch,
+            "DELETE" => MethodLabel::Delete,
+            _ => MethodLabel::Other,
         };
-        let known = self.routes.get(route).unwrap_or_else(|| &self.routes["none"]);
-        let route = Arc::clone(&known.label);
+        let cached = self.routes.get(route).unwrap_or_else(|| &self.routes["none"]);
+        let route = Arc::clone(&cached.label);
         let labels = || RouteLabels { route: Arc::clone(&route) };
-        let duration = known.duration.get_or_init(|| self.duration.get_or_create_owned(&labels()));
-        duration.observe(took.as_secs_f64());
+        let duration = cached.duration.get_or_init(|| self.duration.get_or_create_owned(&labels()));
+        duration.observe(elapsed.as_secs_f64());
         let labels = RequestLabels { method, route, status: status.as_u16() };
         match (method, status) {
-            (Verb::Get, StatusCode::OK) => {
-                known.got.get_or_init(|| self.requests.get_or_create_owned(&labels)).inc();
+            (MethodLabel::Get, StatusCode::OK) => {
+                cached.get_ok.get_or_init(|| self.requests.get_or_create_owned(&labels)).inc();
             }
             _ => {
                 self.requests.get_or_create(&labels).inc();
@@ -127,43 +125,45 @@ impl Metrics {
         }
     }
 
-    /// Counts a panic.
-    pub fn panicked(&self) {
+    pub fn record_panic(&self) {
         self.panics.inc();
     }
 
-    /// Everything, as text.
+    /// Encodes all metrics.
     #[must_use]
     pub fn render(&self) -> String {
         let mut text = String::new();
-        prometheus_client::encoding::text::encode(&mut text, &self.registry).expect("a String takes every write");
+        prometheus_client::encoding::text::encode(&mut text, &self.registry).expect("writing to a String cannot fail");
         text
     }
 }
 
-/// What is looked at when somebody asks, rather than counted.
-struct Observed {
+/// Collects controller state at scrape time.
+struct ControllerCollector {
     controller: Controller,
 }
 
-impl fmt::Debug for Observed {
+impl fmt::Debug for ControllerCollector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Observed").finish_non_exhaustive()
+        f.debug_struct("ControllerCollector").finish_non_exhaustive()
     }
 }
 
-impl Collector for Observed {
+impl Collector for ControllerCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
         let status = self.controller.status();
         let waiting = self.controller.publisher().waiting() as u64;
-        gauge(&mut encoder, "topology_waiters", "Requests that wait for a new epoch", waiting)?;
+        gauge(&mut encoder, "topology_waiters", "Pending topology long polls", waiting)?;
         gauge(&mut encoder, "raft_term", "Current term", status.term)?;
-        gauge(&mut encoder, "raft_committed_index", "Last committed entry known here", status.committed)?;
+        gauge(&mut encoder, "raft_committed_index", "Highest log index known to be committed", status.committed)?;
         gauge(&mut encoder, "raft_applied_index", "Last applied entry", status.applied)?;
         gauge(&mut encoder, "raft_members", "Members of the group", status.members.len() as u64)?;
-        gauge(&mut encoder, "raft_leader", "Number of the leader; 0 while none is known", status.leader.unwrap_or(0))?;
+        gauge(&mut encoder, "raft_leader_id", "ID of the leader, or 0 if unknown", status.leader.unwrap_or(0))?;
+        gauge(&mut encoder, "raft_has_leader", "1 if a leader is known, otherwise 0", status.leader.is_some().into())?;
         if let Some(stale_ms) = status.stale_ms {
-            gauge(&mut encoder, "raft_stale_ms", "Age of what is applied here, in milliseconds", stale_ms)?;
+            let help = "Time since this member was last up to date with the leader";
+            let metric = encoder.encode_descriptor("raft_staleness", help, Some(&Unit::Seconds), MetricType::Gauge)?;
+            ConstGauge::new(Duration::from_millis(stale_ms).as_secs_f64()).encode(metric)?;
         }
         commit_times(&mut encoder, &status.commit_times)?;
         let roles = [(vec![("role", status.role.to_owned())], 1)];
@@ -171,17 +171,17 @@ impl Collector for Observed {
 
         let clusters = self.controller.clusters();
         let name = |cluster: &crate::controller::Cluster| vec![("cluster", cluster.name.to_string())];
-        let each = |look: fn(&crate::controller::Cluster) -> u64| {
-            clusters.iter().map(move |cluster| (name(cluster), look(cluster))).collect::<Vec<_>>()
+        let each = |value: fn(&crate::controller::Cluster) -> u64| {
+            clusters.iter().map(move |cluster| (name(cluster), value(cluster))).collect::<Vec<_>>()
         };
-        gauges(&mut encoder, "cluster_epoch", "Version of what clients see", each(|c| c.epoch.0))?;
+        gauges(&mut encoder, "cluster_epoch", "Current topology epoch", each(|c| c.epoch.0))?;
         gauges(&mut encoder, "cluster_generation", "Generation of the cluster", each(|c| c.generation.0))?;
         gauges(&mut encoder, "cluster_shards", "Shards", each(|c| c.shards.len() as u64))?;
         gauges(&mut encoder, "cluster_nodes", "Nodes", each(|c| c.nodes.len() as u64))?;
         let drift = self.controller.observed().into_iter();
         let drift = drift
             .map(|((cluster, kind), count)| (vec![("cluster", cluster.to_string()), ("kind", kind.to_owned())], count));
-        let help = "Differences between nodes and table that the leader sees, by kind";
+        let help = "Topology drift observed by the leader, by kind";
         gauges(&mut encoder, "cluster_drift", help, drift)?;
         let mut rollouts: BTreeMap<(String, &'static str), u64> = BTreeMap::new();
         for cluster in &clusters {
@@ -192,31 +192,31 @@ impl Collector for Observed {
         let rollouts = rollouts
             .into_iter()
             .map(|((cluster, state), count)| (vec![("cluster", cluster), ("state", state.to_owned())], count));
-        gauges(&mut encoder, "rollouts", "Rollouts known, by state", rollouts)
+        gauges(&mut encoder, "rollouts", "Retained rollouts, by state", rollouts)
     }
 }
 
-/// Most of a commit is the wait for the disk.
+/// Encodes the store's commit latency histogram.
 fn commit_times(encoder: &mut DescriptorEncoder, times: &CommitTimes) -> fmt::Result {
     let seconds = |us: u64| us as f64 / 1e6;
     let bounds = BOUNDS_US.into_iter().map(seconds).chain([f64::INFINITY]);
-    let classes: Vec<(f64, u64)> = bounds.zip(times.counts).collect();
+    let buckets: Vec<(f64, u64)> = bounds.zip(times.counts).collect();
     let help = "Time that the store took to make a batch of writes durable";
     encoder
         .encode_descriptor("store_commit_duration", help, Some(&Unit::Seconds), MetricType::Histogram)?
-        .encode_histogram::<NoLabelSet>(seconds(times.sum_us), times.counts.iter().sum(), &classes, None)
+        .encode_histogram::<NoLabelSet>(seconds(times.sum_us), times.counts.iter().sum(), &buckets, None)
 }
 
 type Labels = Vec<(&'static str, String)>;
 
-/// One gauge without labels.
-pub fn gauge(encoder: &mut DescriptorEncoder, name: &str, help: &str, value: u64) -> fmt::Result {
+/// Encodes an unlabelled gauge.
+fn gauge(encoder: &mut DescriptorEncoder, name: &str, help: &str, value: u64) -> fmt::Result {
     let metric = ConstGauge::new(value);
     metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)
 }
 
-/// One counter without labels.
-pub fn counter(encoder: &mut DescriptorEncoder, name: &str, help: &str, value: f64) -> fmt::Result {
+/// Encodes an unlabelled counter.
+fn counter(encoder: &mut DescriptorEncoder, name: &str, help: &str, value: f64) -> fmt::Result {
     let metric = ConstCounter::new(value);
     metric.encode(encoder.encode_descriptor(name, help, None, metric.metric_type())?)
 }
@@ -232,4 +232,52 @@ fn gauges(
         ConstGauge::new(value).encode(metric.encode_family(&labels)?)?;
     }
     Ok(())
+}
+
+/// Collects process metrics from `/proc` at scrape time. Reports nothing on systems without `/proc`.
+#[derive(Debug)]
+struct ProcessCollector;
+
+impl Collector for ProcessCollector {
+    fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
+        if let Some(status) = fs::read_to_string("/proc/self/status").ok()
+            && let Some(kib) = status_field(&status, "VmRSS:")
+        {
+            gauge(&mut encoder, "process_resident_memory_bytes", "Resident memory", kib * 1024)?;
+            let threads = status_field(&status, "Threads:").unwrap_or(0);
+            gauge(&mut encoder, "process_threads", "Threads", threads)?;
+        }
+        if let Ok(entries) = fs::read_dir("/proc/self/fd") {
+            gauge(&mut encoder, "process_open_fds", "Open file descriptors", entries.count() as u64)?;
+        }
+        if let Some(ticks) = fs::read_to_string("/proc/self/stat").ok().as_deref().and_then(cpu_ticks) {
+            // `/proc` reports CPU time in USER_HZ, which is 100 regardless of the kernel tick rate.
+            counter(&mut encoder, "process_cpu_seconds", "User and system time", ticks as f64 / 100.0)?;
+        }
+        Ok(())
+    }
+}
+
+/// Parses a numeric field of `/proc/self/status`.
+fn status_field(status: &str, name: &str) -> Option<u64> {
+    status.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.parse().ok()
+}
+
+/// Sums `utime` and `stime` (fields 14 and 15) of `/proc/self/stat`. The process name may contain spaces.
+fn cpu_ticks(stat: &str) -> Option<u64> {
+    let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11);
+    let (user, system): (u64, u64) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+    Some(user + system)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn proc_status_and_stat_are_parsed() {
+        assert_eq!(Some(5432), status_field("Name:\tx\nVmRSS:\t    5432 kB\n", "VmRSS:"));
+        let stat = "17 (a (b) c) S 1 2 3 4 5 6 7 8 9 10 41 1 0 0 20 0 1 0 100";
+        assert_eq!(Some(42), cpu_ticks(stat));
+    }
 }

@@ -1,28 +1,25 @@
-//! HTTP: routes, authorisation, problems, limits. Sees the controller and never raft.
+//! The HTTP API. It calls the controller and has no direct access to Raft.
 //!
-//! A request passes, from the outside in: `observe` (request id, metrics, panics, problem bodies), `guard` (framing,
-//! host, sizes), `auth` (the one authorisation point, over the table in [`routes`]), which are one layer in `entry`; then
-//! the handler in `api`, whose extractors (`input`, `query`) check everything that comes with it.
+//! A request passes through these modules in order:
+//!
+//! 1. `conn` accepts the connection and checks HTTP framing.
+//! 2. `service` runs the `middleware`: telemetry, validation, and authorization against [`routes`].
+//! 3. `extract` parses the path, query and body.
+//! 4. A handler in `api` calls the controller and builds the response with `views`.
 
 mod api;
-mod auth;
-mod context;
-mod document;
-mod entry;
+mod conn;
 mod error;
-mod framing;
-mod guard;
-mod input;
-mod json;
-pub mod listener;
+mod extract;
 mod metrics;
-mod observe;
-mod page;
-mod process;
-mod query;
+mod middleware;
+mod openapi;
+mod request_id;
 pub mod routes;
-mod timer;
+mod service;
 mod views;
+
+pub use conn::listener;
 
 use std::sync::{Arc, LazyLock};
 
@@ -31,16 +28,16 @@ use tokio::sync::Semaphore;
 use tower::layer::layer_fn;
 use utoipa::openapi::OpenApi;
 
-use self::entry::Entry;
 use self::metrics::Metrics;
+use self::service::RouteService;
 use crate::controller::Controller;
 
-/// What the server can be told.
+/// Server settings.
 #[derive(Clone, Debug)]
 pub struct ServerConfig {
-    /// Requests without a token act as the admin `dev`. Only on loopback, which the caller sees to.
+    /// Treat requests without a token as the admin `dev`. The caller must bind only to loopback.
     pub insecure_dev: bool,
-    /// Most requests that wait for a new epoch at one time.
+    /// Maximum number of concurrent topology long polls.
     pub waiters_max: usize,
 }
 
@@ -50,55 +47,51 @@ impl Default for ServerConfig {
     }
 }
 
-/// Most reads that have the nodes asked at one time: they share the links to them with whoever watches them and checks plans.
-const LOOKS_MAX: usize = 2;
+/// Maximum concurrent reads that query data nodes. They share connections with drift monitoring and preflight checks.
+const NODE_QUERIES_MAX: usize = 2;
 
-/// What every handler sees.
+/// State shared by all handlers.
 struct App {
     controller: Controller,
     config: ServerConfig,
     metrics: Metrics,
-    /// A place for each read that has the nodes asked.
-    looks: Arc<Semaphore>,
+    /// Enforces [`NODE_QUERIES_MAX`].
+    node_queries: Arc<Semaphore>,
 }
 
 impl App {
     fn new(controller: Controller, config: ServerConfig) -> Self {
         let metrics = Metrics::new(controller.clone());
-        Self { controller, config, metrics, looks: Arc::new(Semaphore::new(LOOKS_MAX)) }
+        Self { controller, config, metrics, node_queries: Arc::new(Semaphore::new(NODE_QUERIES_MAX)) }
     }
 }
 
 type Shared = Arc<App>;
 
-/// Made once for all members of a process: the document comes with the routes, and takes the most of their time.
-static ROUTES: LazyLock<Router<Shared>> = LazyLock::new(|| api::routes().split_for_parts().0.merge(document::ui()));
+/// Built once per process, because building the routes also generates the `OpenAPI` document, which is slow.
+static ROUTES: LazyLock<Router<Shared>> = LazyLock::new(|| api::routes().split_for_parts().0.merge(openapi::ui()));
 
-/// The whole HTTP interface over a controller.
+/// Builds the HTTP API for `controller`.
 pub fn router(controller: Controller, config: ServerConfig) -> Router {
-    layered(ROUTES.clone(), Arc::new(App::new(controller, config)))
+    with_middleware(ROUTES.clone(), Arc::new(App::new(controller, config)))
 }
 
-/// Routes with everything around them.
-fn layered(routes: Router<Shared>, app: Shared) -> Router {
-    let around = Arc::clone(&app);
-    routes.layer(layer_fn(move |route| Entry::new(route, Arc::clone(&around)))).with_state(app)
+/// Wraps every route in the middleware.
+fn with_middleware(routes: Router<Shared>, app: Shared) -> Router {
+    let layer_app = Arc::clone(&app);
+    routes.layer(layer_fn(move |route| RouteService::new(route, Arc::clone(&layer_app)))).with_state(app)
 }
 
 /// The `OpenAPI` document, generated from the routes.
 #[must_use]
 pub fn openapi() -> OpenApi {
-    document::finish(api::routes().into_openapi())
+    openapi::finish(api::routes().into_openapi())
 }
 
-/// The document as it is served and kept under `openapi/`.
+/// Renders the document that is served at `/openapi.json` and committed under `openapi/`.
 #[must_use]
 pub fn openapi_json() -> String {
-    render(&openapi())
-}
-
-fn render(document: &OpenApi) -> String {
-    let mut json = document.to_pretty_json().expect("the document has string keys only");
+    let mut json = openapi().to_pretty_json().expect("the document has string keys only");
     json.push('\n');
     json
 }

@@ -1,4 +1,4 @@
-//! The one table of routes: what each needs, and how much it reads. A route that is not listed answers nobody.
+//! The route table: required permission and body size limit per route. Unlisted routes are denied.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -7,25 +7,25 @@ use axum::http::Method;
 
 use crate::domain::Permission;
 
-/// What a route needs.
+/// The access rule of a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// Anybody, without a token.
+    /// No token is required.
     Open,
-    /// A token whose role grants this.
+    /// The token's role must grant this permission.
     Needs(Permission),
 }
 
-/// One route.
+/// An entry in the route table.
 #[derive(Clone, Copy, Debug)]
 pub struct Route {
-    /// The method.
+    /// HTTP method.
     pub method: &'static str,
-    /// The path as it is registered.
+    /// Path template, as registered with the router.
     pub path: &'static str,
-    /// What it needs.
+    /// Access rule.
     pub access: Access,
-    /// Most bytes of a body.
+    /// Maximum request body size.
     pub body_max_bytes: usize,
 }
 
@@ -50,7 +50,7 @@ use Permission::{Administer, Join, Move, Operate, Read, ReadTopology, Review};
 pub const ROUTES: &[Route] = &[
     open("/livez"),
     open("/readyz"),
-    // Browsers send no token for a page, and what is in these everybody can read in the repository.
+    // Browsers do not send bearer tokens, and the API documentation is public anyway.
     open("/openapi.json"),
     open("/docs"),
     open("/docs/"),
@@ -118,7 +118,7 @@ pub const ROUTES: &[Route] = &[
     route("GET", "/v1/clusters/{cluster}/keyslot", ReadTopology),
 ];
 
-/// The routes of each path: looked up with every request.
+/// Index of [`ROUTES`] by path template.
 static BY_PATH: LazyLock<HashMap<&str, Vec<&Route>>> = LazyLock::new(|| {
     let mut by_path = HashMap::<_, Vec<_>>::new();
     for route in ROUTES {
@@ -127,7 +127,7 @@ static BY_PATH: LazyLock<HashMap<&str, Vec<&Route>>> = LazyLock::new(|| {
     by_path
 });
 
-/// The route of a method and a registered path; HEAD is GET without a body.
+/// Looks up a route by method and path template. `HEAD` uses the `GET` entry.
 #[must_use]
 pub fn find(method: &Method, path: &str) -> Option<&'static Route> {
     let method = if method == Method::HEAD { "GET" } else { method.as_str() };

@@ -1,11 +1,11 @@
-//! The server over real sockets, on a group in memory.
+//! Server tests that use real sockets and an in-memory group.
 
 mod access;
 mod bad_inputs;
-mod document;
+mod openapi;
 mod fixture;
 mod flow;
-mod looks;
+mod node_queries;
 mod panics;
 mod shutdown;
 mod topology;

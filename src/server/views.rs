@@ -1,4 +1,4 @@
-//! From the controller's records to the public JSON.
+//! Converts controller records to API response types.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,14 +8,13 @@ use crate::domain::{
     ClusterName, Instant, Moving, Node, NodeId, Rollout, RolloutState, Shard, ShardId, Slot, SlotRange, Version,
     opens_at,
 };
-use crate::wire::plan::{ApprovalView, EndedView, FreshnessView, PlanLife};
+use crate::wire::plan::{ApprovalView, EndedView, FreshnessView, PlanStatus};
 use crate::wire::{
-    AuditView, ClusterView, MemberStanding, MemberView, MovingBody, NodeAddress, NodeRole, NodeView, NodesBrief,
+    AuditView, ClusterView, DriftSummary, MemberRole, MemberView, MovingBody, NodeAddress, NodeRole, NodeView,
     PlanItem, PlanRef, PlanView, ProgressBody, Revision, RolloutAction, RolloutBrief, RolloutView, ShardView, SlotView,
     TokenView,
 };
 
-/// A cluster.
 pub fn cluster(cluster: &Cluster) -> ClusterView {
     let rollout = cluster.active_plan().and_then(|record| record.rollout.as_ref());
     ClusterView {
@@ -38,12 +37,12 @@ pub fn cluster(cluster: &Cluster) -> ClusterView {
     }
 }
 
-/// The version after a write; that of the cluster where nothing was committed.
+/// Returns the version that a write produced, or the current version if nothing was committed.
 pub fn version_after(receipt: Option<&Receipt>, cluster: &Cluster) -> Version {
     receipt.and_then(|receipt| receipt.version).unwrap_or_else(|| cluster.version())
 }
 
-/// A node of a cluster; none when it is not there.
+/// Returns `None` if the node does not exist.
 pub fn node(cluster: &Cluster, id: &NodeId) -> Option<NodeView> {
     let Revised { revision, value } = &**cluster.nodes.get(id)?;
     let Node { id, host, port, zone, state } = value.clone();
@@ -52,20 +51,20 @@ pub fn node(cluster: &Cluster, id: &NodeId) -> Option<NodeView> {
     Some(NodeView { id, host, port, zone, state, shard: shard.id.clone(), role, revision: Revision(*revision) })
 }
 
-/// A shard of a cluster; none when it is not there.
+/// Returns `None` if the shard does not exist.
 pub fn shard(cluster: &Cluster, id: &ShardId) -> Option<ShardView> {
     let Revised { revision, value } = &**cluster.shards.get(id)?;
     Some(ShardView::new(value, *revision, &cluster.table))
 }
 
-/// A plan with its life.
+/// Builds the plan document with its current review status.
 pub fn plan(cluster: &Cluster, record: &PlanRecord) -> PlanView {
     let approval =
         |a: &crate::controller::Approval| ApprovalView { by: a.by.name.clone(), at: a.at.into(), digest: a.digest };
     let (intent, actions) = (&record.plan.intent, &record.plan.body.actions);
-    // A node that is drained gives way to a replica, and its shard stays.
+    // Draining a primary that has a replica results in a promotion and does not appear in `intent.drain`.
     let promotes = actions.iter().any(|action| matches!(action.kind, crate::domain::ActionKind::Promote { .. }));
-    let asks = promotes
+    let changes_desired_state = promotes
         || !record.brought.is_empty()
         || !(intent.add.is_empty() && intent.drain.is_empty() && intent.reweight.is_empty());
     let ended = record.ended.as_ref().map(|ended| EndedView {
@@ -74,17 +73,20 @@ pub fn plan(cluster: &Cluster, record: &PlanRecord) -> PlanView {
         reason: ended.reason.clone(),
         reverted: ended.reverted.clone(),
         kept: ended.kept.clone(),
-        // One that was rolled back is ended only to take that back.
-        still_desired: asks && record.rollout.is_none() && ended.reverted.is_empty() && ended.kept.is_empty(),
+        // A rolled-back plan is only ever withdrawn in order to revert its desired-state changes.
+        still_desired: changes_desired_state
+            && record.rollout.is_none()
+            && ended.reverted.is_empty()
+            && ended.kept.is_empty(),
     });
-    // A plan that is under way or over stands on nothing any more.
-    let waits = matches!(record.state, crate::domain::PlanState::Proposed | crate::domain::PlanState::Approved);
-    let changes = if waits { cluster.stale_because(&record.plan) } else { Vec::new() };
+    // Staleness matters only before the plan starts.
+    let is_pending = matches!(record.state, crate::domain::PlanState::Proposed | crate::domain::PlanState::Approved);
+    let changes = if is_pending { cluster.stale_because(&record.plan) } else { Vec::new() };
     let members = |change: &crate::domain::ShardChange| {
         let shard = cluster.shards.get(&change.id)?;
         Some((change.id.clone(), shard.value.nodes().cloned().collect()))
     };
-    let life = PlanLife {
+    let status = PlanStatus {
         state: record.state,
         digest: record.digest,
         freshness: FreshnessView { fresh: changes.is_empty(), epoch: cluster.epoch.0, changes },
@@ -97,10 +99,10 @@ pub fn plan(cluster: &Cluster, record: &PlanRecord) -> PlanView {
         revision: Some(record.revision),
         members: record.plan.body.shards.iter().filter_map(members).collect(),
     };
-    let mut view = PlanView::new(&record.plan, life);
+    let mut view = PlanView::new(&record.plan, status);
     for shard in &mut view.shards {
         let address = |id: &NodeId| {
-            let node = cluster.nodes.get(id).expect("a shard has nodes of its cluster");
+            let node = cluster.nodes.get(id).expect("shard nodes exist in the cluster");
             crate::domain::Address::from(&node.value)
         };
         shard.addresses = shard.nodes.iter().map(address).collect();
@@ -108,7 +110,6 @@ pub fn plan(cluster: &Cluster, record: &PlanRecord) -> PlanView {
     view
 }
 
-/// A plan in a list.
 pub fn plan_item(record: &PlanRecord) -> PlanItem {
     let plan = &record.plan;
     PlanItem {
@@ -130,7 +131,6 @@ pub fn plan_item(record: &PlanRecord) -> PlanItem {
     }
 }
 
-/// A plan, briefly.
 pub fn plan_ref(cluster: &ClusterName, record: &PlanRecord) -> PlanRef {
     PlanRef {
         id: record.plan.id.clone(),
@@ -140,37 +140,39 @@ pub fn plan_ref(cluster: &ClusterName, record: &PlanRecord) -> PlanRef {
     }
 }
 
-/// Milliseconds for the slots that remain, at the pace and at that of the whole estimate, in seconds: the longer.
-fn eta_ms(remaining: u32, total: u32, pace: Option<u32>, whole: Option<u64>) -> Option<u64> {
+/// Estimates the remaining milliseconds from the slot rate and from the plan's total duration, and returns the larger
+/// estimate.
+fn eta_ms(remaining: u32, total: u32, rate: Option<u32>, plan_seconds: Option<u64>) -> Option<u64> {
     let remaining_ms = 1000 * u64::from(remaining);
-    let by_slots = pace.map(|pace| remaining_ms / u64::from(pace.max(1)));
-    let by_bytes = whole.map(|whole| remaining_ms * whole / u64::from(total.max(1)));
+    let by_slots = rate.map(|rate| remaining_ms / u64::from(rate.max(1)));
+    let by_bytes = plan_seconds.map(|plan_seconds| remaining_ms * plan_seconds / u64::from(total.max(1)));
     by_slots.max(by_bytes).filter(|_| remaining > 0)
 }
 
-/// A rollout, with those of its actions that `shown` picks.
+/// Builds the rollout view with the actions that match `filter`.
 pub fn rollout(
     record: &PlanRecord,
     rollout: &Rollout,
     now: Instant,
-    shown: impl Fn(&RolloutAction) -> bool,
+    filter: impl Fn(&RolloutAction) -> bool,
 ) -> RolloutView {
     let plan = &record.plan;
     let progress = ProgressBody::new(&plan.body, rollout);
-    let pace = rollout.slots_per_second.or(plan.limits.slots_per_second);
+    let rate = rollout.slots_per_second.or(plan.limits.slots_per_second);
     let remaining = match rollout.state {
         _ if rollout.restored => 0,
         RolloutState::Running => progress.slots_total - progress.slots_done,
         RolloutState::RollingBack => progress.slots_done + progress.slots_in_flight,
         _ => 0,
     };
-    // What the bytes take is in the estimate of the whole plan.
-    let whole = plan.body.summary.eta_seconds.filter(|_| plan.limits.bytes_per_second.is_some());
-    let eta_ms = eta_ms(remaining, progress.slots_total, pace, whole.map(|(shortest, _)| shortest));
+    // The plan's estimate already accounts for the byte rate limit.
+    let (min, max) = plan.body.summary.eta_seconds.filter(|_| plan.limits.bytes_per_second.is_some()).unzip();
+    let eta = |plan_seconds| eta_ms(remaining, progress.slots_total, rate, plan_seconds).map(|ms| ms.div_ceil(1000));
+    let eta_seconds = eta(min).zip(eta(max));
     let begun = progress.actions_done + progress.actions_in_flight + progress.actions_failed;
-    let waits = rollout.state == RolloutState::Running && progress.actions_total > begun;
-    let waits_until = opens_at(&plan.limits.windows, now).filter(|_| waits).map(Into::into);
-    let actions = plan.body.actions.iter().map(|action| RolloutAction::new(action, rollout)).filter(shown).collect();
+    let is_pending = rollout.state == RolloutState::Running && progress.actions_total > begun;
+    let next_window_at = opens_at(&plan.limits.windows, now).filter(|_| is_pending).map(Into::into);
+    let actions = plan.body.actions.iter().map(|action| RolloutAction::new(action, rollout)).filter(filter).collect();
     let (cause, advice) = crate::wire::told(rollout.cause.as_deref(), rollout);
     RolloutView {
         plan: plan.id.clone(),
@@ -183,14 +185,13 @@ pub fn rollout(
         ended_at: rollout.ended_at.map(Into::into),
         slots_per_second: rollout.slots_per_second,
         slots_per_second_max: plan.limits.slots_per_second,
-        eta_ms,
-        waits_until,
+        eta_seconds,
+        next_window_at,
         progress,
         actions,
     }
 }
 
-/// One slot of a cluster.
 pub fn slot(cluster: &Cluster, slot: Slot) -> SlotView {
     let shard = cluster.table.owner(slot).cloned();
     let primary = shard.as_ref().and_then(|id| cluster.shards.get(id)).map(|shard: &Arc<Revised<Shard>>| {
@@ -208,7 +209,6 @@ pub fn slot(cluster: &Cluster, slot: Slot) -> SlotView {
     }
 }
 
-/// A token.
 pub fn token(token: &Token) -> TokenView {
     TokenView {
         id: token.id.clone(),
@@ -219,7 +219,6 @@ pub fn token(token: &Token) -> TokenView {
     }
 }
 
-/// An audit record.
 pub fn audit(record: AuditRecord) -> AuditView {
     AuditView {
         seq: record.seq,
@@ -237,13 +236,13 @@ pub fn audit(record: AuditRecord) -> AuditView {
     }
 }
 
-/// The members as the answering one knows them by itself.
+/// Lists the members from local state, without replication progress.
 pub fn known_members(status: &Status) -> Vec<MemberView> {
     let member = |(id, address): &(u64, String)| MemberView {
         id: *id,
         peer_address: address.clone(),
         leader: status.leader == Some(*id),
-        standing: if status.voters.contains(id) { MemberStanding::Voter } else { MemberStanding::Learner },
+        role: if status.voters.contains(id) { MemberRole::Voter } else { MemberRole::Learner },
         matched: None,
         lag: None,
         last_contact_ms: None,
@@ -251,16 +250,15 @@ pub fn known_members(status: &Status) -> Vec<MemberView> {
     status.members.iter().map(member).collect()
 }
 
-/// A member.
 pub fn member(member: Member) -> MemberView {
     MemberView {
         id: member.id,
         peer_address: member.address,
         leader: member.leader,
-        standing: match member.standing {
-            Membership::Voter => MemberStanding::Voter,
-            Membership::Learner => MemberStanding::Learner,
-            Membership::Invited => MemberStanding::Invited,
+        role: match member.standing {
+            Membership::Voter => MemberRole::Voter,
+            Membership::Learner => MemberRole::Learner,
+            Membership::Invited => MemberRole::Invited,
         },
         matched: member.matched,
         lag: member.lag,
@@ -268,33 +266,33 @@ pub fn member(member: Member) -> MemberView {
     }
 }
 
-/// Clusters whose nodes are not as the table has them, by what the leader counted of each kind; `size`: how many nodes a cluster has.
+/// Summarizes the leader's drift counts by cluster. `size` returns a cluster's node count.
 pub fn nodes(
     observed: BTreeMap<(ClusterName, &'static str), u64>,
     size: impl Fn(&ClusterName) -> Option<usize>,
-) -> Vec<NodesBrief> {
+) -> Vec<DriftSummary> {
     let mut clusters = BTreeMap::<ClusterName, (u64, Vec<&str>)>::new();
     for ((cluster, kind), count) in observed {
-        let (silent, others) = clusters.entry(cluster).or_default();
+        let (unavailable, others) = clusters.entry(cluster).or_default();
         if kind == "unreachable" {
-            *silent = count;
+            *unavailable = count;
         } else {
             others.push(kind);
         }
     }
-    let brief = |(cluster, (silent, others)): (ClusterName, (u64, Vec<&str>))| {
+    let summary = |(cluster, (unavailable, others)): (ClusterName, (u64, Vec<&str>))| {
         let size = size(&cluster)?;
-        // They are silent, load, or do not let the controller in: `cluster check` tells which.
-        let silence = (silent > 0).then(|| format!("{silent} of {size} nodes cannot be asked"));
-        let differ = || format!("nodes are not as the table has them: {}", others.join(", "));
-        let causes: Vec<String> = silence.into_iter().chain((!others.is_empty()).then(differ)).collect();
-        let advice = "cluster check names them, and what to do about each".to_owned();
-        Some(NodesBrief { cluster, cause: causes.join("; "), advice })
+        // This count includes nodes that are loading or that reject the controller's credentials.
+        let outage = (unavailable > 0).then(|| format!("{unavailable} of {size} nodes are unavailable"));
+        let drift = || format!("topology drift detected: {}", others.join(", "));
+        let causes: Vec<String> = outage.into_iter().chain((!others.is_empty()).then(drift)).collect();
+        let hint = "run `cluster check` for details".to_owned();
+        Some(DriftSummary { cluster, message: causes.join("; "), hint })
     };
-    clusters.into_iter().filter_map(brief).collect()
+    clusters.into_iter().filter_map(summary).collect()
 }
 
-/// A number of things that are bounded far below 2^32.
+/// Converts a collection size that the state machine limits to far less than 2^32.
 pub fn count(number: usize) -> u32 {
     u32::try_from(number).expect("bounded by the state machine")
 }
@@ -307,8 +305,8 @@ mod tests {
     use crate::domain::ClusterName;
 
     #[test]
-    fn clusters_say_how_many_of_their_nodes_cannot_be_asked() {
-        let seen = [
+    fn drift_summary_counts_unavailable_nodes() {
+        let counts = [
             ("east", "unreachable", 2),
             ("gone", "unreachable", 1),
             ("north", "open-slot", 7),
@@ -317,21 +315,23 @@ mod tests {
             ("west", "unknown-node", 3),
         ];
         let name = |text: &str| ClusterName::new(text).unwrap();
-        let observed: BTreeMap<_, _> = seen.into_iter().map(|(of, kind, count)| ((name(of), kind), count)).collect();
-        let told = nodes(observed, |cluster| (cluster.as_str() != "gone").then_some(4));
-        let told: Vec<(&str, &str)> = told.iter().map(|brief| (brief.cluster.as_str(), brief.cause.as_str())).collect();
+        let observed: BTreeMap<_, _> =
+            counts.into_iter().map(|(cluster, kind, count)| ((name(cluster), kind), count)).collect();
+        let summaries = nodes(observed, |cluster| (cluster.as_str() != "gone").then_some(4));
+        let summaries: Vec<(&str, &str)> =
+            summaries.iter().map(|summary| (summary.cluster.as_str(), summary.message.as_str())).collect();
         let expected = [
-            ("east", "2 of 4 nodes cannot be asked"),
-            ("north", "nodes are not as the table has them: open-slot"),
-            ("west", "1 of 4 nodes cannot be asked; nodes are not as the table has them: cluster-down, unknown-node"),
+            ("east", "2 of 4 nodes are unavailable"),
+            ("north", "topology drift detected: open-slot"),
+            ("west", "1 of 4 nodes are unavailable; topology drift detected: cluster-down, unknown-node"),
         ];
-        assert_eq!(told, expected);
+        assert_eq!(summaries, expected);
         assert_eq!(nodes(BTreeMap::new(), |_| None), []);
     }
 
     #[test]
-    fn a_rollout_takes_as_long_as_the_slower_of_its_paces() {
-        // A quarter of 4096 slots: 16 s at 64 a second; 150 s where the bytes of all take 600.
+    fn eta_uses_the_slower_rate_limit() {
+        // 1024 of 4096 slots take 16 s at 64 slots/s, or 150 s if the byte limit makes the entire plan take 600 s.
         assert_eq!(eta_ms(1024, 4096, Some(64), None), Some(16_000));
         assert_eq!(eta_ms(1024, 4096, Some(64), Some(600)), Some(150_000));
         assert_eq!(eta_ms(1024, 4096, None, Some(600)), Some(150_000));

@@ -1,4 +1,4 @@
-//! The audit: who did what, when and why.
+//! Audit log records.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -6,13 +6,13 @@ use utoipa::ToSchema;
 use super::{Timestamp, schema};
 use crate::domain::{ClusterName, Principal, PrincipalName, Role, TokenId};
 
-/// Who acted.
+/// The identity that performed an operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PrincipalBody {
-    /// The name of the token, or of a part of the controller.
+    /// Name of the token or controller component.
     #[schema(value_type = schema::Name)]
     pub name: PrincipalName,
-    /// The role it acted in.
+    /// Role used for the operation.
     #[schema(schema_with = schema::role)]
     pub role: Role,
     /// The token used, if any.
@@ -20,34 +20,34 @@ pub struct PrincipalBody {
     pub token: Option<TokenId>,
 }
 
-/// One link of the audit chain: `hash` is the SHA-256 of `previous` and every other field.
+/// A record in the hash-chained audit log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AuditView {
-    /// From 1, without gaps.
+    /// Sequence number. Starts at 1 and has no gaps.
     pub seq: u64,
-    /// When.
+    /// Time of the operation.
     pub at: Timestamp,
-    /// Who.
+    /// Principal that performed the operation.
     pub by: PrincipalBody,
-    /// What: the name of the operation.
+    /// Operation name.
     #[schema(example = "plan.approve")]
     pub action: String,
-    /// On which cluster.
+    /// Affected cluster, if any.
     #[schema(value_type = Option<schema::Name>)]
     pub cluster: Option<ClusterName>,
-    /// On what within it: a plan, node, shard or token.
+    /// Affected plan, node, shard or token, if any.
     pub subject: Option<String>,
-    /// What changed, a sentence.
+    /// Human-readable description of the change.
     pub summary: String,
-    /// Why, in the operator's words.
+    /// Reason given by the caller, if any.
     pub reason: Option<String>,
-    /// The cluster's generation afterwards.
+    /// Cluster generation after the operation.
     pub generation: Option<u64>,
-    /// The cluster's epoch afterwards.
+    /// Cluster epoch after the operation.
     pub epoch: Option<u64>,
-    /// Hash of the record before; empty for the first.
+    /// Hash of the previous record. Empty for the first record.
     pub previous: String,
-    /// Hash of this one.
+    /// SHA-256 of this record, including `previous`.
     pub hash: String,
 }
 

@@ -1,4 +1,4 @@
-//! Clusters.
+//! Cluster requests and responses.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -6,46 +6,46 @@ use utoipa::ToSchema;
 use super::{LimitsPatch, PolicyBody, PolicyPatch, Revision, Text, Timestamp, schema};
 use crate::domain::{ClusterId, ClusterName, DriverKind, PlanId, RolloutState};
 
-/// A named slot table.
+/// A cluster: a named slot table with its shards and nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterView {
-    /// Its name.
+    /// Cluster name.
     #[schema(value_type = schema::Name)]
     pub name: ClusterName,
-    /// Its identity for clients.
+    /// Unique ID. A cluster that is recreated under the same name has a different ID.
     #[schema(value_type = schema::Name)]
     pub id: ClusterId,
-    /// Raised when the cluster is created anew or restored.
+    /// Increases when the cluster is recreated or restored from a backup.
     pub generation: u64,
-    /// Version of what clients see.
+    /// Increases with every change that is visible to clients.
     pub epoch: u64,
-    /// Revision of driver and policy; an import moves it as well.
+    /// Increases when the driver or policy changes, and on import.
     pub revision: Revision,
-    /// When it was created.
+    /// Creation time.
     pub created_at: Timestamp,
-    /// How its slots move.
+    /// Driver that executes slot moves.
     #[schema(value_type = schema::Driver)]
     pub driver: DriverKind,
-    /// Review and pace.
+    /// Review policy and rollout limits.
     pub policy: PolicyBody,
     /// Number of nodes.
     pub nodes: u32,
     /// Number of shards.
     pub shards: u32,
-    /// Slots without an owner.
+    /// Number of unassigned slots.
     pub unassigned: u32,
-    /// The plan whose rollout is under way.
+    /// ID of the plan being rolled out, if any.
     #[schema(value_type = Option<schema::Name>)]
     pub active_plan: Option<PlanId>,
-    /// How that rollout stands.
+    /// Status of the active rollout, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollout: Option<RolloutBrief>,
 }
 
-/// A rollout that is under way, in a word, and why it does not go on where it does not.
+/// A summary of the active rollout.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RolloutBrief {
-    /// Where it is.
+    /// Rollout state.
     #[schema(schema_with = schema::rollout_state)]
     pub state: RolloutState,
     /// Why it is blocked, paused or held up, or what it waits for.
@@ -56,25 +56,25 @@ pub struct RolloutBrief {
     pub advice: Option<String>,
 }
 
-/// Create a cluster.
+/// Creates a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterCreate {
-    /// Its name.
+    /// Cluster name.
     #[schema(value_type = schema::Name)]
     pub name: ClusterName,
-    /// How its slots move.
+    /// Driver that executes slot moves.
     #[schema(value_type = schema::Driver)]
     pub driver: DriverKind,
-    /// What differs from the driver's own policy.
+    /// Overrides for the driver's default policy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<PolicyPatch>,
-    /// Why; kept in the audit.
+    /// Reason to record in the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,
 }
 
-/// Configure a cluster; what is absent stays as it is.
+/// Updates a cluster. Omitted fields are unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterPatch {
@@ -85,33 +85,33 @@ pub struct ClusterPatch {
     /// Policy fields to change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<PolicyPatch>,
-    /// Why; kept in the audit.
+    /// Reason to record in the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,
 }
 
-/// A cluster after a write.
+/// The result of creating or updating a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct ClusterAnswer {
-    /// Generation afterwards.
+pub struct ClusterResponse {
+    /// Cluster generation after the request.
     pub generation: u64,
-    /// Epoch afterwards.
+    /// Cluster epoch after the request.
     pub epoch: u64,
     /// The cluster.
     pub cluster: ClusterView,
 }
 
-/// The cluster's version after a write that leaves no resource behind.
+/// The last version of a deleted cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Receipt {
-    /// Generation afterwards.
+    /// Cluster generation after the request.
     pub generation: u64,
-    /// Epoch afterwards.
+    /// Cluster epoch after the request.
     pub epoch: u64,
 }
 
 impl ClusterPatch {
-    /// A patch of limits alone.
+    /// Creates a patch that changes only the rollout limits.
     #[must_use]
     pub fn limits(limits: LimitsPatch) -> Self {
         let policy = PolicyPatch { limits: Some(limits), ..PolicyPatch::default() };

@@ -1,4 +1,4 @@
-//! Comparing hash families: what is asked, and the figures of each family.
+//! Requests and results for comparing hash families.
 
 use std::collections::BTreeMap;
 
@@ -15,24 +15,25 @@ use crate::domain::{
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ComparedNode {
-    /// Its name.
+    /// Node name.
     #[schema(value_type = schema::Name)]
     pub name: NodeId,
-    /// Its share relative to the others; 1 when absent.
+    /// Relative share of the keys. Defaults to 1.
     #[serde(default = "one")]
     #[schema(value_type = schema::WeightNumber, required = false)]
     pub weight: Weight,
-    /// Its failure domain.
+    /// Failure domain.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::Name>)]
     pub zone: Option<Zone>,
 }
 
-const fn one() -> Weight {
+const fn default_weight() -> Weight {
     Weight::ONE
 }
 
-/// A scale event and on which keys to look at it. Either `nodes` or `count`; either `to` or any of `add`, `drain` and `weights`.
+/// A scale event and the keys to simulate it with. Set either `nodes` or `count`, and either `to` or any of `add`,
+/// `drain` and `weights`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"count": 10, "to": 11, "sample": 2000}))]
@@ -41,79 +42,80 @@ pub struct ComparisonRequest {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 256)]
     pub nodes: Vec<ComparedNode>,
-    /// So many nodes of weight 1 before the event, named `node-1` and on; with leading zeros where there are more than nine before or
-    /// after it: `node-01`.
+    /// Number of equally weighted nodes before the event. They are named `node-1`, `node-2` and so on, zero-padded
+    /// (`node-01`) if there are more than nine before or after the event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 256)]
     pub count: Option<u32>,
-    /// So many nodes after the event: the last leave, or more join.
+    /// Number of nodes after the event. Nodes are added or removed at the end of the list.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 256)]
     pub to: Option<u32>,
-    /// Nodes that join.
+    /// Nodes to add.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 256)]
     pub add: Vec<ComparedNode>,
-    /// Nodes that leave.
+    /// Nodes to remove.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<schema::Name>, max_items = 256)]
     pub drain: Vec<NodeId>,
-    /// Nodes that get another weight.
+    /// New weights by node.
     #[serde(default, deserialize_with = "super::patch::distinct_keys", skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(value_type = BTreeMap<String, schema::WeightNumber>)]
     pub weights: BTreeMap<NodeId, Weight>,
-    /// The families to compare; all when absent.
+    /// Hash families to compare. Defaults to all.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 11)]
     pub families: Vec<FamilyName>,
-    /// Keys as they are asked for; repeated ones are requests. Instead of `sample`.
+    /// A trace with one key per request. Cannot be combined with `sample`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 200_000)]
     pub keys: Vec<String>,
-    /// So many generated keys; 10000 when neither is there. Nodes times keys are at most 5 million.
+    /// Number of keys to generate. Defaults to 10000. The product of nodes and keys is limited to 5 million.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 200_000)]
     pub sample: Option<u32>,
-    /// Which keys are generated; 1 when absent.
+    /// Seed for key generation. Defaults to 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seed: Option<u64>,
-    /// Whether the k-th generated key is asked for in proportion to 1/k, not each once.
+    /// Request the k-th generated key with a frequency proportional to 1/k, instead of once.
     #[serde(default)]
     #[schema(required = false)]
     pub zipf: bool,
-    /// Copies of each key; 3 when absent.
+    /// Replication factor. Defaults to 3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 16)]
     pub copies: Option<u32>,
-    /// Clients with a stale view; 10 when absent.
+    /// Number of clients with a stale view of the nodes. Defaults to 10.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 16)]
     pub views: Option<u32>,
-    /// A view holds at least one in so many nodes; 2 when absent.
+    /// Each stale view contains at least `1 / view_part` of the nodes. Defaults to 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 100)]
     pub view_part: Option<u32>,
-    /// Requests per second of all clients; 10000 when absent.
+    /// Total request rate. Defaults to 10000.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 1_000_000_000)]
     pub requests_per_second: Option<u64>,
-    /// Slots per second that a rollout moves; 100 when absent.
+    /// Slot migration rate. Defaults to 100.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 16384)]
     pub slots_per_second: Option<u64>,
-    /// Children in the tree of a hot key; 4 when absent.
+    /// Branching factor of a hot key's read tree. Defaults to 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 2, maximum = 64)]
     pub arity: Option<u32>,
-    /// Points for a unit of weight, of vnodes and bounded-load; 160 when absent. A ring has at most 100000.
+    /// Ring points per unit of weight, for `vnodes` and `bounded-load`. Defaults to 160. A ring is limited to 100000
+    /// points.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 10_000)]
     pub points: Option<u32>,
-    /// Probes of a key, of multi-probe; 21 when absent.
+    /// Probes per key, for `multi-probe`. Defaults to 21.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 64)]
     pub probes: Option<u32>,
-    /// How far above its share a node may go, of bounded-load, in parts per million; 250000 when absent.
+    /// Allowed load above a node's share, in parts per million, for `bounded-load`. Defaults to 250000.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1000, maximum = 1_000_000)]
     pub epsilon_ppm: Option<u32>,
@@ -125,169 +127,171 @@ pub struct ComparisonRequest {
 pub enum FamilyName {
     /// Hash modulo the number of nodes.
     Modulo,
-    /// One point per node on a circle.
+    /// A hash ring with one point per node.
     Ring,
-    /// Many points per node on a circle.
+    /// A hash ring with virtual nodes.
     Vnodes,
-    /// The same as libketama makes them.
+    /// A hash ring compatible with libketama.
     Ketama,
-    /// The highest score of key and node.
+    /// Rendezvous (highest random weight) hashing.
     Rendezvous,
     /// Jump consistent hash.
     Jump,
-    /// A look-up table filled by turns.
+    /// Maglev hashing.
     Maglev,
-    /// The ring, no node above a bound.
+    /// Consistent hashing with bounded loads.
     BoundedLoad,
     /// `AnchorHash`.
     Anchor,
-    /// One point per node, many probes per key.
+    /// Multi-probe consistent hashing.
     MultiProbe,
     /// Fixed slots and a planner.
     Slots,
 }
 
-/// A comparison. Ratios are to be read as they are: 1 is as it should be.
+/// The result of a comparison. Ratios are relative to the ideal, which is 1.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ComparisonView {
-    /// The event in words.
+    /// Description of the scale event.
     #[schema(example = "10 -> 11 nodes; add node-11")]
     pub event: String,
-    /// Nodes before.
+    /// Nodes before the event.
     pub before: Vec<ComparedNode>,
-    /// Nodes after.
+    /// Nodes after the event.
     pub after: Vec<ComparedNode>,
-    /// Distinct keys.
+    /// Number of distinct keys.
     pub keys: u64,
-    /// Requests: repeated keys count each time.
+    /// Number of requests, including repeated keys.
     pub requests: u64,
-    /// Requests per second of the curves.
+    /// Request rate used for the cache miss curves.
     pub requests_per_second: u64,
-    /// Slots per second that a rollout moves.
+    /// Slot migration rate used for the cache miss curves.
     pub slots_per_second: u64,
-    /// Keys that have to move whatever the family.
+    /// Minimum number of keys that any family must move.
     pub least_keys: u64,
-    /// The families.
+    /// Results by hash family.
     pub families: Vec<FamilyView>,
-    /// χ² over degrees of freedom of the keys per slot: 1 for a random function.
+    /// Reduced χ² of the key counts per slot. A random function scores about 1.
     pub chi_per_slot: f64,
-    /// The same per shard; none with one shard.
+    /// Reduced χ² of the key counts per shard, or `null` if there is only one shard.
     pub chi_per_shard: Option<f64>,
-    /// What a tree of copies does for the hottest keys.
+    /// Effect of read trees on the hottest keys.
     pub hot: HotKeysView,
-    /// What the figures say; the last sentence tells which to choose, and why.
-    pub advice: Vec<String>,
+    /// Conclusions. The last entry recommends a family.
+    pub hints: Vec<String>,
 }
 
-/// One family.
+/// The result for one hash family.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct FamilyView {
-    /// Which.
+    /// Hash family.
     pub family: FamilyName,
-    /// Why it cannot carry the event; then there are no figures.
+    /// Explains why the family does not support the event. Present only if `metrics` is omitted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<String>,
-    /// Its figures.
+    /// Measured results.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub figures: Option<FiguresView>,
+    pub metrics: Option<FamilyMetricsView>,
 }
 
-/// The figures of a family.
+/// The metrics of one hash family.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct FiguresView {
-    /// Keys with another owner after the event.
+pub struct FamilyMetricsView {
+    /// Number of keys that change owner.
     pub keys_moved: u64,
-    /// The same over the least possible; none where nothing has to move.
+    /// `keys_moved` divided by the minimum, or `null` if the minimum is 0.
     pub moved_to_least: Option<f64>,
-    /// Keys that moved between two nodes that did not change: 0 is monotone.
+    /// Keys moved between two unchanged nodes. 0 means the family is monotone.
     pub stray_moves: u64,
-    /// Keys of the heaviest node over its share.
+    /// Key count of the most loaded node, relative to its share.
     pub heaviest: f64,
-    /// Keys of the lightest node over its share.
+    /// Key count of the least loaded node, relative to its share.
     pub lightest: f64,
-    /// Coefficient of variation of the nodes' keys.
+    /// Coefficient of variation of the key counts per node.
     pub variation: f64,
-    /// Requests of the heaviest node over its share.
+    /// Request count of the most loaded node, relative to its share.
     pub heaviest_requests: f64,
-    /// Most owners that one key has in stale views.
+    /// Maximum number of distinct owners of a key across stale views.
     pub spread_max: u32,
-    /// Mean owners of a key in stale views.
+    /// Mean number of distinct owners of a key across stale views.
     pub spread_mean: f64,
-    /// Most keys that some view gives to one node, over its share.
+    /// Maximum number of keys that stale views map to one node, relative to its share.
     pub view_load_max: f64,
-    /// Nodes that take over when one leaves, in the worst case tried; none where no node can leave, or where it would take too long to tell.
-    pub heirs: Option<u32>,
-    /// Keys of the heir that grows most, after over before; none where the heirs had none before.
-    pub heir_growth: Option<f64>,
-    /// Copies of each key.
+    /// Number of nodes that receive keys when one node leaves, in the worst case tested. `null` if no node can leave or
+    /// the computation would take too long.
+    pub receivers: Option<u32>,
+    /// Largest growth factor of a receiver's key count, or `null` if the receivers had no keys.
+    pub receiver_growth: Option<f64>,
+    /// Replication metrics.
     pub copies: CopiesView,
-    /// Nanoseconds of a look-up.
+    /// Lookup time in nanoseconds.
     pub lookup_ns: f64,
-    /// Bytes that a client holds.
+    /// Client memory usage.
     pub memory_bytes: u64,
-    /// Bytes that clients are told.
+    /// Size of the metadata sent to clients.
     pub metadata_bytes: u64,
-    /// What a warm cache misses because of the event.
+    /// Misses that the event causes in a warm cache.
     pub misses: MissesView,
 }
 
-/// Copies of keys on several nodes.
+/// Replication metrics of a hash family.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct CopiesView {
-    /// Copies of each key.
+    /// Replication factor.
     pub copies: u32,
-    /// Part of the keys whose copies are on as many nodes.
+    /// Fraction of keys whose replicas are all on distinct nodes.
     pub on_distinct_nodes: f64,
-    /// Part of the keys whose copies are in as many zones as can be; none without zones.
+    /// Fraction of keys whose replicas span as many zones as possible, or `null` without zones.
     pub in_distinct_zones: Option<f64>,
-    /// Part of the copies that the event moves.
+    /// Fraction of replicas that the event moves.
     pub moved: f64,
 }
 
-/// Misses over time.
+/// Cache misses over time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MissesView {
-    /// Length of a step.
+    /// Interval length in milliseconds.
     pub step_ms: u64,
-    /// Expected misses in each step from the event on.
+    /// Expected misses per interval, starting at the event.
     pub per_step: Vec<u64>,
-    /// Most misses per second.
+    /// Peak miss rate.
     pub peak_per_second: u64,
-    /// Expected misses of every key within the time of the whole curve after it changed its node: for keys that change it late that is
-    /// beyond the curve.
+    /// Total expected misses. Each key is observed for the length of the curve after it moves, so the total can exceed
+    /// the sum of `per_step`.
     pub total: u64,
 }
 
-/// Hot keys, and random trees of copies. Loads are those of the heaviest node over an even share of these requests.
+/// Results of serving hot keys through random read trees. Each load is that of the busiest node, relative to an even
+/// share of the requests.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct HotKeysView {
-    /// Part of all requests that the hottest key gets.
+    /// Fraction of all requests that go to the hottest key.
     pub hottest: f64,
-    /// Keys with a tree.
+    /// Number of keys with a read tree.
     pub keys: u32,
-    /// Children of a position.
+    /// Branching factor of the trees.
     pub arity: u32,
-    /// Requests played.
+    /// Number of simulated requests.
     pub requests: u64,
-    /// When the owner alone serves.
+    /// Load when only the owner serves each key.
     pub owner_alone: f64,
-    /// When nodes ask their parents, each once for a key.
+    /// Load when each node fetches a key once from its parent.
     pub nodes_climb: f64,
-    /// When clients climb and the copies are there.
+    /// Load when clients walk up the tree and the caches are warm.
     pub clients_climb_warm: f64,
-    /// When clients climb and all ask before there is a copy.
+    /// Load when clients walk up the tree and the caches are cold.
     pub clients_climb_cold: f64,
-    /// A multiple of the logarithm of the number of nodes: what climbing nodes keep below.
+    /// Theoretical bound on `nodes_climb`, logarithmic in the number of nodes.
     pub bound: f64,
 }
 
-fn number(ratio: Millionths) -> f64 {
+fn to_f64(ratio: Millionths) -> f64 {
     ratio.0 as f64 / 1e6
 }
 
 impl From<&PlacedNode> for ComparedNode {
     fn from(node: &PlacedNode) -> Self {
-        let weight = Weight::new(node.weight).expect("a comparison has checked it");
+        let weight = Weight::new(node.weight).expect("the comparison validated the weight");
         Self { name: node.name.clone(), weight, zone: node.zone.clone() }
     }
 }
@@ -332,7 +336,7 @@ impl From<&Comparison> for ComparisonView {
         let family = |outcome: &crate::domain::Outcome| FamilyView {
             family: outcome.family.into(),
             refused: outcome.figures.as_ref().err().cloned(),
-            figures: outcome.figures.as_ref().ok().map(FiguresView::from),
+            metrics: outcome.figures.as_ref().ok().map(FamilyMetricsView::from),
         };
         Self {
             event: comparison.event.clone(),
@@ -344,34 +348,34 @@ impl From<&Comparison> for ComparisonView {
             slots_per_second: comparison.slots_per_second,
             least_keys: comparison.least_keys,
             families: comparison.outcomes.iter().map(family).collect(),
-            chi_per_slot: number(comparison.evenness.per_slot),
-            chi_per_shard: comparison.evenness.per_shard.map(number),
+            chi_per_slot: to_f64(comparison.evenness.per_slot),
+            chi_per_shard: comparison.evenness.per_shard.map(to_f64),
             hot: (&comparison.hot).into(),
-            advice: comparison.advice.clone(),
+            hints: comparison.advice.clone(),
         }
     }
 }
 
-impl From<&FamilyFigures> for FiguresView {
-    fn from(figures: &FamilyFigures) -> Self {
+impl From<&FamilyFigures> for FamilyMetricsView {
+    fn from(metrics: &FamilyFigures) -> Self {
         Self {
-            keys_moved: figures.keys_moved,
-            moved_to_least: figures.moved_to_least.map(number),
-            stray_moves: figures.stray_moves,
-            heaviest: number(figures.balance.heaviest),
-            lightest: number(figures.balance.lightest),
-            variation: number(figures.balance.variation),
-            heaviest_requests: number(figures.heaviest_requests),
-            spread_max: figures.views.spread_max,
-            spread_mean: number(figures.views.spread_mean),
-            view_load_max: number(figures.views.load_max),
-            heirs: figures.takeover.map(|Takeover { heirs, .. }| heirs),
-            heir_growth: figures.takeover.and_then(|Takeover { heir_growth, .. }| heir_growth).map(number),
-            copies: figures.copies.into(),
-            lookup_ns: figures.lookup_ps as f64 / 1000.0,
-            memory_bytes: figures.memory_bytes,
-            metadata_bytes: figures.metadata_bytes,
-            misses: (&figures.misses).into(),
+            keys_moved: metrics.keys_moved,
+            moved_to_least: metrics.moved_to_least.map(to_f64),
+            stray_moves: metrics.stray_moves,
+            heaviest: to_f64(metrics.balance.heaviest),
+            lightest: to_f64(metrics.balance.lightest),
+            variation: to_f64(metrics.balance.variation),
+            heaviest_requests: to_f64(metrics.heaviest_requests),
+            spread_max: metrics.views.spread_max,
+            spread_mean: to_f64(metrics.views.spread_mean),
+            view_load_max: to_f64(metrics.views.load_max),
+            receivers: metrics.takeover.map(|Takeover { heirs, .. }| heirs),
+            receiver_growth: metrics.takeover.and_then(|Takeover { heir_growth, .. }| heir_growth).map(to_f64),
+            copies: metrics.copies.into(),
+            lookup_ns: metrics.lookup_ps as f64 / 1000.0,
+            memory_bytes: metrics.memory_bytes,
+            metadata_bytes: metrics.metadata_bytes,
+            misses: (&metrics.misses).into(),
         }
     }
 }
@@ -380,9 +384,9 @@ impl From<CopyFigures> for CopiesView {
     fn from(copies: CopyFigures) -> Self {
         Self {
             copies: copies.copies,
-            on_distinct_nodes: number(copies.distinct_nodes),
-            in_distinct_zones: copies.distinct_zones.map(number),
-            moved: number(copies.moved),
+            on_distinct_nodes: to_f64(copies.distinct_nodes),
+            in_distinct_zones: copies.distinct_zones.map(to_f64),
+            moved: to_f64(copies.moved),
         }
     }
 }
@@ -397,15 +401,15 @@ impl From<&MissCurve> for MissesView {
 impl From<&HotKeys> for HotKeysView {
     fn from(hot: &HotKeys) -> Self {
         Self {
-            hottest: number(hot.hottest),
+            hottest: to_f64(hot.hottest),
             keys: hot.keys,
             arity: hot.arity,
             requests: hot.requests,
-            owner_alone: number(hot.owner_alone),
-            nodes_climb: number(hot.nodes_climb),
-            clients_climb_warm: number(hot.clients_climb_warm),
-            clients_climb_cold: number(hot.clients_climb_cold),
-            bound: number(hot.bound),
+            owner_alone: to_f64(hot.owner_alone),
+            nodes_climb: to_f64(hot.nodes_climb),
+            clients_climb_warm: to_f64(hot.clients_climb_warm),
+            clients_climb_cold: to_f64(hot.clients_climb_cold),
+            bound: to_f64(hot.bound),
         }
     }
 }

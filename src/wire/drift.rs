@@ -1,4 +1,4 @@
-//! Where the nodes are not as the table has it.
+//! Topology drift: differences between the data nodes and the slot table.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -6,38 +6,39 @@ use utoipa::ToSchema;
 use super::schema;
 use crate::domain::{NodeId, ShardId, SlotRange};
 
-/// What the nodes say against the table.
+/// The result of comparing the data nodes with the slot table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DriftView {
     /// Generation of the table that the nodes were compared with.
     pub generation: u64,
-    /// Its epoch.
+    /// Epoch of that table.
     pub epoch: u64,
-    /// Nodes that were asked.
-    pub asked: u64,
-    /// Those of them that answered.
-    pub answered: u64,
-    /// The differences, the most urgent first; empty when there are none.
+    /// Number of nodes queried.
+    pub nodes_queried: u64,
+    /// Number of nodes that replied.
+    pub nodes_reachable: u64,
+    /// Differences found, most severe first.
     pub drift: Vec<DriftItem>,
 }
 
-/// One difference.
+/// A difference between the data nodes and the slot table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DriftItem {
-    /// Its kind: `cluster-down`, `taken-for-failed`, `uncovered`, `two-owners`, `foreign-claim`, `open-slot`, `unreachable`,
-    /// `open-at-replica`, `other-node`, `failover`, `replica-elsewhere`, `unknown-node`, `missing-node`, `disagreement`.
+    /// One of `cluster-down`, `marked-failed`, `uncovered`, `two-owners`, `foreign-claim`, `open-slot`, `unreachable`,
+    /// `open-at-replica`, `other-node`, `failover`, `replica-elsewhere`, `unknown-node`, `missing-node` or
+    /// `disagreement`.
     pub kind: String,
-    /// The node it is about, where it is about one.
+    /// Affected node, if any.
     #[schema(value_type = Option<schema::Name>)]
     pub node: Option<NodeId>,
-    /// Its shard, or the shard that should own the slots.
+    /// The node's shard, or the shard that should own the slots.
     #[schema(value_type = Option<schema::Name>)]
     pub shard: Option<ShardId>,
-    /// The slots it is about.
+    /// Affected slots.
     #[schema(value_type = Vec<schema::SlotPair>)]
     pub ranges: Vec<SlotRange>,
-    /// What is so.
-    pub what: String,
-    /// What to do.
-    pub advice: String,
+    /// Description of the difference.
+    pub message: String,
+    /// Suggested next step for the operator.
+    pub hint: String,
 }

@@ -1,26 +1,26 @@
-//! Adopting a running cluster.
+//! Importing a running cluster.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{ClusterView, Fault, Text, schema};
+use super::{ClusterView, FieldError, Text, schema};
 use crate::domain::{Address, Host, Zone, ZonePattern};
 
-/// Adopt a running cluster: from the text of `CLUSTER NODES`, or from the nodes themselves, by the address of one.
+/// Imports a running cluster from `CLUSTER NODES` output or from a seed node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ImportRequest {
-    /// The text, as a node printed it. Either this or `seed`.
+    /// Output of `CLUSTER NODES`. Exactly one of `nodes_text` and `seed` is required.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nodes_text: Option<String>,
-    /// The host that was asked: fills in for nodes printed with an empty one.
+    /// Host to use for nodes that have an empty host in the `CLUSTER NODES` output.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::HostText>)]
-    pub dialled: Option<Host>,
-    /// The address of any node of the running cluster: it and all masters that it knows are asked, with the credentials
-    /// that the controller is configured with.
+    pub default_host: Option<Host>,
+    /// Address of any node in the cluster. The controller queries this node and all primaries it knows, using the
+    /// configured credentials.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::AddressText>)]
     pub seed: Option<Address>,
@@ -28,43 +28,43 @@ pub struct ImportRequest {
     #[serde(default, deserialize_with = "super::patch::distinct_keys", skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(value_type = BTreeMap<String, schema::Name>)]
     pub zones: BTreeMap<String, Zone>,
-    /// The zone by host name, where `zones` does not tell it: a name with one `{zone}`, and `*` for any characters.
+    /// Derives the zone from the host name, for nodes that are not listed in `zones`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::ZonePatternText>)]
     pub zone_pattern: Option<ZonePattern>,
-    /// Whether this takes the place of the table that there is, if any, as one new epoch: clients go on with it, where after
-    /// `DELETE` and `POST` of the cluster they would have to be started anew. Zones, weights and drains that were set stay; bounds and pins go.
+    /// Replace the existing slot table in one epoch. The cluster ID does not change, so clients keep working. Zones,
+    /// weights and drains are kept; bounds and pins are cleared.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replace: bool,
-    /// Why; kept in the audit.
+    /// Reason to record in the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,
 }
 
 impl ImportRequest {
-    /// Checks what the types do not.
+    /// Validates constraints that deserialization does not enforce.
     ///
     /// # Errors
-    /// [`Fault`] when it names neither a text nor a seed, or both.
-    pub fn validate(&self) -> Result<(), Fault> {
-        match (&self.nodes_text, &self.seed, &self.dialled) {
-            (None, None, _) => Err(Fault::new("seed", "either seed or nodes_text must be given")),
-            (Some(_), Some(_), _) => Err(Fault::new("seed", "excludes nodes_text")),
-            (None, Some(_), Some(_)) => Err(Fault::new("dialled", "goes with nodes_text: a seed is what is dialled")),
+    /// Returns [`FieldError`] unless exactly one source is set, or if `default_host` is combined with `seed`.
+    pub fn validate(&self) -> Result<(), FieldError> {
+        match (&self.nodes_text, &self.seed, &self.default_host) {
+            (None, None, _) => Err(FieldError::new("seed", "either seed or nodes_text is required")),
+            (Some(_), Some(_), _) => Err(FieldError::new("seed", "cannot be combined with nodes_text")),
+            (None, Some(_), Some(_)) => Err(FieldError::new("default_host", "can only be used with nodes_text")),
             _ => Ok(()),
         }
     }
 }
 
-/// The cluster adopted.
+/// The result of an import.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct ImportAnswer {
-    /// Generation afterwards.
+pub struct ImportResponse {
+    /// Cluster generation after the request.
     pub generation: u64,
-    /// Epoch afterwards.
+    /// Cluster epoch after the request.
     pub epoch: u64,
     /// The cluster.
     pub cluster: ClusterView,
-    /// What a person should know: nodes left out, failing nodes, slots not covered, what a crash can lose.
+    /// Warnings about skipped or failing nodes, unassigned slots and durability settings.
     pub notes: Vec<String>,
 }

@@ -1,4 +1,4 @@
-//! Pages of lists.
+//! Paginated lists.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -6,9 +6,9 @@ use utoipa::ToSchema;
 /// One page of a list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Page<T> {
-    /// The entries, in the order of the list.
+    /// Entries on this page.
     pub items: Vec<T>,
-    /// Give this as `cursor` for the next page; absent on the last.
+    /// The `cursor` value for the next page. Omitted on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
 }

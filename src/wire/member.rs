@@ -1,4 +1,4 @@
-//! The raft group and this member of it.
+//! Raft group membership and member status.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -6,39 +6,39 @@ use utoipa::ToSchema;
 use super::{Text, Timestamp, schema};
 use crate::domain::ClusterName;
 
-/// A member of the raft group.
+/// A member of the Raft group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MemberView {
-    /// Its number.
+    /// Member ID.
     pub id: u64,
-    /// Where its peers reach it.
+    /// `HOST:PORT` for Raft traffic.
     pub peer_address: String,
-    /// Whether it leads, as far as the answering member knows.
+    /// Whether the responding member considers this member the leader.
     pub leader: bool,
-    /// What it is to the group.
-    pub standing: MemberStanding,
-    /// Index of the last entry it is known to have; `null` where no leader says.
+    /// Membership role.
+    pub role: MemberRole,
+    /// Highest log index known to be replicated to this member, or `null` if no leader reported it.
     pub matched: Option<u64>,
-    /// Entries it lacks.
+    /// Number of log entries that the member is behind.
     pub lag: Option<u64>,
-    /// Milliseconds since it last answered the leader.
+    /// Milliseconds since the member last replied to the leader.
     pub last_contact_ms: Option<u64>,
 }
 
-/// What a member is to the group.
+/// A member's role in the Raft configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum MemberStanding {
-    /// It has a vote.
+pub enum MemberRole {
+    /// Votes in elections and counts towards the quorum.
     Voter,
-    /// It receives everything and has no vote.
+    /// Replicates the log but does not vote.
     Learner,
-    /// It may join, and has not yet.
+    /// Has a join token but has not joined yet.
     Invited,
 }
 
-impl MemberStanding {
-    /// The name as it is written.
+impl MemberRole {
+    /// Returns the serialized name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -49,120 +49,119 @@ impl MemberStanding {
     }
 }
 
-/// Make a number and a join token for a new member.
+/// Allocates an ID and a join token for a new member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MemberAdd {
-    /// `HOST:PORT` where the other members will reach it.
+    /// `HOST:PORT` for Raft traffic to the new member.
     #[schema(max_length = 261, example = "10.0.0.4:7474")]
     pub peer_address: String,
-    /// Why; kept in the audit.
+    /// Reason to record in the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,
 }
 
-/// Change where a member is reached.
+/// Changes a member's peer address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MemberPatch {
-    /// `HOST:PORT` where it is now, and answers.
+    /// New `HOST:PORT`. The member must already be reachable there.
     #[schema(max_length = 261, example = "10.0.0.14:7474")]
     pub peer_address: String,
-    /// Why; kept in the audit.
+    /// Reason to record in the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,
 }
 
-/// A member that may join, with its token, shown this once.
+/// An invited member and its join token. The token cannot be retrieved later.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MemberAdded {
-    /// Its number, never used before.
+    /// Member ID. IDs are never reused.
     pub member_id: u64,
-    /// Identity of the group.
+    /// Raft group ID.
     pub group_id: String,
-    /// What `--join-token-file` is to hold.
+    /// Join token, to be stored in the file passed to `--join-token-file`.
     pub token: String,
-    /// When the token stops working.
+    /// Expiry time of the token.
     pub expires_at: Timestamp,
 }
 
-/// What a process is told that joins.
+/// The configuration for a joining member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct JoinAnswer {
-    /// Identity of the group.
+pub struct JoinResponse {
+    /// Raft group ID.
     pub group_id: String,
-    /// Its own number.
+    /// ID of the joining member.
     pub member_id: u64,
-    /// Where the others will reach it.
+    /// Peer address of the joining member.
     pub peer_address: String,
-    /// Every member.
+    /// All members of the group.
     pub members: Vec<PeerView>,
 }
 
-/// Where a member is reached by the others.
+/// A member's peer address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PeerView {
-    /// Its number.
+    /// Member ID.
     pub id: u64,
-    /// Where its peers reach it.
+    /// `HOST:PORT` for Raft traffic.
     pub peer_address: String,
 }
 
-/// The token is not shown.
+/// Omits the token.
 impl std::fmt::Debug for MemberAdded {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("MemberAdded").field("member_id", &self.member_id).finish_non_exhaustive()
     }
 }
 
-/// The member that answers, and what it knows of its group.
+/// The status of the responding member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct StatusView {
-    /// Version of the program.
+    /// Version of slotkeeper.
     pub version: String,
-    /// This member.
+    /// ID of this member.
     pub member_id: u64,
-    /// Identity of the group.
+    /// Raft group ID.
     pub group_id: String,
-    /// The leader, when one is known and was heard of in the last 2 s.
+    /// ID of the leader, or `null` if there was no leader contact in the last 2 s.
     pub leader: Option<u64>,
-    /// What it takes itself for: `leader`, `follower`, `candidate` or `learner`.
+    /// Raft role: `leader`, `follower`, `candidate` or `learner`.
     pub role: String,
     /// Current term.
     pub term: u64,
-    /// Index of the last committed entry known here.
+    /// Highest log index that this member knows to be committed.
     pub committed: u64,
     /// Index of the last applied entry.
     pub applied: u64,
-    /// SHA-256 of the applied state: equal on members at the same index.
+    /// SHA-256 of the applied state. All members have the same hash at the same index.
     pub state_hash: String,
     /// The index that `state_hash` belongs to.
     pub state_hash_index: u64,
-    /// Age of what this member has, in milliseconds: since it was all that the leader had committed; `null` before the first time.
+    /// Milliseconds since this member was last up to date with the leader, or `null` if it never was.
     pub stale_ms: Option<u64>,
-    /// Whether `/readyz` says yes: it has caught up since its start and knows a leader.
+    /// Whether the member has caught up since startup and knows a leader, as reported by `/readyz`.
     pub ready: bool,
-    /// Requests that wait for a new epoch now.
+    /// Number of pending topology long polls.
     pub waiting: u64,
     /// Number of clusters.
     pub clusters: u32,
-    /// Every member.
+    /// All members of the group.
     pub members: Vec<MemberView>,
-    /// Clusters whose nodes are not as the table has them, as the leader saw them at two looks in a row, ascending: a new leader tells
-    /// nothing before its second look. Empty at a member that does not lead: it looks at no nodes.
+    /// Clusters with drift in two consecutive polls, sorted by name. Empty on followers and until a new leader has
+    /// polled twice.
     #[serde(default)]
-    pub nodes: Vec<NodesBrief>,
+    pub nodes: Vec<DriftSummary>,
 }
 
-/// How the nodes of a cluster stand, in a word.
+/// A summary of a cluster's drift.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct NodesBrief {
+pub struct DriftSummary {
     /// The cluster.
     #[schema(value_type = schema::Name)]
     pub cluster: ClusterName,
-    /// What is so: how many cannot be asked (they do not answer, still load, or do not let this controller in), and the kinds of other
-    /// differences.
-    pub cause: String,
-    /// What to do.
-    pub advice: String,
+    /// Number of unavailable nodes (unreachable, loading or rejecting authentication) and other kinds of drift.
+    pub message: String,
+    /// Suggested next step for the operator.
+    pub hint: String,
 }

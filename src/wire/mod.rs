@@ -1,8 +1,9 @@
-//! Public JSON: bodies of requests and answers with their schemas, and conversions to and from domain.
+//! Request and response bodies of the HTTP API, their schemas, and conversions to and from domain types.
 //!
-//! Names and numbers with rules of their own (ids, slots, ranges, weights) are domain types already here, so that
-//! whatever was read is valid: the schemas only describe them. Requests refuse unknown and duplicate fields; answers
-//! are read leniently, since they may gain fields within `/v1`.
+//! IDs, slots, ranges and weights use domain types, so deserialization validates them. Requests reject unknown and
+//! duplicate fields. Responses ignore unknown fields because `/v1` may add more.
+//!
+//! Doc comments on schema types become descriptions in the `OpenAPI` document.
 
 mod audit;
 mod cluster;
@@ -10,7 +11,7 @@ mod comparison;
 mod drift;
 mod import;
 mod list;
-mod measured;
+mod live_statistics;
 mod member;
 mod node;
 mod patch;
@@ -32,37 +33,37 @@ mod token;
 mod topology;
 
 pub use audit::{AuditView, PrincipalBody};
-pub use cluster::{ClusterAnswer, ClusterCreate, ClusterPatch, ClusterView, Receipt, RolloutBrief};
+pub use cluster::{ClusterCreate, ClusterPatch, ClusterResponse, ClusterView, Receipt, RolloutBrief};
 pub use comparison::{
-    ComparedNode, ComparisonRequest, ComparisonView, CopiesView, FamilyName, FamilyView, FiguresView, HotKeysView,
-    MissesView,
+    ComparedNode, ComparisonRequest, ComparisonView, CopiesView, FamilyMetricsView, FamilyName, FamilyView,
+    HotKeysView, MissesView,
 };
 pub use drift::{DriftItem, DriftView};
-pub use import::{ImportAnswer, ImportRequest};
+pub use import::{ImportRequest, ImportResponse};
 pub use list::Page;
-pub use measured::{MeasuredSlotView, MeasuredView};
+pub use live_statistics::{LiveSlotView, LiveStatisticsView};
 pub use member::{
-    JoinAnswer, MemberAdd, MemberAdded, MemberPatch, MemberStanding, MemberView, NodesBrief, PeerView, StatusView,
+    DriftSummary, JoinResponse, MemberAdd, MemberAdded, MemberPatch, MemberRole, MemberView, PeerView, StatusView,
 };
-pub use node::{DrainRequest, NodeAdd, NodeAnswer, NodePatch, NodeRemoved, NodeRole, NodeSpec, NodeView, Placement};
+pub use node::{DrainRequest, NodeAdd, NodePatch, NodeRemoved, NodeResponse, NodeRole, NodeSpec, NodeView, Placement};
 pub use plan::{PlanDiff, PlanView, ShardCount};
 pub use policy::{LimitsPatch, PolicyBody, PolicyPatch};
-pub use problem::{Fault, PROBLEM_TYPE_PREFIX, Problem};
-pub use propose::{PlanAnswer, PlanItem, PlanRef, PlanRequest};
+pub use problem::{FieldError, PROBLEM_TYPE_PREFIX, Problem};
+pub use propose::{PlanItem, PlanRef, PlanRequest, PlanResponse};
 pub use review::{ApprovalRequest, EndRequest};
 pub use revision::Revision;
 pub use rollout::{
-    ActionStatus, DoneRequest, FailedRequest, ProgressBody, ReasonRequest, RolloutAction, RolloutAnswer, RolloutView,
+    ActionStatus, DoneRequest, FailedRequest, ProgressBody, ReasonRequest, RolloutAction, RolloutResponse, RolloutView,
     SteerRequest, ThrottleRequest, told,
 };
-pub use shard::{ShardAnswer, ShardDrainRequest, ShardPatch, ShardView};
+pub use shard::{ShardDrainRequest, ShardPatch, ShardResponse, ShardView};
 pub use slot::{ExplainView, KeySlotView, NodeAddress, PlanExplainView, SlotView};
 pub use snapshot::{SnapshotSummary, SnapshotTaken};
-pub use statistics::{SlotFigures, StatisticsFile, StatisticsView};
+pub use statistics::{SlotStatistics, StatisticsFile, StatisticsView};
 pub use text::Text;
 pub use timestamp::Timestamp;
-pub use token::{TokenAnswer, TokenCreate, TokenCreated, TokenView, WhoAmI};
+pub use token::{TokenCreate, TokenCreated, TokenResponse, TokenView, WhoAmI};
 pub use topology::{
-    DeltaKind, HASH_TAG, KEY_HASH, MovingBody, OwnedRange, ServingBody, ShardChangeBody, ShardStateBody,
-    TopologyAnswer, TopologyBody, TopologyDelta, TopologyKind, TopologyNodeBody, TopologyShardBody,
+    DeltaKind, HASH_TAG, KEY_HASH, MovingBody, OwnedRange, ServingBody, ShardChangeBody, ShardStateBody, TopologyBody,
+    TopologyDelta, TopologyKind, TopologyNodeBody, TopologyResponse, TopologyShardBody,
 };

@@ -1,33 +1,33 @@
-//! Nodes.
+//! Node requests and responses.
 
 use std::num::NonZeroU16;
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Fault, PlanRef, Revision, Text, schema};
+use super::{FieldError, PlanRef, Revision, Text, schema};
 use crate::domain::{Address, Host, Node, NodeId, NodeState, ShardId, Weight, Zone};
 
-/// What a node is within its shard.
+/// A node's role in its shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeRole {
     /// Serves the shard's slots.
     Primary,
-    /// Copies the primary.
+    /// Replicates the primary.
     Replica,
 }
 
-/// A node.
+/// A data node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NodeView {
-    /// Its id.
+    /// Node ID.
     #[schema(value_type = schema::Name)]
     pub id: NodeId,
-    /// Where clients reach it.
+    /// Host name or IP address that clients connect to.
     #[schema(value_type = schema::HostText)]
     pub host: Host,
-    /// Port for clients.
+    /// Client port.
     pub port: u16,
     /// Failure domain.
     #[schema(value_type = Option<schema::Name>)]
@@ -35,10 +35,10 @@ pub struct NodeView {
     /// Desired state.
     #[schema(schema_with = schema::node_state)]
     pub state: NodeState,
-    /// Its shard.
+    /// Shard that the node belongs to.
     #[schema(value_type = schema::Name)]
     pub shard: ShardId,
-    /// What it is there.
+    /// Role in the shard.
     pub role: NodeRole,
     /// Revision of the node.
     pub revision: Revision,
@@ -48,73 +48,73 @@ pub struct NodeView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NodeSpec {
-    /// Its id; a fresh one when absent.
+    /// Node ID. Generated if omitted. The `redis` driver uses the server's own ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::Name>)]
     pub name: Option<NodeId>,
-    /// Where clients reach it.
+    /// Host name or IP address that clients connect to.
     #[schema(value_type = schema::HostText)]
     pub host: Host,
-    /// Port for clients.
+    /// Client port.
     #[schema(value_type = u16, minimum = 1, maximum = 65535)]
     pub port: NonZeroU16,
     /// Failure domain.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::Name>)]
     pub zone: Option<Zone>,
-    /// Weight of its new shard; 1 when absent.
+    /// Weight of the new shard. Defaults to 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::WeightNumber>)]
     pub weight: Option<Weight>,
-    /// Id of its new shard; the node's own when absent.
+    /// ID of the new shard. Defaults to the node ID, or is generated along with it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::Name>)]
     pub shard: Option<ShardId>,
-    /// The shard it is to be a replica of, instead of getting one of its own.
+    /// Add the node as a replica of this shard instead of creating a shard.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::Name>)]
     pub replica_of: Option<ShardId>,
 }
 
-/// Add a node: a [`NodeSpec`], and what goes with it.
+/// Adds a node and optionally proposes a plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NodeAdd {
-    /// Its id; a fresh one when absent.
+    /// Node ID. Generated if omitted. The `redis` driver uses the server's own ID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::Name>)]
     pub name: Option<NodeId>,
-    /// Where clients reach it.
+    /// Host name or IP address that clients connect to.
     #[schema(value_type = schema::HostText)]
     pub host: Host,
-    /// Port for clients.
+    /// Client port.
     #[schema(value_type = u16, minimum = 1, maximum = 65535)]
     pub port: NonZeroU16,
     /// Failure domain.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::Name>)]
     pub zone: Option<Zone>,
-    /// Weight of its new shard; 1 when absent.
+    /// Weight of the new shard. Defaults to 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::WeightNumber>)]
     pub weight: Option<Weight>,
-    /// Id of its new shard; the node's own when absent.
+    /// ID of the new shard. Defaults to the node ID, or is generated along with it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::Name>)]
     pub shard: Option<ShardId>,
-    /// The shard it is to be a replica of, instead of getting one of its own.
+    /// Add the node as a replica of this shard instead of creating a shard.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::Name>)]
     pub replica_of: Option<ShardId>,
-    /// Whether to propose a plan as well; true when absent.
+    /// Whether to also propose a plan. Defaults to `true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub propose: Option<bool>,
-    /// Why; kept in the audit and the plan.
+    /// Reason to record in the plan and the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,
 }
 
-/// Change a node; what is absent stays as it is, `null` clears the zone.
+/// Updates a node. Omitted fields are unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NodePatch {
@@ -126,99 +126,102 @@ pub struct NodePatch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u16>, minimum = 1, maximum = 65535)]
     pub port: Option<NonZeroU16>,
-    /// New zone.
+    /// New zone. `null` clears it.
     #[serde(default, deserialize_with = "super::patch::present", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::Name>)]
     pub zone: Option<Option<Zone>>,
-    /// Why; kept in the audit.
+    /// Reason to record in the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,
 }
 
-/// Drain a node.
+/// Drains a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DrainRequest {
-    /// It is dead: its slots are assigned anew without reading them.
+    /// Marks the node as permanently lost. Its slots are reassigned without migrating its data.
     #[serde(default)]
     pub lost: bool,
-    /// Whether to propose a plan as well; true when absent.
+    /// Whether to also propose a plan. Defaults to `true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub propose: Option<bool>,
-    /// Why; kept in the audit and the plan.
+    /// Reason to record in the plan and the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,
 }
 
-/// A node after a write, and the plan proposed for it.
+/// The result of a node operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct NodeAnswer {
-    /// Generation afterwards.
+pub struct NodeResponse {
+    /// Cluster generation after the request.
     pub generation: u64,
-    /// Epoch afterwards.
+    /// Cluster epoch after the request.
     pub epoch: u64,
     /// The node.
     pub node: NodeView,
-    /// Its shard.
+    /// Shard that the node belongs to.
     #[schema(value_type = schema::Name)]
     pub shard: ShardId,
-    /// The plan proposed; `null` when none was asked for or nothing is to move.
+    /// The proposed plan, or `null` if none was requested or no action is needed.
     pub plan: Option<PlanRef>,
-    /// Why there is no plan though one was asked for.
+    /// Explains why a requested plan was not created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub empty_because: Option<String>,
-    /// What a person should know of the server, where its driver asked it.
+    /// Warnings from the driver's inspection of the server.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
 }
 
-/// A node was removed.
+/// The result of removing a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NodeRemoved {
-    /// Generation afterwards.
+    /// Cluster generation after the request.
     pub generation: u64,
-    /// Epoch afterwards.
+    /// Cluster epoch after the request.
     pub epoch: u64,
-    /// The node that is gone.
+    /// ID of the removed node.
     #[schema(value_type = schema::Name)]
     pub removed: NodeId,
-    /// What is left to do, where its driver asked the nodes to forget it.
+    /// Remaining cleanup steps for the operator.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
 }
 
-/// Where a new node goes, with the ids it named.
+/// The shard assignment of a new node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Placement {
-    /// The primary of a new shard: its id, when named, and weight.
+    /// The primary of a new shard with this optional ID and weight.
     NewShard(Option<ShardId>, Weight),
     /// A replica of this shard.
     ReplicaOf(ShardId),
 }
 
 impl NodeSpec {
-    /// Where it is.
+    /// Returns the node's address.
     #[must_use]
     pub fn address(&self) -> Address {
         Address { host: self.host.clone(), port: self.port.get() }
     }
 
-    /// Where the node goes; `at` is the path of this value in the request, empty or ending in a dot.
+    /// Returns the shard assignment. `prefix` is prepended to field names in errors, for example `add[0].`.
     ///
     /// # Errors
-    /// [`Fault`] when it is to be a replica and have a shard of its own.
-    pub fn placement(&self, at: &str) -> Result<Placement, Fault> {
+    /// Returns [`FieldError`] if `replica_of` is combined with `shard` or `weight`.
+    pub fn placement(&self, prefix: &str) -> Result<Placement, FieldError> {
         match (&self.replica_of, &self.shard, self.weight) {
             (None, shard, weight) => Ok(Placement::NewShard(shard.clone(), weight.unwrap_or(Weight::ONE))),
             (Some(shard), None, None) => Ok(Placement::ReplicaOf(shard.clone())),
-            (Some(_), Some(_), _) => Err(Fault::new(format!("{at}replica_of"), "excludes shard")),
-            (Some(_), None, Some(_)) => {
-                Err(Fault::new(format!("{at}weight"), "a replica has no weight: it belongs to the shard"))
+            (Some(_), Some(_), _) => {
+                Err(FieldError::new(format!("{prefix}replica_of"), "cannot be combined with shard"))
             }
+            (Some(_), None, Some(_)) => Err(FieldError::new(
+                format!("{prefix}weight"),
+                "cannot be combined with replica_of: only shards have a weight",
+            )),
         }
     }
 
-    /// The node, active, under this id.
+    /// Creates an active node with the given ID.
     #[must_use]
     pub fn node(&self, id: NodeId) -> Node {
         let (host, port, zone) = (self.host.clone(), self.port.get(), self.zone.clone());

@@ -13,7 +13,7 @@ pub fn present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) 
     Option::deserialize(deserializer).map(Some)
 }
 
-/// A map that lists no key twice.
+/// Deserializes a map and rejects duplicate keys, which serde would silently overwrite.
 pub fn distinct_keys<'de, K, V, D>(deserializer: D) -> Result<BTreeMap<K, V>, D::Error>
 where
     K: Deserialize<'de> + Ord + fmt::Display,

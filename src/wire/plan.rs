@@ -1,12 +1,12 @@
-//! A plan as JSON: what a reviewer reads and what `plan check` verifies. Field names are part of `format_version` 1.0;
-//! fields may be added, never renamed.
+//! The plan document that reviewers read and `plan check` verifies. Within one `format_version`, fields may be added
+//! but not renamed.
 
 mod diff;
-mod figures;
+mod metrics;
 mod parts;
 mod placement;
-mod read;
-mod show;
+mod parse;
+mod render;
 #[cfg(test)]
 mod tests;
 
@@ -16,10 +16,10 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 pub use diff::{PlanDiff, ShardCount};
+pub use parse::PlanTextError;
 pub use placement::{PlacedHostView, PlacedShardView, PlacementGoalView, PlacementView, SpreadView};
-pub use read::PlanTextError;
 
-pub use figures::{CostView, CostsView, CurvePointView, HotSlotView, LoadView, ShardLoadView};
+pub use metrics::{CostView, CostsView, CurvePointView, HotSlotView, LoadView, ShardLoadView};
 pub use parts::{
     ActionKindView, ActionName, ActionView, ApprovalView, BandView, BaseView, CertificateView, CheckView,
     DeviationView, EndedView, FreshnessView, GoalView, IntentView, LimitsView, MoveView, ShardChangeView, ShardWeight,
@@ -31,22 +31,22 @@ use super::schema;
 use super::timestamp::Timestamp;
 use crate::domain::{Digest, NodeId, Plan, PlanId, PlanState, PrincipalName, Role, RolloutState, ShardId};
 
-/// The version of the format that is written, and the only one that is read.
+/// The only supported version of the plan format.
 pub const FORMAT_VERSION: &str = "1.0";
 
-/// A plan with its life.
+/// A plan and its review status.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlanView {
-    /// `1.0`.
+    /// Document format version. Always `1.0`.
     #[schema(example = "1.0")]
     pub format_version: String,
-    /// Its id.
+    /// Plan ID.
     #[schema(value_type = String, example = "p-7q2m4xkz")]
     pub id: PlanId,
-    /// Where it is in its life.
+    /// Lifecycle state.
     #[schema(schema_with = schema::plan_state)]
     pub state: PlanState,
-    /// What an approval names: SHA-256 of intent, base, actions, waves, limits and policy.
+    /// SHA-256 of the intent, base, actions, waves, limits and policy. Required to approve the plan.
     #[schema(value_type = String)]
     pub digest: Digest,
     /// The plan this one replaces.
@@ -56,52 +56,52 @@ pub struct PlanView {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub superseded_by: Option<PlanId>,
-    /// The plan this one undoes.
+    /// The plan this one reverts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub reverts: Option<PlanId>,
-    /// Why it was made.
+    /// Goal and desired-state changes.
     pub intent: IntentView,
-    /// What it was computed from.
+    /// Cluster state that the plan was computed from.
     pub base: BaseView,
-    /// Whether that is still so.
+    /// Whether the plan is still valid.
     pub freshness: FreshnessView,
-    /// The figures to look at first.
+    /// Summary statistics of a plan.
     pub summary: SummaryView,
     /// Proof that no plan moves fewer slots.
     pub certificate: CertificateView,
-    /// Every shard before and after, ascending by id.
+    /// Shards before and after the plan, sorted by ID.
     pub shards: Vec<ShardChangeView>,
-    /// One entry per source and target, most slots first.
+    /// Moves grouped by source and target, largest first.
     pub moves: Vec<MoveView>,
-    /// The steps, from `a-1`.
+    /// Actions, sorted by ID.
     pub actions: Vec<ActionView>,
-    /// Ids of actions that may run together, in order.
+    /// Groups of action IDs that may run concurrently, in execution order.
     #[schema(value_type = Vec<Vec<String>>)]
     pub waves: Vec<Vec<ActionName>>,
-    /// Ranges and bytes of this choice of slots and of the other, where the bytes of the slots are known. Like `curve` and
-    /// `load` a figure beside the plan: not part of the digest, recomputed by `plan check`.
+    /// Costs under both objectives, if slot sizes are known. The digest does not cover `costs`, `curve` or `load`;
+    /// `plan check` recomputes them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub costs: Option<CostsView>,
-    /// The fewest moves by tolerance, from 0 on.
+    /// Minimum number of moves at increasing tolerances, starting at 0.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub curve: Vec<CurvePointView>,
-    /// Loads, where the goal is to balance them.
+    /// Load metrics, for the `balance_load` goal.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub load: Option<LoadView>,
-    /// Why there is nothing to do, when there are no actions.
+    /// Explains why the plan has no actions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub empty_because: Option<String>,
-    /// Where every copy is then, when that was asked for.
+    pub no_plan_reason: Option<String>,
+    /// Resulting node placement, if requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placement: Option<PlacementView>,
-    /// What was looked at.
+    /// Results of the review and preflight checks.
     pub checks: Vec<CheckView>,
-    /// How fast it may go.
+    /// Rollout limits.
     pub limits: LimitsView,
-    /// Who approved it.
+    /// Approvals received.
     pub approvals: Vec<ApprovalView>,
-    /// Approvals needed, `0..=2`.
+    /// Number of approvals required, from 0 to 2.
     pub approvals_required: u8,
     /// Whether the author's approval counts.
     #[serde(default)]
@@ -109,32 +109,32 @@ pub struct PlanView {
     /// Warnings acknowledged with the approvals.
     #[serde(default)]
     pub acks: Vec<String>,
-    /// Who proposed it.
+    /// Principal that proposed the plan.
     #[schema(value_type = String)]
     pub author: PrincipalName,
-    /// In which role.
+    /// Role of the author.
     #[serde(default = "operator")]
     #[schema(schema_with = schema::role)]
     pub author_role: Role,
-    /// When it was proposed.
+    /// Creation time.
     #[serde(default)]
     #[schema(value_type = String, format = DateTime)]
     pub created_at: Timestamp,
-    /// Until when it may be approved and started.
+    /// Deadline for approving and starting the plan.
     #[schema(value_type = String, format = DateTime)]
     pub expires_at: Timestamp,
-    /// Who rejected or withdrew it, and why.
+    /// Details of the rejection or withdrawal, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended: Option<EndedView>,
-    /// What is wanted still of a plan that was rolled back, and part of the next one: what a withdrawal with `revert_intent` would take
-    /// back now, a sentence each. Nothing once another plan was started. Only where one plan is shown.
+    /// Desired-state changes that remain after this plan was rolled back. The next plan includes them unless this one
+    /// is withdrawn with `revert_intent`. Omitted once another plan has started.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub still_wanted: Vec<String>,
-    /// State of its rollout, once started.
+    /// Rollout state. Omitted until the plan is started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(schema_with = schema::rollout_state)]
     pub rollout_state: Option<RolloutState>,
-    /// Revision of the plan's record; absent offline.
+    /// Revision of the plan's record. Omitted for offline plans.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<Revision>,
 }
@@ -143,35 +143,35 @@ const fn operator() -> Role {
     Role::Operator
 }
 
-/// What is kept beside a plan: everything that changes during its life.
+/// The mutable state that accompanies an immutable plan.
 #[derive(Clone, Debug)]
-pub struct PlanLife {
-    /// Where it is.
+pub struct PlanStatus {
+    /// Lifecycle state.
     pub state: PlanState,
-    /// Its digest.
+    /// Plan digest.
     pub digest: Digest,
-    /// Whether it still stands on its base.
+    /// Whether the plan is still valid.
     pub freshness: FreshnessView,
-    /// Who approved it.
+    /// Approvals received.
     pub approvals: Vec<ApprovalView>,
     /// Warnings acknowledged.
     pub acks: Vec<String>,
-    /// Who ended it.
+    /// Details of the rejection or withdrawal, if any.
     pub ended: Option<EndedView>,
-    /// What is wanted still of it after its rollback.
+    /// Desired-state changes that remain after a rollback.
     pub still_wanted: Vec<String>,
-    /// The plan that replaced it.
+    /// The plan that replaced this one.
     pub superseded_by: Option<PlanId>,
-    /// State of its rollout.
+    /// Rollout state, once started.
     pub rollout_state: Option<RolloutState>,
-    /// Revision of its record.
+    /// Revision of the plan's record.
     pub revision: Option<u64>,
-    /// The nodes of its shards, the primary first, as far as they are known.
+    /// Known nodes of each shard, primary first.
     pub members: BTreeMap<ShardId, Vec<NodeId>>,
 }
 
-impl PlanLife {
-    /// The life of a plan that was just computed: proposed, fresh, approved by nobody.
+impl PlanStatus {
+    /// Returns the status of a newly computed plan: proposed, fresh and not yet approved.
     #[must_use]
     pub fn proposed(plan: &Plan) -> Self {
         let freshness = FreshnessView { fresh: true, epoch: plan.base.version.epoch.0, changes: Vec::new() };
@@ -192,11 +192,11 @@ impl PlanLife {
 }
 
 impl PlanView {
-    /// A plan with its life, as it is shown.
+    /// Builds the plan document.
     #[must_use]
-    pub fn new(plan: &Plan, life: PlanLife) -> Self {
+    pub fn new(plan: &Plan, status: PlanStatus) -> Self {
         let base = &plan.base;
-        let mut members = life.members;
+        let mut members = status.members;
         let shard = |change| {
             let view = ShardChangeView::from(change);
             ShardChangeView { nodes: members.remove(&view.id).unwrap_or_default(), ..view }
@@ -204,10 +204,10 @@ impl PlanView {
         Self {
             format_version: FORMAT_VERSION.to_owned(),
             id: plan.id.clone(),
-            state: life.state,
-            digest: life.digest,
+            state: status.state,
+            digest: status.digest,
             supersedes: plan.supersedes.clone(),
-            superseded_by: life.superseded_by,
+            superseded_by: status.superseded_by,
             reverts: plan.reverts.clone(),
             intent: IntentView::from(&plan.intent),
             base: BaseView {
@@ -216,7 +216,7 @@ impl PlanView {
                 epoch: base.version.epoch.0,
                 fingerprint: base.fingerprint,
             },
-            freshness: life.freshness,
+            freshness: status.freshness,
             summary: SummaryView::from(&plan.body.summary),
             certificate: CertificateView::from(&plan.body.certificate),
             shards: plan.body.shards.iter().map(shard).collect(),
@@ -226,22 +226,22 @@ impl PlanView {
             costs: plan.body.figures.costs.map(CostsView::from),
             curve: plan.body.figures.curve.iter().copied().map(CurvePointView::from).collect(),
             load: plan.body.figures.load.as_ref().map(LoadView::from),
-            empty_because: plan.body.empty_because.clone(),
+            no_plan_reason: plan.body.empty_because.clone(),
             placement: plan.body.placement.as_ref().map(PlacementView::from),
             checks: plan.checks.iter().map(CheckView::from).collect(),
             limits: LimitsView::from(&plan.limits),
-            approvals: life.approvals,
+            approvals: status.approvals,
             approvals_required: plan.approvals_required,
             author_may_approve: plan.author_may_approve,
-            acks: life.acks,
+            acks: status.acks,
             author: plan.author.name.clone(),
             author_role: plan.author.role,
             created_at: Timestamp(plan.created_at),
             expires_at: Timestamp(plan.expires_at),
-            ended: life.ended,
-            still_wanted: life.still_wanted,
-            rollout_state: life.rollout_state,
-            revision: life.revision.map(Revision),
+            ended: status.ended,
+            still_wanted: status.still_wanted,
+            rollout_state: status.rollout_state,
+            revision: status.revision.map(Revision),
         }
     }
 }

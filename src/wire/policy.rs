@@ -1,93 +1,95 @@
-//! Review and pace of plans.
+//! Review policy and rollout limits.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::plan::LimitsView;
-use super::problem::Fault;
+use super::problem::FieldError;
 use super::schema;
 use crate::domain::{Limits, Policy, Window};
 
-/// Review and pace of a cluster's plans.
+/// The review policy and rollout limits of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PolicyBody {
-    /// Approvals a plan needs.
+    /// Number of approvals that a plan requires.
     #[schema(maximum = 2)]
     pub approvals: u8,
     /// Whether the author's own approval counts.
     pub author_may_approve: bool,
-    /// How long a proposal waits before it expires.
+    /// Milliseconds until a proposed plan expires.
     pub ttl_ms: u64,
-    /// Plans that move or repair at most this many slots need no approval (a promotion moves none); `null`: every plan does.
+    /// Plans that move or repair at most this many slots are approved automatically. Promotions count as zero slots.
+    /// `null` disables automatic approval.
     pub auto_approve_max_slots: Option<u32>,
-    /// Pace of rollouts.
+    /// Rollout limits.
     pub limits: LimitsView,
 }
 
-/// Limits to change; those that are absent stay as they are, `null` lifts one.
+/// Changes to rollout limits. Omitted fields are unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LimitsPatch {
-    /// Actions in flight that leave one shard.
+    /// Maximum concurrent actions per source shard.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 1024)]
     pub moves_per_source: Option<u32>,
-    /// Actions in flight that enter one shard.
+    /// Maximum concurrent actions per target shard.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 1024)]
     pub moves_per_target: Option<u32>,
-    /// Most slots of one action.
+    /// Maximum slots per action.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 1024)]
     pub slots_per_move: Option<u32>,
-    /// Slots per second of the whole rollout.
+    /// Slot rate limit across all actions. `null` removes the limit.
     #[serde(default, deserialize_with = "super::patch::present", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u32>, minimum = 1, maximum = 1_000_000)]
     pub slots_per_second: Option<Option<u32>>,
-    /// Bytes per second of the whole rollout.
+    /// Byte rate limit across all actions. `null` removes the limit.
     #[serde(default, deserialize_with = "super::patch::present", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u64>, minimum = 1)]
     pub bytes_per_second: Option<Option<u64>>,
-    /// How long a flipped range stays listed as moving.
+    /// Milliseconds that a range stays listed in `moving` after the `flip` driver changes its owner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(maximum = 86_400_000)]
     pub overlap_ms: Option<u64>,
-    /// Weekly times, in UTC, in which actions may start, whole; none of them: any time.
+    /// Replaces the weekly UTC time windows in which actions may start. An empty list allows any time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Vec<schema::WindowText>>, max_items = 32)]
     pub windows: Option<Vec<Window>>,
 }
 
-/// Policy to change; fields that are absent stay as they are.
+/// Changes to a cluster policy. Omitted fields are unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PolicyPatch {
-    /// Approvals a plan needs.
+    /// Number of approvals that a plan requires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(maximum = 2)]
     pub approvals: Option<u8>,
     /// Whether the author's own approval counts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub author_may_approve: Option<bool>,
-    /// How long a proposal waits before it expires: one second to 30 days.
+    /// Milliseconds until a proposed plan expires, from one second to 30 days.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1000, maximum = 2_592_000_000_u64)]
     pub ttl_ms: Option<u64>,
-    /// Plans that move or repair at most this many slots need no approval (a promotion moves none); `null`: every plan does.
+    /// Plans that move or repair at most this many slots are approved automatically. Promotions count as zero slots.
+    /// `null` disables automatic approval.
     #[serde(default, deserialize_with = "super::patch::present", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u32>)]
     pub auto_approve_max_slots: Option<Option<u32>>,
-    /// Pace of rollouts.
+    /// Rollout limits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limits: Option<LimitsPatch>,
 }
 
 impl LimitsPatch {
-    /// These limits with the changes; `at` is the path of the patch in the request.
+    /// Applies the patch to `base`. `path` locates the patch in the request, for error messages.
     ///
     /// # Errors
-    /// [`Fault`] naming the field.
-    pub fn apply(&self, at: &str, base: &Limits) -> Result<Limits, Fault> {
+    /// Returns [`FieldError`] if a resulting value is invalid.
+    pub fn apply(&self, path: &str, base: &Limits) -> Result<Limits, FieldError> {
         let limits = Limits {
             moves_per_source: self.moves_per_source.unwrap_or(base.moves_per_source),
             moves_per_target: self.moves_per_target.unwrap_or(base.moves_per_target),
@@ -97,19 +99,19 @@ impl LimitsPatch {
             overlap_ms: self.overlap_ms.unwrap_or(base.overlap_ms),
             windows: self.windows.clone().unwrap_or_else(|| base.windows.clone()),
         };
-        limits.validate().map_err(|invalid| Fault::in_field(format!("{at}.{}", invalid.what), &invalid))?;
+        limits.validate().map_err(|invalid| FieldError::in_field(format!("{path}.{}", invalid.what), &invalid))?;
         Ok(limits)
     }
 }
 
 impl PolicyPatch {
-    /// This policy with the changes; `at` is the path of the patch in the request.
+    /// Applies the patch to `base`. `path` locates the patch in the request, for error messages.
     ///
     /// # Errors
-    /// [`Fault`] naming the field.
-    pub fn apply(&self, at: &str, base: &Policy) -> Result<Policy, Fault> {
+    /// Returns [`FieldError`] if a resulting value is invalid.
+    pub fn apply(&self, path: &str, base: &Policy) -> Result<Policy, FieldError> {
         let limits = match &self.limits {
-            Some(limits) => limits.apply(&format!("{at}.limits"), &base.limits)?,
+            Some(limits) => limits.apply(&format!("{path}.limits"), &base.limits)?,
             None => base.limits.clone(),
         };
         let policy = Policy {
@@ -119,7 +121,7 @@ impl PolicyPatch {
             auto_approve_max_slots: self.auto_approve_max_slots.unwrap_or(base.auto_approve_max_slots),
             limits,
         };
-        policy.validate().map_err(|invalid| Fault::in_field(format!("{at}.{}", invalid.what), &invalid))?;
+        policy.validate().map_err(|invalid| FieldError::in_field(format!("{path}.{}", invalid.what), &invalid))?;
         Ok(policy)
     }
 }
@@ -142,7 +144,7 @@ mod tests {
     use crate::domain::DriverKind;
 
     #[test]
-    fn absent_fields_stay_and_null_lifts_a_limit() {
+    fn patch_keeps_omitted_fields_and_clears_null_limits() {
         let base = Policy::default_for(DriverKind::Flip);
         let patch: PolicyPatch =
             serde_json::from_str(r#"{"approvals":2,"limits":{"slots_per_second":null,"slots_per_move":8}}"#).unwrap();
@@ -155,15 +157,15 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_names_its_field() {
+    fn invalid_patch_errors_name_the_field() {
         let base = Policy::default_for(DriverKind::Flip);
-        let fault = |json: &str| {
+        let invalid_field = |json: &str| {
             let patch: PolicyPatch = serde_json::from_str(json).unwrap();
             patch.apply("policy", &base).unwrap_err().field
         };
-        assert_eq!("policy.approvals", fault(r#"{"approvals":3}"#));
-        assert_eq!("policy.ttl_ms", fault(r#"{"ttl_ms":1}"#));
-        assert_eq!("policy.limits.slots_per_move", fault(r#"{"limits":{"slots_per_move":0}}"#));
+        assert_eq!("policy.approvals", invalid_field(r#"{"approvals":3}"#));
+        assert_eq!("policy.ttl_ms", invalid_field(r#"{"ttl_ms":1}"#));
+        assert_eq!("policy.limits.slots_per_move", invalid_field(r#"{"limits":{"slots_per_move":0}}"#));
         assert!(serde_json::from_str::<PolicyPatch>(r#"{"approvals":1,"approvals":1}"#).is_err());
         assert!(serde_json::from_str::<PolicyPatch>(r#"{"aprovals":1}"#).is_err());
     }

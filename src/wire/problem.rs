@@ -1,79 +1,79 @@
-//! Problems (RFC 9457), and faults in a request that name their field.
+//! Problem details (RFC 9457) and request validation errors.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::domain::Invalid;
 
-/// What stands before the code in [`Problem::kind`].
+/// The prefix of [`Problem::kind`].
 pub const PROBLEM_TYPE_PREFIX: &str = "urn:slotkeeper:problem:";
 
-/// Why a request was not answered as asked: the body of every answer above 399, as `application/problem+json`.
+/// The body of every 4xx and 5xx response, sent as `application/problem+json` (RFC 9457).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Problem {
-    /// `urn:slotkeeper:problem:` and the code. Stable.
+    /// `urn:slotkeeper:problem:` followed by `code`.
     #[serde(rename = "type")]
     #[schema(example = "urn:slotkeeper:problem:plan-stale")]
     pub kind: String,
-    /// The code in words. The same for every occurrence.
+    /// Short summary of the problem type.
     pub title: String,
     /// The HTTP status.
     #[schema(minimum = 400, maximum = 599)]
     pub status: u16,
-    /// What happened this time, for a person.
+    /// Human-readable explanation of this occurrence. The wording may change.
     pub detail: String,
-    /// Stable, for programs.
+    /// Stable, machine-readable error code.
     #[schema(example = "plan-stale")]
     pub code: String,
-    /// The `x-request-id` of the answer.
+    /// Value of the `x-request-id` response header.
     pub request_id: String,
-    /// The field, header or parameter at fault.
+    /// The invalid field, header or parameter.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub field: Option<String>,
-    /// The cluster's generation now.
+    /// Current cluster generation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub generation: Option<u64>,
-    /// The cluster's epoch now.
+    /// Current cluster epoch.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub epoch: Option<u64>,
-    /// What changed under a stale plan, a sentence each.
+    /// Changes that made the plan stale.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<String>,
-    /// Warnings still to be acknowledged, or checks that fail.
+    /// Unacknowledged warnings or failed checks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing: Vec<String>,
-    /// The plan it is about.
+    /// ID of the affected plan.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub plan: Option<String>,
-    /// The state that does not allow it.
+    /// Plan or rollout state that prevents the operation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<String>,
     /// The plan's digest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub digest: Option<String>,
-    /// The resource's revision now.
+    /// Current revision of the resource.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<String>,
 }
 
-/// A fault in a well-formed request: which field, and why it cannot be.
+/// An invalid field value in a well-formed request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{field}: {why}")]
-pub struct Fault {
+#[error("{field}: {reason}")]
+pub struct FieldError {
     /// The field, as a path such as `add[1].port`.
     pub field: String,
-    /// Why it cannot be.
-    pub why: String,
+    /// Why the value is invalid.
+    pub reason: String,
 }
 
-impl Fault {
-    /// A fault in this field.
+impl FieldError {
+    /// Creates an error for `field`.
     #[must_use]
-    pub fn new(field: impl Into<String>, why: impl Into<String>) -> Self {
-        Self { field: field.into(), why: why.into() }
+    pub fn new(field: impl Into<String>, reason: impl Into<String>) -> Self {
+        Self { field: field.into(), reason: reason.into() }
     }
 
-    /// A value of domain that cannot be, found in this field.
+    /// Attributes a domain validation error to `field`.
     #[must_use]
     pub fn in_field(field: impl Into<String>, invalid: &Invalid) -> Self {
         Self::new(field, invalid.why.clone())

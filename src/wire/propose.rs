@@ -1,4 +1,4 @@
-//! Proposing plans. The plan itself as JSON is in `plan`.
+//! Plan proposal requests and responses. The plan document is defined in `plan`.
 
 use std::collections::BTreeMap;
 
@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::plan::{GoalView, PlacementGoalView, PlanView};
-use super::{Fault, LimitsPatch, NodeSpec, Revision, StatisticsView, Text, Timestamp, schema};
+use super::{FieldError, LimitsPatch, NodeSpec, Revision, StatisticsView, Text, Timestamp, schema};
 use crate::domain::{Digest, NodeId, Objective, PlanId, PlanState, PrincipalName, RolloutState, ShardId, Weight};
 
-/// Propose a plan, changing what is desired of the cluster in the same step.
+/// Proposes a plan and applies the listed desired-state changes in the same commit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PlanRequest {
@@ -21,7 +21,7 @@ pub struct PlanRequest {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<schema::Name>, max_items = 4096)]
     pub drain: Vec<NodeId>,
-    /// Whole shards to drain.
+    /// Shards to drain, including all their nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<schema::Name>, max_items = 4096)]
     pub drain_shards: Vec<ShardId>,
@@ -29,100 +29,100 @@ pub struct PlanRequest {
     #[serde(default, deserialize_with = "super::patch::distinct_keys", skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(value_type = BTreeMap<String, schema::WeightNumber>)]
     pub reweight: BTreeMap<ShardId, Weight>,
-    /// What to reach; `balance` without tolerance when absent.
+    /// Planning goal. Defaults to `balance` with zero tolerance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub goal: Option<GoalView>,
-    /// Which slots move once it is settled how many: for few ranges (when absent) or few bytes, which needs `statistics`.
+    /// What to minimize when selecting the slots to move: `ranges` (default) or `bytes`, which requires `statistics`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(schema_with = schema::objective, required = false)]
     pub objective: Option<Objective>,
-    /// What is known of each slot; used for this plan and not kept.
+    /// Per-slot statistics. They are used for this plan only and are not stored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub statistics: Option<StatisticsView>,
-    /// Give every active shard so many replicas, spread over zones or hosts; absent: nodes stay in their shards.
+    /// Replica placement goal. If omitted, nodes stay in their current shards.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placement: Option<PlacementGoalView>,
-    /// Limits that differ from the policy's.
+    /// Overrides for the rollout limits in the cluster policy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limits: Option<LimitsPatch>,
-    /// Undo this finished plan instead; excludes everything but `reason` and `limits`.
+    /// ID of a finished plan to revert. Can only be combined with `reason` and `limits`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::Name>)]
     pub revert: Option<PlanId>,
-    /// Bring the slots that the nodes have otherwise than the table to their owners by the table, and move nothing else. Those
-    /// that the table gives to nobody are taken into it where the nodes have them. Excludes everything but `reason` and `limits`.
+    /// Only repair drifted slots, by restoring the owners recorded in the slot table. Slots that are unassigned in the
+    /// table are assigned to the shard that serves them. Can only be combined with `reason` and `limits`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub repair: bool,
-    /// Why; kept in the plan and the audit.
+    /// Reason to record in the plan and the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,
 }
 
-/// A plan, briefly.
+/// A reference to a plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlanRef {
-    /// Its id.
+    /// Plan ID.
     #[schema(value_type = schema::Name)]
     pub id: PlanId,
-    /// What an approval names.
+    /// Plan digest, required to approve the plan.
     #[schema(value_type = schema::DigestText)]
     pub digest: Digest,
-    /// Where it is.
+    /// URL path of the plan.
     #[schema(example = "/v1/clusters/default/plans/p-7q2m")]
     pub href: String,
-    /// Slots that change their owner.
+    /// Number of slots that change owner.
     pub slots: u32,
 }
 
-/// A plan after a write; with `dry_run`, as it would be.
+/// The result of a plan operation or dry run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct PlanAnswer {
-    /// Generation afterwards.
+pub struct PlanResponse {
+    /// Cluster generation after the request.
     pub generation: u64,
-    /// Epoch afterwards.
+    /// Cluster epoch after the request.
     pub epoch: u64,
-    /// The plan; `null` when nothing is to move.
+    /// The plan, or `null` if no action is needed.
     pub plan: Option<PlanView>,
-    /// Why there is no plan.
+    /// Explains why no plan was created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub empty_because: Option<String>,
 }
 
-/// A plan in a list.
+/// A plan summary, as returned by list requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlanItem {
-    /// Its id.
+    /// Plan ID.
     #[schema(value_type = schema::Name)]
     pub id: PlanId,
-    /// Where it is in its life.
+    /// Lifecycle state.
     #[schema(schema_with = schema::plan_state)]
     pub state: PlanState,
-    /// What an approval names.
+    /// Plan digest, required to approve the plan.
     #[schema(value_type = schema::DigestText)]
     pub digest: Digest,
-    /// What it is to reach.
+    /// Planning goal.
     pub goal: GoalView,
-    /// The operator's words; may be empty.
+    /// Reason given by the author. May be empty.
     pub reason: String,
-    /// Slots that change their owner.
+    /// Number of slots that change owner.
     pub slots: u32,
-    /// Whether it moves as few slots as its lower bound.
+    /// Whether the number of moved slots equals the lower bound.
     pub minimal: bool,
-    /// Epoch it was computed from.
+    /// Epoch that the plan was computed from.
     pub base_epoch: u64,
-    /// Approvals so far.
+    /// Number of approvals received.
     pub approvals: u32,
-    /// Approvals needed.
+    /// Number of approvals required.
     pub approvals_required: u8,
-    /// Who proposed it.
+    /// Principal that proposed the plan.
     #[schema(value_type = schema::Name)]
     pub author: PrincipalName,
-    /// When.
+    /// Creation time.
     pub created_at: Timestamp,
-    /// Until when it may be approved and started.
+    /// Deadline for approving and starting the plan.
     pub expires_at: Timestamp,
-    /// State of its rollout, once started.
+    /// Rollout state. Omitted until the plan is started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(schema_with = schema::rollout_state)]
     pub rollout_state: Option<RolloutState>,
@@ -131,22 +131,22 @@ pub struct PlanItem {
 }
 
 impl PlanRequest {
-    /// Checks what the types do not.
+    /// Validates constraints that deserialization does not enforce.
     ///
     /// # Errors
-    /// [`Fault`] naming the field: something listed twice, or beside `revert`.
-    pub fn validate(&self) -> Result<(), Fault> {
-        let twice = |field: &str, mut ids: Vec<&str>| {
+    /// Returns [`FieldError`] if a list has duplicates, or if `revert` or `repair` is combined with other changes.
+    pub fn validate(&self) -> Result<(), FieldError> {
+        let check_unique = |field: &str, mut ids: Vec<&str>| {
             ids.sort_unstable();
             match ids.windows(2).find(|pair| pair[0] == pair[1]) {
-                Some(pair) => Err(Fault::new(field, format!("{:?} is listed twice", pair[0]))),
+                Some(pair) => Err(FieldError::new(field, format!("{:?} is listed twice", pair[0]))),
                 None => Ok(()),
             }
         };
-        twice("drain", self.drain.iter().map(NodeId::as_str).collect())?;
-        twice("drain_shards", self.drain_shards.iter().map(ShardId::as_str).collect())?;
-        twice("add", self.add.iter().filter_map(|node| node.name.as_ref()).map(NodeId::as_str).collect())?;
-        let changes = !(self.add.is_empty()
+        check_unique("drain", self.drain.iter().map(NodeId::as_str).collect())?;
+        check_unique("drain_shards", self.drain_shards.iter().map(ShardId::as_str).collect())?;
+        check_unique("add", self.add.iter().filter_map(|node| node.name.as_ref()).map(NodeId::as_str).collect())?;
+        let has_changes = !(self.add.is_empty()
             && self.drain.is_empty()
             && self.drain_shards.is_empty()
             && self.reweight.is_empty()
@@ -154,17 +154,11 @@ impl PlanRequest {
             && self.objective.is_none()
             && self.statistics.is_none()
             && self.placement.is_none());
-        if self.revert.is_some() && changes {
-            return Err(Fault::new(
-                "revert",
-                "excludes add, drain, drain_shards, reweight, goal, objective, statistics and placement",
-            ));
+        if self.revert.is_some() && has_changes {
+            return Err(FieldError::new("revert", "can only be combined with reason and limits"));
         }
-        if self.repair && (changes || self.revert.is_some()) {
-            return Err(Fault::new(
-                "repair",
-                "excludes add, drain, drain_shards, reweight, goal, objective, statistics, placement and revert",
-            ));
+        if self.repair && (has_changes || self.revert.is_some()) {
+            return Err(FieldError::new("repair", "can only be combined with reason and limits"));
         }
         Ok(())
     }
@@ -175,19 +169,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_goal_refuses_parameters_of_another_and_duplicates() {
+    fn goal_rejects_unknown_and_duplicate_fields() {
         let read = |goal: &str| serde_json::from_str::<PlanRequest>(&format!(r#"{{"goal":{goal}}}"#));
         assert!(read(r#"{"kind":"budget","max_moves":3}"#).is_ok());
         assert!(read(r#"{"kind":"budget"}"#).unwrap_err().to_string().contains("missing field `max_moves`"));
         assert!(read(r#"{"kind":"drain_only","max_moves":3}"#).unwrap_err().to_string().contains("unknown field"));
-        let twice = read(r#"{"kind":"budget","max_moves":3,"max_moves":3}"#).unwrap_err();
-        assert!(twice.to_string().contains("duplicate field `max_moves`"), "{twice}");
-        let twice = read(r#"{"kind":"drain_only","kind":"drain_only"}"#).unwrap_err();
-        assert!(twice.to_string().contains("duplicate field `kind`"), "{twice}");
+        let error = read(r#"{"kind":"budget","max_moves":3,"max_moves":3}"#).unwrap_err();
+        assert!(error.to_string().contains("duplicate field `max_moves`"), "{error}");
+        let error = read(r#"{"kind":"drain_only","kind":"drain_only"}"#).unwrap_err();
+        assert!(error.to_string().contains("duplicate field `kind`"), "{error}");
     }
 
     #[test]
-    fn nothing_is_listed_twice() {
+    fn request_rejects_duplicates_and_conflicting_fields() {
         let read = |json: &str| serde_json::from_str::<PlanRequest>(json);
         assert_eq!("drain", read(r#"{"drain":["a","b","a"]}"#).unwrap().validate().unwrap_err().field);
         assert_eq!("revert", read(r#"{"revert":"p-1","drain":["a"]}"#).unwrap().validate().unwrap_err().field);

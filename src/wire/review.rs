@@ -1,4 +1,4 @@
-//! Review of plans.
+//! Plan review requests.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -6,33 +6,33 @@ use utoipa::ToSchema;
 use super::{Text, schema};
 use crate::domain::Digest;
 
-/// Approve a plan.
+/// Approves a plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ApprovalRequest {
-    /// The plan's digest, as it was reviewed.
+    /// Digest of the reviewed plan.
     #[schema(value_type = schema::DigestText)]
     pub digest: Digest,
-    /// Codes or names of the warnings acknowledged.
+    /// Codes or names of the warnings to acknowledge.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 256)]
     pub acks: Vec<Text>,
-    /// Why; kept in the audit.
+    /// Reason to record in the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,
 }
 
-/// Reject or withdraw a plan.
+/// Rejects or withdraws a plan.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct EndRequest {
-    /// Whether the desired state goes back too: what came in one step with the plan, as far as it was not changed since
-    /// and no other open plan asks for it; and what else of its intent no open plan is for. What was drained and is empty
-    /// by now stays so. `ended` in the answer says what went back and what did not, and why. A plan that was rolled back
-    /// can be ended for this alone, once, until another one is started.
+    /// Also revert the plan's desired-state changes. A change is kept if it was modified later, if another open plan
+    /// needs it, or if it is a completed drain. `ended` in the response lists the reverted and kept changes.
+    ///
+    /// A rolled-back plan accepts this option once, until another plan starts.
     #[serde(default)]
     pub revert_intent: bool,
-    /// Why; kept in the audit.
+    /// Reason to record in the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,
 }

@@ -8,14 +8,14 @@ use utoipa::ToSchema;
 
 use crate::domain::Invalid;
 
-/// A revision of a cluster, node, shard or plan, from 1, +1 per change.
+/// The revision of a cluster, node, shard or plan. Starts at `r1` and increases with every change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(try_from = "String", into = "String")]
 #[schema(value_type = String, pattern = "^r(0|[1-9][0-9]{0,19})$", example = "r3")]
 pub struct Revision(pub u64);
 
 impl Revision {
-    /// The entity tag, with its quotes.
+    /// Returns the quoted entity tag.
     #[must_use]
     pub fn etag(self) -> String {
         format!("\"{self}\"")
@@ -28,7 +28,7 @@ impl fmt::Display for Revision {
     }
 }
 
-/// Reads `r<n>`, with or without quotes around it.
+/// Parses `r<n>`, with or without quotes.
 impl FromStr for Revision {
     type Err = Invalid;
     fn from_str(text: &str) -> Result<Self, Invalid> {
@@ -38,8 +38,8 @@ impl FromStr for Revision {
             .and_then(|digits| digits.parse().ok())
             .map(Self)
             .ok_or_else(|| {
-                let shown: String = text.chars().take(40).collect();
-                Invalid::new("revision", format!("{shown:?} is not \"r<n>\""))
+                let excerpt: String = text.chars().take(40).collect();
+                Invalid::new("revision", format!("invalid value {excerpt:?}: expected a revision such as \"r3\""))
             })
     }
 }
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_what_it_writes_and_nothing_else() {
+    fn revision_parses_only_its_canonical_form() {
         assert_eq!("\"r17\"", Revision(17).etag());
         assert_eq!(Ok(Revision(17)), "\"r17\"".parse());
         assert_eq!(Ok(Revision(17)), "r17".parse());

@@ -7,38 +7,38 @@ use super::plan::ActionView;
 use super::{PrincipalBody, Text, Timestamp, schema};
 use crate::domain::{Action, ActionState, PlanBody, PlanId, PrincipalName, Rollout, RolloutState, split_advice};
 
-/// Where an action is.
+/// The execution state of an action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ActionStatus {
-    /// Not begun.
+    /// Not started.
     Pending,
-    /// The driver works on it.
+    /// In progress.
     Begun,
-    /// Done.
+    /// Completed.
     Done,
-    /// The driver gave up; the slots stay with their source.
+    /// Failed. The source still owns the slots.
     Failed,
-    /// Being undone.
+    /// Being rolled back.
     Reverting,
-    /// Undone.
+    /// Rolled back.
     Reverted,
 }
 
-/// One action and where it is.
+/// An action and its execution state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RolloutAction {
     /// The action.
     #[serde(flatten)]
     pub action: ActionView,
-    /// Where it is.
+    /// Execution state.
     pub state: ActionStatus,
-    /// When it got there; absent while pending.
+    /// Time of the last state change. Omitted while the action is pending.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub since: Option<Timestamp>,
-    /// Times it was begun.
+    /// Number of attempts started.
     pub attempts: u32,
-    /// Who began it last: while it is in flight no other mover may take it.
+    /// Principal that started the latest attempt. Other movers cannot claim the action while it is in flight.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::Name>)]
     pub by: Option<PrincipalName>,
@@ -50,32 +50,32 @@ pub struct RolloutAction {
     pub advice: Option<String>,
 }
 
-/// How far a rollout is.
+/// Rollout progress counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ProgressBody {
-    /// Actions of the plan.
+    /// Number of actions in the plan.
     pub actions_total: u32,
-    /// Actions done (and not undone).
+    /// Actions completed and not rolled back.
     pub actions_done: u32,
-    /// Actions the driver works on.
+    /// Actions in progress.
     pub actions_in_flight: u32,
     /// Actions that failed.
     pub actions_failed: u32,
-    /// Slots that change their owner, or are repaired.
+    /// Number of slots to move or repair.
     pub slots_total: u32,
-    /// Of those, done (and not undone).
+    /// Slots in completed actions.
     pub slots_done: u32,
-    /// Of those, in flight.
+    /// Slots in actions that are in progress.
     pub slots_in_flight: u32,
 }
 
-/// A plan being carried out.
+/// The execution of a plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RolloutView {
-    /// The plan.
+    /// Plan ID.
     #[schema(value_type = schema::Name)]
     pub plan: PlanId,
-    /// Where it is.
+    /// Rollout state.
     #[schema(schema_with = schema::rollout_state)]
     pub state: RolloutState,
     /// Why it is blocked, paused or aborted, or what it waits for.
@@ -87,103 +87,105 @@ pub struct RolloutView {
     /// oldest first; of more than 16 the latest, and the audit has all.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
-    /// Who started it.
+    /// Principal that started the rollout.
     pub started_by: PrincipalBody,
-    /// When.
+    /// Start time.
     pub started_at: Timestamp,
-    /// When it ended.
+    /// End time, or `null` while the rollout is active.
     pub ended_at: Option<Timestamp>,
-    /// A lower pace than the plan's, set by a throttle.
+    /// Current throttle, or `null` if the rollout is not throttled.
     pub slots_per_second: Option<u32>,
-    /// The plan's own pace.
+    /// Rate limit approved with the plan.
     pub slots_per_second_max: Option<u32>,
-    /// Milliseconds still needed at the pace in force; absent where none is set or nothing remains.
+    /// Estimated remaining time in seconds, as `[min, max]`. Omitted if there is no rate limit or no slots remain.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub eta_ms: Option<u64>,
-    /// When the next of its time windows opens, while it runs outside of them: no action starts before.
+    #[schema(value_type = Option<Vec<u64>>)]
+    pub eta_seconds: Option<(u64, u64)>,
+    /// Start of the next time window. Present only while the rollout is waiting for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub waits_until: Option<Timestamp>,
-    /// How far it is.
+    pub next_window_at: Option<Timestamp>,
+    /// Progress counters.
     pub progress: ProgressBody,
-    /// Its actions: those in flight and failed, or what `actions` asked for.
+    /// Actions selected by the `actions` parameter. Defaults to in-flight and failed actions.
     pub actions: Vec<RolloutAction>,
 }
 
-/// A rollout after a write.
+/// The result of a rollout operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct RolloutAnswer {
-    /// Generation afterwards.
+pub struct RolloutResponse {
+    /// Cluster generation after the request.
     pub generation: u64,
-    /// Epoch afterwards.
+    /// Cluster epoch after the request.
     pub epoch: u64,
     /// The rollout.
     pub rollout: RolloutView,
 }
 
-/// Steer a rollout.
+/// Pauses, resumes, aborts or rolls back a rollout.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SteerRequest {
-    /// Warnings acknowledged, such as `stale-cache` for rolling a flip back.
+    /// Warnings to acknowledge, such as `stale-cache` when rolling back with the `flip` driver.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 256)]
     pub acks: Vec<Text>,
-    /// Why; kept in the audit.
+    /// Reason to record in the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,
 }
 
-/// A request that says nothing but why.
+/// A request body that contains only an optional reason.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ReasonRequest {
-    /// Why; kept in the audit.
+    /// Reason to record in the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,
 }
 
-/// Lower the pace of a rollout, or (`null`) return to the approved one.
+/// Sets or removes a rollout's throttle.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ThrottleRequest {
-    /// Slots per second, at most the plan's.
+    /// Rate limit, at most the plan's own. `null` removes the throttle.
     #[schema(minimum = 1, maximum = 1_000_000)]
     pub slots_per_second: Option<u32>,
-    /// Why; kept in the audit.
+    /// Reason to record in the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,
 }
 
-/// An action came to its end.
+/// Reports that a mover completed an action.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DoneRequest {
-    /// Whether the action was undone (`begin` answered `reverting`) or carried out (`begun`): refused where the other is
-    /// asked for by now. Absent: whatever is asked for counts as done, also when this request comes late.
+    /// `true` if the mover rolled the action back (`begin` returned `reverting`), `false` if it executed it (`begun`).
+    /// A mismatch is rejected, so a delayed request cannot complete a later rollback. If omitted, the direction is not
+    /// checked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub undone: Option<bool>,
-    /// Why; kept in the audit.
+    /// Reason to record in the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,
 }
 
-/// An action failed.
+/// Reports that a mover could not complete an action.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct FailedRequest {
-    /// What went wrong.
+    /// Error message.
     pub error: Text,
 }
 
 impl ThrottleRequest {
-    /// Checks the bounds.
+    /// Validates the rate limit.
     ///
     /// # Errors
-    /// [`super::Fault`] naming the field.
-    pub fn validate(&self) -> Result<(), super::Fault> {
+    /// Returns [`super::FieldError`] if the rate is out of range.
+    pub fn validate(&self) -> Result<(), super::FieldError> {
         match self.slots_per_second {
-            Some(pace) if !(1..=1_000_000).contains(&pace) => {
-                Err(super::Fault::new("slots_per_second", "is not in 1..=1000000"))
+            Some(rate) if !(1..=1_000_000).contains(&rate) => {
+                Err(super::FieldError::new("slots_per_second", "must be between 1 and 1000000"))
             }
             _ => Ok(()),
         }
@@ -199,7 +201,7 @@ pub fn told(reason: Option<&str>, rollout: &Rollout) -> (Option<String>, Option<
 }
 
 impl RolloutAction {
-    /// An action of a plan, with its progress in the rollout.
+    /// Combines a plan action with its progress in `rollout`.
     #[must_use]
     pub fn new(action: &Action, rollout: &Rollout) -> Self {
         let progress = rollout.actions.get(&action.id);
@@ -217,7 +219,7 @@ impl RolloutAction {
 }
 
 impl ProgressBody {
-    /// How far the rollout of a plan is.
+    /// Counts actions and slots by state.
     #[must_use]
     pub fn new(body: &PlanBody, rollout: &Rollout) -> Self {
         let mut progress = Self::default();

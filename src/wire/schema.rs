@@ -1,5 +1,4 @@
-//! Schemas of values whose types live in `domain`, which knows nothing of API schemas. Only described here: reading and
-//! checking is domain's.
+//! `OpenAPI` schemas for `domain` types. The schemas are descriptive only; `domain` parses and validates the values.
 
 use utoipa::ToSchema;
 use utoipa::openapi::schema::{Object, ObjectBuilder, Type};
@@ -41,7 +40,7 @@ pub fn rollout_state() -> Object {
     )
 }
 
-/// The names of [`Role`], with that of the controller itself and that of a joining member.
+/// The names of [`Role`], including the internal `system` and `joiner` roles.
 #[must_use]
 pub fn role() -> Object {
     use Role as R;
@@ -81,59 +80,59 @@ pub fn objective() -> Object {
 /// A name or id: a letter or digit first, then letters, digits, `.`, `_` and `-`.
 #[derive(ToSchema)]
 #[schema(min_length = 1, max_length = 64, pattern = "^[A-Za-z0-9][A-Za-z0-9._-]*$", example = "shard-a")]
-pub struct Name(#[expect(dead_code, reason = "describes a shape")] String);
+pub struct Name(#[expect(dead_code, reason = "only used to generate the schema")] String);
 
 /// A host name or IP address, without port or brackets.
 #[derive(ToSchema)]
 #[schema(min_length = 1, max_length = 253, example = "10.0.4.12")]
-pub struct HostText(#[expect(dead_code, reason = "describes a shape")] String);
+pub struct HostText(#[expect(dead_code, reason = "only used to generate the schema")] String);
 
-/// `host:port`, an IPv6 host in brackets.
+/// `HOST:PORT`. IPv6 addresses are enclosed in brackets.
 #[derive(ToSchema)]
 #[schema(min_length = 3, max_length = 261, example = "10.0.4.12:6379")]
-pub struct AddressText(#[expect(dead_code, reason = "describes a shape")] String);
+pub struct AddressText(#[expect(dead_code, reason = "only used to generate the schema")] String);
 
-/// A host name with one `{zone}`, and `*` for any characters.
+/// A host name pattern with one `{zone}` placeholder. `*` matches any characters.
 #[derive(ToSchema)]
 #[schema(min_length = 6, max_length = 253, example = "*.{zone}.example.com")]
-pub struct ZonePatternText(#[expect(dead_code, reason = "describes a shape")] String);
+pub struct ZonePatternText(#[expect(dead_code, reason = "only used to generate the schema")] String);
 
 /// A slot number.
 #[derive(ToSchema)]
 #[schema(minimum = 0, maximum = 16383, example = 12543)]
-pub struct SlotNumber(#[expect(dead_code, reason = "describes a shape")] u16);
+pub struct SlotNumber(#[expect(dead_code, reason = "only used to generate the schema")] u16);
 
-/// First and last slot of a range, both included.
+/// An inclusive slot range, `[first, last]`.
 #[derive(ToSchema)]
 #[schema(min_items = 2, max_items = 2, example = json!([0, 5460]))]
-pub struct SlotPair(#[expect(dead_code, reason = "describes a shape")] Vec<SlotNumber>);
+pub struct SlotPair(#[expect(dead_code, reason = "only used to generate the schema")] Vec<SlotNumber>);
 
 /// A relative share of the slots.
 #[derive(ToSchema)]
 #[schema(minimum = 0, maximum = 10000, example = 1)]
-pub struct WeightNumber(#[expect(dead_code, reason = "describes a shape")] u32);
+pub struct WeightNumber(#[expect(dead_code, reason = "only used to generate the schema")] u32);
 
-/// How slots are moved.
+/// The driver that executes slot moves.
 #[derive(ToSchema)]
 #[schema(rename_all = "snake_case")]
 pub enum Driver {
-    /// Ownership changes, no data moves: for caches.
+    /// Changes ownership without moving data. Intended for caches.
     Flip,
-    /// An outside mover takes actions over REST and acknowledges them.
+    /// An external mover claims and completes actions through the HTTP API.
     Manual,
-    /// Redis or Valkey servers.
+    /// Migrates slots between Redis or Valkey servers.
     Redis,
 }
 
-/// A weekly time in UTC: days, then from when to when; to the next day when the end is not later.
+/// A weekly time window in UTC. If the end time is not after the start time, the window ends on the next day.
 #[derive(ToSchema)]
 #[schema(
     pattern = "^(mon|tue|wed|thu|fri|sat|sun)(-(mon|tue|wed|thu|fri|sat|sun))? [0-2][0-9]:[0-5][0-9]-[0-2][0-9]:[0-5][0-9]$",
     example = "mon-fri 22:00-06:00"
 )]
-pub struct WindowText(#[expect(dead_code, reason = "describes a shape")] String);
+pub struct WindowText(#[expect(dead_code, reason = "only used to generate the schema")] String);
 
 /// A plan's digest.
 #[derive(ToSchema)]
 #[schema(pattern = "^sha256:[0-9a-f]{64}$")]
-pub struct DigestText(#[expect(dead_code, reason = "describes a shape")] String);
+pub struct DigestText(#[expect(dead_code, reason = "only used to generate the schema")] String);

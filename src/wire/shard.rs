@@ -1,15 +1,15 @@
-//! Shards.
+//! Shard requests and responses.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Fault, PlanRef, Revision, Text, schema};
+use super::{FieldError, PlanRef, Revision, Text, schema};
 use crate::domain::{NodeId, Shard, ShardId, ShardState, SlotRange, SlotSet, SlotTable, Weight};
 
 /// A shard: one primary node and its replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ShardView {
-    /// Its id.
+    /// Shard ID.
     #[schema(value_type = schema::Name)]
     pub id: ShardId,
     /// Relative share of the slots.
@@ -18,20 +18,20 @@ pub struct ShardView {
     /// Desired state.
     #[schema(schema_with = schema::shard_state)]
     pub state: ShardState,
-    /// The node that serves its slots.
+    /// Primary node.
     #[schema(value_type = schema::Name)]
     pub primary: NodeId,
-    /// The nodes that copy it.
+    /// Replica nodes.
     #[schema(value_type = Vec<schema::Name>)]
     pub replicas: Vec<NodeId>,
-    /// Number of slots it owns.
+    /// Number of slots owned.
     pub slots: u32,
-    /// The slots it owns.
+    /// Slot ranges owned.
     #[schema(value_type = Vec<schema::SlotPair>)]
     pub ranges: Vec<SlotRange>,
-    /// Never own fewer slots than this while active.
+    /// Minimum slot count while the shard is active.
     pub min_slots: Option<u16>,
-    /// Never own more slots than this.
+    /// Maximum slot count.
     pub max_slots: Option<u16>,
     /// Slots that must not leave the shard while it owns them.
     #[schema(value_type = Vec<schema::SlotPair>)]
@@ -40,7 +40,7 @@ pub struct ShardView {
     pub revision: Revision,
 }
 
-/// Change a shard; what is absent stays as it is, `null` lifts a bound.
+/// Updates a shard. Omitted fields are unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ShardPatch {
@@ -48,56 +48,56 @@ pub struct ShardPatch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::WeightNumber>)]
     pub weight: Option<Weight>,
-    /// New lower bound.
+    /// New minimum slot count. `null` removes the bound.
     #[serde(default, deserialize_with = "super::patch::present", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u16>, maximum = 16384)]
     pub min_slots: Option<Option<u16>>,
-    /// New upper bound.
+    /// New maximum slot count. `null` removes the bound.
     #[serde(default, deserialize_with = "super::patch::present", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u16>, maximum = 16384)]
     pub max_slots: Option<Option<u16>>,
-    /// New pins, all of them; they must not overlap.
+    /// Replaces the pinned ranges. The ranges must not overlap.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Vec<schema::SlotPair>>)]
     pub pinned: Option<Vec<SlotRange>>,
-    /// Whether to propose a plan as well; true when absent.
+    /// Whether to also propose a plan. Defaults to `true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub propose: Option<bool>,
-    /// Why; kept in the audit and the plan.
+    /// Reason to record in the plan and the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,
 }
 
-/// Drain a whole shard.
+/// Drains a shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ShardDrainRequest {
-    /// Whether to propose a plan as well; true when absent.
+    /// Whether to also propose a plan. Defaults to `true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub propose: Option<bool>,
-    /// Why; kept in the audit and the plan.
+    /// Reason to record in the plan and the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,
 }
 
-/// A shard after a write, and the plan proposed for it.
+/// The result of a shard operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct ShardAnswer {
-    /// Generation afterwards.
+pub struct ShardResponse {
+    /// Cluster generation after the request.
     pub generation: u64,
-    /// Epoch afterwards.
+    /// Cluster epoch after the request.
     pub epoch: u64,
-    /// The shard.
+    /// The updated shard.
     pub shard: ShardView,
-    /// The plan proposed; `null` when none was asked for or nothing is to move.
+    /// The proposed plan, or `null` if none was requested or no action is needed.
     pub plan: Option<PlanRef>,
-    /// Why there is no plan though one was asked for.
+    /// Explains why a requested plan was not created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub empty_because: Option<String>,
 }
 
 impl ShardView {
-    /// A shard as it stands in a table.
+    /// Builds the view of `shard`, taking its slots from `table`.
     #[must_use]
     pub fn new(shard: &Shard, revision: u64, table: &SlotTable) -> Self {
         Self {
@@ -117,21 +117,21 @@ impl ShardView {
 }
 
 impl ShardPatch {
-    /// Checks what the types do not.
+    /// Validates constraints that deserialization does not enforce.
     ///
     /// # Errors
-    /// [`Fault`] naming the field: overlapping pins, a bound above 16384, bounds that cross.
-    pub fn validate(&self) -> Result<(), Fault> {
+    /// Returns [`FieldError`] if pins overlap, a bound exceeds 16384, or `min_slots` exceeds `max_slots`.
+    pub fn validate(&self) -> Result<(), FieldError> {
         if let Some(pinned) = &self.pinned {
-            SlotSet::from_ranges(pinned.iter().copied()).map_err(|invalid| Fault::in_field("pinned", &invalid))?;
+            SlotSet::from_ranges(pinned.iter().copied()).map_err(|invalid| FieldError::in_field("pinned", &invalid))?;
         }
         for (field, bound) in [("min_slots", self.min_slots), ("max_slots", self.max_slots)] {
             if bound.flatten().is_some_and(|slots| slots > 16384) {
-                return Err(Fault::new(field, "is not in 0..=16384"));
+                return Err(FieldError::new(field, "must be between 0 and 16384"));
             }
         }
         match (self.min_slots.flatten(), self.max_slots.flatten()) {
-            (Some(min), Some(max)) if min > max => Err(Fault::new("min_slots", "is above max_slots")),
+            (Some(min), Some(max)) if min > max => Err(FieldError::new("min_slots", "must not exceed max_slots")),
             _ => Ok(()),
         }
     }

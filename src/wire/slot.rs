@@ -1,4 +1,4 @@
-//! Single slots: owner, key look-up, explanation.
+//! Slot lookups, key lookups and ownership explanations.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -6,38 +6,38 @@ use utoipa::ToSchema;
 use super::{MovingBody, schema};
 use crate::domain::{Host, Node, NodeId, PlanId, ShardId, Slot, Zone};
 
-/// Where a node is reached.
+/// The address of a data node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NodeAddress {
-    /// Its id.
+    /// Node ID.
     #[schema(value_type = schema::Name)]
     pub id: NodeId,
-    /// Host.
+    /// Host name or IP address.
     #[schema(value_type = schema::HostText)]
     pub host: Host,
-    /// Port.
+    /// Client port.
     pub port: u16,
     /// Failure domain.
     #[schema(value_type = Option<schema::Name>)]
     pub zone: Option<Zone>,
 }
 
-/// One slot.
+/// A slot and its current owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SlotView {
-    /// Generation this is of.
+    /// Cluster generation.
     pub generation: u64,
-    /// Epoch this is of.
+    /// Cluster epoch.
     pub epoch: u64,
-    /// The slot.
+    /// Slot number.
     #[schema(value_type = schema::SlotNumber)]
     pub slot: Slot,
-    /// Its owner; `null` when it is unassigned.
+    /// Owning shard, or `null` if the slot is unassigned.
     #[schema(value_type = Option<schema::Name>)]
     pub shard: Option<ShardId>,
     /// The owner's primary.
     pub primary: Option<NodeAddress>,
-    /// The move it is in, if any.
+    /// Migration in progress for this slot, if any.
     pub moving: Option<MovingBody>,
 }
 
@@ -46,44 +46,44 @@ pub struct SlotView {
 pub struct KeySlotView {
     /// The key; bytes that are not UTF-8 are shown as U+FFFD.
     pub key: String,
-    /// The part of it that is hashed.
+    /// The part of the key that is hashed.
     pub hash_tag: String,
-    /// Where that slot is.
+    /// The key's slot and its owner.
     pub slot: SlotView,
 }
 
-/// Why a slot is where it is, and what the open plan does with it.
+/// Explains a slot's current owner and how the open plan affects the slot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ExplainView {
-    /// The slot.
+    /// Slot number.
     #[schema(value_type = schema::SlotNumber)]
     pub slot: Slot,
-    /// Its owner.
+    /// Owning shard, or `null` if the slot is unassigned.
     #[schema(value_type = Option<schema::Name>)]
     pub owner: Option<ShardId>,
-    /// The plan looked at.
+    /// Plan that the explanation refers to, if any.
     #[schema(value_type = Option<schema::Name>)]
     pub plan: Option<PlanId>,
-    /// Sentences, in order.
-    pub because: Vec<String>,
+    /// The explanation, one sentence per entry.
+    pub messages: Vec<String>,
 }
 
-/// Why a plan moves a slot or leaves it, or why a shard of it gives, takes or neither.
+/// Explains a plan's decision for one slot or shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlanExplainView {
-    /// The plan.
+    /// Plan ID.
     #[schema(value_type = schema::Name)]
     pub plan: PlanId,
-    /// The slot, when one was asked for.
+    /// Requested slot, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::SlotNumber>)]
     pub slot: Option<Slot>,
-    /// The shard, when one was asked for.
+    /// Requested shard, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::Name>)]
     pub shard: Option<ShardId>,
-    /// Sentences, in order.
-    pub because: Vec<String>,
+    /// The explanation, one sentence per entry.
+    pub messages: Vec<String>,
 }
 
 impl From<&Node> for NodeAddress {

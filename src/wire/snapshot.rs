@@ -1,38 +1,38 @@
-//! Snapshots and what is in them.
+//! Snapshot metadata.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// A snapshot that a member took for itself.
+/// The result of taking a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SnapshotTaken {
-    /// The member.
+    /// Member that stored the snapshot.
     pub member_id: u64,
-    /// Index of the last entry in it.
+    /// Index of the last log entry in the snapshot.
     pub index: u64,
 }
 
-/// What a snapshot file holds, as `slotkeeper snapshot status` tells it.
+/// The contents of a snapshot file, as shown by `slotkeeper snapshot status`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotSummary {
-    /// Version of the program that wrote it.
+    /// Version of slotkeeper that wrote the file.
     pub written_by: String,
-    /// The group it is of.
+    /// Raft group ID.
     pub group_id: String,
-    /// Index of the last entry in it.
+    /// Index of the last log entry in the snapshot.
     pub index: u64,
     /// Term of that entry.
     pub term: u64,
-    /// The members then: number and peer address.
+    /// ID and peer address of each member.
     pub members: Vec<(u64, String)>,
     /// Every cluster with its version, `GENERATION.EPOCH`.
     pub clusters: Vec<(String, String)>,
-    /// First and last audit record in it; none when it holds none.
+    /// Sequence numbers of the first and last audit record, if any.
     pub audit: Option<(u64, u64)>,
-    /// SHA-256 of the state, as `/v1/status` tells it at that index.
+    /// SHA-256 of the state. Matches `state_hash` in `/v1/status` at the same index.
     pub state_hash: String,
     /// SHA-256 of the content.
     pub sha256: String,
-    /// Size of the file.
+    /// File size in bytes.
     pub bytes: u64,
 }

@@ -1,4 +1,4 @@
-//! Per-slot statistics as JSON, in a request or a file. Read strictly, with the place of every fault.
+//! Per-slot statistics supplied in a request or a file.
 
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -7,52 +7,52 @@ use utoipa::ToSchema;
 use super::timestamp::Timestamp;
 use crate::domain::{Invalid, LoadMetric, Slot, SlotSet, Statistics};
 
-/// What is known of each slot at one time.
+/// Per-slot statistics at a point in time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct StatisticsView {
-    /// When it was measured.
+    /// Measurement time.
     #[schema(value_type = String, format = DateTime)]
     pub taken_at: Timestamp,
-    /// Every slot that has an owner, once, all with the same figures.
+    /// One entry per assigned slot. All entries must have the same metrics.
     #[serde(deserialize_with = "rows")]
     #[schema(max_items = 16384)]
-    pub slots: Vec<SlotFigures>,
+    pub slots: Vec<SlotStatistics>,
 }
 
-/// Statistics in a file: as they are sent, but they need not say when they were taken; or only the list of slots.
+/// A statistics file: a [`StatisticsView`] with an optional timestamp, or a bare array of slots.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StatisticsFile {
-    /// When it was measured, if it says so.
+    /// Measurement time, if given.
     #[serde(default)]
     pub taken_at: Option<Timestamp>,
     /// As in [`StatisticsView`].
     #[serde(deserialize_with = "rows")]
-    pub slots: Vec<SlotFigures>,
+    pub slots: Vec<SlotStatistics>,
 }
 
 impl StatisticsFile {
-    /// Reads either form.
+    /// Parses either file format.
     ///
     /// # Errors
-    /// What is wrong with the text, and where.
+    /// Returns an error with the line and column of the invalid input.
     pub fn read(text: &[u8]) -> serde_json::Result<Self> {
         if text.iter().find(|b| !b.is_ascii_whitespace()) != Some(&b'[') {
             return serde_json::from_slice(text);
         }
-        let mut from = serde_json::Deserializer::from_slice(text);
-        let slots = rows(&mut from)?;
-        from.end()?;
+        let mut deserializer = serde_json::Deserializer::from_slice(text);
+        let slots = rows(&mut deserializer)?;
+        deserializer.end()?;
         Ok(Self { taken_at: None, slots })
     }
 }
 
-/// The figures of one slot: at least one of them.
+/// The metrics of one slot. At least one metric is required.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct SlotFigures {
-    /// The slot.
+pub struct SlotStatistics {
+    /// Slot number.
     #[schema(value_type = u16, maximum = 16383)]
     pub slot: Slot,
     /// Number of keys.
@@ -66,8 +66,8 @@ pub struct SlotFigures {
     pub ops: Option<u64>,
 }
 
-impl SlotFigures {
-    fn of(&self, metric: LoadMetric) -> Option<u64> {
+impl SlotStatistics {
+    fn get(&self, metric: LoadMetric) -> Option<u64> {
         match metric {
             LoadMetric::Keys => self.keys,
             LoadMetric::Bytes => self.bytes,
@@ -76,85 +76,86 @@ impl SlotFigures {
     }
 
     fn metrics(&self) -> Vec<LoadMetric> {
-        LoadMetric::ALL.into_iter().filter(|metric| self.of(*metric).is_some()).collect()
+        LoadMetric::ALL.into_iter().filter(|metric| self.get(*metric).is_some()).collect()
     }
 }
 
-/// Reads rows one by one, so that a fault is told with its line and column.
-fn rows<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<SlotFigures>, D::Error> {
+/// Validates rows during deserialization, so that errors include a line and column.
+fn rows<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<SlotStatistics>, D::Error> {
     struct Rows;
     impl<'de> Visitor<'de> for Rows {
-        type Value = Vec<SlotFigures>;
+        type Value = Vec<SlotStatistics>;
 
         fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-            f.write_str("a list of slots with their figures")
+            f.write_str("an array of per-slot statistics")
         }
 
         fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Self::Value, A::Error> {
-            let mut rows: Vec<SlotFigures> = Vec::new();
-            let mut seen = SlotSet::new();
-            while let Some(row) = list.next_element::<SlotFigures>()? {
-                // The line that the reader adds may be the one after the row.
-                let fault =
-                    |why: &str| Err(A::Error::custom(format!("slots[{}]: slot {} {why}", rows.len(), row.slot)));
-                if !seen.insert(row.slot) {
-                    return fault("is listed twice");
+            let mut rows: Vec<SlotStatistics> = Vec::new();
+            let mut listed = SlotSet::new();
+            while let Some(row) = list.next_element::<SlotStatistics>()? {
+                // Include the index because serde may report the line after the row.
+                let parse_error =
+                    |reason: &str| Err(A::Error::custom(format!("slots[{}]: slot {} {reason}", rows.len(), row.slot)));
+                if !listed.insert(row.slot) {
+                    return parse_error("is listed twice");
                 }
                 if row.metrics().is_empty() {
-                    return fault("has none of keys, bytes and ops");
+                    return parse_error("needs at least one of keys, bytes and ops");
                 }
                 if rows.first().is_some_and(|first| first.metrics() != row.metrics()) {
-                    return fault(&format!("has other figures than slot {}", rows[0].slot));
+                    return parse_error(&format!("has different metrics than slot {}", rows[0].slot));
                 }
                 rows.push(row);
             }
             Ok(rows)
         }
     }
-    from.deserialize_seq(Rows)
+    deserializer.deserialize_seq(Rows)
 }
 
 impl TryFrom<&StatisticsView> for Statistics {
     type Error = Invalid;
     fn try_from(view: &StatisticsView) -> Result<Self, Invalid> {
-        of_rows(&view.slots, Some(view.taken_at))
+        from_rows(&view.slots, Some(view.taken_at))
     }
 }
 
 impl TryFrom<&StatisticsFile> for Statistics {
     type Error = Invalid;
     fn try_from(file: &StatisticsFile) -> Result<Self, Invalid> {
-        of_rows(&file.slots, file.taken_at)
+        from_rows(&file.slots, file.taken_at)
     }
 }
 
-fn of_rows(slots: &[SlotFigures], taken_at: Option<Timestamp>) -> Result<Statistics, Invalid> {
-    let metrics = slots.first().map(SlotFigures::metrics).unwrap_or_default();
+fn from_rows(slots: &[SlotStatistics], taken_at: Option<Timestamp>) -> Result<Statistics, Invalid> {
+    let metrics = slots.first().map(SlotStatistics::metrics).unwrap_or_default();
     let mut statistics = Statistics::new(&metrics, taken_at.map(|at| at.0))?;
     for row in slots {
-        let figures: Option<Vec<u64>> = metrics.iter().map(|metric| row.of(*metric)).collect();
-        let complete = figures.filter(|figures| figures.len() == row.metrics().len());
-        let figures = complete
-            .ok_or_else(|| Invalid::new("slots", format!("slot {} has other figures than the first", row.slot)))?;
-        statistics.add(row.slot, &figures)?;
+        let values: Option<Vec<u64>> = metrics.iter().map(|metric| row.get(*metric)).collect();
+        let complete = values.filter(|values| values.len() == row.metrics().len());
+        let values = complete.ok_or_else(|| {
+            Invalid::new("slots", format!("slot {} has different metrics than the first slot", row.slot))
+        })?;
+        statistics.add(row.slot, &values)?;
     }
     Ok(statistics)
 }
 
 impl StatisticsView {
-    /// Statistics as they are sent; those without a time as taken at this one.
+    /// Converts `statistics`, using `default_time` if they have no timestamp.
     #[must_use]
-    pub fn new(statistics: &Statistics, otherwise: Timestamp) -> Self {
+    pub fn new(statistics: &Statistics, default_time: Timestamp) -> Self {
         let column = |metric| statistics.of(metric);
         let [keys, bytes, ops] = LoadMetric::ALL.map(column);
-        let figure = |of: Option<&[u64]>, slot: Slot| of.map(|of| of[slot.index()]);
-        let row = |slot: Slot| SlotFigures {
+        let value = |values: Option<&[u64]>, slot: Slot| values.map(|values| values[slot.index()]);
+        let row = |slot: Slot| SlotStatistics {
             slot,
-            keys: figure(keys, slot),
-            bytes: figure(bytes, slot),
-            ops: figure(ops, slot),
+            keys: value(keys, slot),
+            bytes: value(bytes, slot),
+            ops: value(ops, slot),
         };
-        let taken_at = statistics.taken_at().map_or(otherwise, Timestamp);
+        let taken_at = statistics.taken_at().map_or(default_time, Timestamp);
         Self { taken_at, slots: statistics.listed().iter().map(row).collect() }
     }
 }
@@ -163,40 +164,40 @@ impl StatisticsView {
 mod tests {
     use super::*;
 
-    fn fault(slots: &str) -> String {
+    fn parse_error(slots: &str) -> String {
         let text = format!("{{\"taken_at\":\"2026-03-02T14:04:00Z\",\n\"slots\":[\n{slots}]}}");
         serde_json::from_str::<StatisticsView>(&text).unwrap_err().to_string()
     }
 
     #[test]
-    fn faults_are_told_with_their_place() {
-        for (slots, wanted) in [
+    fn invalid_rows_are_reported_with_their_position() {
+        for (slots, expected) in [
             ("{\"slot\":1,\"keys\":1},\n{\"slot\":1,\"keys\":2}\n", "slots[1]: slot 1 is listed twice at line "),
             (
                 "{\"slot\":1,\"keys\":1},\n{\"slot\":2,\"bytes\":2}\n",
-                "slots[1]: slot 2 has other figures than slot 1 at line ",
+                "slots[1]: slot 2 has different metrics than slot 1 at line ",
             ),
-            ("{\"slot\":1}\n", "slots[0]: slot 1 has none of keys, bytes and ops at line "),
+            ("{\"slot\":1}\n", "slots[0]: slot 1 needs at least one of keys, bytes and ops at line "),
             ("{\"slot\":16384,\"keys\":1}\n", "not in 0..=16383 at line 3"),
             ("{\"slot\":1,\"keys\":-1}\n", "invalid value: integer `-1`, expected u64 at line 3"),
             ("{\"slot\":1,\"keys\":1,\"hits\":1}\n", "unknown field `hits`"),
             ("{\"slot\":1,\"keys\":18446744073709551616}\n", "at line 3"),
         ] {
-            let found = fault(slots);
-            assert!(found.contains(wanted), "{found:?} for {slots:?}");
+            let found = parse_error(slots);
+            assert!(found.contains(expected), "{found:?} for {slots:?}");
         }
     }
 
     #[test]
-    fn there_and_back() {
+    fn statistics_round_trip_and_reject_overflow() {
         let text = r#"{"taken_at":"2026-03-02T14:04:00Z","slots":[{"slot":3,"bytes":7,"ops":0},{"slot":1,"bytes":0,"ops":2}]}"#;
         let view: StatisticsView = serde_json::from_str(text).unwrap();
         let statistics = Statistics::try_from(&view).unwrap();
         assert_eq!(statistics.of(LoadMetric::Bytes).unwrap()[3], 7);
         assert_eq!(statistics.of(LoadMetric::Keys), None);
-        let again = StatisticsView::new(&statistics, Timestamp::default());
-        assert_eq!(again.slots.iter().map(|row| row.slot.get()).collect::<Vec<_>>(), [1, 3]);
-        assert_eq!(Statistics::try_from(&again).unwrap(), statistics);
+        let serialized = StatisticsView::new(&statistics, Timestamp::default());
+        assert_eq!(serialized.slots.iter().map(|row| row.slot.get()).collect::<Vec<_>>(), [1, 3]);
+        assert_eq!(Statistics::try_from(&serialized).unwrap(), statistics);
         let huge =
             r#"{"taken_at":"2026-03-02T14:04:00Z","slots":[{"slot":3,"bytes":9007199254740991},{"slot":4,"bytes":1}]}"#;
         let view: StatisticsView = serde_json::from_str(huge).unwrap();

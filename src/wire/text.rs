@@ -1,4 +1,4 @@
-//! Free text of operators: reasons and error messages. Bounded, and without characters that hide or reorder.
+//! Validated free text from API callers, such as reasons and error messages.
 
 use std::fmt;
 
@@ -7,39 +7,40 @@ use utoipa::ToSchema;
 
 use crate::domain::Invalid;
 
-/// Longest free text, in bytes.
+/// Maximum length of a [`Text`].
 pub const TEXT_MAX_BYTES: usize = 1024;
 
-/// Free text: at most 1024 bytes, no control characters but newline and tab, nothing that changes the direction of text.
+/// Free text of at most 1024 bytes. Bidirectional formatting characters and control characters other than newline and
+/// tab are not allowed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(try_from = "String", into = "String")]
 #[schema(value_type = String, max_length = 1024, example = "capacity for spring sale")]
 pub struct Text(String);
 
 impl Text {
-    /// Checks a text.
+    /// Validates `text`.
     ///
     /// # Errors
-    /// [`Invalid`] naming the fault.
+    /// Returns [`Invalid`] if the text is too long or contains a forbidden character.
     pub fn new(text: &str) -> Result<Self, Invalid> {
         if text.len() > TEXT_MAX_BYTES {
             return Err(Invalid::new("text", format!("is longer than {TEXT_MAX_BYTES} bytes")));
         }
-        match text.chars().find(|&c| hides(c)) {
-            Some(bad) => Err(Invalid::new("text", format!("has the character {bad:?}"))),
+        match text.chars().find(|&c| is_forbidden(c)) {
+            Some(bad) => Err(Invalid::new("text", format!("contains the forbidden character {bad:?}"))),
             None => Ok(Self(text.to_owned())),
         }
     }
 
-    /// The text.
+    /// Returns the text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 }
 
-/// Control characters, and the bidirectional marks, embeddings, overrides and isolates of Unicode (UAX #9).
-fn hides(c: char) -> bool {
+/// Matches characters that can hide or reorder displayed text (see Unicode UAX #9).
+fn is_forbidden(c: char) -> bool {
     (c.is_control() && c != '\n' && c != '\t')
         || matches!(c, '\u{061c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
         || matches!(c, '\u{2028}' | '\u{2029}' | '\u{feff}')
@@ -69,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keeps_words_and_refuses_what_hides() {
+    fn text_rejects_control_characters_and_excess_length() {
         assert_eq!("Größe, 容量\n", Text::new("Größe, 容量\n").unwrap().as_str());
         for bad in ["a\u{202e}b", "a\0", "\u{1b}[31m", "\u{7f}", "\u{2066}x", &"x".repeat(1025)] {
             assert!(Text::new(bad).is_err(), "{bad:?}");

@@ -1,4 +1,4 @@
-//! Times on the wire: RFC 3339, UTC, whole milliseconds.
+//! RFC 3339 timestamps in UTC with millisecond precision.
 
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
@@ -6,7 +6,7 @@ use time::format_description::well_known::Rfc3339;
 
 use crate::domain::{Instant, Invalid};
 
-/// An [`Instant`] written as `2026-03-02T14:05:00Z`, with milliseconds only where there are some.
+/// An RFC 3339 timestamp such as `2026-03-02T14:05:00Z`. Milliseconds are included if they are not zero.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, utoipa::ToSchema,
 )]
@@ -14,7 +14,7 @@ use crate::domain::{Instant, Invalid};
 #[schema(value_type = String, format = DateTime)]
 pub struct Timestamp(pub Instant);
 
-/// 9999-12-31T23:59:59.999Z: the last time RFC 3339 can write.
+/// 9999-12-31T23:59:59.999Z, the latest time that RFC 3339 can represent.
 const LAST_MS: u64 = 253_402_300_799_999;
 
 impl std::fmt::Display for Timestamp {
@@ -25,7 +25,7 @@ impl std::fmt::Display for Timestamp {
     }
 }
 
-/// Reads RFC 3339 with any offset, not before 1970; finer than a millisecond is cut off.
+/// Accepts any UTC offset and truncates to milliseconds. Rejects times before 1970.
 impl std::str::FromStr for Timestamp {
     type Err = Invalid;
     fn from_str(text: &str) -> Result<Self, Invalid> {
@@ -34,8 +34,8 @@ impl std::str::FromStr for Timestamp {
             .and_then(|time| u64::try_from(time.unix_timestamp_nanos() / 1_000_000).ok())
             .map(|ms| Self(Instant(ms)))
             .ok_or_else(|| {
-                let shown: String = text.chars().take(64).collect();
-                Invalid::new("time", format!("{shown:?} is not an RFC 3339 time since 1970"))
+                let excerpt: String = text.chars().take(64).collect();
+                Invalid::new("time", format!("{excerpt:?} is not an RFC 3339 time since 1970"))
             })
     }
 }
@@ -64,19 +64,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn written_as_rfc_3339_in_utc() {
+    fn timestamp_is_formatted_as_rfc_3339_in_utc() {
         assert_eq!(Timestamp(Instant(1_772_460_300_000)).to_string(), "2026-03-02T14:05:00Z");
         assert_eq!(Timestamp(Instant(1_772_460_300_042)).to_string(), "2026-03-02T14:05:00.042Z");
         assert_eq!(Timestamp(Instant(u64::MAX)).to_string(), "9999-12-31T23:59:59.999Z");
     }
 
     #[test]
-    fn reads_any_offset_and_refuses_the_rest() {
-        let at = |text: &str| text.parse::<Timestamp>().map(|t| t.0.0);
-        assert_eq!(at("2026-03-02T15:05:00+01:00"), Ok(1_772_460_300_000));
-        assert_eq!(at("1970-01-01T00:00:00.0019Z"), Ok(1));
+    fn parsing_accepts_offsets_and_rejects_invalid_times() {
+        let parse_ms = |text: &str| text.parse::<Timestamp>().map(|t| t.0.0);
+        assert_eq!(parse_ms("2026-03-02T15:05:00+01:00"), Ok(1_772_460_300_000));
+        assert_eq!(parse_ms("1970-01-01T00:00:00.0019Z"), Ok(1));
         for bad in ["", "2026-03-02", "1969-12-31T23:59:59Z", "2026-13-02T14:05:00Z", "now"] {
-            assert!(at(bad).is_err(), "{bad}");
+            assert!(parse_ms(bad).is_err(), "{bad}");
         }
     }
 }

@@ -1,95 +1,95 @@
-//! Tokens and who am I.
+//! API tokens and caller identity.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{Fault, Text, Timestamp, schema};
+use super::{FieldError, Text, Timestamp, schema};
 use crate::domain::{PrincipalName, Role, TokenId};
 
 /// A token, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TokenView {
-    /// Its id.
+    /// Token ID.
     #[schema(value_type = schema::Name)]
     pub id: TokenId,
-    /// Whose it is.
+    /// Principal name.
     #[schema(value_type = schema::Name)]
     pub name: PrincipalName,
-    /// What it may do.
+    /// Role that the token grants.
     #[schema(schema_with = schema::role)]
     pub role: Role,
-    /// When it was created.
+    /// Creation time.
     pub created_at: Timestamp,
-    /// When it stops working; `null`: never.
+    /// Expiry time, or `null` if the token does not expire.
     pub expires_at: Option<Timestamp>,
 }
 
-/// Create a token.
+/// Creates a token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TokenCreate {
-    /// Whose it is.
+    /// Principal name.
     #[schema(value_type = schema::Name)]
     pub name: PrincipalName,
-    /// What it may do; not `system`.
+    /// Role to grant. `system` and `joiner` are not allowed.
     #[schema(schema_with = schema::role)]
     pub role: Role,
-    /// When it stops working; never when absent.
+    /// Expiry time. If omitted, the token does not expire.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<Timestamp>,
-    /// Why; kept in the audit.
+    /// Reason to record in the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,
 }
 
-/// A new token with its secret, shown this once.
+/// A new token and its secret. The secret cannot be retrieved later.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TokenCreated {
     /// The token.
     pub token: TokenView,
-    /// `sk_<id>_<secret>`: what goes after `Authorization: Bearer`.
+    /// Bearer token in the form `sk_<id>_<secret>`.
     pub secret: String,
 }
 
-/// A token after a write.
+/// The result of revoking a token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct TokenAnswer {
-    /// The token revoked.
+pub struct TokenResponse {
+    /// ID of the revoked token.
     #[schema(value_type = schema::Name)]
     pub revoked: TokenId,
 }
 
-/// Who the request's token is.
+/// The authenticated caller.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct WhoAmI {
     /// The name of the token.
     #[schema(value_type = schema::Name)]
     pub name: PrincipalName,
-    /// Its role.
+    /// Role of the caller.
     #[schema(schema_with = schema::role)]
     pub role: Role,
-    /// Its id; `null` where no token is needed.
+    /// Token ID, or `null` for unauthenticated requests in development mode.
     #[schema(value_type = Option<schema::Name>)]
     pub token: Option<TokenId>,
-    /// What it may do.
+    /// Permissions that the role grants.
     pub permissions: Vec<String>,
 }
 
 impl TokenCreate {
-    /// Checks what the types do not.
+    /// Validates constraints that deserialization does not enforce.
     ///
     /// # Errors
-    /// [`Fault`] when the role is none of tokens.
-    pub fn validate(&self) -> Result<(), Fault> {
+    /// Returns [`FieldError`] if the role is reserved for internal use.
+    pub fn validate(&self) -> Result<(), FieldError> {
         if Role::OF_TOKENS.contains(&self.role) {
             Ok(())
         } else {
-            Err(Fault::new("role", format!("no token has the role {}", self.role)))
+            Err(FieldError::new("role", format!("role {} is reserved for internal use", self.role)))
         }
     }
 }
 
-/// The secret is not shown.
+/// Omits the secret.
 impl std::fmt::Debug for TokenCreated {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("TokenCreated").field("token", &self.token).finish_non_exhaustive()

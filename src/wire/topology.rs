@@ -1,7 +1,7 @@
-//! The topology as clients read it: the body of `GET …/topology`, and its conversions.
+//! The response body of `GET /v1/clusters/{cluster}/topology` and its conversions.
 //!
-//! Reading is tolerant of unknown fields, so that an older client reads a newer controller, and strict about
-//! everything it knows: a body that is not one complete and consistent slot table is refused.
+//! Unknown fields are ignored so that older clients work with newer controllers. Known fields must describe a complete
+//! and consistent slot table.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -16,110 +16,114 @@ use crate::domain::{
 
 mod delta;
 
-pub use delta::{DeltaKind, OwnedRange, ShardChangeBody, TopologyAnswer, TopologyDelta};
+pub use delta::{DeltaKind, OwnedRange, ShardChangeBody, TopologyDelta, TopologyResponse};
 
-/// How keys become slots, as the body names it.
+/// The value of [`TopologyBody::key_hash`].
 pub const KEY_HASH: &str = "crc16-xmodem";
-/// What encloses the hashed part of a key, as the body names it.
+/// The value of [`TopologyBody::hash_tag`].
 pub const HASH_TAG: &str = "{}";
 
-/// A whole topology at one version.
+/// The full topology at one version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TopologyBody {
-    /// `full`: the body is the whole topology.
+    /// Always `full`.
     pub kind: TopologyKind,
-    /// Identity of the cluster; a client refuses another one, also one that was created anew under the same name.
+    /// Cluster ID. Clients must reject a different ID, which means another or a recreated cluster.
     pub cluster_id: String,
-    /// Raised when the cluster is restored from a backup: then everything is replaced.
+    /// Increases when the cluster is restored from a backup. Clients must then replace their entire topology.
     pub generation: u64,
-    /// +1 per change that clients can see.
+    /// Increases by one with every change that is visible to clients.
     pub epoch: u64,
+    /// `GENERATION.EPOCH`, for use in the `after` and `min_version` parameters. Ignored in topology files.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schema(required = true, example = "1772460300.41")]
+    pub version: String,
     /// Number of slots: 16384.
     #[schema(example = 16384)]
     pub slots: u32,
-    /// How a key becomes a slot: `crc16-xmodem`, modulo `slots`.
+    /// Hash function. A key's slot is its hash modulo `slots`.
     #[schema(example = "crc16-xmodem")]
     pub key_hash: String,
-    /// What encloses the part of a key that is hashed.
+    /// Delimiters of the hash tag in a key.
     #[schema(example = "{}")]
     pub hash_tag: String,
-    /// The shards, ascending by id.
+    /// Shards, sorted by ID.
     pub shards: Vec<TopologyShardBody>,
-    /// Slots nobody owns, as ranges with both ends included.
+    /// Inclusive ranges of unassigned slots.
     #[schema(example = json!([[16000, 16383]]))]
     pub unassigned: Vec<[u16; 2]>,
-    /// Ranges on their way from one shard to another.
+    /// Slot ranges being migrated.
     pub moving: Vec<MovingBody>,
-    /// Hot keys and their read trees; empty as long as there are none.
+    /// Reserved for hot keys and their read trees. Currently always empty.
     #[serde(default)]
     #[schema(value_type = Vec<Object>)]
     pub hot: Vec<serde_json::Value>,
 }
 
-/// What a topology body holds.
+/// Identifies a full topology response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum TopologyKind {
-    /// Everything.
+    /// A full topology.
     Full,
 }
 
 /// A shard, its nodes and its slots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TopologyShardBody {
-    /// Its id.
+    /// Shard ID.
     pub id: String,
-    /// Relative share of the slots, `0..=10000`.
+    /// Relative share of the slots, from 0 to 10000.
     pub weight: u32,
-    /// What the operator wants of it.
+    /// Desired state.
     pub state: ShardStateBody,
-    /// The node that serves its slots.
+    /// Primary node.
     pub primary: TopologyNodeBody,
-    /// The nodes that copy it.
+    /// Replica nodes.
     pub replicas: Vec<TopologyNodeBody>,
-    /// Its slots, as ranges with both ends included.
+    /// Inclusive ranges of the slots that the shard owns.
     #[schema(example = json!([[0, 5460]]))]
     pub ranges: Vec<[u16; 2]>,
 }
 
-/// A node as clients dial it.
+/// The address of a data node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TopologyNodeBody {
-    /// Its id.
+    /// Node ID.
     pub id: String,
     /// Host name or IP address, without brackets.
     pub host: String,
-    /// Port.
+    /// Client port.
     pub port: u16,
-    /// Failure domain, where one is known.
+    /// Failure domain, if known.
     pub zone: Option<String>,
 }
 
-/// A range on its way from one shard to another.
+/// A slot range being migrated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MovingBody {
     /// First and last slot.
     #[schema(example = json!([0, 63]))]
     pub range: [u16; 2],
-    /// The shard the slots leave.
+    /// Source shard.
     pub from: String,
-    /// The shard they go to.
+    /// Target shard.
     pub to: String,
-    /// Which of the two serves them at this epoch.
+    /// The side that serves the slots at this epoch.
     pub serving: ServingBody,
 }
 
-/// What the operator wants of a shard.
+/// The desired state of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ShardStateBody {
     /// Owns its share of the slots.
     Active,
-    /// To be emptied.
+    /// All slots should move to other shards.
     Draining,
 }
 
-/// Which end of a move serves.
+/// The side of a migration that serves client requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ServingBody {
@@ -145,6 +149,7 @@ impl From<&Topology> for TopologyBody {
             cluster_id: topology.cluster_id.to_string(),
             generation: topology.version.generation.0,
             epoch: topology.version.epoch.0,
+            version: topology.version.to_string(),
             slots: 16384,
             key_hash: KEY_HASH.to_owned(),
             hash_tag: HASH_TAG.to_owned(),
@@ -156,7 +161,7 @@ impl From<&Topology> for TopologyBody {
     }
 }
 
-/// The body does not carry the nodes' desired state: every node is read as active.
+/// The body does not include node states, so all nodes are treated as active.
 impl TryFrom<TopologyBody> for Topology {
     type Error = Invalid;
     fn try_from(body: TopologyBody) -> Result<Self, Invalid> {
@@ -166,14 +171,14 @@ impl TryFrom<TopologyBody> for Topology {
         let mut shards = Vec::with_capacity(body.shards.len());
         let mut ranges = Vec::with_capacity(body.shards.len());
         for shard in body.shards {
-            ranges.push(shard.ranges.iter().map(|&ends| range(ends)).collect::<Result<Vec<_>, _>>()?);
-            shards.push(shard_value(shard.id, shard.weight, shard.state, shard.primary, shard.replicas)?);
+            ranges.push(shard.ranges.iter().map(|&bounds| range(bounds)).collect::<Result<Vec<_>, _>>()?);
+            shards.push(parse_shard(shard.id, shard.weight, shard.state, shard.primary, shard.replicas)?);
         }
-        let unassigned = body.unassigned.iter().map(|&ends| range(ends)).collect::<Result<Vec<_>, _>>()?;
+        let unassigned = body.unassigned.iter().map(|&bounds| range(bounds)).collect::<Result<Vec<_>, _>>()?;
         check_nodes(&shards)?;
-        let table = table_of(&shards, &ranges, unassigned)?;
+        let table = build_table(&shards, &ranges, unassigned)?;
         shards.sort_by(|a, b| a.id.cmp(&b.id));
-        let moving = moving_values(body.moving, &table)?;
+        let moving = parse_moving_ranges(body.moving, &table)?;
         let version = Version { generation: Generation(body.generation), epoch: Epoch(body.epoch) };
         Ok(Self { cluster_id: ClusterId::new(&body.cluster_id)?, version, shards, table, moving })
     }
@@ -235,15 +240,15 @@ fn range([first, last]: [u16; 2]) -> Result<SlotRange, Invalid> {
     SlotRange::new(Slot::new(first)?, Slot::new(last)?)
 }
 
-fn expect_same<T: PartialEq + Debug + Copy>(what: &'static str, actual: T, expected: T) -> Result<(), Invalid> {
+fn expect_same<T: PartialEq + Debug + Copy>(field: &'static str, actual: T, expected: T) -> Result<(), Invalid> {
     if actual == expected {
         Ok(())
     } else {
-        Err(Invalid::new(what, format!("{actual:?} is not supported, only {expected:?}")))
+        Err(Invalid::new(field, format!("unsupported value {actual:?}: expected {expected:?}")))
     }
 }
 
-fn shard_value(
+fn parse_shard(
     id: String,
     weight: u32,
     state: ShardStateBody,
@@ -254,12 +259,12 @@ fn shard_value(
         id: ShardId::try_from(id)?,
         weight: Weight::new(weight)?,
         state: state.into(),
-        primary: node_value(primary)?,
-        replicas: replicas.into_iter().map(node_value).collect::<Result<_, _>>()?,
+        primary: parse_node(primary)?,
+        replicas: replicas.into_iter().map(parse_node).collect::<Result<_, _>>()?,
     })
 }
 
-fn node_value(body: TopologyNodeBody) -> Result<Node, Invalid> {
+fn parse_node(body: TopologyNodeBody) -> Result<Node, Invalid> {
     if body.port == 0 {
         return Err(Invalid::new("port", format!("node {:?} has port 0", body.id)));
     }
@@ -272,17 +277,17 @@ fn node_value(body: TopologyNodeBody) -> Result<Node, Invalid> {
     })
 }
 
-/// Ranges in flight, ascending and disjoint.
-fn moving_values(bodies: Vec<MovingBody>, table: &SlotTable) -> Result<Vec<Moving>, Invalid> {
-    let moving = bodies.into_iter().map(|body| moving_value(body, table)).collect::<Result<Vec<_>, _>>()?;
+/// Parses the moving ranges, which must be sorted and disjoint.
+fn parse_moving_ranges(bodies: Vec<MovingBody>, table: &SlotTable) -> Result<Vec<Moving>, Invalid> {
+    let moving = bodies.into_iter().map(|body| parse_moving_range(body, table)).collect::<Result<Vec<_>, _>>()?;
     if moving.is_sorted_by(|a, b| a.range.last() < b.range.first()) {
         Ok(moving)
     } else {
-        Err(Invalid::new("moving", "the ranges are not ascending and disjoint"))
+        Err(Invalid::new("moving", "ranges must be sorted and disjoint"))
     }
 }
 
-fn moving_value(body: MovingBody, table: &SlotTable) -> Result<Moving, Invalid> {
+fn parse_moving_range(body: MovingBody, table: &SlotTable) -> Result<Moving, Invalid> {
     let moving = Moving {
         range: range(body.range)?,
         from: ShardId::try_from(body.from)?,
@@ -294,7 +299,7 @@ fn moving_value(body: MovingBody, table: &SlotTable) -> Result<Moving, Invalid> 
     };
     for shard in [&moving.from, &moving.to] {
         if table.index_of(shard).is_none() {
-            return Err(Invalid::new("moving", format!("{}: there is no shard {shard}", moving.range)));
+            return Err(Invalid::new("moving", format!("{}: unknown shard {shard}", moving.range)));
         }
     }
     let serving = if moving.serving == Serving::From { &moving.from } else { &moving.to };
@@ -305,27 +310,27 @@ fn moving_value(body: MovingBody, table: &SlotTable) -> Result<Moving, Invalid> 
 }
 
 fn check_nodes(shards: &[TopologyShard]) -> Result<(), Invalid> {
-    let mut seen = BTreeSet::new();
+    let mut listed = BTreeSet::new();
     for node in shards.iter().flat_map(|shard| std::iter::once(&shard.primary).chain(&shard.replicas)) {
-        if !seen.insert(&node.id) {
+        if !listed.insert(&node.id) {
             return Err(Invalid::new("node", format!("{} is listed twice", node.id)));
         }
     }
     Ok(())
 }
 
-/// The table, when every slot is listed exactly once: by one shard or as unassigned.
-fn table_of(
+/// Builds the slot table. Every slot must be listed exactly once, by a shard or as unassigned.
+fn build_table(
     shards: &[TopologyShard],
     ranges: &[Vec<SlotRange>],
     unassigned: Vec<SlotRange>,
 ) -> Result<SlotTable, Invalid> {
     let mut table = SlotTable::with_shards(shards.iter().map(|shard| shard.id.clone()).collect())?;
-    let seen = SlotSet::from_ranges(ranges.iter().flatten().copied().chain(unassigned))?;
-    if let Some(missing) = Slot::all().find(|&slot| !seen.contains(slot)) {
-        let others = SLOT_COUNT - seen.len() - 1;
-        let why = format!("slot {missing} (and {others} others) is listed neither by a shard nor as unassigned");
-        return Err(Invalid::new("slot ranges", why));
+    let listed = SlotSet::from_ranges(ranges.iter().flatten().copied().chain(unassigned))?;
+    if let Some(missing) = Slot::all().find(|&slot| !listed.contains(slot)) {
+        let others = SLOT_COUNT - listed.len() - 1;
+        let reason = format!("slot {missing} (and {others} others) is listed neither by a shard nor as unassigned");
+        return Err(Invalid::new("slot ranges", reason));
     }
     for (shard, ranges) in shards.iter().zip(ranges) {
         for &range in ranges {

@@ -29,10 +29,10 @@ async fn a_problem_is_an_answer_and_is_not_asked_for_twice() {
     let asked = first.asked().await;
     assert_eq!((asked.method.as_str(), &*asked.target), ("POST", "/v1/clusters/default/plans/p-1/withdrawal"));
     assert_eq!(asked.header("content-type"), "application/json");
-    asked.refuse(409, "plan-state");
+    asked.refuse(409, "invalid-plan-state");
     let error = within(call).await.unwrap().unwrap_err();
-    assert_eq!((error.status(), error.code()), (Some(409), Some("plan-state")));
-    assert_eq!(error.to_string(), "plan-state! (plan-state)");
+    assert_eq!((error.status(), error.code()), (Some(409), Some("invalid-plan-state")));
+    assert_eq!(error.to_string(), "invalid-plan-state! (invalid-plan-state)");
     assert!(!first.is_asked() && !second.is_asked());
 }
 
@@ -41,7 +41,7 @@ async fn a_write_goes_to_the_next_endpoint_under_the_same_key() {
     let (mut first, mut second) = (Scripted::start().await, Scripted::start().await);
     let endpoints = [format!("http://{}/", first.address), second.address.clone()];
     let client = Client::builder(endpoints).token("sk_t_secret").build().unwrap();
-    let cluster = client.cluster(&default()).because(Text::new("no longer needed").unwrap());
+    let cluster = client.cluster(&default()).with_reason(Text::new("no longer needed").unwrap());
     let delete = || {
         let cluster = cluster.clone();
         tokio::spawn(async move { cluster.delete(Revision(3)).await })

@@ -98,7 +98,7 @@ fn long_texts_are_refused_or_cut_at_a_character() {
     let refused = bench.submit(&format!("configure main reason={reason}")).outcome.unwrap_err();
     assert_eq!(refused.to_string(), "reason: is longer than 1024 bytes");
     let refused = bench.submit(&format!("configure main key={}", "k".repeat(129))).outcome.unwrap_err();
-    assert_eq!(refused.code(), "invalid");
+    assert_eq!(refused.code(), "invalid-argument");
     bench.ok("plan main p-1 a>b:0");
     bench.ok("start main p-1");
     bench.ok(&format!("block main p-1 {}", "ü".repeat(2000)));

@@ -12,7 +12,7 @@ use crate::cli::output::counted;
 use crate::cli::settings::Settings;
 use crate::client::Cluster;
 use crate::domain::{ClusterName, Slot};
-use crate::wire::{MeasuredView, SlotFigures, StatisticsView};
+use crate::wire::{LiveStatisticsView, SlotStatistics, StatisticsView};
 
 /// What to measure.
 #[derive(Args, Clone, Debug)]
@@ -41,7 +41,7 @@ pub fn stats(args: &StatsArgs, cluster: &Cluster, api: &Api, settings: &Settings
     if settings.output.is_for_people() {
         return settings.output.text(&csv(&measured, with_bytes, load.as_ref()));
     }
-    let row = |of: &crate::wire::MeasuredSlotView| SlotFigures {
+    let row = |of: &crate::wire::LiveSlotView| SlotStatistics {
         slot: of.slot,
         keys: Some(of.keys),
         bytes: of.bytes.filter(|_| with_bytes),
@@ -52,7 +52,7 @@ pub fn stats(args: &StatsArgs, cluster: &Cluster, api: &Api, settings: &Settings
 }
 
 /// The processor time of every slot; all nodes have to count it.
-fn busy(measured: &MeasuredView) -> Result<BTreeMap<Slot, u64>, Fault> {
+fn busy(measured: &LiveStatisticsView) -> Result<BTreeMap<Slot, u64>, Fault> {
     let counted: BTreeMap<Slot, u64> = measured.slots.iter().filter_map(|of| Some((of.slot, of.busy_us?))).collect();
     let silent: Vec<Slot> = measured.slots.iter().filter(|of| of.busy_us.is_none()).map(|of| of.slot).collect();
     if silent.is_empty() {
@@ -78,7 +78,7 @@ fn since(before: &BTreeMap<Slot, u64>, after: &BTreeMap<Slot, u64>) -> BTreeMap<
     after.iter().map(|(slot, now)| (*slot, added(slot, *now))).collect()
 }
 
-fn csv(measured: &MeasuredView, with_bytes: bool, load: Option<&BTreeMap<Slot, u64>>) -> String {
+fn csv(measured: &LiveStatisticsView, with_bytes: bool, load: Option<&BTreeMap<Slot, u64>>) -> String {
     let mut text = format!("# taken_at: {}\nslot,keys", measured.taken_at);
     for (column, there) in [(",bytes", with_bytes), (",ops", load.is_some())] {
         text += if there { column } else { "" };
@@ -96,17 +96,17 @@ fn csv(measured: &MeasuredView, with_bytes: bool, load: Option<&BTreeMap<Slot, u
 mod tests {
     use super::*;
     use crate::domain::Instant;
-    use crate::wire::{MeasuredSlotView, Timestamp};
+    use crate::wire::{LiveSlotView, Timestamp};
 
-    fn measured(slots: &[(u16, u64, Option<u64>, Option<u64>)]) -> MeasuredView {
-        let of = |(slot, keys, bytes, busy_us): &(u16, u64, Option<u64>, Option<u64>)| MeasuredSlotView {
+    fn measured(slots: &[(u16, u64, Option<u64>, Option<u64>)]) -> LiveStatisticsView {
+        let of = |(slot, keys, bytes, busy_us): &(u16, u64, Option<u64>, Option<u64>)| LiveSlotView {
             slot: Slot::new(*slot).unwrap(),
             keys: *keys,
             bytes: *bytes,
             busy_us: *busy_us,
         };
         let taken_at = Timestamp(Instant(1_772_460_240_000));
-        MeasuredView { taken_at, slots: slots.iter().map(of).collect() }
+        LiveStatisticsView { taken_at, slots: slots.iter().map(of).collect() }
     }
 
     #[test]

@@ -24,7 +24,7 @@ use super::settings::Settings;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::domain::Instant;
-use crate::wire::plan::{PlanLife, PlanView};
+use crate::wire::plan::{PlanStatus, PlanView};
 
 /// Carries out one command.
 ///
@@ -56,7 +56,7 @@ fn create_offline(file: &str, args: &CreateArgs, settings: &Settings) -> Result<
         explain::show(&because, settings.output)?;
         return detailed_exit(args.detailed_exitcode && !plan.body.actions.is_empty());
     }
-    let view = PlanView::new(&plan, PlanLife { members, ..PlanLife::proposed(&plan) });
+    let view = PlanView::new(&plan, PlanStatus { members, ..PlanStatus::proposed(&plan) });
     if settings.output.is_for_people() && args.curve {
         settings.output.text(&curve::draw(&view))?;
     } else if settings.output.is_for_people() {

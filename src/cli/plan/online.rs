@@ -20,7 +20,7 @@ use crate::client::{ClientError, PlanHandle};
 use crate::domain::{Address, Digest, PlanId, PlanState, Slot};
 use crate::wire::plan::GoalView;
 use crate::wire::{
-    ApprovalRequest, EndRequest, NodeSpec, PlanAnswer, PlanItem, PlanRequest, ReasonRequest, StatisticsView, Text,
+    ApprovalRequest, EndRequest, NodeSpec, PlanItem, PlanRequest, PlanResponse, ReasonRequest, StatisticsView, Text,
     Timestamp,
 };
 
@@ -104,7 +104,7 @@ fn reweight(values: &[String], api: &Api) -> Result<BTreeMap<crate::domain::Shar
     Ok(weights)
 }
 
-fn show_answer(answer: &PlanAnswer, full: bool, stored: bool, settings: &Settings) -> Result<(), Fault> {
+fn show_answer(answer: &PlanResponse, full: bool, stored: bool, settings: &Settings) -> Result<(), Fault> {
     if !settings.output.is_for_people() {
         return settings.output.json(answer);
     }
@@ -198,7 +198,7 @@ fn refused(error: ClientError, plan: &PlanHandle, settings: &Settings) -> Fault 
             plan.id()
         )),
         // Its last lines approve it, with the digest and what has to be acknowledged.
-        ("plan-state", Some("proposed")) => Some(format!("plan show {}", plan.id())),
+        ("invalid-plan-state", Some("proposed")) => Some(format!("plan show {}", plan.id())),
         // A plan is reviewed by the policy that it was made under.
         ("approval-refused", _) if problem.detail.ends_with("is its author") => Some(format!(
             "cluster configure --author-may-approve true && slotkeeper{} plan refresh {}    # only where nobody else can approve: needs an admin, and holds for all later plans; else let somebody else approve it",
@@ -218,7 +218,7 @@ fn not_taken_back(
     settings: &Settings,
 ) -> Fault {
     api::refused(error, settings, |problem| {
-        let is_home = problem.code == "plan-state" && problem.state.as_deref() == Some("rolled_back");
+        let is_home = problem.code == "invalid-plan-state" && problem.state.as_deref() == Some("rolled_back");
         let plan = plan.filter(|&plan| is_home && is_wanted(plan))?;
         Some(format!("rollout show {plan}    # tells what of it is wanted still, and how to take that back"))
     })
@@ -241,7 +241,7 @@ pub fn end(args: &EndArgs, withdraw: bool, settings: &Settings) -> Result<(), Fa
 }
 
 /// The state of a plan after a review, and what is next.
-fn short_answer(answer: &PlanAnswer, reverting: bool, settings: &Settings) -> Result<(), Fault> {
+fn short_answer(answer: &PlanResponse, reverting: bool, settings: &Settings) -> Result<(), Fault> {
     if !settings.output.is_for_people() {
         return settings.output.json(answer);
     }
@@ -329,7 +329,7 @@ mod tests {
         let settings = Settings::resolve_offline(&GlobalArgs::default()).unwrap();
         let refused = |state: &str, is_wanted: bool| {
             let problem = serde_json::from_value(json!({
-                "type": "urn:slotkeeper:problem:plan-state", "title": "t", "status": 409, "code": "plan-state",
+                "type": "urn:slotkeeper:problem:invalid-plan-state", "title": "t", "status": 409, "code": "invalid-plan-state",
                 "detail": "no", "request_id": "r", "plan": "p-1", "state": state,
             }));
             let error = ClientError::Problem(Box::new(problem.unwrap()));

@@ -5,7 +5,7 @@ use crate::cli::fault::Fault;
 use crate::cli::settings::Settings;
 use crate::client::{ClientError, PlanHandle, Steer};
 use crate::domain::RolloutState;
-use crate::wire::RolloutAnswer;
+use crate::wire::RolloutResponse;
 
 /// The rollout, where it was not started because it is under way. One that is being ended is not what was asked for.
 ///
@@ -16,12 +16,12 @@ pub fn started(
     api: &Api,
     plan: &PlanHandle,
     settings: &Settings,
-) -> Result<Option<RolloutAnswer>, Fault> {
+) -> Result<Option<RolloutResponse>, Fault> {
     let ClientError::Problem(problem) = error else { return Ok(None) };
     if problem.code != "rollout-active" || problem.plan.as_deref() != Some(plan.id().as_str()) {
         return Ok(None);
     }
-    let goes_on = |answer: &RolloutAnswer| {
+    let goes_on = |answer: &RolloutResponse| {
         use RolloutState::{Blocked, Paused, Running, Succeeded};
         matches!(answer.rollout.state, Running | Paused | Blocked | Succeeded)
     };
@@ -38,9 +38,9 @@ pub fn steered(
     api: &Api,
     plan: &PlanHandle,
     settings: &Settings,
-) -> Result<Option<RolloutAnswer>, Fault> {
+) -> Result<Option<RolloutResponse>, Fault> {
     let ClientError::Problem(problem) = error else { return Ok(None) };
-    let state = problem.state.as_deref().filter(|_| problem.code == "rollout-state");
+    let state = problem.state.as_deref().filter(|_| problem.code == "invalid-rollout-state");
     let is_there = match verb {
         Steer::Pause => state == Some("paused"),
         Steer::Resume => state == Some("running"),
@@ -51,17 +51,17 @@ pub fn steered(
         return Ok(None);
     }
     // To resume is to try again what failed, too: that was not done.
-    let is_done = |answer: &RolloutAnswer| verb != Steer::Resume || answer.rollout.progress.actions_failed == 0;
+    let is_done = |answer: &RolloutResponse| verb != Steer::Resume || answer.rollout.progress.actions_failed == 0;
     Ok(Some(now(api, plan)?).filter(is_done).inspect(|answer| remark(answer, settings)))
 }
 
-fn now(api: &Api, plan: &PlanHandle) -> Result<RolloutAnswer, Fault> {
+fn now(api: &Api, plan: &PlanHandle) -> Result<RolloutResponse, Fault> {
     let rollout = api.call(plan.rollout())?;
     let cluster = api.call(api.cluster.show())?;
-    Ok(RolloutAnswer { generation: cluster.generation, epoch: cluster.epoch, rollout })
+    Ok(RolloutResponse { generation: cluster.generation, epoch: cluster.epoch, rollout })
 }
 
-fn remark(answer: &RolloutAnswer, settings: &Settings) {
+fn remark(answer: &RolloutResponse, settings: &Settings) {
     let (plan, state) = (&answer.rollout.plan, answer.rollout.state.as_str().replace('_', " "));
     settings.output.note(&format!("the rollout of {plan} was {state} already: nothing has changed"));
 }

@@ -63,7 +63,7 @@ pub fn all(api: &Api, body: &SteerRequest, settings: &Settings) -> Result<(), Fa
 /// The state of a rollout that starts nothing as it is.
 fn at_rest(error: &ClientError) -> Option<String> {
     let ClientError::Problem(problem) = error else { return None };
-    let state = problem.state.as_deref().filter(|_| problem.code == "rollout-state")?;
+    let state = problem.state.as_deref().filter(|_| problem.code == "invalid-rollout-state")?;
     ["paused", "blocked", "aborting", "succeeded", "aborted", "rolled_back"].contains(&state).then(|| state.to_owned())
 }
 

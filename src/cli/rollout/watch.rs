@@ -201,7 +201,7 @@ impl Pace {
     fn eta_ms(&mut self, rollout: &RolloutView, now: Instant) -> Option<u64> {
         let progress = &rollout.progress;
         let left = match rollout.state {
-            _ if rollout.eta_ms.is_some() || rollout.waits_until.is_some() => 0,
+            _ if rollout.eta_ms.is_some() || rollout.next_window_at.is_some() => 0,
             // It stands; one that goes back has a cause all the while.
             RolloutState::Running if rollout.cause.is_some() => 0,
             RolloutState::Running => progress.slots_total.saturating_sub(progress.slots_done),
@@ -252,7 +252,7 @@ fn message(rollout: &RolloutView) -> String {
 /// Nothing a person would see differs.
 fn same(a: &RolloutView, b: &RolloutView) -> bool {
     a.state == b.state
-        && a.waits_until == b.waits_until
+        && a.next_window_at == b.next_window_at
         && a.progress == b.progress
         && a.cause == b.cause
         && a.advice == b.advice

@@ -1,10 +1,10 @@
 //! The newest topology of a cluster, kept up to date in the background.
 //!
-//! A task long-polls one endpoint after another. Readers take the map as it is, without waiting: a controller that is
-//! away changes nothing for them. The map never goes back; which map replaces which is in `held`.
+//! A background task long-polls the controllers. Lookups never block, and they keep using the cached topology while the
+//! controllers are unreachable. The cached version never decreases.
 
-mod follow;
-mod held;
+mod poller;
+mod current;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,41 +16,41 @@ use tokio::time::Instant;
 use super::{Client, ClientError, Cluster, Routes};
 use crate::domain::{ClusterId, ClusterName, Node, Version};
 
-pub use held::CacheError;
-use held::{Held, Offer};
+pub use current::CacheError;
+use current::{CurrentTopology, OfferOutcome};
 
-/// Shortest time between two refreshes.
-const REFRESH_EVERY: Duration = Duration::from_millis(200);
+/// Minimum interval between refresh requests.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The newest topology of one cluster. Cheap to clone; the background task ends with the last clone.
 #[derive(Clone, Debug)]
 pub struct TopologyCache {
     shared: Arc<Shared>,
-    _task: Arc<Task>,
+    _task: Arc<AbortOnDrop>,
 }
 
-/// How a cache follows its cluster.
+/// Polling options of a [`TopologyCache`].
 #[derive(Clone, Copy, Debug)]
 pub struct CacheOptions {
-    /// How long one long poll waits, at most 55 s. A proxy in between has to wait longer for an answer.
+    /// Long poll duration, at most 55 s. Any proxy in between needs a longer timeout.
     pub wait: Duration,
-    /// Whether endpoints are asked in any order, and another one is gone to now and then, so that clients with the same list do not
-    /// all wait at the same member. Otherwise it is the order of the list: the nearest first, say.
+    /// Whether to shuffle the endpoints periodically, which spreads clients across members. If `false`, endpoints are
+    /// tried in the configured order.
     pub spread: bool,
 }
 
-/// How the cache fares.
+/// The health of a [`TopologyCache`].
 #[derive(Clone, Debug, Default)]
 pub struct CacheStatus {
-    /// The version held.
+    /// Cached version.
     pub version: Option<Version>,
-    /// The endpoint asked last.
+    /// Most recently polled endpoint.
     pub endpoint: String,
-    /// When a controller last answered as it should: the map was the newest it had then.
+    /// Time of the last successful poll.
     pub confirmed: Option<Instant>,
-    /// Attempts that failed since.
+    /// Number of consecutive failed polls.
     pub failures: u64,
-    /// Why the last attempt failed, or its answer was refused; none after one that was well.
+    /// Error of the last poll, or `None` if it succeeded.
     pub error: Option<CacheError>,
 }
 
@@ -58,23 +58,23 @@ pub struct CacheStatus {
 struct Shared {
     cluster: Cluster,
     endpoints: Vec<String>,
-    held: Held,
+    current: CurrentTopology,
     status: std::sync::Mutex<CacheStatus>,
     /// The last refresh; the lock is held while one is in flight.
-    refresh: Mutex<Option<Refreshed>>,
+    refresh: Mutex<Option<LastRefresh>>,
 }
 
-/// A refresh that ended.
+/// A completed refresh.
 #[derive(Debug)]
-struct Refreshed {
+struct LastRefresh {
     started: Instant,
     outcome: Result<Version, CacheError>,
 }
 
 #[derive(Debug)]
-struct Task(AbortHandle);
+struct AbortOnDrop(AbortHandle);
 
-impl Drop for Task {
+impl Drop for AbortOnDrop {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -87,121 +87,123 @@ impl Default for CacheOptions {
 }
 
 impl TopologyCache {
-    /// Starts to follow a cluster. Returns at once; [`TopologyCache::ready`] waits for the first map.
+    /// Starts polling in the background. Use [`TopologyCache::ready`] to wait for the first topology.
     ///
     /// # Panics
-    /// Outside of a tokio runtime.
+    /// Panics if called outside a tokio runtime.
     #[must_use]
     pub fn start(client: &Client, cluster: &ClusterName, options: CacheOptions) -> Self {
         let shared = Arc::new(Shared {
             cluster: client.cluster(cluster),
             endpoints: client.endpoints().to_vec(),
-            held: Held::default(),
+            current: CurrentTopology::default(),
             status: std::sync::Mutex::default(),
             refresh: Mutex::default(),
         });
-        let task = tokio::spawn(follow::follow(Arc::clone(&shared), options));
-        Self { shared, _task: Arc::new(Task(task.abort_handle())) }
+        let task = tokio::spawn(poller::run(Arc::clone(&shared), options));
+        Self { shared, _task: Arc::new(AbortOnDrop(task.abort_handle())) }
     }
 
-    /// The newest map; none before the first came.
+    /// Returns the current routes, or `None` before the first topology arrives.
     #[inline]
     #[must_use]
     pub fn routes(&self) -> Option<Arc<Routes>> {
-        self.shared.held.routes()
+        self.shared.current.routes()
     }
 
-    /// The node that serves a key; none when nobody owns its slot, or before the first map came.
+    /// Returns the primary for `key`, or `None` if its slot is unassigned or no topology is cached.
     #[inline]
     #[must_use]
     pub fn route(&self, key: &[u8]) -> Option<Arc<Node>> {
-        self.shared.held.with(|routes| routes.route(key).cloned())
+        self.shared.current.with(|routes| routes.route(key).cloned())
     }
 
-    /// Where to read a hot key: [`Routes::read_path`] of the newest map; empty before the first came.
+    /// Returns [`Routes::read_path`] for `key`, or an empty path if no topology is cached.
     #[must_use]
     pub fn read_path(&self, key: &[u8]) -> Vec<Arc<Node>> {
         self.routes().map_or_else(Vec::new, |routes| routes.read_path(key))
     }
 
-    /// The version held.
+    /// Returns the cached version.
     #[must_use]
     pub fn version(&self) -> Option<Version> {
-        self.shared.held.with(|routes| Some(routes.version()))
+        self.shared.current.with(|routes| Some(routes.version()))
     }
 
-    /// The version held, as it changes. A receiver that is slow sees the newest, not each.
+    /// Subscribes to version changes. A slow receiver may skip versions.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Option<Version>> {
-        self.shared.held.watch()
+        self.shared.current.watch()
     }
 
-    /// Waits for the first map.
+    /// Waits up to `limit` for the first topology.
     ///
     /// # Errors
-    /// The last fault, or a timeout, when none came in time.
+    /// Returns the last poll error, or a timeout if there was none.
     pub async fn ready(&self, limit: Duration) -> Result<Arc<Routes>, CacheError> {
         let mut versions = self.watch();
-        let came = tokio::time::timeout(limit, versions.wait_for(Option::is_some)).await;
-        match (came, self.routes()) {
+        let result = tokio::time::timeout(limit, versions.wait_for(Option::is_some)).await;
+        match (result, self.routes()) {
             (Ok(Ok(_)), Some(routes)) => Ok(routes),
             _ => Err(self.status().error.unwrap_or_else(|| {
                 let endpoint = self.shared.endpoints.join(", ");
-                CacheError::Client(ClientError::Timeout { endpoint, after: limit, told: None })
+                CacheError::Client(ClientError::Timeout { endpoint, after: limit, last_problem: None })
             })),
         }
     }
 
-    /// How the cache fares.
+    /// Returns the cache's health.
     #[must_use]
     pub fn status(&self) -> CacheStatus {
         let version = self.version();
         CacheStatus { version, ..self.shared.status.lock().expect("nothing panics under this lock").clone() }
     }
 
-    /// Asks for the map now: after a node answered that a key is elsewhere. Callers share one request, sent at most
-    /// every 200 ms: each gets a map that is newer than the one held when it called, or what came of a request that
-    /// started after that.
+    /// Fetches the topology now, for example after a `MOVED` reply.
+    ///
+    /// Concurrent callers share requests, which are sent at most every 200 ms. Each caller gets either a newer version
+    /// than was cached when it called, or the result of a request that started after the call.
     ///
     /// # Errors
-    /// [`CacheError`]; the map held stays.
+    /// Returns [`CacheError`] if the update fails. The cached topology is kept.
     pub async fn refresh(&self) -> Result<Version, CacheError> {
-        let (called, held) = (Instant::now(), self.version());
+        let (called, cached) = (Instant::now(), self.version());
         let mut last = self.shared.refresh.lock().await;
-        if let Some(newer) = self.version().filter(|version| Some(*version) > held) {
+        if let Some(newer) = self.version().filter(|version| Some(*version) > cached) {
             return Ok(newer);
         }
         if let Some(done) = last.as_ref() {
             if done.started >= called {
                 return done.outcome.clone();
             }
-            tokio::time::sleep_until(done.started + REFRESH_EVERY).await;
+            tokio::time::sleep_until(done.started + REFRESH_INTERVAL).await;
         }
         let started = Instant::now();
-        let held = self.routes();
-        let outcome = match self.shared.cluster.newer(held.as_deref().map(Routes::topology)).await {
-            Ok(Some(topology)) => self.shared.held.offer(topology).map(Offer::held),
+        let cached = self.routes();
+        let outcome = match self.shared.cluster.fetch_newer(cached.as_deref().map(Routes::topology)).await {
+            Ok(Some(topology)) => self.shared.current.offer(topology).map(OfferOutcome::cached),
             Ok(None) => Ok(self.version().unwrap_or_default()),
             Err(error) => Err(error.into()),
         };
-        *last = Some(Refreshed { started, outcome: outcome.clone() });
+        *last = Some(LastRefresh { started, outcome: outcome.clone() });
         outcome
     }
 
-    /// Follows another cluster from now on, the one that [`CacheError::OtherCluster`] names as offered: after the one followed was
-    /// deleted and created anew, say. It is refused until then, since a cluster that is just being built has maps without
-    /// owners. The version may still be that of the cluster followed so far, where the member that was asked serves that one.
+    /// Allows switching to the cluster ID reported by [`CacheError::OtherCluster`], then refreshes.
+    ///
+    /// The switch is not automatic because a recreated cluster may not have assigned its slots yet. If the responding
+    /// member still serves the old cluster, the returned version belongs to that cluster.
     ///
     /// # Errors
-    /// [`CacheError`] when its map could not be had now; it is taken when it comes.
+    /// Returns [`CacheError`] if the refresh fails. The background task still switches when it can.
     pub async fn accept(&self, cluster: &ClusterId) -> Result<Version, CacheError> {
-        self.shared.held.accept(cluster);
+        self.shared.current.accept(cluster);
         self.refresh().await
     }
 }
 
 impl Shared {
-    fn note(&self, endpoint: &str, outcome: Result<(), CacheError>) {
+    fn record_poll(&self, endpoint: &str, outcome: Result<(), CacheError>) {
         let mut status = self.status.lock().expect("nothing panics under this lock");
         endpoint.clone_into(&mut status.endpoint);
         match outcome {

@@ -1,4 +1,4 @@
-//! What can be asked about one cluster: nodes, shards, topology, slots. Its plans are in `plans`.
+//! Requests for one cluster: configuration, nodes, shards, topology and slots.
 
 use std::time::Duration;
 
@@ -6,28 +6,28 @@ use serde::Deserialize;
 use tokio::time::Instant;
 
 use super::send::Failure;
-use super::{Client, PlanHandle, Received, Request};
+use super::{Client, PlanHandle, RawResponse, Request};
 use crate::client::ClientError;
 use crate::domain::{ClusterName, Invalid, NodeId, PlanId, ShardId, Slot, Topology, Version};
 use crate::wire::{
-    ClusterAnswer, ClusterPatch, ClusterView, DrainRequest, DriftView, ExplainView, ImportAnswer, ImportRequest,
-    KeySlotView, MeasuredView, NodeAdd, NodeAnswer, NodePatch, NodeRemoved, NodeView, PlanAnswer, PlanItem,
-    PlanRequest, Receipt, Revision, ShardAnswer, ShardDrainRequest, ShardPatch, ShardView, SlotView, Text,
+    ClusterPatch, ClusterResponse, ClusterView, DrainRequest, DriftView, ExplainView, ImportRequest, ImportResponse,
+    KeySlotView, LiveStatisticsView, NodeAdd, NodePatch, NodeRemoved, NodeResponse, NodeView, PlanItem, PlanRequest,
+    PlanResponse, Receipt, Revision, ShardDrainRequest, ShardPatch, ShardResponse, ShardView, SlotView, Text,
     TopologyBody, TopologyDelta,
 };
 
-/// How old the map of a member may be that is to tell what is new, in milliseconds: well above what an election takes.
+/// Maximum accepted staleness in milliseconds. It is well above the duration of an election.
 const STALE_MAX_MS: &str = "10000";
 
-/// What a long poll may take beyond its wait, at most.
-const BEYOND_WAIT: Duration = Duration::from_secs(3);
+/// Time allowed for a long poll in addition to its wait.
+const POLL_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
-/// Not of a member that is cut off from its group: it would have no news for as long.
-fn in_touch(request: Request) -> Request {
+/// Makes a partitioned member reject the request instead of returning stale state.
+fn with_max_stale(request: Request) -> Request {
     request.query("max_stale", STALE_MAX_MS)
 }
 
-/// One cluster of a controller.
+/// A handle for requests to one cluster.
 #[derive(Clone, Debug)]
 pub struct Cluster {
     pub(super) client: Client,
@@ -35,12 +35,12 @@ pub struct Cluster {
     reason: Option<Text>,
 }
 
-/// The answer to a long poll.
+/// The result of a long poll.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PollAnswer {
-    /// A topology of a version above the one named, or whatever there is when none was named.
+pub enum PollResponse {
+    /// A newer topology, or the current one if no version was given.
     Newer(Box<Topology>),
-    /// None came within the wait; the version the member has, where it said so.
+    /// The wait ended without a change. Contains the member's version, if reported.
     Unchanged(Option<Version>),
 }
 
@@ -49,14 +49,13 @@ impl Cluster {
         Self { client, name, reason: None }
     }
 
-    /// The same cluster, with a reason for what is deleted or undrained through this handle: those requests have no body
-    /// to carry one.
+    /// Returns a handle that sends `reason` with delete and undrain requests, which have no body.
     #[must_use]
-    pub fn because(&self, reason: Text) -> Self {
+    pub fn with_reason(&self, reason: Text) -> Self {
         Self { reason: Some(reason), ..self.clone() }
     }
 
-    /// Its name.
+    /// Returns the cluster name.
     #[must_use]
     pub const fn name(&self) -> &ClusterName {
         &self.name
@@ -66,7 +65,7 @@ impl Cluster {
         format!("/v1/clusters/{}{rest}", self.name)
     }
 
-    fn deletion(&self, rest: &str) -> Request {
+    fn delete_request(&self, rest: &str) -> Request {
         let request = Request::delete(self.path(rest));
         match &self.reason {
             Some(reason) => request.query("reason", reason.as_str()),
@@ -74,16 +73,16 @@ impl Cluster {
         }
     }
 
-    /// One of its plans.
+    /// Returns a handle for a plan.
     #[must_use]
     pub fn plan(&self, id: &PlanId) -> PlanHandle {
         PlanHandle::new(self.clone(), id.clone())
     }
 
-    /// The cluster's configuration and state.
+    /// Fetches the cluster's configuration and status.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn show(&self) -> Result<ClusterView, ClientError> {
         self.client.call(Request::get(self.path(""))).await
     }
@@ -91,111 +90,116 @@ impl Cluster {
     /// Changes driver or policy.
     ///
     /// # Errors
-    /// [`ClientError`].
-    pub async fn configure(&self, revision: Revision, body: &ClusterPatch) -> Result<ClusterAnswer, ClientError> {
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn configure(&self, revision: Revision, body: &ClusterPatch) -> Result<ClusterResponse, ClientError> {
         self.client.call(Request::patch(self.path(""), revision, body)).await
     }
 
     /// Deletes the cluster.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn delete(&self, revision: Revision) -> Result<Receipt, ClientError> {
-        self.client.call(self.deletion("").if_match(revision)).await
+        self.client.call(self.delete_request("").if_match(revision)).await
     }
 
-    /// Adopts a running cluster, from the text of `CLUSTER NODES` or by the address of one of its nodes.
+    /// Imports a running cluster from `CLUSTER NODES` output or a seed node.
     ///
     /// # Errors
-    /// [`ClientError`].
-    pub async fn import(&self, body: &ImportRequest) -> Result<ImportAnswer, ClientError> {
-        self.client.call(Request::post(self.path("/import"), body).asking_nodes()).await
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn import(&self, body: &ImportRequest) -> Result<ImportResponse, ClientError> {
+        self.client.call(Request::post(self.path("/import"), body).with_nodes_timeout()).await
     }
 
-    /// Where the nodes are not as the table has it, asked of the nodes now.
+    /// Queries the nodes and compares them with the slot table.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn drift(&self) -> Result<DriftView, ClientError> {
-        self.client.call(Request::get(self.path("/drift")).asking_nodes()).await
+        self.client.call(Request::get(self.path("/drift")).with_nodes_timeout()).await
     }
 
-    /// What the nodes count of each slot, asked of the nodes now.
+    /// Collects per-slot statistics from the primaries.
     ///
     /// # Errors
-    /// [`ClientError`].
-    pub async fn statistics(&self) -> Result<MeasuredView, ClientError> {
-        self.client.call(Request::get(self.path("/statistics")).asking_nodes()).await
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn statistics(&self) -> Result<LiveStatisticsView, ClientError> {
+        self.client.call(Request::get(self.path("/statistics")).with_nodes_timeout()).await
     }
 
-    /// Every node, ascending by id.
+    /// Lists all nodes, sorted by ID.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn nodes(&self) -> Result<Vec<NodeView>, ClientError> {
         self.client.list(Request::get(self.path("/nodes"))).await
     }
 
-    /// One node.
+    /// Fetches a node.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn node(&self, id: &NodeId) -> Result<NodeView, ClientError> {
         self.client.call(Request::get(self.path(&format!("/nodes/{id}")))).await
     }
 
-    /// Adds a node and, unless told otherwise, proposes the plan for it.
+    /// Adds a node and, by default, proposes a plan.
     ///
     /// # Errors
-    /// [`ClientError`].
-    pub async fn add_node(&self, body: &NodeAdd) -> Result<NodeAnswer, ClientError> {
-        self.client.call(Request::post(self.path("/nodes"), body).asking_nodes()).await
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn add_node(&self, body: &NodeAdd) -> Result<NodeResponse, ClientError> {
+        self.client.call(Request::post(self.path("/nodes"), body).with_nodes_timeout()).await
     }
 
     /// Changes a node's address or zone.
     ///
     /// # Errors
-    /// [`ClientError`].
-    pub async fn set_node(&self, id: &NodeId, revision: Revision, body: &NodePatch) -> Result<NodeAnswer, ClientError> {
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn set_node(
+        &self,
+        id: &NodeId,
+        revision: Revision,
+        body: &NodePatch,
+    ) -> Result<NodeResponse, ClientError> {
         self.client.call(Request::patch(self.path(&format!("/nodes/{id}")), revision, body)).await
     }
 
-    /// Removes a node that serves nothing.
+    /// Removes a node that serves no slots.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn remove_node(&self, id: &NodeId, revision: Revision) -> Result<NodeRemoved, ClientError> {
-        self.client.call(self.deletion(&format!("/nodes/{id}")).if_match(revision).asking_nodes()).await
+        self.client.call(self.delete_request(&format!("/nodes/{id}")).if_match(revision).with_nodes_timeout()).await
     }
 
-    /// Marks a node to be emptied and, unless told otherwise, proposes the plan for it.
+    /// Drains a node and, by default, proposes a plan.
     ///
     /// # Errors
-    /// [`ClientError`].
-    pub async fn drain_node(&self, id: &NodeId, body: &DrainRequest) -> Result<NodeAnswer, ClientError> {
-        self.client.call(Request::post(self.path(&format!("/nodes/{id}/drain")), body).asking_nodes()).await
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn drain_node(&self, id: &NodeId, body: &DrainRequest) -> Result<NodeResponse, ClientError> {
+        self.client.call(Request::post(self.path(&format!("/nodes/{id}/drain")), body).with_nodes_timeout()).await
     }
 
-    /// Takes that back.
+    /// Cancels a node's drain.
     ///
     /// # Errors
-    /// [`ClientError`].
-    pub async fn undrain_node(&self, id: &NodeId) -> Result<NodeAnswer, ClientError> {
-        self.client.call(self.deletion(&format!("/nodes/{id}/drain")).asking_nodes()).await
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn undrain_node(&self, id: &NodeId) -> Result<NodeResponse, ClientError> {
+        self.client.call(self.delete_request(&format!("/nodes/{id}/drain")).with_nodes_timeout()).await
     }
 
-    /// Every shard, ascending by id.
+    /// Lists all shards, sorted by ID.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn shards(&self) -> Result<Vec<ShardView>, ClientError> {
         self.client.list(Request::get(self.path("/shards"))).await
     }
 
-    /// One shard.
+    /// Fetches a shard.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn shard(&self, id: &ShardId) -> Result<ShardView, ClientError> {
         self.client.call(Request::get(self.path(&format!("/shards/{id}")))).await
     }
@@ -203,67 +207,70 @@ impl Cluster {
     /// Changes a shard's weight, bounds or pins.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn set_shard(
         &self,
         id: &ShardId,
         revision: Revision,
         body: &ShardPatch,
-    ) -> Result<ShardAnswer, ClientError> {
-        self.client.call(Request::patch(self.path(&format!("/shards/{id}")), revision, body).asking_nodes()).await
+    ) -> Result<ShardResponse, ClientError> {
+        self.client.call(Request::patch(self.path(&format!("/shards/{id}")), revision, body).with_nodes_timeout()).await
     }
 
-    /// Marks a shard to be emptied and, unless told otherwise, proposes the plan for it.
+    /// Drains a shard and, by default, proposes a plan.
     ///
     /// # Errors
-    /// [`ClientError`].
-    pub async fn drain_shard(&self, id: &ShardId, body: &ShardDrainRequest) -> Result<ShardAnswer, ClientError> {
-        self.client.call(Request::post(self.path(&format!("/shards/{id}/drain")), body).asking_nodes()).await
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn drain_shard(&self, id: &ShardId, body: &ShardDrainRequest) -> Result<ShardResponse, ClientError> {
+        self.client.call(Request::post(self.path(&format!("/shards/{id}/drain")), body).with_nodes_timeout()).await
     }
 
-    /// Takes that back.
+    /// Cancels a shard's drain.
     ///
     /// # Errors
-    /// [`ClientError`].
-    pub async fn undrain_shard(&self, id: &ShardId) -> Result<ShardAnswer, ClientError> {
-        self.client.call(self.deletion(&format!("/shards/{id}/drain")).asking_nodes()).await
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn undrain_shard(&self, id: &ShardId) -> Result<ShardResponse, ClientError> {
+        self.client.call(self.delete_request(&format!("/shards/{id}/drain")).with_nodes_timeout()).await
     }
 
-    /// Every plan that is kept, in the order of the controller.
+    /// Lists all retained plans, newest first.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn plans(&self) -> Result<Vec<PlanItem>, ClientError> {
         self.client.list(Request::get(self.path("/plans"))).await
     }
 
-    /// Changes what is desired and proposes the plan for it in one step; a dry run computes and stores nothing.
+    /// Commits desired-state changes together with their plan. With `dry_run`, computes the plan but stores nothing.
     ///
     /// # Errors
-    /// [`ClientError`].
-    pub async fn propose(&self, body: &PlanRequest, dry_run: bool) -> Result<PlanAnswer, ClientError> {
-        let request = Request::post(self.path("/plans"), body).asking_nodes();
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn propose(&self, body: &PlanRequest, dry_run: bool) -> Result<PlanResponse, ClientError> {
+        let request = Request::post(self.path("/plans"), body).with_nodes_timeout();
         self.client.call(if dry_run { request.query("dry_run", "true") } else { request }).await
     }
 
-    /// The topology now, of a member that hears of its group; where none does, of any.
+    /// Fetches the topology from an up-to-date member, or from any member if all are stale.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn topology(&self) -> Result<Topology, ClientError> {
-        read_topology(&self.fresh(&Request::get(self.path("/topology")), self.deadline()).await?)
+        read_topology(&self.send_prefer_fresh(&Request::get(self.path("/topology")), self.deadline()).await?)
     }
 
-    /// What is newer than the topology held, if anything.
-    pub(in crate::client) async fn newer(&self, held: Option<&Topology>) -> Result<Option<Topology>, ClientError> {
-        let Some(held) = held else { return self.topology().await.map(Some) };
-        let (whole, deadline) = (Request::get(self.path("/topology")), self.deadline());
-        let changed = since(whole.clone(), held.version).query("delta", "1");
-        let received = self.fresh(&changed, deadline).await?;
-        match brought(&received, held)? {
-            Some(PollAnswer::Newer(topology)) => Ok(Some(*topology)),
-            Some(PollAnswer::Unchanged(_)) => Ok(None),
-            None => read_topology(&self.client.send_by(&whole, deadline).await?).map(Some),
+    /// Fetches the topology if it is newer than `cached`.
+    pub(in crate::client) async fn fetch_newer(
+        &self,
+        cached: Option<&Topology>,
+    ) -> Result<Option<Topology>, ClientError> {
+        let Some(cached) = cached else { return self.topology().await.map(Some) };
+        let (full, deadline) = (Request::get(self.path("/topology")), self.deadline());
+        let delta = since(full.clone(), cached.version).query("delta", "1");
+        let received = self.send_prefer_fresh(&delta, deadline).await?;
+        match read_update(&received, cached)? {
+            Some(PollResponse::Newer(topology)) => Ok(Some(*topology)),
+            Some(PollResponse::Unchanged(_)) => Ok(None),
+            None => read_topology(&self.client.send_with_deadline(&full, deadline).await?).map(Some),
         }
     }
 
@@ -271,150 +278,153 @@ impl Cluster {
         Instant::now() + self.client.inner.timeout
     }
 
-    /// The answer of a member that hears of its group; where none does, of any.
-    async fn fresh(&self, request: &Request, deadline: Instant) -> Result<Received, ClientError> {
-        match self.client.first(&in_touch(request.clone()), deadline).await {
+    /// Sends `request` to an up-to-date member, or to any member if all are stale.
+    async fn send_prefer_fresh(&self, request: &Request, deadline: Instant) -> Result<RawResponse, ClientError> {
+        match self.client.try_each_endpoint(&with_max_stale(request.clone()), deadline).await {
             Some(received) => received,
-            None => self.client.send_by(request, deadline).await,
+            None => self.client.send_with_deadline(request, deadline).await,
         }
     }
 
-    /// The topology with everything committed before the question: asks the leader, and waits until it is published.
+    /// Fetches a topology that includes all writes committed before the call. Requires a leader.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn topology_linearizable(&self) -> Result<Topology, ClientError> {
         let request = Request::get(self.path("/topology")).query("consistency", "linearizable");
         read_topology(&self.client.send(request).await?)
     }
 
-    /// As [`Self::topology`], as JSON, unchanged.
+    /// Like [`Self::topology`], but returns the response body without converting it.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn topology_body(&self) -> Result<TopologyBody, ClientError> {
-        self.fresh(&Request::get(self.path("/topology")), self.deadline()).await?.read()
+        self.send_prefer_fresh(&Request::get(self.path("/topology")), self.deadline()).await?.read()
     }
 
-    /// Waits until there is a topology above this version, at most `wait` (the controller allows 55 s); one endpoint,
-    /// one attempt. Use [`crate::client::TopologyCache`] to follow a cluster.
+    /// Waits up to `wait` (capped at 55 s) for a topology newer than `after`, without retrying. Use
+    /// [`crate::client::TopologyCache`] for continuous updates.
     ///
     /// # Errors
-    /// [`ClientError`].
-    pub async fn wait_topology(&self, after: Option<Version>, wait: Duration) -> Result<PollAnswer, ClientError> {
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn wait_topology(&self, after: Option<Version>, wait: Duration) -> Result<PollResponse, ClientError> {
         self.poll(self.client.preferred(), after, wait, false).await.map_err(Failure::into_error)
     }
 
-    /// As [`Self::wait_topology`] of one endpoint; what changed is enough for who has a topology. `others`: whether another
-    /// one is to be asked where this one is cut off from its group.
-    pub(in crate::client) async fn follow(
+    /// Long-polls one endpoint for a delta, falling back to the full topology. With `require_fresh`, a stale member
+    /// rejects the poll.
+    pub(in crate::client) async fn poll_delta(
         &self,
         endpoint: usize,
-        held: Option<&Topology>,
+        cached: Option<&Topology>,
         wait: Duration,
-        others: bool,
-    ) -> Result<PollAnswer, Failure> {
-        if let Some(held) = held {
-            let received = self.ask(endpoint, Some(held.version), wait, (true, others)).await?;
-            if let Some(answer) = brought(&received, held).map_err(Failure::Final)? {
-                return Ok(answer);
+        require_fresh: bool,
+    ) -> Result<PollResponse, Failure> {
+        if let Some(cached) = cached {
+            let received = self.send_poll(endpoint, Some(cached.version), wait, true, require_fresh).await?;
+            if let Some(response) = read_update(&received, cached).map_err(Failure::Permanent)? {
+                return Ok(response);
             }
         }
-        self.poll(endpoint, held.map(|held| held.version), wait, others).await
+        self.poll(endpoint, cached.map(|cached| cached.version), wait, require_fresh).await
     }
 
-    /// A long poll of one endpoint; without a version, an ordinary read.
+    /// Long-polls one endpoint for the full topology. Returns immediately if `after` is `None`.
     async fn poll(
         &self,
         endpoint: usize,
         after: Option<Version>,
         wait: Duration,
-        others: bool,
-    ) -> Result<PollAnswer, Failure> {
-        answer(&self.ask(endpoint, after, wait, (false, others)).await?).map_err(Failure::Final)
+        require_fresh: bool,
+    ) -> Result<PollResponse, Failure> {
+        read_poll_response(&self.send_poll(endpoint, after, wait, false, require_fresh).await?)
+            .map_err(Failure::Permanent)
     }
 
-    async fn ask(
+    async fn send_poll(
         &self,
         endpoint: usize,
         after: Option<Version>,
         wait: Duration,
-        (delta, others): (bool, bool),
-    ) -> Result<Received, Failure> {
+        delta: bool,
+        require_fresh: bool,
+    ) -> Result<RawResponse, Failure> {
         let mut request = Request::get(self.path("/topology"));
         let mut limit = self.client.inner.timeout;
         if let Some(after) = after {
             request = since(request, after).query("wait", format!("{}ms", wait.as_millis()));
-            limit = limit.max(wait + limit.min(BEYOND_WAIT));
+            limit = limit.max(wait + limit.min(POLL_GRACE_PERIOD));
         }
         if delta {
             request = request.query("delta", "1");
         }
-        if others {
-            request = in_touch(request);
+        if require_fresh {
+            request = with_max_stale(request);
         }
         self.client.attempt(endpoint, &request, limit).await
     }
 
-    /// One slot: its owner and where that is.
+    /// Fetches a slot's owner and its address.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn slot(&self, slot: Slot) -> Result<SlotView, ClientError> {
         self.client.call(Request::get(self.path(&format!("/slots/{slot}")))).await
     }
 
-    /// Why a slot is where it is, and what the open plan does with it.
+    /// Explains a slot's owner and how the open plan affects the slot.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn explain(&self, slot: Slot) -> Result<ExplainView, ClientError> {
         self.client.call(Request::get(self.path(&format!("/slots/{slot}/explain")))).await
     }
 
-    /// The slot of a key, any bytes, as the controller computes it.
+    /// Looks up the slot of a binary key on the controller.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn key_slot(&self, key: &[u8]) -> Result<KeySlotView, ClientError> {
         self.client.call(Request::get(self.path("/keyslot")).query("key", key)).await
     }
 }
 
-fn read_topology(received: &Received) -> Result<Topology, ClientError> {
+fn read_topology(received: &RawResponse) -> Result<Topology, ClientError> {
     let body: TopologyBody = received.read()?;
-    Topology::try_from(body).map_err(|invalid| unsound(received, &invalid))
+    Topology::try_from(body).map_err(|invalid| invalid_topology(received, &invalid))
 }
 
-fn unsound(received: &Received, invalid: &Invalid) -> ClientError {
-    let why = format!("the topology is not sound: {invalid}");
-    ClientError::Protocol { endpoint: received.endpoint.clone(), why }
+fn invalid_topology(received: &RawResponse, invalid: &Invalid) -> ClientError {
+    let reason = format!("invalid topology: {invalid}");
+    ClientError::Protocol { endpoint: received.endpoint.clone(), reason }
 }
 
 fn since(request: Request, version: Version) -> Request {
     request.query("after", version.to_string())
 }
 
-/// What came for who holds a topology; nothing where that does not go with it: all of it will.
-fn brought(received: &Received, held: &Topology) -> Result<Option<PollAnswer>, ClientError> {
+/// Parses a response that may be a delta. Returns `None` if the delta does not apply, in which case the caller must
+/// fetch the full topology.
+fn read_update(received: &RawResponse, cached: &Topology) -> Result<Option<PollResponse>, ClientError> {
     match read_delta(received)? {
-        Some(delta) => Ok(delta.apply(held).ok().map(|newer| PollAnswer::Newer(Box::new(newer)))),
-        None => answer(received).map(Some),
+        Some(delta) => Ok(delta.apply(cached).ok().map(|newer| PollResponse::Newer(Box::new(newer)))),
+        None => read_poll_response(received).map(Some),
     }
 }
 
-/// What came when it was all or nothing.
-fn answer(received: &Received) -> Result<PollAnswer, ClientError> {
+/// Parses a full or unchanged response.
+fn read_poll_response(received: &RawResponse) -> Result<PollResponse, ClientError> {
     if received.status == 200 {
-        return Ok(PollAnswer::Newer(Box::new(read_topology(received)?)));
+        return Ok(PollResponse::Newer(Box::new(read_topology(received)?)));
     }
     let number = |name: &str| received.headers.get(name)?.to_str().ok();
     let version = number("slotkeeper-generation").zip(number("slotkeeper-epoch"));
-    Ok(PollAnswer::Unchanged(version.and_then(|(g, e)| format!("{g}.{e}").parse().ok())))
+    Ok(PollResponse::Unchanged(version.and_then(|(g, e)| format!("{g}.{e}").parse().ok())))
 }
 
-/// What changed, where that is what came.
-fn read_delta(received: &Received) -> Result<Option<TopologyDelta>, ClientError> {
+/// Returns `None` if the response is not a delta.
+fn read_delta(received: &RawResponse) -> Result<Option<TopologyDelta>, ClientError> {
     #[derive(Deserialize)]
     struct Kind {
         kind: String,

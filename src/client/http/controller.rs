@@ -1,4 +1,4 @@
-//! What can be asked of a controller as a whole: clusters, tokens, audit, members.
+//! Requests that are not specific to one cluster: members, clusters, tokens and the audit log.
 
 use serde::de::DeserializeOwned;
 
@@ -6,76 +6,76 @@ use super::{Client, Request};
 use crate::client::ClientError;
 use crate::domain::{MemberId, TokenId};
 use crate::wire::{
-    AuditView, ClusterAnswer, ClusterCreate, ClusterView, JoinAnswer, MemberAdd, MemberAdded, MemberPatch, MemberView,
-    Page, ReasonRequest, StatusView, Text, TokenAnswer, TokenCreate, TokenCreated, TokenView, WhoAmI,
+    AuditView, ClusterCreate, ClusterResponse, ClusterView, JoinResponse, MemberAdd, MemberAdded, MemberPatch,
+    MemberView, Page, ReasonRequest, StatusView, Text, TokenCreate, TokenCreated, TokenResponse, TokenView, WhoAmI,
 };
 
-/// Entries of one page of a list.
-const PAGE: &str = "1000";
+/// Page size for list requests.
+const PAGE_SIZE: &str = "1000";
 
 impl Client {
-    /// Who the token is.
+    /// Fetches the caller's identity and permissions.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn whoami(&self) -> Result<WhoAmI, ClientError> {
         self.call(Request::get("/v1/whoami")).await
     }
 
-    /// The member that answers, and what it knows of its group.
+    /// Fetches the status of the responding member.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn status(&self) -> Result<StatusView, ClientError> {
         self.call(Request::get("/v1/status")).await
     }
 
-    /// The members of the group.
+    /// Lists the members of the group.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn members(&self) -> Result<Vec<MemberView>, ClientError> {
         let page: Page<MemberView> = self.call(Request::get("/v1/members")).await?;
         Ok(page.items)
     }
 
-    /// Makes a number and a join token for a new member.
+    /// Allocates an ID and a join token for a new member.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn add_member(&self, body: &MemberAdd) -> Result<MemberAdded, ClientError> {
         self.call(Request::post("/v1/members", body)).await
     }
 
-    /// Joins the group as the member that this client's token was made for.
+    /// Joins the group using this client's join token.
     ///
     /// # Errors
-    /// [`ClientError`].
-    pub async fn join(&self) -> Result<JoinAnswer, ClientError> {
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn join(&self) -> Result<JoinResponse, ClientError> {
         self.call(Request::post("/v1/join", &serde_json::json!({}))).await
     }
 
-    /// Gives a learner a vote; the members afterwards.
+    /// Promotes a learner to voter and returns the updated members.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn promote_member(&self, id: MemberId, reason: Option<Text>) -> Result<Vec<MemberView>, ClientError> {
         let request = Request::post(format!("/v1/members/{id}/promote"), &ReasonRequest { reason });
         Ok(self.call::<Page<MemberView>>(request).await?.items)
     }
 
-    /// Has the others reach a member at another address, where it answers already; the members afterwards.
+    /// Changes a member's peer address and returns the updated members. The new address must be reachable.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn change_member(&self, id: MemberId, body: &MemberPatch) -> Result<Vec<MemberView>, ClientError> {
-        Ok(self.call::<Page<MemberView>>(Request::amend(format!("/v1/members/{id}"), body)).await?.items)
+        Ok(self.call::<Page<MemberView>>(Request::patch_unconditional(format!("/v1/members/{id}"), body)).await?.items)
     }
 
-    /// Takes a member out; the members afterwards. By force it may only be begun: then the member is still among them.
+    /// Removes a member and returns the updated members. The member is still listed while a forced removal is pending.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn remove_member(
         &self,
         id: MemberId,
@@ -92,10 +92,10 @@ impl Client {
         Ok(self.call::<Page<MemberView>>(request).await?.items)
     }
 
-    /// Hands the lead to a voter; the members afterwards.
+    /// Transfers leadership to a voter and returns the updated members.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn transfer_leadership(
         &self,
         to: MemberId,
@@ -105,42 +105,42 @@ impl Client {
         Ok(self.call::<Page<MemberView>>(request).await?.items)
     }
 
-    /// Every cluster, ascending by name.
+    /// Lists all clusters, sorted by name.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn clusters(&self) -> Result<Vec<ClusterView>, ClientError> {
         self.list(Request::get("/v1/clusters")).await
     }
 
-    /// Every cluster as the controller that answers holds it: asks no leader, and may be older than what others answer.
+    /// Lists all clusters from the responding member's local state. Works without a leader but may be stale.
     ///
     /// # Errors
-    /// [`ClientError`].
-    pub async fn clusters_held(&self) -> Result<Vec<ClusterView>, ClientError> {
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn clusters_local(&self) -> Result<Vec<ClusterView>, ClientError> {
         self.list(Request::get("/v1/clusters").query("consistency", "local")).await
     }
 
     /// Creates a cluster.
     ///
     /// # Errors
-    /// [`ClientError`].
-    pub async fn create_cluster(&self, body: &ClusterCreate) -> Result<ClusterAnswer, ClientError> {
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn create_cluster(&self, body: &ClusterCreate) -> Result<ClusterResponse, ClientError> {
         self.call(Request::post("/v1/clusters", body)).await
     }
 
-    /// Every token, without its secret.
+    /// Lists all tokens, without their secrets.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn tokens(&self) -> Result<Vec<TokenView>, ClientError> {
         self.list(Request::get("/v1/tokens")).await
     }
 
-    /// Creates a token; its secret is in the answer and nowhere else.
+    /// Creates a token. The secret is returned only once.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn create_token(&self, body: &TokenCreate) -> Result<TokenCreated, ClientError> {
         self.call(Request::post("/v1/tokens", body)).await
     }
@@ -148,23 +148,23 @@ impl Client {
     /// Revokes a token.
     ///
     /// # Errors
-    /// [`ClientError`].
-    pub async fn revoke_token(&self, id: &TokenId) -> Result<TokenAnswer, ClientError> {
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn revoke_token(&self, id: &TokenId) -> Result<TokenResponse, ClientError> {
         self.call(Request::delete(format!("/v1/tokens/{id}"))).await
     }
 
-    /// One page of the audit: records with a number above `after`, ascending; `next` is absent on the last page.
+    /// Fetches up to `limit` audit records with sequence numbers above `after`, oldest first.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn audit(&self, after: u64, limit: u16) -> Result<Page<AuditView>, ClientError> {
         let request = Request::get("/v1/audit").query("after", after.to_string());
         self.call(request.query("limit", limit.to_string())).await
     }
 
-    /// All pages of a list.
+    /// Fetches all pages of a list.
     pub(super) async fn list<T: DeserializeOwned>(&self, request: Request) -> Result<Vec<T>, ClientError> {
-        let request = request.query("limit", PAGE);
+        let request = request.query("limit", PAGE_SIZE);
         let (mut items, mut cursor) = (Vec::new(), None::<String>);
         loop {
             let request = request.clone();

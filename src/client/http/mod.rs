@@ -1,4 +1,4 @@
-//! The HTTP client: endpoints, token, retries. What can be asked is in `controller` and `cluster`.
+//! The HTTP client and its configuration.
 
 mod cluster;
 mod controller;
@@ -15,18 +15,18 @@ use std::time::Duration;
 use super::ClientError;
 use crate::domain::ClusterName;
 
-pub use cluster::{Cluster, PollAnswer};
+pub use cluster::{Cluster, PollResponse};
 pub use plans::{PlanHandle, Steer};
 pub(in crate::client) use send::Failure;
-pub use send::{Received, Request};
+pub use send::{RawResponse, Request};
 pub use snapshot::Download;
 
-/// How long a request may take.
+/// Default request timeout, including retries.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The same where the controller has to hear of nodes first, of which some may be silent, or has them do something.
+/// Default timeout for requests that make the controller contact data nodes.
 const NODES_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a connection is kept whose other end says nothing, not even that it is there.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+/// Time after which a connection to an unresponsive peer is dropped.
+const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A client of one group of controllers. Cheap to clone; clones share connections.
 #[derive(Clone)]
@@ -34,7 +34,7 @@ pub struct Client {
     pub(super) inner: Arc<Inner>,
 }
 
-/// How a [`Client`] is made.
+/// Configures a [`Client`].
 #[derive(Clone)]
 pub struct ClientBuilder {
     endpoints: Vec<String>,
@@ -46,27 +46,27 @@ pub struct ClientBuilder {
 
 pub(super) struct Inner {
     http: reqwest::Client,
-    /// `http://host:port`, without a slash at the end; never empty.
+    /// Base URLs without a trailing slash. Never empty.
     pub(super) endpoints: Vec<String>,
-    /// The endpoint that answered last: asked first.
+    /// Index of the last successful endpoint, which is tried first.
     preferred: AtomicUsize,
     authorization: Option<reqwest::header::HeaderValue>,
     timeout: Duration,
-    /// For requests that nodes are asked for.
+    /// Timeout for requests that make the controller contact data nodes.
     nodes_timeout: Duration,
 }
 
 impl Client {
-    /// A client of these endpoints (`http://host:port`, `https://…`, or `host:port`), members of one group, without a
-    /// token and with the defaults of [`ClientBuilder`].
+    /// Creates a client with default settings and no token. Each endpoint is `http://host:port`, `https://host:port` or
+    /// `host:port`, and all must belong to one group.
     ///
     /// # Errors
-    /// [`ClientError::Config`].
+    /// Returns [`ClientError::Config`] if the endpoints are missing or invalid.
     pub fn new<S: Into<String>>(endpoints: impl IntoIterator<Item = S>) -> Result<Self, ClientError> {
         Self::builder(endpoints).build()
     }
 
-    /// A client of these endpoints, to be configured.
+    /// Returns a builder for a client of these endpoints.
     #[must_use]
     pub fn builder<S: Into<String>>(endpoints: impl IntoIterator<Item = S>) -> ClientBuilder {
         ClientBuilder {
@@ -78,7 +78,7 @@ impl Client {
         }
     }
 
-    /// What can be asked about one cluster.
+    /// Returns a handle for a cluster.
     #[must_use]
     pub fn cluster(&self, name: &ClusterName) -> Cluster {
         Cluster::new(self.clone(), name.clone())
@@ -92,80 +92,80 @@ impl Client {
 }
 
 impl ClientBuilder {
-    /// The bearer token, `sk_<id>_<secret>`.
+    /// Sets the bearer token, `sk_<id>_<secret>`.
     #[must_use]
     pub fn token(mut self, token: impl Into<String>) -> Self {
         self.token = Some(token.into());
         self
     }
 
-    /// How long a request may take, with every retry at every endpoint; by default 10 s, and a minute where nodes have to
-    /// be asked first, as for a plan. The wait of a long poll comes on top.
+    /// Sets the total request timeout, including retries but excluding the wait of a long poll. Defaults to 10 s, or 60
+    /// s for requests that contact data nodes.
     #[must_use]
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self
     }
 
-    /// Certificates (PEM) to trust, instead of those of the system; for `https` endpoints.
+    /// Trusts these PEM certificates instead of the system roots.
     #[must_use]
     pub fn authorities(mut self, pem: impl Into<Vec<u8>>) -> Self {
         self.authorities.push(pem.into());
         self
     }
 
-    /// Certificate and private key (PEM, one text) to show to the controller.
+    /// Sets the client certificate and private key, concatenated in PEM format.
     #[must_use]
     pub fn identity(mut self, pem: impl Into<Vec<u8>>) -> Self {
         self.identity = Some(pem.into());
         self
     }
 
-    /// The client. Takes no proxy from the environment and follows no redirects: a token goes to the endpoints named
-    /// here and nowhere else.
+    /// Builds the client. It ignores proxy variables and redirects, so the token is sent only to the configured
+    /// endpoints.
     ///
     /// # Errors
-    /// [`ClientError::Config`] naming the setting.
+    /// Returns [`ClientError::Config`] if a setting is invalid.
     pub fn build(self) -> Result<Client, ClientError> {
         let endpoints: Vec<String> =
             self.endpoints.iter().map(|endpoint| check_endpoint(endpoint)).collect::<Result<_, _>>()?;
         if endpoints.is_empty() {
-            return Err(config("endpoint", "none is given"));
+            return Err(config_error("endpoint", "at least one is required"));
         }
         let timeout = self.timeout.unwrap_or(TIMEOUT);
         let mut http = reqwest::Client::builder()
             .no_proxy()
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(Duration::from_secs(2).min(timeout))
-            .tcp_keepalive(SILENCE_MAX / 2)
-            .tcp_keepalive_interval(SILENCE_MAX / 4)
+            .tcp_keepalive(DEAD_PEER_TIMEOUT / 2)
+            .tcp_keepalive_interval(DEAD_PEER_TIMEOUT / 4)
             .tcp_keepalive_retries(2)
             .user_agent(concat!("slotkeeper/", env!("CARGO_PKG_VERSION")));
-        // Where there is such a limit, the number of retries says nothing.
+        // `TCP_USER_TIMEOUT` overrides the keepalive retry count.
         #[cfg(any(target_os = "android", target_os = "linux"))]
         {
-            http = http.tcp_user_timeout(SILENCE_MAX);
+            http = http.tcp_user_timeout(DEAD_PEER_TIMEOUT);
         }
         let mut authorities = Vec::new();
         for pem in &self.authorities {
             let bundle = reqwest::Certificate::from_pem_bundle(pem);
-            let bundle = bundle.map_err(|error| config("certificate authorities", innermost(&error)))?;
+            let bundle = bundle.map_err(|error| config_error("certificate authorities", root_cause(&error)))?;
             if bundle.is_empty() {
-                return Err(config("certificate authorities", "there is no certificate in PEM form"));
+                return Err(config_error("certificate authorities", "no PEM certificate found"));
             }
             authorities.extend(bundle);
         }
-        // The system's authorities are looked for only where they are needed: a machine may have none.
+        // Load the system roots only if they are needed, because a machine may have none.
         if !authorities.is_empty() || endpoints.iter().all(|endpoint| endpoint.starts_with("http:")) {
             http = http.tls_certs_only(authorities);
         }
         if let Some(pem) = &self.identity {
             let identity = reqwest::Identity::from_pem(pem);
-            http = http.identity(identity.map_err(|error| config("client certificate", innermost(&error)))?);
+            http = http.identity(identity.map_err(|error| config_error("client certificate", root_cause(&error)))?);
         }
         let authorization = self.token.as_deref().map(authorization).transpose()?;
         let inner = Inner {
-            http: http.build().map_err(|error| config("TLS", innermost(&error)))?,
+            http: http.build().map_err(|error| config_error("TLS", root_cause(&error)))?,
             endpoints,
             preferred: AtomicUsize::new(0),
             authorization,
@@ -176,45 +176,45 @@ impl ClientBuilder {
     }
 }
 
-fn config(what: &'static str, why: impl fmt::Display) -> ClientError {
-    ClientError::Config { what, why: why.to_string() }
+fn config_error(setting: &'static str, reason: impl fmt::Display) -> ClientError {
+    ClientError::Config { setting, reason: reason.to_string() }
 }
 
-/// What is at the bottom of an error: the libraries above only say that something went wrong.
-pub(super) fn innermost(error: &dyn std::error::Error) -> String {
-    error.source().map_or_else(|| error.to_string(), innermost)
+/// Returns the message of the innermost source. The outer errors of reqwest and hyper are generic.
+pub(super) fn root_cause(error: &dyn std::error::Error) -> String {
+    error.source().map_or_else(|| error.to_string(), root_cause)
 }
 
 fn check_endpoint(text: &str) -> Result<String, ClientError> {
     let full = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
-    let url = reqwest::Url::parse(&full).map_err(|error| config("endpoint", format!("{text:?}: {error}")))?;
+    let url = reqwest::Url::parse(&full).map_err(|error| config_error("endpoint", format!("{text:?}: {error}")))?;
     if !matches!(url.scheme(), "http" | "https") {
-        return Err(config("endpoint", format!("{text:?} is neither http nor https")));
+        return Err(config_error("endpoint", format!("{text:?} must use http or https")));
     }
     if !url.username().is_empty() || url.password().is_some() {
-        return Err(config("endpoint", "a user or password in the address is not supported: give a token"));
+        return Err(config_error("endpoint", "credentials in the URL are not supported; use a token"));
     }
     if url.query().is_some() || url.fragment().is_some() {
-        return Err(config("endpoint", format!("{text:?} has a query or fragment")));
+        return Err(config_error("endpoint", format!("{text:?} has a query or fragment")));
     }
     Ok(url.as_str().trim_end_matches('/').to_owned())
 }
 
 fn authorization(token: &str) -> Result<reqwest::header::HeaderValue, ClientError> {
     let mut value = reqwest::header::HeaderValue::from_str(&format!("Bearer {}", token.trim()))
-        .map_err(|_| config("token", "has a character that no token has"))?;
+        .map_err(|_| config_error("token", "contains an invalid character"))?;
     value.set_sensitive(true);
     Ok(value)
 }
 
-/// The token is not shown.
+/// Omits the token.
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Client").field("endpoints", &self.inner.endpoints).finish_non_exhaustive()
     }
 }
 
-/// The token is not shown.
+/// Omits the token.
 impl fmt::Debug for ClientBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ClientBuilder").field("endpoints", &self.endpoints).finish_non_exhaustive()

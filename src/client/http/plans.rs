@@ -1,30 +1,30 @@
-//! What can be asked about one plan: review, rollout, and the actions of an outside mover.
+//! Requests for one plan: review, rollout control and mover actions.
 
 use super::{Cluster, Request};
 use crate::client::ClientError;
 use crate::domain::{ActionId, PlanId, ShardId, Slot};
 use crate::wire::{
-    ApprovalRequest, DoneRequest, EndRequest, FailedRequest, PlanAnswer, PlanDiff, PlanExplainView, PlanView,
-    ReasonRequest, RolloutAnswer, RolloutView, SteerRequest, ThrottleRequest,
+    ApprovalRequest, DoneRequest, EndRequest, FailedRequest, PlanDiff, PlanExplainView, PlanResponse, PlanView,
+    ReasonRequest, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest,
 };
 
-/// One plan of a cluster.
+/// A handle for requests to one plan.
 #[derive(Clone, Debug)]
 pub struct PlanHandle {
     cluster: Cluster,
     id: PlanId,
 }
 
-/// How a rollout is steered.
+/// A rollout control operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Steer {
-    /// Start no more actions for now.
+    /// Stop starting new actions.
     Pause,
-    /// Go on; failed actions are tried again.
+    /// Continue, and retry failed actions.
     Resume,
-    /// End after the actions in flight.
+    /// End the rollout once no actions are in flight.
     Abort,
-    /// Undo what was done.
+    /// Revert the executed actions.
     RollBack,
 }
 
@@ -33,7 +33,7 @@ impl PlanHandle {
         Self { cluster, id }
     }
 
-    /// Its id.
+    /// Returns the plan ID.
     #[must_use]
     pub const fn id(&self) -> &PlanId {
         &self.id
@@ -43,26 +43,26 @@ impl PlanHandle {
         self.cluster.path(&format!("/plans/{}{rest}", self.id))
     }
 
-    /// The plan with its life.
+    /// Fetches the plan and its review status.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn show(&self) -> Result<PlanView, ClientError> {
         self.cluster.client.call(Request::get(self.path(""))).await
     }
 
-    /// How it differs from another plan of the cluster.
+    /// Compares the plan with another plan of the same cluster.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn diff(&self, other: &PlanId) -> Result<PlanDiff, ClientError> {
         self.cluster.client.call(Request::get(self.path(&format!("/diff/{other}")))).await
     }
 
-    /// Why it moves a slot or leaves it, or why a shard gives, takes or neither: exactly one of them is given.
+    /// Explains the plan's decision for a slot or shard. Exactly one of them must be given.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn explain(&self, slot: Option<Slot>, shard: Option<&ShardId>) -> Result<PlanExplainView, ClientError> {
         let mut request = Request::get(self.path("/explain"));
         if let Some(slot) = slot {
@@ -74,67 +74,67 @@ impl PlanHandle {
         self.cluster.client.call(request).await
     }
 
-    /// Approves it by its digest.
+    /// Approves the plan.
     ///
     /// # Errors
-    /// [`ClientError`].
-    pub async fn approve(&self, body: &ApprovalRequest) -> Result<PlanAnswer, ClientError> {
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn approve(&self, body: &ApprovalRequest) -> Result<PlanResponse, ClientError> {
         self.cluster.client.call(Request::post(self.path("/approvals"), body)).await
     }
 
-    /// Rejects it as a reviewer.
+    /// Rejects the plan as a reviewer.
     ///
     /// # Errors
-    /// [`ClientError`].
-    pub async fn reject(&self, body: &EndRequest) -> Result<PlanAnswer, ClientError> {
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn reject(&self, body: &EndRequest) -> Result<PlanResponse, ClientError> {
         self.cluster.client.call(Request::post(self.path("/rejection"), body)).await
     }
 
-    /// Takes it back as an operator.
+    /// Withdraws the plan as an operator.
     ///
     /// # Errors
-    /// [`ClientError`].
-    pub async fn withdraw(&self, body: &EndRequest) -> Result<PlanAnswer, ClientError> {
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn withdraw(&self, body: &EndRequest) -> Result<PlanResponse, ClientError> {
         self.cluster.client.call(Request::post(self.path("/withdrawal"), body)).await
     }
 
-    /// Proposes a successor, computed from the cluster as it is now.
+    /// Proposes a replacement computed from the current cluster state.
     ///
     /// # Errors
-    /// [`ClientError`].
-    pub async fn refresh(&self, body: &ReasonRequest) -> Result<PlanAnswer, ClientError> {
-        self.cluster.client.call(Request::post(self.path("/refresh"), body).asking_nodes()).await
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn refresh(&self, body: &ReasonRequest) -> Result<PlanResponse, ClientError> {
+        self.cluster.client.call(Request::post(self.path("/refresh"), body).with_nodes_timeout()).await
     }
 
-    /// Starts its rollout.
+    /// Starts the rollout.
     ///
     /// # Errors
-    /// [`ClientError`].
-    pub async fn start(&self, body: &ReasonRequest) -> Result<RolloutAnswer, ClientError> {
-        self.cluster.client.call(Request::post(self.path("/rollout"), body).asking_nodes()).await
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn start(&self, body: &ReasonRequest) -> Result<RolloutResponse, ClientError> {
+        self.cluster.client.call(Request::post(self.path("/rollout"), body).with_nodes_timeout()).await
     }
 
-    /// Its rollout: progress, and the actions in flight and failed.
+    /// Fetches the rollout with its in-flight and failed actions.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn rollout(&self) -> Result<RolloutView, ClientError> {
         self.cluster.client.call(Request::get(self.path("/rollout"))).await
     }
 
-    /// Its rollout with every action of the plan.
+    /// Fetches the rollout with all actions.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn rollout_in_full(&self) -> Result<RolloutView, ClientError> {
         self.cluster.client.call(Request::get(self.path("/rollout")).query("actions", "all")).await
     }
 
-    /// Pauses, resumes, aborts or rolls back its rollout.
+    /// Pauses, resumes, aborts or rolls back the rollout.
     ///
     /// # Errors
-    /// [`ClientError`].
-    pub async fn steer(&self, steer: Steer, body: &SteerRequest) -> Result<RolloutAnswer, ClientError> {
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn steer(&self, steer: Steer, body: &SteerRequest) -> Result<RolloutResponse, ClientError> {
         let verb = match steer {
             Steer::Pause => "pause",
             Steer::Resume => "resume",
@@ -144,35 +144,35 @@ impl PlanHandle {
         self.cluster.client.call(Request::post(self.path(&format!("/rollout/{verb}")), body)).await
     }
 
-    /// Lowers the pace of its rollout, or returns to the approved one.
+    /// Lowers the rollout's rate limit or restores the approved one.
     ///
     /// # Errors
-    /// [`ClientError`].
-    pub async fn throttle(&self, body: &ThrottleRequest) -> Result<RolloutAnswer, ClientError> {
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn throttle(&self, body: &ThrottleRequest) -> Result<RolloutResponse, ClientError> {
         self.cluster.client.call(Request::post(self.path("/rollout/throttle"), body)).await
     }
 
-    /// Takes an action as an outside mover.
+    /// Claims an action as an external mover.
     ///
     /// # Errors
-    /// [`ClientError`].
-    pub async fn begin_action(&self, action: ActionId) -> Result<RolloutAnswer, ClientError> {
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn begin_action(&self, action: ActionId) -> Result<RolloutResponse, ClientError> {
         self.action(action, "begin", &serde_json::json!({})).await
     }
 
-    /// Acknowledges that an action is done or undone, as an outside mover.
+    /// Reports that an action was executed or rolled back.
     ///
     /// # Errors
-    /// [`ClientError`].
-    pub async fn finish_action(&self, action: ActionId, body: &DoneRequest) -> Result<RolloutAnswer, ClientError> {
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn finish_action(&self, action: ActionId, body: &DoneRequest) -> Result<RolloutResponse, ClientError> {
         self.action(action, "done", body).await
     }
 
-    /// Tells that an action failed, as an outside mover.
+    /// Reports that an action failed.
     ///
     /// # Errors
-    /// [`ClientError`].
-    pub async fn fail_action(&self, action: ActionId, body: &FailedRequest) -> Result<RolloutAnswer, ClientError> {
+    /// Returns [`ClientError`] if the request fails.
+    pub async fn fail_action(&self, action: ActionId, body: &FailedRequest) -> Result<RolloutResponse, ClientError> {
         self.action(action, "failed", body).await
     }
 
@@ -181,7 +181,7 @@ impl PlanHandle {
         action: ActionId,
         verb: &str,
         body: &impl serde::Serialize,
-    ) -> Result<RolloutAnswer, ClientError> {
+    ) -> Result<RolloutResponse, ClientError> {
         self.cluster.client.call(Request::post(self.path(&format!("/rollout/actions/{action}/{verb}")), body)).await
     }
 }

@@ -1,53 +1,54 @@
-//! Snapshots: too large for a body in memory, so the answer is read piece by piece.
+//! Snapshot requests. Downloads are streamed because they may be large.
 
 use bytes::Bytes;
 
 use super::failures::Failures;
-use super::send::{Failure, Received, refusal, unreachable_at};
+use super::send::{Failure, RawResponse, classify_error_response, connection_failure};
 use super::{Client, Request};
 use crate::client::ClientError;
 use crate::wire::SnapshotTaken;
 
-/// A snapshot on its way here.
+/// A snapshot download in progress.
 #[derive(Debug)]
 pub struct Download {
-    answer: reqwest::Response,
+    response: reqwest::Response,
     endpoint: String,
 }
 
 impl Client {
-    /// Makes the member that answers write a snapshot for itself.
+    /// Makes the responding member store a snapshot.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn take_snapshot(&self) -> Result<SnapshotTaken, ClientError> {
-        self.call(Request::act("/v1/snapshots")).await
+        self.call(Request::post_empty("/v1/snapshots")).await
     }
 
-    /// A snapshot of everything committed before the call, from the first endpoint that gives one.
+    /// Starts downloading a snapshot of all committed state from the first available endpoint.
     ///
     /// # Errors
-    /// [`ClientError`].
+    /// Returns [`ClientError`] if the request fails.
     pub async fn download_snapshot(&self) -> Result<Download, ClientError> {
         let request = Request::get("/v1/snapshots/latest");
         let mut failures = Failures::default();
         for endpoint in &self.inner.endpoints {
-            let asked = async {
-                let answer = self.begin(endpoint, &request).await?;
-                if answer.status().is_success() {
-                    return Ok(answer);
+            let attempt = async {
+                let response = self.begin(endpoint, &request).await?;
+                if response.status().is_success() {
+                    return Ok(response);
                 }
-                let (status, headers) = (answer.status().as_u16(), answer.headers().clone());
-                let body = answer.bytes().await.map_err(|error| unreachable_at(endpoint, &error))?.to_vec();
-                Err(refusal(&Received { status, headers, body, endpoint: endpoint.clone() }))
+                let (status, headers) = (response.status().as_u16(), response.headers().clone());
+                let body = response.bytes().await.map_err(|error| connection_failure(endpoint, &error))?.to_vec();
+                Err(classify_error_response(&RawResponse { status, headers, body, endpoint: endpoint.clone() }))
             };
             let limit = self.inner.timeout;
-            let late = || ClientError::Timeout { endpoint: endpoint.clone(), after: limit, told: None };
-            match tokio::time::timeout(limit, asked).await {
-                Ok(Ok(answer)) => return Ok(Download { answer, endpoint: endpoint.clone() }),
-                Ok(Err(Failure::Final(error))) => return Err(error),
-                Ok(Err(Failure::Passing(error, _))) => failures.add(error),
-                Err(_) => failures.add(late()),
+            let timeout_error =
+                || ClientError::Timeout { endpoint: endpoint.clone(), after: limit, last_problem: None };
+            match tokio::time::timeout(limit, attempt).await {
+                Ok(Ok(response)) => return Ok(Download { response, endpoint: endpoint.clone() }),
+                Ok(Err(Failure::Permanent(error))) => return Err(error),
+                Ok(Err(Failure::Transient(error, _))) => failures.add(error),
+                Err(_) => failures.add(timeout_error()),
             }
         }
         Err(failures.into_error(false))
@@ -55,11 +56,11 @@ impl Client {
 }
 
 impl Download {
-    /// The next piece; none at the end.
+    /// Returns the next chunk, or `None` when the download is complete.
     ///
     /// # Errors
-    /// [`ClientError`] when the connection broke: what came is no snapshot.
+    /// Returns [`ClientError`] if the connection fails. Discard the partial download.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, ClientError> {
-        self.answer.chunk().await.map_err(|error| unreachable_at(&self.endpoint, &error).into_error())
+        self.response.chunk().await.map_err(|error| connection_failure(&self.endpoint, &error).into_error())
     }
 }

@@ -6,7 +6,7 @@ pub enum DriftKind {
     /// Masters call the cluster down, and answer clients with `CLUSTERDOWN`.
     ClusterDown,
     /// A node that answers is taken for failed.
-    TakenForFailed,
+    MarkedFailed,
     /// Nobody owns slots that the table gives to somebody.
     Uncovered,
     /// Nodes of different shards say that they own a slot.
@@ -67,7 +67,7 @@ impl DriftKind {
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::ClusterDown => "cluster-down",
-            Self::TakenForFailed => "taken-for-failed",
+            Self::MarkedFailed => "marked-failed",
             Self::Uncovered => "uncovered",
             Self::TwoOwners => "two-owners",
             Self::ForeignClaim => "foreign-claim",
@@ -87,7 +87,7 @@ impl DriftKind {
     pub(super) const fn advice(self) -> &'static str {
         match self {
             Self::ClusterDown => "wait for gossip; when it stays, see CLUSTER INFO and the log of those nodes",
-            Self::TakenForFailed => {
+            Self::MarkedFailed => {
                 "wait: the others take a master back after twice their node timeout; when it stays, see whether they reach its bus port"
             }
             Self::Uncovered | Self::TwoOwners | Self::OpenSlot => "plan create --repair",

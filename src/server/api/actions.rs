@@ -1,4 +1,4 @@
-//! The manual driver: an outside mover takes actions and acknowledges them.
+//! Handlers for the manual driver, which lets an external mover claim and complete actions.
 
 use axum::Json;
 use axum::extract::State;
@@ -9,22 +9,22 @@ use super::{PlanPath, WriteHeaders};
 use crate::controller::{Caller, Op};
 use crate::domain::{ActionId, ClusterName, DriverKind, PlanId, Rejection};
 use crate::server::error::ApiError;
-use crate::server::input::{Input, Json as Body, MaybeJson};
-use crate::server::query::At;
+use crate::server::extract::query::PathParams;
+use crate::server::extract::write::{Json as Body, MaybeJson, WriteRequest};
 use crate::server::{App, Shared};
-use crate::wire::{DoneRequest, FailedRequest, ReasonRequest, RolloutAnswer, schema};
+use crate::wire::{DoneRequest, FailedRequest, ReasonRequest, RolloutResponse, schema};
 
-/// An action in a path.
+/// Path parameters of an action.
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
 pub struct ActionPath {
-    /// The cluster's name.
+    /// Cluster name.
     #[param(value_type = schema::Name, inline)]
     pub cluster: ClusterName,
-    /// The plan's id.
+    /// Plan ID.
     #[param(value_type = schema::Name, inline)]
     pub plan: PlanId,
-    /// The action's id: `a-` and its number.
+    /// Action ID, such as `a-1`.
     #[param(value_type = String, pattern = "^a-(0|[1-9][0-9]{0,8})$", example = "a-1")]
     #[serde(deserialize_with = "action_id")]
     pub action: ActionId,
@@ -35,61 +35,71 @@ fn action_id<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ActionId, D::
 }
 
 impl App {
-    /// Commits what a mover says of an action, and shows that action.
-    async fn acknowledge(&self, caller: &Caller, path: ActionPath, op: Op) -> Result<Json<RolloutAnswer>, ApiError> {
+    /// Commits a mover's report and returns the rollout with only that action.
+    async fn acknowledge(&self, caller: &Caller, path: ActionPath, op: Op) -> Result<Json<RolloutResponse>, ApiError> {
         let driver = self.controller.cluster(&path.cluster)?.driver;
         if driver != DriverKind::Manual {
-            let why = format!("cluster {} moves its slots by itself: driver {}", path.cluster, driver.as_str());
-            return Err(self.refuse(&path.cluster, Rejection::conflict(why).into()));
+            let reason = format!(
+                "cluster {} uses the {} driver; movers require the manual driver",
+                path.cluster,
+                driver.as_str()
+            );
+            return Err(self.cluster_error(&path.cluster, Rejection::conflict(reason).into()));
         }
         let id = path.action.to_string();
         let plan = PlanPath { cluster: path.cluster, plan: path.plan };
-        let is_asked = |action: &crate::wire::RolloutAction| action.action.id.0.to_string() == id;
-        self.steer(caller, &plan, op, is_asked).await.map(Json)
+        let is_requested = |action: &crate::wire::RolloutAction| action.action.id.0.to_string() == id;
+        self.steer(caller, &plan, op, is_requested).await.map(Json)
     }
 }
 
-/// Take an action: from now on the mover works on it. While the rollout rolls back: take it to undo it.
+/// Claim an action.
 ///
-/// Who has begun it is told so again, and everybody else is refused: each mover process needs a token with a name of its own. What a
-/// mover has left behind an admin gives up with `failed`; then others can take it.
+/// The mover then executes the action or, during a rollback, reverts it.
+///
+/// The claim is idempotent for the same principal and rejected for all others, so each mover process needs a token with
+/// a unique name. An admin can release an abandoned action with the `failed` endpoint.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/actions/{action}/begin", tag = "rollouts",
     params(ActionPath, WriteHeaders), request_body = Option<ReasonRequest>,
-    responses((status = 200, description = "Begun; the rollout with this action.", body = RolloutAnswer)))]
+    responses((status = 200, description = "The rollout and the claimed action.", body = RolloutResponse)))]
 pub async fn begin_action(
     State(app): State<Shared>,
-    At(path): At<ActionPath>,
-    input: Input<MaybeJson<ReasonRequest>>,
-) -> Result<Json<RolloutAnswer>, ApiError> {
+    PathParams(path): PathParams<ActionPath>,
+    input: WriteRequest<MaybeJson<ReasonRequest>>,
+) -> Result<Json<RolloutResponse>, ApiError> {
     let caller = input.caller(input.body.0.reason.as_ref());
     let op = Op::Begin { cluster: path.cluster.clone(), plan: path.plan.clone(), actions: vec![path.action] };
     app.acknowledge(&caller, path, op).await
 }
 
-/// Acknowledge an action: its slots are where they belong. With `undone` a word that comes late ends nothing else.
+/// Complete an action.
+///
+/// Set `undone` so that a delayed request cannot be mistaken for the completion of a later rollback.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/actions/{action}/done", tag = "rollouts",
     params(ActionPath, WriteHeaders), request_body = Option<DoneRequest>,
-    responses((status = 200, description = "Done; the rollout with this action.", body = RolloutAnswer)))]
+    responses((status = 200, description = "The rollout and the completed action.", body = RolloutResponse)))]
 pub async fn finish_action(
     State(app): State<Shared>,
-    At(path): At<ActionPath>,
-    input: Input<MaybeJson<DoneRequest>>,
-) -> Result<Json<RolloutAnswer>, ApiError> {
+    PathParams(path): PathParams<ActionPath>,
+    input: WriteRequest<MaybeJson<DoneRequest>>,
+) -> Result<Json<RolloutResponse>, ApiError> {
     let MaybeJson(done) = &input.body;
     let (caller, actions) = (input.caller(done.reason.as_ref()), vec![path.action]);
     let op = Op::Finish { cluster: path.cluster.clone(), plan: path.plan.clone(), actions, undone: done.undone };
     app.acknowledge(&caller, path, op).await
 }
 
-/// Give an action up: its slots are where they were.
+/// Report a failed action.
+///
+/// Slot ownership does not change.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/actions/{action}/failed", tag = "rollouts",
     params(ActionPath, WriteHeaders), request_body = FailedRequest,
-    responses((status = 200, description = "Failed; the rollout with this action.", body = RolloutAnswer)))]
+    responses((status = 200, description = "The rollout and the failed action.", body = RolloutResponse)))]
 pub async fn fail_action(
     State(app): State<Shared>,
-    At(path): At<ActionPath>,
-    input: Input<Body<FailedRequest>>,
-) -> Result<Json<RolloutAnswer>, ApiError> {
+    PathParams(path): PathParams<ActionPath>,
+    input: WriteRequest<Body<FailedRequest>>,
+) -> Result<Json<RolloutResponse>, ApiError> {
     let (caller, error) = (input.caller(None), input.body.0.error.as_str().to_owned());
     let op = Op::Fail { cluster: path.cluster.clone(), plan: path.plan.clone(), action: path.action, error };
     app.acknowledge(&caller, path, op).await

@@ -1,4 +1,4 @@
-//! The audit.
+//! The audit log handler.
 
 use axum::Json;
 use axum::extract::State;
@@ -7,58 +7,58 @@ use utoipa::IntoParams;
 
 use crate::domain::is_plain_number;
 use crate::server::error::ApiError;
-use crate::server::query::{Consistency, Fresh, Read, number};
-use crate::server::{Shared, page, views};
+use crate::server::extract::pagination;
+use crate::server::extract::query::{Consistency, HasConsistency, Read, number};
+use crate::server::{Shared, views};
 use crate::wire::{AuditView, Page};
 
-/// A read of the audit.
+/// Query parameters for reading the audit log.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct AuditQuery {
-    /// Show what comes after this number; from the oldest record that is kept when absent.
+    /// Return records after this sequence number. By default, the list starts at the oldest retained record.
     #[serde(default, deserialize_with = "number")]
     pub after: Option<u64>,
-    /// Most entries of the page; 100 when absent.
+    /// Maximum entries per page. Defaults to 100.
     #[serde(default, deserialize_with = "number")]
     #[param(minimum = 1, maximum = 1000)]
     pub limit: Option<u16>,
-    /// `next` of the page before; instead of `after`.
+    /// The `next` value of the previous page. Cannot be combined with `after`.
     pub cursor: Option<String>,
-    /// How fresh the answer must be; `linearizable` when absent.
+    /// Read consistency. Defaults to `linearizable`.
     #[serde(default)]
     #[param(inline)]
     pub consistency: Consistency,
 }
 
-impl Fresh for AuditQuery {
+impl HasConsistency for AuditQuery {
     fn consistency(&self) -> Consistency {
         self.consistency
     }
 }
 
-/// List who did what, when and why.
+/// List audit records.
 #[utoipa::path(get, path = "/v1/audit", tag = "audit", params(AuditQuery),
-    responses((status = 200, description = "Records, the oldest first.", body = Page<AuditView>)))]
+    responses((status = 200, description = "Records, oldest first.", body = Page<AuditView>)))]
 pub async fn list_audit(
     State(app): State<Shared>,
     Read(query): Read<AuditQuery>,
 ) -> Result<Json<Page<AuditView>>, ApiError> {
     let AuditQuery { after, limit, cursor, consistency } = query;
     let list = super::ListQuery { limit, cursor, consistency };
-    let limit = page::limit(&list)?;
-    let after = match (page::after(&list)?, after) {
-        (Some(_), Some(_)) => return Err(ApiError::malformed("cursor excludes after").field("cursor")),
-        (Some(key), None) => is_plain_number(&key)
-            .then(|| key.parse().ok())
-            .flatten()
-            .ok_or_else(|| ApiError::malformed("cursor is not one of this list").field("cursor"))?,
+    let limit = pagination::limit(&list)?;
+    let after = match (pagination::after(&list)?, after) {
+        (Some(_), Some(_)) => return Err(ApiError::malformed("cursor cannot be combined with after").field("cursor")),
+        (Some(key), None) => {
+            is_plain_number(&key).then(|| key.parse().ok()).flatten().ok_or_else(pagination::invalid_cursor)?
+        }
         (None, after) => after.unwrap_or(0),
     };
-    // One more than is shown tells whether there is a next page.
+    // Fetch one extra record to detect whether there is another page.
     let mut records = app.controller.audit(after, limit + 1).await?;
     let more = records.len() > limit;
     records.truncate(limit);
-    let next = records.last().filter(|_| more).map(|record| page::cursor(&record.seq.to_string()));
+    let next = records.last().filter(|_| more).map(|record| pagination::cursor(&record.seq.to_string()));
     Ok(Json(Page { items: records.into_iter().map(views::audit).collect(), next }))
 }

@@ -1,5 +1,4 @@
-//! Comparing hash families on a scale event. Asks nothing of the group and changes nothing; bounded in nodes, keys and how
-//! many run at once.
+//! The hash family comparison handler. Comparisons are CPU-bound, so their size and concurrency are limited.
 
 use axum::Json;
 use std::time::Instant;
@@ -9,15 +8,15 @@ use super::WriteHeaders;
 use crate::domain::{Family, Invalid, Millionths, PlacedNode};
 use crate::hashing::{self, Event, Key, Question, Sample, Terms, Tuning};
 use crate::server::error::ApiError;
-use crate::server::input::{Input, Json as Body};
+use crate::server::extract::write::{Json as Body, WriteRequest};
 use crate::wire::{ComparisonRequest, ComparisonView};
 
-/// Comparisons that run at once in this process.
+/// Limits concurrent comparisons in this process.
 static RUNNING: Semaphore = Semaphore::const_new(2);
 
 const NODES_MAX: usize = 256;
 const KEYS_MAX: usize = 200_000;
-/// Most nodes times keys: some families look at every node for a key.
+/// Limit on nodes × keys, because some families visit every node for each key.
 const WORK_MAX: usize = 5_000_000;
 const DEFAULT_KEYS: usize = 10_000;
 const VIEWS_MAX: u32 = 16;
@@ -25,68 +24,65 @@ const POINTS_MAX: u64 = 100_000;
 const PROBES_MAX: u32 = 64;
 const EPSILON_PPM: std::ops::RangeInclusive<u32> = 1000..=1_000_000;
 
-/// Compare what one scale event costs under each way of placing keys.
+/// Compare the cost of a scale event across hash families.
 #[utoipa::path(post, path = "/v1/comparisons", tag = "comparisons", params(WriteHeaders), request_body = ComparisonRequest,
-    responses((status = 200, description = "The figures of each family, and which to choose.", body = ComparisonView)))]
-pub async fn compare_families(input: Input<Body<ComparisonRequest>>) -> Result<Json<ComparisonView>, ApiError> {
+    responses((status = 200, description = "Metrics for each family and a recommendation.", body = ComparisonView)))]
+pub async fn compare_families(input: WriteRequest<Body<ComparisonRequest>>) -> Result<Json<ComparisonView>, ApiError> {
     let request = input.body.0;
-    let question = question(&request)?;
-    let keys = key_count(&request, &question)?;
+    let scenario = build_scenario(&request)?;
+    let keys = key_count(&request, &scenario)?;
     let permit =
-        RUNNING.try_acquire().map_err(|_| ApiError::unavailable("other comparisons are running; try again"))?;
-    let compared = tokio::task::spawn_blocking(move || {
+        RUNNING.try_acquire().map_err(|_| ApiError::unavailable("too many concurrent comparisons; retry later"))?;
+    let task = tokio::task::spawn_blocking(move || {
         let _permit = permit;
-        compare(&request, &question, keys)
+        compare(&request, &scenario, keys)
     });
-    compared.await.map_err(|_| ApiError::internal("a comparison broke off"))?.map(Json)
+    task.await.map_err(|_| ApiError::internal("the comparison task failed"))?.map(Json)
 }
 
-fn compare(request: &ComparisonRequest, question: &Question, keys: usize) -> Result<ComparisonView, ApiError> {
+fn compare(request: &ComparisonRequest, scenario: &Question, keys: usize) -> Result<ComparisonView, ApiError> {
     let sample = if request.keys.is_empty() {
         let generated = hashing::generate(request.seed.unwrap_or(1), 0..keys as u64);
         Sample::of_generated(generated, request.zipf)
     } else {
         Sample::of_trace(&request.keys.iter().map(|key| Key::of(key.as_bytes())).collect::<Vec<_>>())
     };
-    let sample = sample.map_err(|invalid| refuse(request, &invalid))?;
+    let sample = sample.map_err(|invalid| field_error(request, &invalid))?;
     let started = Instant::now();
     let clock = || u64::try_from(started.elapsed().as_nanos()).unwrap_or(u64::MAX);
-    let study = |&family: &Family| hashing::study(question, &sample, family, &clock);
-    let outcomes = question.families().iter().map(study).collect();
-    Ok(ComparisonView::from(&hashing::conclude(question, &sample, outcomes)))
+    let study = |&family: &Family| hashing::study(scenario, &sample, family, &clock);
+    let outcomes = scenario.families().iter().map(study).collect();
+    Ok(ComparisonView::from(&hashing::conclude(scenario, &sample, outcomes)))
 }
 
-/// How many keys are looked at.
-fn key_count(request: &ComparisonRequest, question: &Question) -> Result<usize, ApiError> {
+/// Validates and returns the number of keys to simulate.
+fn key_count(request: &ComparisonRequest, scenario: &Question) -> Result<usize, ApiError> {
     let (field, keys) = match (request.keys.len(), request.sample) {
         (0, None) => ("sample", DEFAULT_KEYS),
         (0, Some(sample)) => ("sample", sample as usize),
         (keys, None) => ("keys", keys),
-        (_, Some(_)) => return Err(ApiError::invalid("sample", "cannot be given beside keys")),
+        (_, Some(_)) => return Err(ApiError::invalid("sample", "cannot be combined with keys")),
     };
     if !(1..=KEYS_MAX).contains(&keys) {
-        return Err(ApiError::invalid(field, &format!("{keys} is not in 1..={KEYS_MAX}")));
+        return Err(ApiError::invalid(field, &format!("must be between 1 and {KEYS_MAX}, got {keys}")));
     }
     if !request.keys.is_empty() && request.zipf {
-        return Err(ApiError::invalid(
-            "zipf",
-            "is for generated keys; keys say themselves how often each is asked for",
-        ));
+        return Err(ApiError::invalid("zipf", "applies only to generated keys"));
     }
-    let most = WORK_MAX / question.nodes();
-    if keys > most {
-        let why = format!("{keys} is more than {most}, which {} nodes allow", question.nodes());
-        return Err(ApiError::invalid(field, &why));
+    let max_keys = WORK_MAX / scenario.nodes();
+    if keys > max_keys {
+        let reason = format!("{keys} keys exceed the limit of {max_keys} for {} nodes", scenario.nodes());
+        return Err(ApiError::invalid(field, &reason));
     }
     Ok(keys)
 }
 
-fn question(request: &ComparisonRequest) -> Result<Question, ApiError> {
+fn build_scenario(request: &ComparisonRequest) -> Result<Question, ApiError> {
     let (before, after) = nodes(request)?;
     let default = Terms::default();
     let views = request.views.unwrap_or(default.views);
     if views > VIEWS_MAX {
-        return Err(ApiError::invalid("views", &format!("{views} is not in 1..={VIEWS_MAX}")));
+        return Err(ApiError::invalid("views", &format!("must be between 1 and {VIEWS_MAX}, got {views}")));
     }
     let families = match request.families.as_slice() {
         [] => default.families.clone(),
@@ -102,18 +98,19 @@ fn question(request: &ComparisonRequest) -> Result<Question, ApiError> {
         slots_per_second: request.slots_per_second.unwrap_or(default.slots_per_second),
         arity: request.arity.unwrap_or(default.arity),
     };
-    Question::new(before, after, terms, None).map_err(|invalid| refuse(request, &invalid))
+    Question::new(before, after, terms, None).map_err(|invalid| field_error(request, &invalid))
 }
 
-/// What the families are tuned by, as far as a request may ask for it.
+/// Validates the tuning parameters against the API's limits.
 fn tuning(request: &ComparisonRequest) -> Result<Tuning, ApiError> {
     let default = Tuning::default();
     let probes = request.probes.unwrap_or(default.probes);
     if probes > PROBES_MAX {
-        return Err(ApiError::invalid("probes", &format!("{probes} is not in 1..={PROBES_MAX}")));
+        return Err(ApiError::invalid("probes", &format!("must be between 1 and {PROBES_MAX}, got {probes}")));
     }
     if let Some(ppm) = request.epsilon_ppm.filter(|ppm| !EPSILON_PPM.contains(ppm)) {
-        return Err(ApiError::invalid("epsilon_ppm", &format!("{ppm} is not in {EPSILON_PPM:?}")));
+        let (min, max) = EPSILON_PPM.into_inner();
+        return Err(ApiError::invalid("epsilon_ppm", &format!("must be between {min} and {max}, got {ppm}")));
     }
     Ok(Tuning {
         points: request.points.unwrap_or(default.points),
@@ -125,46 +122,46 @@ fn tuning(request: &ComparisonRequest) -> Result<Tuning, ApiError> {
 
 /// The nodes before and after the event.
 fn nodes(request: &ComparisonRequest) -> Result<(Vec<PlacedNode>, Vec<PlacedNode>), ApiError> {
-    let within = |field: &str, count: usize| {
+    let check_count = |field: &str, count: usize| {
         if (1..=NODES_MAX).contains(&count) {
             return Ok(count);
         }
-        Err(ApiError::invalid(field, &format!("{count} is not in 1..={NODES_MAX}")))
+        Err(ApiError::invalid(field, &format!("must be between 1 and {NODES_MAX}, got {count}")))
     };
-    let to = request.to.map(|to| within("to", to as usize)).transpose()?;
+    let to = request.to.map(|to| check_count("to", to as usize)).transpose()?;
     let before = match (request.nodes.is_empty(), request.count) {
         (true, Some(count)) => {
-            let count = within("count", count as usize)?;
-            hashing::numbered(count, to.unwrap_or(count)).map_err(|invalid| refuse(request, &invalid))?
+            let count = check_count("count", count as usize)?;
+            hashing::numbered(count, to.unwrap_or(count)).map_err(|invalid| field_error(request, &invalid))?
         }
         (false, None) => request.nodes.iter().map(PlacedNode::from).collect(),
-        (true, None) => return Err(ApiError::invalid("nodes", "is missing, and so is count")),
-        (false, Some(_)) => return Err(ApiError::invalid("count", "cannot be given beside nodes")),
+        (true, None) => return Err(ApiError::invalid("nodes", "either nodes or count is required")),
+        (false, Some(_)) => return Err(ApiError::invalid("count", "cannot be combined with nodes")),
     };
-    within("nodes", before.len())?;
+    check_count("nodes", before.len())?;
     let event = Event {
         add: request.add.iter().map(PlacedNode::from).collect(),
         drain: request.drain.clone(),
         reweight: request.weights.iter().map(|(name, weight)| (name.clone(), *weight)).collect(),
     };
     let after = match to {
-        None => event.apply(&before).map_err(|invalid| refuse(request, &invalid))?,
+        None => event.apply(&before).map_err(|invalid| field_error(request, &invalid))?,
         Some(_) if event != Event::default() => {
-            return Err(ApiError::invalid("to", "cannot be given beside add, drain or weights"));
+            return Err(ApiError::invalid("to", "cannot be combined with add, drain or weights"));
         }
-        Some(to) => hashing::resized(&before, to).map_err(|invalid| refuse(request, &invalid))?,
+        Some(to) => hashing::resized(&before, to).map_err(|invalid| field_error(request, &invalid))?,
     };
     if after.len() > NODES_MAX {
-        return Err(ApiError::invalid("add", &format!("{} nodes are more than {NODES_MAX}", after.len())));
+        return Err(ApiError::invalid("add", &format!("too many nodes: {} (limit {NODES_MAX})", after.len())));
     }
     Ok((before, after))
 }
 
-/// What cannot be, by the field that says it.
-fn refuse(request: &ComparisonRequest, invalid: &Invalid) -> ApiError {
+/// Attributes a validation error to a request field.
+fn field_error(request: &ComparisonRequest, invalid: &Invalid) -> ApiError {
     let field = match invalid.what {
         "event" => "body",
-        // Where nobody leaves, it is the weights that leave nobody.
+        // If no node is removed, only the weights can have made the result invalid.
         "nodes after the event" if request.drain.is_empty() && request.to.is_none() => "weights",
         "nodes after the event" => "drain",
         field => field,
@@ -176,23 +173,23 @@ fn refuse(request: &ComparisonRequest, invalid: &Invalid) -> ApiError {
 mod tests {
     use super::*;
 
-    fn refused(body: &str) -> (u16, String, String) {
+    fn validation_error(body: &str) -> (u16, String, String) {
         let request: ComparisonRequest = serde_json::from_str(body).unwrap();
-        let error = question(&request).and_then(|question| key_count(&request, &question)).unwrap_err();
+        let error = build_scenario(&request).and_then(|scenario| key_count(&request, &scenario)).unwrap_err();
         let problem = error.problem();
         (error.status().as_u16(), problem.field.clone().unwrap_or_default(), problem.detail.clone())
     }
 
     #[test]
-    fn what_cannot_be_is_422_and_names_its_field() {
+    fn invalid_comparison_returns_422_with_the_field() {
         for (body, field, detail) in [
-            (r"{}", "nodes", "is missing"),
-            (r#"{"count":0,"to":2}"#, "count", "0 is not in 1..=256"),
-            (r#"{"count":3,"to":257}"#, "to", "257 is not in 1..=256"),
+            (r"{}", "nodes", "nodes or count is required"),
+            (r#"{"count":0,"to":2}"#, "count", "between 1 and 256, got 0"),
+            (r#"{"count":3,"to":257}"#, "to", "between 1 and 256, got 257"),
             (r#"{"count":3}"#, "body", "changes nothing"),
             (r#"{"count":3,"to":3}"#, "body", "changes nothing"),
-            (r#"{"count":3,"nodes":[{"name":"a"}],"to":2}"#, "count", "beside nodes"),
-            (r#"{"count":3,"to":4,"drain":["node-1"]}"#, "to", "beside add, drain or weights"),
+            (r#"{"count":3,"nodes":[{"name":"a"}],"to":2}"#, "count", "combined with nodes"),
+            (r#"{"count":3,"to":4,"drain":["node-1"]}"#, "to", "combined with add, drain or weights"),
             (r#"{"count":3,"drain":["x"]}"#, "drain", "x is not one of the nodes"),
             (r#"{"count":1,"drain":["node-1"]}"#, "drain", "0 is not in"),
             (r#"{"count":3,"weights":{"x":2}}"#, "weights", "x is not one of the nodes"),
@@ -201,31 +198,35 @@ mod tests {
             (r#"{"nodes":[{"name":"a"},{"name":"a"}],"to":1}"#, "nodes", "a is given twice"),
             (r#"{"nodes":[{"name":"a","weight":0}],"to":2}"#, "nodes", "no node has a weight above 0"),
             (r#"{"count":3,"to":4,"families":["ring","ring"]}"#, "families", "ring is given twice"),
-            (r#"{"count":3,"to":4,"views":17}"#, "views", "17 is not in 1..=16"),
+            (r#"{"count":3,"to":4,"views":17}"#, "views", "between 1 and 16, got 17"),
             (r#"{"count":3,"to":4,"copies":0}"#, "copies", "0 is not in 1..=16"),
             (r#"{"count":3,"to":4,"arity":1}"#, "arity", "1 is not in 2..=64"),
             (r#"{"count":3,"to":4,"points":0}"#, "points", "0 is not in 1..=10000"),
-            (r#"{"count":3,"to":4,"probes":65}"#, "probes", "65 is not in 1..=64"),
-            (r#"{"count":3,"to":4,"epsilon_ppm":999}"#, "epsilon_ppm", "999 is not in 1000..=1000000"),
-            (r#"{"count":3,"to":4,"sample":0}"#, "sample", "0 is not in 1..=200000"),
-            (r#"{"count":3,"to":4,"sample":200001}"#, "sample", "200001 is not in 1..=200000"),
-            (r#"{"count":255,"to":256,"sample":20000}"#, "sample", "20000 is more than 19531, which 256 nodes allow"),
-            (r#"{"count":3,"to":4,"sample":5,"keys":["a"]}"#, "sample", "beside keys"),
+            (r#"{"count":3,"to":4,"probes":65}"#, "probes", "between 1 and 64, got 65"),
+            (r#"{"count":3,"to":4,"epsilon_ppm":999}"#, "epsilon_ppm", "between 1000 and 1000000, got 999"),
+            (r#"{"count":3,"to":4,"sample":0}"#, "sample", "between 1 and 200000, got 0"),
+            (r#"{"count":3,"to":4,"sample":200001}"#, "sample", "between 1 and 200000, got 200001"),
+            (
+                r#"{"count":255,"to":256,"sample":20000}"#,
+                "sample",
+                "20000 keys exceed the limit of 19531 for 256 nodes",
+            ),
+            (r#"{"count":3,"to":4,"sample":5,"keys":["a"]}"#, "sample", "combined with keys"),
             (r#"{"count":3,"to":4,"zipf":true,"keys":["a"]}"#, "zipf", "generated keys"),
         ] {
-            let (status, named, why) = refused(body);
-            assert_eq!((422, field), (status, named.as_str()), "{body}: {why}");
-            assert!(why.contains(detail), "{body}: {why}");
+            let (status, actual_field, reason) = validation_error(body);
+            assert_eq!((422, field), (status, actual_field.as_str()), "{body}: {reason}");
+            assert!(reason.contains(detail), "{body}: {reason}");
         }
     }
 
     #[test]
-    fn keys_of_the_body_are_counted_as_requests() {
+    fn repeated_keys_count_as_requests() {
         let request: ComparisonRequest =
             serde_json::from_str(r#"{"count":2,"to":3,"keys":["a","b","a"],"families":["ring","slots"]}"#).unwrap();
-        let question = question(&request).unwrap();
-        let answer = compare(&request, &question, 3).unwrap();
-        assert_eq!((2, 3, 2), (answer.keys, answer.requests, answer.families.len()));
-        assert!(answer.families.iter().all(|family| family.figures.is_some()));
+        let scenario = build_scenario(&request).unwrap();
+        let response = compare(&request, &scenario, 3).unwrap();
+        assert_eq!((2, 3, 2), (response.keys, response.requests, response.families.len()));
+        assert!(response.families.iter().all(|family| family.metrics.is_some()));
     }
 }

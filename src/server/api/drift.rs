@@ -1,4 +1,4 @@
-//! What the nodes say against the table.
+//! The drift check handler.
 
 use axum::Json;
 use axum::extract::State;
@@ -6,38 +6,40 @@ use axum::extract::State;
 use super::{ClusterPath, ReadQuery};
 use crate::server::Shared;
 use crate::server::error::ApiError;
-use crate::server::query::{At, Read};
+use crate::server::extract::query::{PathParams, Read};
 use crate::wire::{DriftItem, DriftView, Problem};
 
-/// Ask every node what it sees, and tell where that is not what the table has. Changes nothing.
+/// Check for topology drift.
+///
+/// Queries every node and compares its view with the slot table. Makes no changes.
 #[utoipa::path(get, path = "/v1/clusters/{cluster}/drift", tag = "clusters", params(ClusterPath, ReadQuery),
     responses(
-        (status = 200, description = "The differences; none when the nodes are as the table has it.", body = DriftView),
-        (status = 409, description = "The cluster's driver does not ask its nodes.", body = Problem,
+        (status = 200, description = "The differences found, if any.", body = DriftView),
+        (status = 409, description = "The cluster's driver cannot query nodes.", body = Problem,
             content_type = "application/problem+json"),
-        (status = 503, description = "Nodes are being asked for others, or there is no leader: try again.",
+        (status = 503, description = "There is no leader, or too many node queries are running. Retry the request.",
             body = Problem, content_type = "application/problem+json"),
     ))]
 pub async fn show_drift(
     State(app): State<Shared>,
-    At(ClusterPath { cluster }): At<ClusterPath>,
+    PathParams(ClusterPath { cluster }): PathParams<ClusterPath>,
     _: Read,
 ) -> Result<Json<DriftView>, ApiError> {
     let (controller, name) = (app.controller.clone(), cluster.clone());
-    let report = app.look(&cluster, async move { controller.drift(&name).await }).await?;
+    let report = app.query_nodes(&cluster, async move { controller.drift(&name).await }).await?;
     let drift = report.drift.into_iter().map(|drift| DriftItem {
         kind: drift.kind.as_str().to_owned(),
         node: drift.node,
         shard: drift.shard,
         ranges: drift.slots.ranges(),
-        what: drift.what,
-        advice: drift.advice.to_string(),
+        message: drift.what,
+        hint: drift.advice.to_string(),
     });
     Ok(Json(DriftView {
         generation: report.version.generation.0,
         epoch: report.version.epoch.0,
-        asked: report.nodes.0 as u64,
-        answered: report.nodes.1 as u64,
+        nodes_queried: report.nodes.0 as u64,
+        nodes_reachable: report.nodes.1 as u64,
         drift: drift.collect(),
     }))
 }

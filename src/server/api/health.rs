@@ -1,4 +1,4 @@
-//! Is it alive, is it ready, how is it doing, and where to read on.
+//! Liveness, readiness, metrics and API discovery.
 
 use std::sync::LazyLock;
 
@@ -12,55 +12,55 @@ use utoipa::{IntoParams, ToSchema};
 
 use crate::server::Shared;
 use crate::server::error::ApiError;
+use crate::server::extract::query::Query;
 use crate::server::metrics::OPENMETRICS;
-use crate::server::query::Query;
 
-/// How this member is.
+/// The result of a successful health check.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct HealthView {
-    /// `ok`.
+    /// Always `ok`.
     status: &'static str,
-    /// What was looked at; with `verbose` alone.
+    /// Individual checks. Included only with `verbose`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     checks: Vec<HealthCheck>,
 }
 
-/// One thing that was looked at.
+/// A readiness check.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct HealthCheck {
-    /// Its name.
+    /// Check name.
     name: &'static str,
-    /// Whether it is as it should be.
+    /// Whether the check passed.
     ok: bool,
-    /// In words.
+    /// Description of the result.
     detail: String,
 }
 
-/// Whether to tell what was looked at.
+/// Query parameters of the readiness check.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct ReadyQuery {
-    /// Tell what was looked at: present, whatever its value.
+    /// Include the individual checks. The value is ignored.
     pub verbose: Option<String>,
 }
 
-/// Where to find what.
+/// Links to the API's entry points.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct IndexView {
     /// Name of the program.
     name: &'static str,
-    /// Its version.
+    /// Version of the program.
     version: &'static str,
-    /// The API as a document.
+    /// Path of the API specification.
     openapi: &'static str,
-    /// The API in a browser.
+    /// Path of the interactive API documentation.
     docs: &'static str,
-    /// The clusters.
+    /// Path of the cluster list.
     clusters: &'static str,
 }
 
-/// Show where to find what.
+/// List the API's entry points.
 #[utoipa::path(get, path = "/", tag = "health",
     responses((status = 200, description = "Links.", body = IndexView)))]
 pub async fn index(_: Query) -> Json<IndexView> {
@@ -68,16 +68,18 @@ pub async fn index(_: Query) -> Json<IndexView> {
     Json(IndexView { name, version, openapi: "/openapi.json", docs: "/docs", clusters: "/v1/clusters" })
 }
 
-/// Tell that the process answers.
+/// Check liveness.
 #[utoipa::path(get, path = "/livez", tag = "health",
-    responses((status = 200, description = "It answers.", body = HealthView)))]
+    responses((status = 200, description = "The process is running.", body = HealthView)))]
 pub async fn livez(_: Query) -> Json<HealthView> {
     Json(HealthView { status: "ok", checks: Vec::new() })
 }
 
-/// Tell whether this member may answer reads: it has caught up with its group since it started and knows a leader.
+/// Check readiness.
+///
+/// A member is ready when it has caught up with its group since startup and knows a leader.
 #[utoipa::path(get, path = "/readyz", tag = "health", params(ReadyQuery),
-    responses((status = 200, description = "It may.", body = HealthView)))]
+    responses((status = 200, description = "The member is ready.", body = HealthView)))]
 pub async fn readyz(State(app): State<Shared>, Query(query): Query<ReadyQuery>) -> Result<Json<HealthView>, ApiError> {
     let status = app.controller.status();
     let recovered = app.controller.ready();
@@ -85,15 +87,15 @@ pub async fn readyz(State(app): State<Shared>, Query(query): Query<ReadyQuery>) 
         HealthCheck {
             name: "recovered",
             ok: recovered.is_ok(),
-            detail: recovered.as_ref().map_or_else(ToString::to_string, |()| "caught up since its start".to_owned()),
+            detail: recovered.as_ref().map_or_else(ToString::to_string, |()| "caught up since startup".to_owned()),
         },
         HealthCheck {
             name: "leader",
             ok: status.leader.is_some(),
             detail: match (status.leader, status.silent_ms) {
                 (Some(leader), _) => format!("member {leader}"),
-                (None, Some(silent_ms)) => format!("none was heard of for {silent_ms} ms"),
-                (None, None) => "none is known".to_owned(),
+                (None, Some(silent_ms)) => format!("no leader for {silent_ms} ms"),
+                (None, None) => "no known leader".to_owned(),
             },
         },
         HealthCheck {
@@ -106,19 +108,19 @@ pub async fn readyz(State(app): State<Shared>, Query(query): Query<ReadyQuery>) 
         let checks = if query.verbose.is_some() { checks } else { Vec::new() };
         return Ok(Json(HealthView { status: "ok", checks }));
     }
-    let faults: Vec<String> =
+    let failures: Vec<String> =
         checks.iter().filter(|check| !check.ok).map(|check| format!("{}: {}", check.name, check.detail)).collect();
-    Err(ApiError::unavailable(faults.join("; ")))
+    Err(ApiError::unavailable(failures.join("; ")))
 }
 
-/// Show metrics in the text format of `OpenMetrics`.
+/// Export metrics in the `OpenMetrics` text format.
 #[utoipa::path(get, path = "/metrics", tag = "health",
     responses((status = 200, description = "Metrics.", body = String, content_type = "application/openmetrics-text")))]
 pub async fn metrics(State(app): State<Shared>, _: Query) -> Response {
     ([(CONTENT_TYPE, OPENMETRICS)], app.metrics.render()).into_response()
 }
 
-/// Written when somebody first asks for it: few do, and it takes as long as the rest of a start.
+/// Rendered on first use, because rendering it eagerly would double the startup time.
 static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| Bytes::from(crate::server::openapi_json()));
 
 /// Show this document.

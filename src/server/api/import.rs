@@ -1,4 +1,4 @@
-//! Adopting a running cluster from the text of `CLUSTER NODES`, or from its nodes.
+//! The cluster import handler.
 
 use axum::Json;
 use axum::extract::State;
@@ -9,89 +9,90 @@ use super::{ClusterPath, WriteHeaders};
 use crate::controller::{Adoption, Imported};
 use crate::domain::{Address, Host, Zones};
 use crate::server::error::ApiError;
-use crate::server::input::{Input, Json as Body, Payload, unsupported};
-use crate::server::query::At;
+use crate::server::extract::query::PathParams;
+use crate::server::extract::write::{Json as Body, Payload, WriteRequest, unsupported};
 use crate::server::{Shared, views};
-use crate::wire::{ImportAnswer, ImportRequest, Text, schema};
+use crate::wire::{ImportRequest, ImportResponse, Text, schema};
 
-/// What goes with plain text, which has no room for it.
+/// Import options, for use with a `text/plain` body.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct ImportQuery {
-    /// The host that was asked: fills in for nodes printed with an empty one.
+    /// Host to use for nodes that have an empty host in the `CLUSTER NODES` output.
     #[param(value_type = Option<schema::HostText>, inline)]
-    pub dialled: Option<Host>,
-    /// Whether this takes the place of the table that there is.
+    pub default_host: Option<Host>,
+    /// Replace the existing slot table.
     #[serde(default)]
     pub replace: bool,
-    /// Why; kept in the audit.
+    /// Reason to record in the audit log.
     #[param(value_type = Option<String>, max_length = 1024)]
     pub reason: Option<Text>,
 }
 
-/// What to adopt, whichever way it came.
+/// An import request parsed from JSON or plain text.
 #[derive(Debug)]
-pub struct Asked {
+pub struct ImportPayload {
     source: Source,
-    how: Adoption,
+    options: Adoption,
     reason: Option<Text>,
 }
 
-/// Where the cluster is told of.
+/// The source of the imported topology.
 #[derive(Debug)]
 enum Source {
     Text(Vec<u8>, Option<Host>),
     Seed(Address),
 }
 
-impl Payload for Asked {
+impl Payload for ImportPayload {
     fn read(media: Option<&str>, bytes: &[u8]) -> Result<Self, ApiError> {
         match media {
             Some("text/plain") => {
                 let source = Source::Text(bytes.to_vec(), None);
-                Ok(Self { source, how: Adoption::default(), reason: None })
+                Ok(Self { source, options: Adoption::default(), reason: None })
             }
             Some("application/json") => {
                 let Body(request) = Body::<ImportRequest>::read(media, bytes)?;
                 request.validate()?;
-                let ImportRequest { nodes_text, dialled, seed, zones, zone_pattern, replace, reason } = request;
+                let ImportRequest { nodes_text, default_host, seed, zones, zone_pattern, replace, reason } = request;
                 let source = match seed {
                     Some(seed) => Source::Seed(seed),
-                    None => Source::Text(nodes_text.unwrap_or_default().into_bytes(), dialled),
+                    None => Source::Text(nodes_text.unwrap_or_default().into_bytes(), default_host),
                 };
                 let zones = Zones { named: zones, pattern: zone_pattern };
-                Ok(Self { source, how: Adoption { zones, replace }, reason })
+                Ok(Self { source, options: Adoption { zones, replace }, reason })
             }
-            other => Err(unsupported(other.unwrap_or("no type"))),
+            other => Err(unsupported(other.unwrap_or("(none)"))),
         }
     }
 }
 
-/// Adopt a running cluster: its nodes, shards and slots as one of them tells them, or as all of its masters do, which the
-/// address of one leads to. The cluster must have no shards yet, unless they are to be replaced: whoever follows it then goes on
-/// with the new table.
+/// Import a running cluster.
+///
+/// Reads nodes, shards and slots from `CLUSTER NODES` output, or from all primaries known to a seed node. The cluster
+/// must have no shards unless `replace` is set.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/import", tag = "clusters",
     params(ClusterPath, ImportQuery, WriteHeaders),
     request_body(content((ImportRequest = "application/json"), (String = "text/plain"))),
-    responses((status = 200, description = "Adopted, as one new epoch.", body = ImportAnswer)))]
+    responses((status = 200, description = "The cluster was imported in one new epoch.", body = ImportResponse)))]
 pub async fn import_cluster(
     State(app): State<Shared>,
-    At(ClusterPath { cluster: name }): At<ClusterPath>,
-    input: Input<Asked, ImportQuery>,
-) -> Result<Json<ImportAnswer>, ApiError> {
+    PathParams(ClusterPath { cluster: name }): PathParams<ClusterPath>,
+    input: WriteRequest<ImportPayload, ImportQuery>,
+) -> Result<Json<ImportResponse>, ApiError> {
     let (body, query) = (&input.body, &input.query);
     let caller = input.caller(body.reason.as_ref().or(query.reason.as_ref()));
-    let how = Adoption { replace: body.how.replace || query.replace, ..body.how.clone() };
+    let options = Adoption { replace: body.options.replace || query.replace, ..body.options.clone() };
     let imported = match &body.source {
-        Source::Seed(seed) => app.controller.import_seed(&caller, &name, seed, &how).await,
-        Source::Text(text, dialled) => {
-            let dialled = dialled.as_ref().or(query.dialled.as_ref());
-            app.controller.import_nodes_text(&caller, &name, text, dialled, &how).await
+        Source::Seed(seed) => app.controller.import_seed(&caller, &name, seed, &options).await,
+        Source::Text(text, default_host) => {
+            let default_host = default_host.as_ref().or(query.default_host.as_ref());
+            app.controller.import_nodes_text(&caller, &name, text, default_host, &options).await
         }
     };
-    let Imported { receipt, cluster, notes } = imported.map_err(|error| app.refuse(&name, error))?;
+    let Imported { receipt, cluster, notes } = imported.map_err(|error| app.cluster_error(&name, error))?;
     let version = views::version_after(Some(&receipt), &cluster);
     let (generation, epoch) = (version.generation.0, version.epoch.0);
-    Ok(Json(ImportAnswer { generation, epoch, cluster: views::cluster(&cluster), notes }))
+    Ok(Json(ImportResponse { generation, epoch, cluster: views::cluster(&cluster), notes }))
 }

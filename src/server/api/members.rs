@@ -1,4 +1,4 @@
-//! The raft group, as this member sees it.
+//! Member status and Raft membership handlers.
 
 use axum::Json;
 use axum::extract::State;
@@ -11,16 +11,16 @@ use super::WriteHeaders;
 use crate::controller::Removal;
 use crate::domain::{ClusterName, MemberId, Rejection, is_peer_address, is_plain_number};
 use crate::server::error::ApiError;
-use crate::server::input::{Input, Json as Body, MaybeJson, Nothing};
-use crate::server::query::{At, Query};
+use crate::server::extract::query::{PathParams, Query};
+use crate::server::extract::write::{Json as Body, MaybeJson, NoBody, WriteRequest};
 use crate::server::{App, Shared, views};
 use crate::wire::{
-    JoinAnswer, MemberAdd, MemberAdded, MemberPatch, MemberView, Page, PeerView, ReasonRequest, StatusView, Text,
+    JoinResponse, MemberAdd, MemberAdded, MemberPatch, MemberView, Page, PeerView, ReasonRequest, StatusView, Text,
 };
 
-/// Show the member that answers.
+/// Show this member's status.
 #[utoipa::path(get, path = "/v1/status", tag = "members",
-    responses((status = 200, description = "This member and what it knows of its group.", body = StatusView)))]
+    responses((status = 200, description = "The status of the responding member.", body = StatusView)))]
 pub async fn status(State(app): State<Shared>, _: Query) -> Result<Json<StatusView>, ApiError> {
     let status = app.controller.status();
     let leader = status.leader;
@@ -46,32 +46,33 @@ pub async fn status(State(app): State<Shared>, _: Query) -> Result<Json<StatusVi
     }))
 }
 
-/// A member in a path.
+/// Path parameters of a member.
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
 pub struct MemberPath {
-    /// The member's number.
+    /// Member ID.
     #[param(value_type = u64, inline, minimum = 1)]
     #[serde(deserialize_with = "member")]
     pub member: MemberId,
 }
 
-/// A number in the one way it is written.
+/// Parses a member ID without a sign or leading zeros.
 fn member<'de, D: Deserializer<'de>>(deserializer: D) -> Result<MemberId, D::Error> {
     let text = String::deserialize(deserializer)?;
     let number = is_plain_number(&text).then(|| text.parse().ok()).flatten();
-    number.ok_or_else(|| serde::de::Error::custom(format!("member: {text:?} is not the number of a member")))
+    number.ok_or_else(|| serde::de::Error::custom(format!("member: {text:?} is not a valid member ID")))
 }
 
-/// How a member is removed.
+/// Query parameters for removing a member.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct MemberRemovalQuery {
-    /// Also when no majority of those that stay answers now: it is then done when enough of them do.
+    /// Start the removal even if a quorum of the remaining members is unreachable. The removal completes when a quorum
+    /// is available; until then, writes may fail.
     #[serde(default)]
     pub force: bool,
-    /// Why; kept in the audit.
+    /// Reason to record in the audit log.
     #[param(value_type = Option<String>, max_length = 1024)]
     pub reason: Option<Text>,
 }
@@ -82,17 +83,19 @@ async fn members(app: &App) -> Members {
     Ok(Json(Page { items: app.controller.members().await.into_iter().map(views::member).collect(), next: None }))
 }
 
-/// List the members of the group, and how far each is as the leader knows.
+/// List members and their replication progress.
 #[utoipa::path(get, path = "/v1/members", tag = "members",
-    responses((status = 200, description = "Members, ascending by number.", body = Page<MemberView>)))]
+    responses((status = 200, description = "Members, sorted by ID.", body = Page<MemberView>)))]
 pub async fn list_members(State(app): State<Shared>, _: Query) -> Members {
     members(&app).await
 }
 
-/// Make a number and a join token for a new member. It belongs to the group once it has joined with it.
+/// Add a member.
+///
+/// Allocates an ID and a join token. The member becomes part of the group when it joins with the token.
 #[utoipa::path(post, path = "/v1/members", tag = "members", params(WriteHeaders), request_body = MemberAdd,
-    responses((status = 201, description = "It may join; keep the token.", body = MemberAdded)))]
-pub async fn add_member(State(app): State<Shared>, input: Input<Body<MemberAdd>>) -> Result<Response, ApiError> {
+    responses((status = 201, description = "The member's ID and join token.", body = MemberAdded)))]
+pub async fn add_member(State(app): State<Shared>, input: WriteRequest<Body<MemberAdd>>) -> Result<Response, ApiError> {
     let Body(add) = &input.body;
     check_address(&add.peer_address)?;
     let caller = input.caller(add.reason.as_ref());
@@ -107,17 +110,19 @@ pub async fn add_member(State(app): State<Shared>, input: Input<Body<MemberAdd>>
 }
 
 fn check_address(peer_address: &str) -> Result<(), Rejection> {
-    if is_peer_address(peer_address) { Ok(()) } else { Err(Rejection::invalid("peer_address", &"is not HOST:PORT")) }
+    if is_peer_address(peer_address) { Ok(()) } else { Err(Rejection::invalid("peer_address", &"expected HOST:PORT")) }
 }
 
-/// Have the others reach a member at another address, where it has to answer already.
+/// Change a member's peer address.
+///
+/// The member must already be reachable at the new address.
 #[utoipa::path(patch, path = "/v1/members/{member}", tag = "members", params(MemberPath, WriteHeaders),
     request_body = MemberPatch,
     responses((status = 200, description = "The members.", body = Page<MemberView>)))]
 pub async fn change_member(
     State(app): State<Shared>,
-    At(path): At<MemberPath>,
-    input: Input<Body<MemberPatch>>,
+    PathParams(path): PathParams<MemberPath>,
+    input: WriteRequest<Body<MemberPatch>>,
 ) -> Members {
     let Body(change) = &input.body;
     check_address(&change.peer_address)?;
@@ -125,17 +130,19 @@ pub async fn change_member(
     members(&app).await
 }
 
-/// Take a member out for good, dead or alive; a leader hands the lead over first.
+/// Remove a member permanently.
+///
+/// The member may be down. If it is the leader, leadership is transferred first.
 #[utoipa::path(delete, path = "/v1/members/{member}", tag = "members",
     params(MemberPath, MemberRemovalQuery, WriteHeaders),
     responses(
-        (status = 200, description = "The members that stay.", body = Page<MemberView>),
-        (status = 202, description = "By force: it leaves when those that would have to agree answer; until then the group may take no writes.", body = Page<MemberView>),
+        (status = 200, description = "The remaining members.", body = Page<MemberView>),
+        (status = 202, description = "The forced removal is waiting for a quorum.", body = Page<MemberView>),
     ))]
 pub async fn remove_member(
     State(app): State<Shared>,
-    At(path): At<MemberPath>,
-    input: Input<Nothing, MemberRemovalQuery>,
+    PathParams(path): PathParams<MemberPath>,
+    input: WriteRequest<NoBody, MemberRemovalQuery>,
 ) -> Result<Response, ApiError> {
     let caller = input.caller(input.query.reason.as_ref());
     let status = match app.controller.remove_member(&caller, path.member, input.query.force).await? {
@@ -145,45 +152,47 @@ pub async fn remove_member(
     Ok((status, members(&app).await?).into_response())
 }
 
-/// Give a learner that has caught up a vote.
+/// Promote a caught-up learner to voter.
 #[utoipa::path(post, path = "/v1/members/{member}/promote", tag = "members", params(MemberPath, WriteHeaders),
-    request_body(content = ReasonRequest, description = "May be absent."),
+    request_body(content = ReasonRequest, description = "Optional."),
     responses((status = 200, description = "The members.", body = Page<MemberView>)))]
 pub async fn promote_member(
     State(app): State<Shared>,
-    At(path): At<MemberPath>,
-    input: Input<MaybeJson<ReasonRequest>>,
+    PathParams(path): PathParams<MemberPath>,
+    input: WriteRequest<MaybeJson<ReasonRequest>>,
 ) -> Members {
     let caller = input.caller(input.body.0.reason.as_ref());
     app.controller.promote_member(&caller, path.member).await?;
     members(&app).await
 }
 
-/// Hand the lead to a voter.
+/// Transfer leadership to a voter.
 #[utoipa::path(post, path = "/v1/members/{member}/transfer-leadership", tag = "members",
-    params(MemberPath, WriteHeaders), request_body(content = ReasonRequest, description = "May be absent."),
+    params(MemberPath, WriteHeaders), request_body(content = ReasonRequest, description = "Optional."),
     responses((status = 200, description = "The members.", body = Page<MemberView>)))]
 pub async fn transfer_leadership(
     State(app): State<Shared>,
-    At(path): At<MemberPath>,
-    input: Input<MaybeJson<ReasonRequest>>,
+    PathParams(path): PathParams<MemberPath>,
+    input: WriteRequest<MaybeJson<ReasonRequest>>,
 ) -> Members {
     let caller = input.caller(input.body.0.reason.as_ref());
     app.controller.transfer_leadership(&caller, path.member).await?;
     members(&app).await
 }
 
-/// Join the group as the member that the token was made for: as a learner. Safe to repeat.
+/// Join the group as a learner.
+///
+/// The join token identifies the member. The request is idempotent.
 #[utoipa::path(post, path = "/v1/join", tag = "members", params(WriteHeaders),
-    request_body(content = ReasonRequest, description = "May be absent."),
-    responses((status = 200, description = "Who it is, and who the others are.", body = JoinAnswer)))]
+    request_body(content = ReasonRequest, description = "Optional."),
+    responses((status = 200, description = "The member's identity and its peers.", body = JoinResponse)))]
 pub async fn join(
     State(app): State<Shared>,
-    input: Input<MaybeJson<ReasonRequest>>,
-) -> Result<Json<JoinAnswer>, ApiError> {
+    input: WriteRequest<MaybeJson<ReasonRequest>>,
+) -> Result<Json<JoinResponse>, ApiError> {
     let joined = app.controller.join(&input.caller(None).principal).await?;
     let peer = |(id, peer_address)| PeerView { id, peer_address };
-    Ok(Json(JoinAnswer {
+    Ok(Json(JoinResponse {
         group_id: joined.group_id,
         member_id: joined.member,
         peer_address: joined.address,

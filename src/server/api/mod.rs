@@ -1,4 +1,4 @@
-//! The handlers: a file per resource. They translate, the controller decides.
+//! Request handlers, one file per resource. Handlers convert between HTTP and controller calls.
 
 mod actions;
 mod audit;
@@ -9,7 +9,7 @@ mod health;
 mod import;
 mod members;
 mod nodes;
-mod placing;
+mod node_spec;
 mod plans;
 mod review;
 mod rollouts;
@@ -35,14 +35,14 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::error::ApiError;
-use super::query::{ListQuery, ReadQuery};
+use super::extract::query::{ListQuery, ReadQuery};
 use super::routes::Route;
 use super::{App, Shared};
 use crate::controller::{Cluster, ControlError, PlanRecord, Receipt};
 use crate::domain::{ClusterName, NodeId, PlanId, Rejection, ShardId};
 use crate::wire::{Revision, schema};
 
-/// Every route, for the document and the router alike.
+/// Returns all routes. Both the router and the `OpenAPI` document are built from them.
 pub fn routes() -> OpenApiRouter<Shared> {
     OpenApiRouter::new()
         .routes(routes!(health::index))
@@ -97,52 +97,52 @@ pub fn routes() -> OpenApiRouter<Shared> {
         .routes(routes!(slots::key_slot))
 }
 
-/// The answer to a request that may take a route, where it needs no handler: what nearly every request asks for.
-pub fn at_once(app: &App, route: &Route, request: &Request) -> Option<Response> {
-    if route.path == topology::PATH { app.topology_at_once(request) } else { None }
+/// Serves an authorized plain topology read, the most common request, without calling its handler.
+pub fn fast_path(app: &App, route: &Route, request: &Request) -> Option<Response> {
+    if route.path == topology::PATH { app.topology_fast_path(request) } else { None }
 }
 
-/// A cluster in a path.
+/// Path parameters of a cluster.
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
 pub struct ClusterPath {
-    /// The cluster's name.
+    /// Cluster name.
     #[param(value_type = schema::Name, inline)]
     pub cluster: ClusterName,
 }
 
-/// A node in a path.
+/// Path parameters of a node.
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
 pub struct NodePath {
-    /// The cluster's name.
+    /// Cluster name.
     #[param(value_type = schema::Name, inline)]
     pub cluster: ClusterName,
-    /// The node's id.
+    /// Node ID.
     #[param(value_type = schema::Name, inline)]
     pub node: NodeId,
 }
 
-/// A shard in a path.
+/// Path parameters of a shard.
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
 pub struct ShardPath {
-    /// The cluster's name.
+    /// Cluster name.
     #[param(value_type = schema::Name, inline)]
     pub cluster: ClusterName,
-    /// The shard's id.
+    /// Shard ID.
     #[param(value_type = schema::Name, inline)]
     pub shard: ShardId,
 }
 
-/// A plan in a path.
+/// Path parameters of a plan.
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
 pub struct PlanPath {
-    /// The cluster's name.
+    /// Cluster name.
     #[param(value_type = schema::Name, inline)]
     pub cluster: ClusterName,
-    /// The plan's id.
+    /// Plan ID.
     #[param(value_type = schema::Name, inline)]
     pub plan: PlanId,
 }
@@ -150,43 +150,44 @@ pub struct PlanPath {
 /// The headers of a write.
 #[derive(Debug, IntoParams)]
 #[into_params(parameter_in = Header)]
-#[expect(dead_code, reason = "describes the headers; the extractor reads them")]
+#[expect(dead_code, reason = "only used for OpenAPI; the extractor parses the headers")]
 pub struct WriteHeaders {
-    /// Makes a retry safe: the same key with the same request is answered once more, and nothing is done again.
+    /// Makes retries safe. A repeated request with the same key returns the result without being applied again.
     #[param(rename = "Idempotency-Key", min_length = 1, max_length = 128, pattern = "^[ -~]+$")]
     idempotency_key: Option<String>,
 }
 
-/// The headers of a write that names the revision it changes.
+/// The headers of a conditional write.
 #[derive(Debug, IntoParams)]
 #[into_params(parameter_in = Header)]
-#[expect(dead_code, reason = "describes the headers; the extractor reads them")]
+#[expect(dead_code, reason = "only used for OpenAPI; the extractor parses the headers")]
 pub struct ConditionalHeaders {
-    /// The resource's revision as its `ETag` says it.
+    /// The resource's current `ETag`.
     #[param(rename = "If-Match", pattern = "^\"r(0|[1-9][0-9]{0,18})\"$", example = "\"r1\"")]
     if_match: String,
-    /// Makes a retry safe: the same key with the same request is answered once more, and nothing is done again.
+    /// Makes retries safe. A repeated request with the same key returns the result without being applied again.
     #[param(rename = "Idempotency-Key", min_length = 1, max_length = 128, pattern = "^[ -~]+$")]
     idempotency_key: Option<String>,
 }
 
-/// A resource with the entity tag of its revision.
-fn tagged<T: Serialize>(status: StatusCode, revision: u64, body: T) -> Response {
+/// Builds a JSON response with `revision` as its `ETag`.
+fn with_etag<T: Serialize>(status: StatusCode, revision: u64, body: T) -> Response {
     (status, [(ETAG, Revision(revision).etag())], Json(body)).into_response()
 }
 
-/// What an answer would be about is not there. A request that is answered once more made it, and it is gone since.
-fn missing(receipt: Option<&Receipt>, what: &str, id: &dyn Display) -> ApiError {
+/// Returns 404 for a missing resource, or 409 if it was deleted between a request and its idempotent replay.
+fn missing_resource(receipt: Option<&Receipt>, resource: &str, id: &dyn Display) -> ApiError {
     if receipt.is_some_and(|receipt| receipt.repeated) {
-        let detail =
-            format!("the request of this key was carried out before, and {what} {id} is gone since: use a new key");
+        let detail = format!(
+            "this request was already applied, but {resource} {id} was deleted since; use a new idempotency key"
+        );
         return ApiError::new(StatusCode::CONFLICT, "conflict", detail).field("Idempotency-Key");
     }
-    Rejection::not_found(what, id).into()
+    Rejection::not_found(resource, id).into()
 }
 
 impl App {
-    /// A plan of a cluster.
+    /// Looks up a plan and its cluster.
     fn plan(&self, path: &PlanPath) -> Result<(Arc<Cluster>, Arc<PlanRecord>), ApiError> {
         let cluster = self.controller.cluster(&path.cluster)?;
         let record = cluster.plans.get(&path.plan).cloned();
@@ -194,25 +195,25 @@ impl App {
         Ok((cluster, record))
     }
 
-    /// Has the nodes of a cluster asked for somebody who reads, where a place is free. It is kept to the end also when he gives up,
-    /// since the nodes go on.
-    async fn look<T: Send + 'static>(
+    /// Runs a read-only node query under the concurrency limit. The query runs in its own task, so it keeps its permit
+    /// while the nodes are busy even if the client disconnects.
+    async fn query_nodes<T: Send + 'static>(
         &self,
         cluster: &ClusterName,
-        asking: impl Future<Output = Result<T, ControlError>> + Send + 'static,
+        query: impl Future<Output = Result<T, ControlError>> + Send + 'static,
     ) -> Result<T, ApiError> {
-        let place = Arc::clone(&self.looks).try_acquire_owned();
-        let place = place.map_err(|_| ApiError::unavailable("nodes are being asked for others; try again"))?;
-        let looking = tokio::spawn(async move {
-            let _place = place;
-            asking.await
+        let permit = Arc::clone(&self.node_queries).try_acquire_owned();
+        let permit = permit.map_err(|_| ApiError::unavailable("too many concurrent node queries; retry later"))?;
+        let task = tokio::spawn(async move {
+            let _permit = permit;
+            query.await
         });
-        let looked = looking.await.map_err(|_| ApiError::internal("asking the nodes broke off"))?;
-        looked.map_err(|error| self.refuse(cluster, error))
+        let result = task.await.map_err(|_| ApiError::internal("the node query task failed"))?;
+        result.map_err(|error| self.cluster_error(cluster, error))
     }
 
-    /// A refusal beside the version of the cluster it was about.
-    fn refuse(&self, cluster: &ClusterName, error: ControlError) -> ApiError {
-        ApiError::from(error).beside(self.controller.cluster(cluster).ok().as_deref())
+    /// Converts `error` and adds the cluster's current version to conflicts.
+    fn cluster_error(&self, cluster: &ClusterName, error: ControlError) -> ApiError {
+        ApiError::from(error).with_cluster_version(self.controller.cluster(cluster).ok().as_deref())
     }
 }

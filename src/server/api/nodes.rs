@@ -1,4 +1,4 @@
-//! Nodes: add, list, show, change, drain, remove.
+//! Node handlers.
 
 use axum::Json;
 use axum::extract::State;
@@ -9,31 +9,35 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::clusters::RemovalQuery;
-use super::placing::Inspected;
-use super::{ClusterPath, ConditionalHeaders, ListQuery, NodePath, ReadQuery, WriteHeaders, missing, tagged};
+use super::node_spec::InspectedNodes;
+use super::{
+    ClusterPath, ConditionalHeaders, ListQuery, NodePath, ReadQuery, WriteHeaders, missing_resource, with_etag,
+};
 use crate::controller::{Caller, Change, Changed, Choice, Propose};
 use crate::domain::{ClusterName, Goal, NodeId, Rejection, Tolerance};
 use crate::server::error::ApiError;
-use crate::server::input::{Conditional, Input, Json as Body, MaybeJson, Nothing};
-use crate::server::page::page;
-use crate::server::query::{At, Read};
+use crate::server::extract::pagination::page;
+use crate::server::extract::query::{PathParams, Read};
+use crate::server::extract::write::{ConditionalWrite, Json as Body, MaybeJson, NoBody, WriteRequest};
 use crate::server::{App, Shared, views};
-use crate::wire::{DrainRequest, NodeAdd, NodeAnswer, NodePatch, NodeRemoved, NodeSpec, NodeView, Page, Problem, Text};
+use crate::wire::{
+    DrainRequest, NodeAdd, NodePatch, NodeRemoved, NodeResponse, NodeSpec, NodeView, Page, Problem, Text,
+};
 
-/// What goes with taking a drain back.
+/// Query parameters for cancelling a drain.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct UndrainQuery {
-    /// Whether to propose a plan as well; true when absent.
+    /// Whether to also propose a plan. Defaults to `true`.
     pub propose: Option<bool>,
-    /// Why; kept in the audit and the plan.
+    /// Reason to record in the plan and the audit log.
     #[param(value_type = Option<String>, max_length = 1024)]
     pub reason: Option<Text>,
 }
 
-/// What is proposed after a change of what is desired: balance, for the reason given.
-pub fn balance(propose: Option<bool>, reason: Option<&Text>) -> Option<Propose> {
+/// Returns the rebalancing proposal that accompanies a desired-state change, unless `propose` is `false`.
+pub fn rebalance_proposal(propose: Option<bool>, reason: Option<&Text>) -> Option<Propose> {
     propose.unwrap_or(true).then(|| Propose {
         goal: Goal::Balance { tolerance: Tolerance(0) },
         reason: reason.map_or_else(String::new, |text| text.as_str().to_owned()),
@@ -50,95 +54,104 @@ impl App {
     async fn change_node(
         &self,
         caller: &Caller,
-        (cluster, node): (&ClusterName, &NodeId),
+        cluster: &ClusterName,
+        node: &NodeId,
         change: Change,
         propose: Option<Propose>,
-    ) -> Result<NodeAnswer, ApiError> {
+    ) -> Result<NodeResponse, ApiError> {
         let changed = self.controller.change(caller, cluster, vec![change], propose, false).await;
-        let changed = changed.map_err(|error| self.refuse(cluster, error))?;
-        // A request that is answered once more gave the node its name the first time.
+        let changed = changed.map_err(|error| self.cluster_error(cluster, error))?;
+        // An idempotent replay must return the ID that the original request generated.
         let node = changed.receipt.as_ref().and_then(|receipt| receipt.node.clone()).unwrap_or_else(|| node.clone());
-        node_answer(&changed, &node)
+        node_response(&changed, &node)
     }
 }
 
-fn node_answer(changed: &Changed, node: &NodeId) -> Result<NodeAnswer, ApiError> {
+fn node_response(changed: &Changed, node: &NodeId) -> Result<NodeResponse, ApiError> {
     let cluster = &changed.cluster;
-    let node = views::node(cluster, node).ok_or_else(|| missing(changed.receipt.as_ref(), "node", node))?;
+    let node = views::node(cluster, node).ok_or_else(|| missing_resource(changed.receipt.as_ref(), "node", node))?;
     let version = changed.version;
-    Ok(NodeAnswer {
+    Ok(NodeResponse {
         generation: version.generation.0,
         epoch: version.epoch.0,
         shard: node.shard.clone(),
         node,
         plan: changed.plan.as_ref().map(|record| views::plan_ref(&cluster.name, record)),
-        empty_because: changed.empty_because.clone(),
+        no_plan_reason: changed.empty_because.clone(),
         notes: Vec::new(),
     })
 }
 
 /// List nodes.
 #[utoipa::path(get, path = "/v1/clusters/{cluster}/nodes", tag = "nodes", params(ClusterPath, ListQuery),
-    responses((status = 200, description = "Nodes, ascending by id.", body = Page<NodeView>)))]
+    responses((status = 200, description = "Nodes, sorted by ID.", body = Page<NodeView>)))]
 pub async fn list_nodes(
     State(app): State<Shared>,
-    At(path): At<ClusterPath>,
+    PathParams(path): PathParams<ClusterPath>,
     Read(query): Read<ListQuery>,
 ) -> Result<Json<Page<NodeView>>, ApiError> {
     let cluster = app.controller.cluster(&path.cluster)?;
-    let show = |id: &NodeId| views::node(&cluster, id).expect("listed above");
-    page(&query, cluster.nodes.keys(), |id| id.as_str(), show).map(Json)
+    let to_view = |id: &NodeId| views::node(&cluster, id).expect("the ID comes from this cluster");
+    page(&query, cluster.nodes.keys(), |id| id.as_str(), to_view).map(Json)
 }
 
-/// Add a node, as the primary of a new shard or as a replica, and propose the plan that gives it slots.
+/// Add a node.
+///
+/// The node becomes the primary of a new shard or a replica of an existing one. By default, a rebalancing plan is
+/// proposed.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/nodes", tag = "nodes", params(ClusterPath, WriteHeaders),
     request_body = NodeAdd,
-    responses((status = 201, description = "Added; no slot has moved yet.", body = NodeAnswer,
+    responses((status = 201, description = "Added; no slot has moved yet.", body = NodeResponse,
         headers(("ETag" = String), ("Location" = String)))))]
 pub async fn add_node(
     State(app): State<Shared>,
-    At(ClusterPath { cluster: name }): At<ClusterPath>,
-    input: Input<Body<NodeAdd>>,
+    PathParams(ClusterPath { cluster: name }): PathParams<ClusterPath>,
+    input: WriteRequest<Body<NodeAdd>>,
 ) -> Result<Response, ApiError> {
     let Body(add) = &input.body;
     app.controller.linearize().await?;
     let caller = input.caller(add.reason.as_ref());
     let spec = NodeSpec::from(add.clone());
-    let Inspected { specs, candidates } = app.inspect(&caller, &name, vec![(&spec, String::new())]).await?;
-    let change = app.place(&name, &[(&specs[0], String::new())])?.remove(0);
-    let Change::AddNode { node, .. } = &change else { unreachable!("placing adds nodes") };
+    let InspectedNodes { specs, candidates } = app.inspect(&caller, &name, vec![(&spec, String::new())]).await?;
+    let change = app.add_node_changes(&name, &[(&specs[0], String::new())])?.remove(0);
+    let Change::AddNode { node, .. } = &change else { unreachable!("add_node_changes returns only AddNode") };
     let id = node.id.clone();
     let admitted = app.controller.admit(&caller, &name, std::slice::from_ref(&change), &candidates).await;
-    admitted.map_err(|error| app.refuse(&name, error))?;
-    let propose = balance(add.propose, add.reason.as_ref());
-    let mut answer = app.change_node(&caller, (&name, &id), change, propose).await?;
-    answer.notes = candidates.into_iter().flat_map(|candidate| candidate.notes).collect();
-    let location = format!("/v1/clusters/{name}/nodes/{}", answer.node.id);
-    let revision = answer.node.revision.0;
-    Ok(([(LOCATION, location)], tagged(StatusCode::CREATED, revision, answer)).into_response())
+    admitted.map_err(|error| app.cluster_error(&name, error))?;
+    let propose = rebalance_proposal(add.propose, add.reason.as_ref());
+    let mut response = app.change_node(&caller, &name, &id, change, propose).await?;
+    response.notes = candidates.into_iter().flat_map(|candidate| candidate.notes).collect();
+    let location = format!("/v1/clusters/{name}/nodes/{}", response.node.id);
+    let revision = response.node.revision.0;
+    Ok(([(LOCATION, location)], with_etag(StatusCode::CREATED, revision, response)).into_response())
 }
 
 /// Show a node.
 #[utoipa::path(get, path = "/v1/clusters/{cluster}/nodes/{node}", tag = "nodes", params(NodePath, ReadQuery),
     responses((status = 200, description = "The node.", body = NodeView, headers(("ETag" = String)))))]
-pub async fn show_node(State(app): State<Shared>, At(path): At<NodePath>, _: Read) -> Result<Response, ApiError> {
+pub async fn show_node(
+    State(app): State<Shared>,
+    PathParams(path): PathParams<NodePath>,
+    _: Read,
+) -> Result<Response, ApiError> {
     let cluster = app.controller.cluster(&path.cluster)?;
     let node = views::node(&cluster, &path.node).ok_or_else(|| Rejection::not_found("node", &path.node))?;
-    Ok(tagged(StatusCode::OK, node.revision.0, node))
+    Ok(with_etag(StatusCode::OK, node.revision.0, node))
 }
 
 /// Change a node's address or zone.
 #[utoipa::path(patch, path = "/v1/clusters/{cluster}/nodes/{node}", tag = "nodes",
     params(NodePath, ConditionalHeaders), request_body = NodePatch,
     responses(
-        (status = 200, description = "Changed.", body = NodeAnswer, headers(("ETag" = String))),
-        (status = 412, description = "It has another revision.", body = Problem, content_type = "application/problem+json"),
-        (status = 428, description = "`If-Match` is missing.", body = Problem, content_type = "application/problem+json"),
+        (status = 200, description = "Changed.", body = NodeResponse, headers(("ETag" = String))),
+        (status = 412, description = "Revision mismatch.", body = Problem, content_type = "application/problem+json"),
+        (status = 428, description = "`If-Match` is missing.", body = Problem,
+            content_type = "application/problem+json"),
     ))]
 pub async fn change_node(
     State(app): State<Shared>,
-    At(NodePath { cluster, node }): At<NodePath>,
-    input: Conditional<Body<NodePatch>>,
+    PathParams(NodePath { cluster, node }): PathParams<NodePath>,
+    input: ConditionalWrite<Body<NodePatch>>,
 ) -> Result<Response, ApiError> {
     let Body(patch) = &input.body;
     let change = Change::SetNode {
@@ -149,58 +162,65 @@ pub async fn change_node(
         zone: patch.zone.clone(),
     };
     let caller = input.caller(patch.reason.as_ref());
-    let answer = app.change_node(&caller, (&cluster, &node), change, None).await?;
-    Ok(tagged(StatusCode::OK, answer.node.revision.0, answer))
+    let response = app.change_node(&caller, &cluster, &node, change, None).await?;
+    Ok(with_etag(StatusCode::OK, response.node.revision.0, response))
 }
 
-/// Remove a node that serves nothing.
+/// Remove a node.
+///
+/// The node must not serve any slots. If it is the last node of its shard, the shard is removed too.
 #[utoipa::path(delete, path = "/v1/clusters/{cluster}/nodes/{node}", tag = "nodes",
     params(NodePath, RemovalQuery, ConditionalHeaders),
     responses(
-        (status = 200, description = "Removed; its shard too when it was the only node.", body = NodeRemoved),
-        (status = 412, description = "It has another revision.", body = Problem, content_type = "application/problem+json"),
-        (status = 428, description = "`If-Match` is missing.", body = Problem, content_type = "application/problem+json"),
+        (status = 200, description = "Removed.", body = NodeRemoved),
+        (status = 412, description = "Revision mismatch.", body = Problem, content_type = "application/problem+json"),
+        (status = 428, description = "`If-Match` is missing.", body = Problem,
+            content_type = "application/problem+json"),
     ))]
 pub async fn remove_node(
     State(app): State<Shared>,
-    At(NodePath { cluster, node }): At<NodePath>,
-    input: Conditional<Nothing, RemovalQuery>,
+    PathParams(NodePath { cluster, node }): PathParams<NodePath>,
+    input: ConditionalWrite<NoBody, RemovalQuery>,
 ) -> Result<Json<NodeRemoved>, ApiError> {
     let (if_match, caller) = (Some(input.if_match()?), input.caller(input.query.reason.as_ref()));
     let removed = app.controller.remove_node(&caller, &cluster, &node, if_match).await;
-    let (changed, notes) = removed.map_err(|error| app.refuse(&cluster, error))?;
+    let (changed, notes) = removed.map_err(|error| app.cluster_error(&cluster, error))?;
     let version = changed.version;
     Ok(Json(NodeRemoved { generation: version.generation.0, epoch: version.epoch.0, removed: node, notes }))
 }
 
-/// Mark a node to be emptied, and propose the plan that does it: moves, or a promotion.
+/// Drain a node.
+///
+/// By default, proposes a plan that moves the node's slots or promotes a replica.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/nodes/{node}/drain", tag = "nodes",
     params(NodePath, WriteHeaders), request_body = Option<DrainRequest>,
-    responses((status = 200, description = "Marked; no slot has moved yet.", body = NodeAnswer)))]
+    responses((status = 200, description = "Marked as draining; no slot has moved yet.", body = NodeResponse)))]
 pub async fn drain_node(
     State(app): State<Shared>,
-    At(NodePath { cluster, node }): At<NodePath>,
-    input: Input<MaybeJson<DrainRequest>>,
-) -> Result<Json<NodeAnswer>, ApiError> {
+    PathParams(NodePath { cluster, node }): PathParams<NodePath>,
+    input: WriteRequest<MaybeJson<DrainRequest>>,
+) -> Result<Json<NodeResponse>, ApiError> {
     let MaybeJson(drain) = &input.body;
     let change = Change::DrainNode { node: node.clone(), lost: drain.lost };
-    let propose = balance(drain.propose, drain.reason.as_ref());
+    let propose = rebalance_proposal(drain.propose, drain.reason.as_ref());
     let caller = input.caller(drain.reason.as_ref());
-    app.change_node(&caller, (&cluster, &node), change, propose).await.map(Json)
+    app.change_node(&caller, &cluster, &node, change, propose).await.map(Json)
 }
 
-/// Take a drain back, and propose the plan that restores the balance where slots have moved already.
+/// Cancel a node's drain.
+///
+/// By default, proposes a rebalancing plan if slots have already moved.
 #[utoipa::path(delete, path = "/v1/clusters/{cluster}/nodes/{node}/drain", tag = "nodes",
     params(NodePath, UndrainQuery, WriteHeaders),
-    responses((status = 200, description = "No longer marked.", body = NodeAnswer)))]
+    responses((status = 200, description = "The drain was cancelled.", body = NodeResponse)))]
 pub async fn undrain_node(
     State(app): State<Shared>,
-    At(NodePath { cluster, node }): At<NodePath>,
-    input: Input<Nothing, UndrainQuery>,
-) -> Result<Json<NodeAnswer>, ApiError> {
+    PathParams(NodePath { cluster, node }): PathParams<NodePath>,
+    input: WriteRequest<NoBody, UndrainQuery>,
+) -> Result<Json<NodeResponse>, ApiError> {
     let query = &input.query;
     let change = Change::UndrainNode { node: node.clone() };
-    let propose = balance(query.propose, query.reason.as_ref());
+    let propose = rebalance_proposal(query.propose, query.reason.as_ref());
     let caller = input.caller(query.reason.as_ref());
-    app.change_node(&caller, (&cluster, &node), change, propose).await.map(Json)
+    app.change_node(&caller, &cluster, &node, change, propose).await.map(Json)
 }

@@ -1,4 +1,4 @@
-//! Plans: propose, list, show, compare.
+//! Handlers that propose, list, explain and compare plans.
 
 use std::sync::Arc;
 
@@ -10,35 +10,35 @@ use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::placing::Inspected;
-use super::{ClusterPath, ListQuery, PlanPath, ReadQuery, WriteHeaders, tagged};
+use super::node_spec::InspectedNodes;
+use super::{ClusterPath, ListQuery, PlanPath, ReadQuery, WriteHeaders, with_etag};
 use crate::controller::{
     Caller, Candidate, Change, Changed, Choice, Cluster, ControlError, PlanRecord, Propose, Subject,
 };
 use crate::domain::{ClusterName, Goal, Invalid, PlanId, Rejection, ShardId, Slot, Statistics, Tolerance};
 use crate::server::error::ApiError;
-use crate::server::input::{Input, Json as Body};
-use crate::server::page::page;
-use crate::server::query::{At, Consistency, Fresh, Read, number};
+use crate::server::extract::pagination::page;
+use crate::server::extract::query::{Consistency, HasConsistency, PathParams, Read, number};
+use crate::server::extract::write::{Json as Body, WriteRequest};
 use crate::server::{App, Shared, views};
-use crate::wire::{Fault, Page, PlanAnswer, PlanDiff, PlanExplainView, PlanItem, PlanRequest, PlanView, schema};
+use crate::wire::{FieldError, Page, PlanDiff, PlanExplainView, PlanItem, PlanRequest, PlanResponse, PlanView, schema};
 
-/// How a plan is proposed.
+/// Query parameters for proposing a plan.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct ProposeQuery {
-    /// Compute everything and store nothing.
+    /// Compute the plan without storing it or changing the cluster.
     #[serde(default)]
     #[param(required = false)]
     pub dry_run: bool,
 }
 
-/// Two plans in a path.
+/// Path parameters of a plan comparison.
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
 pub struct PairPath {
-    /// The cluster's name.
+    /// Cluster name.
     #[param(value_type = schema::Name, inline)]
     pub cluster: ClusterName,
     /// The first plan's id.
@@ -49,42 +49,42 @@ pub struct PairPath {
     pub other: PlanId,
 }
 
-/// What of a plan is to be explained: a slot or a shard.
+/// The subject of an explanation. Exactly one of `slot` and `shard` is required.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct ExplainQuery {
-    /// A slot.
+    /// Slot to explain. Exactly one of `slot` and `shard` is required.
     #[serde(default, deserialize_with = "number")]
     #[param(maximum = 16383)]
     pub slot: Option<u16>,
-    /// A shard.
+    /// Shard to explain.
     #[param(value_type = Option<schema::Name>)]
     pub shard: Option<ShardId>,
-    /// How fresh the answer must be; `linearizable` when absent.
+    /// Read consistency. Defaults to `linearizable`.
     #[serde(default)]
     #[param(inline)]
     pub consistency: Consistency,
 }
 
-impl Fresh for ExplainQuery {
+impl HasConsistency for ExplainQuery {
     fn consistency(&self) -> Consistency {
         self.consistency
     }
 }
 
-/// The changes that a request asks for, in order, and the servers of nodes that are new.
-async fn desired(
+/// Returns the request's desired-state changes in order, and the inspected servers of its new nodes.
+async fn desired_changes(
     app: &App,
     caller: &Caller,
     cluster: &ClusterName,
     request: &PlanRequest,
 ) -> Result<(Vec<Change>, Vec<Candidate>), ApiError> {
     let path = |index: usize| format!("add[{index}].");
-    let asked = request.add.iter().enumerate().map(|(index, spec)| (spec, path(index))).collect();
-    let Inspected { specs, candidates } = app.inspect(caller, cluster, asked).await?;
-    let asked: Vec<_> = specs.iter().enumerate().map(|(index, spec)| (spec, path(index))).collect();
-    let mut changes = app.place(cluster, &asked)?;
+    let requested = request.add.iter().enumerate().map(|(index, spec)| (spec, path(index))).collect();
+    let InspectedNodes { specs, candidates } = app.inspect(caller, cluster, requested).await?;
+    let requested: Vec<_> = specs.iter().enumerate().map(|(index, spec)| (spec, path(index))).collect();
+    let mut changes = app.add_node_changes(cluster, &requested)?;
     changes.extend(request.drain.iter().map(|node| Change::DrainNode { node: node.clone(), lost: false }));
     changes.extend(request.drain_shards.iter().map(|shard| Change::DrainShard { shard: shard.clone() }));
     changes.extend(request.reweight.iter().map(|(shard, weight)| Change::SetShard {
@@ -98,12 +98,12 @@ async fn desired(
     Ok((changes, candidates))
 }
 
-/// What a request proposes.
-fn proposal(request: &PlanRequest, cluster: &Cluster) -> Result<Propose, ApiError> {
+/// Converts the request's planning options.
+fn build_proposal(request: &PlanRequest, cluster: &Cluster) -> Result<Propose, ApiError> {
     let goal = match request.goal {
         None => Goal::Balance { tolerance: Tolerance(0) },
         Some(goal) => Goal::try_from(goal)
-            .map_err(|invalid: Invalid| Fault::in_field(format!("goal.{}", invalid.what), &invalid))?,
+            .map_err(|invalid: Invalid| FieldError::in_field(format!("goal.{}", invalid.what), &invalid))?,
     };
     let limits = match &request.limits {
         None => None,
@@ -111,19 +111,20 @@ fn proposal(request: &PlanRequest, cluster: &Cluster) -> Result<Propose, ApiErro
     };
     let reason = request.reason.as_ref().map_or_else(String::new, |text| text.as_str().to_owned());
     let statistics = request.statistics.as_ref().map(|view| {
-        Statistics::try_from(view).map_err(|invalid| Fault::in_field(format!("statistics.{}", invalid.what), &invalid))
+        Statistics::try_from(view)
+            .map_err(|invalid| FieldError::in_field(format!("statistics.{}", invalid.what), &invalid))
     });
     let statistics = statistics.transpose()?.map(Arc::new);
     let choice = Choice { objective: request.objective, statistics };
     let placement = request.placement.map(TryInto::try_into).transpose();
     let placement =
-        placement.map_err(|invalid: Invalid| Fault::in_field(format!("placement.{}", invalid.what), &invalid))?;
+        placement.map_err(|invalid: Invalid| FieldError::in_field(format!("placement.{}", invalid.what), &invalid))?;
     let (reverts, repair) = (request.revert.clone(), request.repair);
     Ok(Propose { goal, reason, limits, choice, supersedes: None, reverts, placement, repair })
 }
 
-/// A refusal that names the field as the request has it, and not as the plan or the shard.
-fn as_asked(error: ControlError) -> ControlError {
+/// Translates internal field names in a validation error to those of the request.
+fn map_field_name(error: ControlError) -> ControlError {
     match error {
         ControlError::Rejected(Rejection::Invalid { field, why }) => {
             let field = if field == "weight" { "reweight" } else { field.trim_start_matches("plan.") };
@@ -133,74 +134,78 @@ fn as_asked(error: ControlError) -> ControlError {
     }
 }
 
-/// The answer to a proposal.
-pub fn answer(changed: &Changed) -> PlanAnswer {
+/// Builds the response body for a proposal.
+pub fn plan_response(changed: &Changed) -> PlanResponse {
     let cluster = &changed.cluster;
     let version = changed.version;
     let mut plan = changed.plan.as_ref().map(|record| views::plan(cluster, record));
     if let (None, Some(plan)) = (&changed.receipt, &mut plan) {
-        // Looked at beside the cluster as it would be, whose epoch there is not.
+        // A dry run uses a modified copy of the cluster, whose epoch was never committed.
         plan.freshness.epoch = version.epoch.0;
     }
-    PlanAnswer {
+    PlanResponse {
         generation: version.generation.0,
         epoch: version.epoch.0,
         plan,
-        empty_because: changed.empty_because.clone(),
+        no_plan_reason: changed.empty_because.clone(),
     }
 }
 
-/// 201 where a plan was stored, 200 where there is none, it was only computed, or was there before.
+/// Responds with 201 if a new plan was stored, and with 200 otherwise.
 pub fn respond(changed: &Changed) -> Response {
-    let body = answer(changed);
+    let body = plan_response(changed);
     match changed.plan.as_deref() {
         Some(record) if changed.receipt.is_some() => {
             let location = format!("/v1/clusters/{}/plans/{}", changed.cluster.name, record.plan.id);
-            ([(LOCATION, location)], tagged(StatusCode::CREATED, record.revision, body)).into_response()
+            ([(LOCATION, location)], with_etag(StatusCode::CREATED, record.revision, body)).into_response()
         }
         _ => (StatusCode::OK, Json(body)).into_response(),
     }
 }
 
-/// Propose a plan, changing what is desired of the cluster in the same step.
+/// Propose a plan.
+///
+/// The desired-state changes in the request are committed together with the plan. No slot moves until the plan is
+/// approved and started.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans", tag = "plans",
     params(ClusterPath, ProposeQuery, WriteHeaders), request_body = PlanRequest,
     responses(
-        (status = 201, description = "Proposed; no slot moves before it is approved and started.", body = PlanAnswer,
+        (status = 201, description = "The plan was created.", body = PlanResponse,
             headers(("ETag" = String), ("Location" = String))),
-        (status = 200, description = "Nothing is to move, it was a dry run, or the plan of the same drain is open already.", body = PlanAnswer),
+        (status = 200, description = "Dry run, no action needed, or a plan for the same drain is already open.",
+            body = PlanResponse),
     ))]
 pub async fn propose_plan(
     State(app): State<Shared>,
-    At(ClusterPath { cluster: name }): At<ClusterPath>,
-    input: Input<Body<PlanRequest>, ProposeQuery>,
+    PathParams(ClusterPath { cluster: name }): PathParams<ClusterPath>,
+    input: WriteRequest<Body<PlanRequest>, ProposeQuery>,
 ) -> Result<Response, ApiError> {
     let Body(request) = &input.body;
     request.validate()?;
     app.controller.linearize().await?;
     let cluster = app.controller.cluster(&name)?;
-    let propose = proposal(request, &cluster)?;
+    let propose = build_proposal(request, &cluster)?;
     let caller = input.caller(request.reason.as_ref());
-    let (desired, candidates) = desired(&app, &caller, &name, request).await?;
+    let (desired, candidates) = desired_changes(&app, &caller, &name, request).await?;
     if !input.query.dry_run {
         let admitted = app.controller.admit(&caller, &name, &desired, &candidates).await;
-        admitted.map_err(|error| app.refuse(&name, error))?;
+        admitted.map_err(|error| app.cluster_error(&name, error))?;
     }
     let changed = app.controller.change(&caller, &name, desired, Some(propose), input.query.dry_run).await;
-    let changed = changed.map_err(|error| app.refuse(&name, as_asked(error)))?;
+    let changed = changed.map_err(|error| app.cluster_error(&name, map_field_name(error)))?;
     Ok(respond(&changed))
 }
 
 /// List plans.
 #[utoipa::path(get, path = "/v1/clusters/{cluster}/plans", tag = "plans", params(ClusterPath, ListQuery),
-    responses((status = 200, description = "Plans, the newest first.", body = Page<PlanItem>)))]
+    responses((status = 200, description = "Plans, newest first.", body = Page<PlanItem>)))]
 pub async fn list_plans(
     State(app): State<Shared>,
-    At(path): At<ClusterPath>,
+    PathParams(path): PathParams<ClusterPath>,
     Read(query): Read<ListQuery>,
 ) -> Result<Json<Page<PlanItem>>, ApiError> {
     let cluster = app.controller.cluster(&path.cluster)?;
-    // Counted down, so that the newest has the smallest key and the key of a plan never changes.
+    // Invert the sequence number to get a stable key that sorts the newest plan first.
     let mut records: Vec<(String, &PlanRecord)> =
         cluster.plans.values().map(|record| (format!("{:020}", u64::MAX - record.sequence), &**record)).collect();
     records.sort_unstable_by(|a, b| a.0.cmp(&b.0));
@@ -210,18 +215,22 @@ pub async fn list_plans(
 /// Show a plan.
 #[utoipa::path(get, path = "/v1/clusters/{cluster}/plans/{plan}", tag = "plans", params(PlanPath, ReadQuery),
     responses((status = 200, description = "The plan.", body = PlanView, headers(("ETag" = String)))))]
-pub async fn show_plan(State(app): State<Shared>, At(path): At<PlanPath>, _: Read) -> Result<Response, ApiError> {
+pub async fn show_plan(
+    State(app): State<Shared>,
+    PathParams(path): PathParams<PlanPath>,
+    _: Read,
+) -> Result<Response, ApiError> {
     let (cluster, record) = app.plan(&path)?;
-    Ok(tagged(StatusCode::OK, record.revision, views::plan(&cluster, &record)))
+    Ok(with_etag(StatusCode::OK, record.revision, views::plan(&cluster, &record)))
 }
 
-/// Explain why a plan moves a slot or leaves it, or why a shard gives, takes or neither.
+/// Explain a plan's decision for a slot or shard.
 #[utoipa::path(get, path = "/v1/clusters/{cluster}/plans/{plan}/explain", tag = "plans",
     params(PlanPath, ExplainQuery),
-    responses((status = 200, description = "The reasons.", body = PlanExplainView)))]
+    responses((status = 200, description = "The explanation.", body = PlanExplainView)))]
 pub async fn explain_plan(
     State(app): State<Shared>,
-    At(path): At<PlanPath>,
+    PathParams(path): PathParams<PlanPath>,
     Read(query): Read<ExplainQuery>,
 ) -> Result<Json<PlanExplainView>, ApiError> {
     let subject = match (query.slot, &query.shard) {
@@ -229,20 +238,20 @@ pub async fn explain_plan(
             Subject::Slot(Slot::new(number).map_err(|invalid| ApiError::invalid("slot", &invalid.to_string()))?)
         }
         (None, Some(shard)) => Subject::Shard(shard.clone()),
-        _ => return Err(ApiError::malformed("either slot or shard must be given").field("slot")),
+        _ => return Err(ApiError::malformed("exactly one of slot and shard is required").field("slot")),
     };
-    let because = app.controller.explain_plan(&path.cluster, &path.plan, &subject)?;
+    let messages = app.controller.explain_plan(&path.cluster, &path.plan, &subject)?;
     let slot = query.slot.and_then(|number| Slot::new(number).ok());
-    Ok(Json(PlanExplainView { plan: path.plan, slot, shard: query.shard, because }))
+    Ok(Json(PlanExplainView { plan: path.plan, slot, shard: query.shard, messages }))
 }
 
 /// Compare two plans.
 #[utoipa::path(get, path = "/v1/clusters/{cluster}/plans/{plan}/diff/{other}", tag = "plans",
     params(PairPath, ReadQuery),
-    responses((status = 200, description = "What either does that the other does not.", body = PlanDiff)))]
+    responses((status = 200, description = "The differences between the plans.", body = PlanDiff)))]
 pub async fn compare_plans(
     State(app): State<Shared>,
-    At(path): At<PairPath>,
+    PathParams(path): PathParams<PairPath>,
     _: Read,
 ) -> Result<Json<PlanDiff>, ApiError> {
     let cluster = app.controller.cluster(&path.cluster)?;

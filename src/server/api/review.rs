@@ -1,40 +1,40 @@
-//! Review of plans: approve, reject, withdraw, refresh.
+//! Handlers that approve, reject, withdraw and refresh plans.
 
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 
 use super::plans::respond;
-use super::{PlanPath, WriteHeaders, tagged};
+use super::{PlanPath, WriteHeaders, with_etag};
 use crate::controller::{Caller, Choice, Op, Propose};
 use crate::domain::{ActionKind, ClusterName, PlanId};
 use crate::server::error::ApiError;
-use crate::server::input::{Input, Json as Body, MaybeJson};
-use crate::server::query::At;
+use crate::server::extract::query::PathParams;
+use crate::server::extract::write::{Json as Body, MaybeJson, WriteRequest};
 use crate::server::{App, Shared, views};
-use crate::wire::{ApprovalRequest, EndRequest, PlanAnswer, ReasonRequest};
+use crate::wire::{ApprovalRequest, EndRequest, PlanResponse, ReasonRequest};
 
 impl App {
-    /// Commits an operation on a plan and shows the plan afterwards.
+    /// Commits a review operation and returns the updated plan.
     async fn review(&self, caller: &Caller, path: &PlanPath, op: Op) -> Result<Response, ApiError> {
         let receipt = self.controller.submit(caller, op).await;
-        let receipt = receipt.map_err(|error| self.refuse(&path.cluster, error))?;
+        let receipt = receipt.map_err(|error| self.cluster_error(&path.cluster, error))?;
         let (cluster, record) = self.plan(path)?;
         let version = views::version_after(Some(&receipt), &cluster);
-        let answer = PlanAnswer {
+        let response = PlanResponse {
             generation: version.generation.0,
             epoch: version.epoch.0,
             plan: Some(views::plan(&cluster, &record)),
-            empty_because: None,
+            no_plan_reason: None,
         };
-        Ok(tagged(StatusCode::OK, record.revision, answer))
+        Ok(with_etag(StatusCode::OK, record.revision, response))
     }
 
-    /// Ends a plan before it started.
+    /// Rejects or withdraws a plan.
     async fn end(
         &self,
         path: &PlanPath,
-        input: &Input<MaybeJson<EndRequest>>,
+        input: &WriteRequest<MaybeJson<EndRequest>>,
         op: impl FnOnce(ClusterName, PlanId, bool) -> Op,
     ) -> Result<Response, ApiError> {
         let MaybeJson(end) = &input.body;
@@ -46,12 +46,12 @@ impl App {
 /// Approve a plan by its digest.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/approvals", tag = "review",
     params(PlanPath, WriteHeaders), request_body = ApprovalRequest,
-    responses((status = 200, description = "Approved; it may start once it has all the approvals it needs.",
-        body = PlanAnswer, headers(("ETag" = String)))))]
+    responses((status = 200, description = "The approval was recorded.",
+        body = PlanResponse, headers(("ETag" = String)))))]
 pub async fn approve_plan(
     State(app): State<Shared>,
-    At(path): At<PlanPath>,
-    input: Input<Body<ApprovalRequest>>,
+    PathParams(path): PathParams<PlanPath>,
+    input: WriteRequest<Body<ApprovalRequest>>,
 ) -> Result<Response, ApiError> {
     let Body(approval) = &input.body;
     let op = Op::Approve {
@@ -66,11 +66,11 @@ pub async fn approve_plan(
 /// Reject a plan.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rejection", tag = "review",
     params(PlanPath, WriteHeaders), request_body = Option<EndRequest>,
-    responses((status = 200, description = "Rejected.", body = PlanAnswer, headers(("ETag" = String)))))]
+    responses((status = 200, description = "Rejected.", body = PlanResponse, headers(("ETag" = String)))))]
 pub async fn reject_plan(
     State(app): State<Shared>,
-    At(path): At<PlanPath>,
-    input: Input<MaybeJson<EndRequest>>,
+    PathParams(path): PathParams<PlanPath>,
+    input: WriteRequest<MaybeJson<EndRequest>>,
 ) -> Result<Response, ApiError> {
     app.end(&path, &input, |cluster, plan, revert_intent| Op::Reject { cluster, plan, revert_intent }).await
 }
@@ -78,33 +78,35 @@ pub async fn reject_plan(
 /// Withdraw a plan.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/withdrawal", tag = "review",
     params(PlanPath, WriteHeaders), request_body = Option<EndRequest>,
-    responses((status = 200, description = "Withdrawn.", body = PlanAnswer, headers(("ETag" = String)))))]
+    responses((status = 200, description = "Withdrawn.", body = PlanResponse, headers(("ETag" = String)))))]
 pub async fn withdraw_plan(
     State(app): State<Shared>,
-    At(path): At<PlanPath>,
-    input: Input<MaybeJson<EndRequest>>,
+    PathParams(path): PathParams<PlanPath>,
+    input: WriteRequest<MaybeJson<EndRequest>>,
 ) -> Result<Response, ApiError> {
     app.end(&path, &input, |cluster, plan, revert_intent| Op::Withdraw { cluster, plan, revert_intent }).await
 }
 
-/// Propose a successor of a plan from the state as it is now. Approvals do not carry over.
+/// Refresh a plan.
+///
+/// Computes a replacement from the current state. Approvals do not carry over.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/refresh", tag = "review",
     params(PlanPath, WriteHeaders), request_body = Option<ReasonRequest>,
     responses(
-        (status = 201, description = "Proposed; it supersedes the plan.", body = PlanAnswer,
+        (status = 201, description = "The replacement plan.", body = PlanResponse,
             headers(("ETag" = String), ("Location" = String))),
-        (status = 200, description = "Nothing is to move any more.", body = PlanAnswer),
+        (status = 200, description = "No action is needed any more.", body = PlanResponse),
     ))]
 pub async fn refresh_plan(
     State(app): State<Shared>,
-    At(path): At<PlanPath>,
-    input: Input<MaybeJson<ReasonRequest>>,
+    PathParams(path): PathParams<PlanPath>,
+    input: WriteRequest<MaybeJson<ReasonRequest>>,
 ) -> Result<Response, ApiError> {
     let MaybeJson(request) = &input.body;
     app.controller.linearize().await?;
     let (cluster, record) = app.plan(&path)?;
     let plan = &record.plan;
-    // Statistics are not kept: a plan that needs them is proposed anew, and says so.
+    // Statistics are not stored. If the plan needs them, planning fails and the operator must propose it again.
     let objective = plan.body.figures.costs.map(|costs| costs.objective);
     let choice = Choice { objective, statistics: None };
     let propose = Propose {
@@ -119,6 +121,6 @@ pub async fn refresh_plan(
     };
     let caller = input.caller(request.reason.as_ref());
     let changed = app.controller.change(&caller, &path.cluster, Vec::new(), Some(propose), false).await;
-    let changed = changed.map_err(|error| app.refuse(&path.cluster, error))?;
+    let changed = changed.map_err(|error| app.cluster_error(&path.cluster, error))?;
     Ok(respond(&changed))
 }

@@ -1,4 +1,4 @@
-//! Rollouts: start, show, steer, throttle.
+//! Handlers that start, inspect and control rollouts.
 
 use axum::Json;
 use axum::extract::State;
@@ -11,54 +11,54 @@ use super::{PlanPath, WriteHeaders};
 use crate::controller::{Caller, Op, PlanRecord, SteerVerb};
 use crate::domain::{Instant, Rejection};
 use crate::server::error::ApiError;
-use crate::server::input::{Input, Json as Body, MaybeJson};
-use crate::server::query::{At, Consistency, Fresh, Read};
+use crate::server::extract::query::{Consistency, HasConsistency, PathParams, Read};
+use crate::server::extract::write::{Json as Body, MaybeJson, WriteRequest};
 use crate::server::{App, Shared, views};
 use crate::wire::{
-    ActionStatus, ReasonRequest, RolloutAction, RolloutAnswer, RolloutView, SteerRequest, ThrottleRequest,
+    ActionStatus, ReasonRequest, RolloutAction, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest,
 };
 
-/// Which actions are shown with a rollout.
+/// The actions to include in a rollout response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum Shown {
-    /// Those in flight and those that failed.
+pub enum ActionFilter {
+    /// In-flight and failed actions.
     #[default]
     Open,
-    /// Every one.
+    /// All actions.
     All,
-    /// None.
+    /// No actions.
     None,
 }
 
-/// A read of a rollout.
+/// Query parameters for reading a rollout.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct RolloutQuery {
-    /// Which actions to show; `open` when absent.
+    /// Actions to include. Defaults to `open`.
     #[serde(default)]
     #[param(inline)]
-    pub actions: Shown,
-    /// How fresh the answer must be; `linearizable` when absent.
+    pub actions: ActionFilter,
+    /// Read consistency. Defaults to `linearizable`.
     #[serde(default)]
     #[param(inline)]
     pub consistency: Consistency,
 }
 
-impl Fresh for RolloutQuery {
+impl HasConsistency for RolloutQuery {
     fn consistency(&self) -> Consistency {
         self.consistency
     }
 }
 
-impl Shown {
-    fn shows(self, action: &RolloutAction) -> bool {
+impl ActionFilter {
+    fn matches(self, action: &RolloutAction) -> bool {
         match self {
             Self::All => true,
             Self::None => false,
             Self::Open => {
-                // One that could not be taken back is done, with its error.
+                // An action whose rollback failed stays `done` but has an error.
                 matches!(action.state, ActionStatus::Begun | ActionStatus::Failed | ActionStatus::Reverting)
                     || action.error.is_some()
             }
@@ -66,45 +66,45 @@ impl Shown {
     }
 }
 
-/// The rollout of a plan, with some of its actions.
-fn view(record: &PlanRecord, now: Instant, shown: impl Fn(&RolloutAction) -> bool) -> Result<RolloutView, ApiError> {
+/// Builds the rollout view with the actions that match `filter`.
+fn view(record: &PlanRecord, now: Instant, filter: impl Fn(&RolloutAction) -> bool) -> Result<RolloutView, ApiError> {
     let rollout = record.rollout.as_ref();
     let rollout = rollout.ok_or_else(|| Rejection::not_found("rollout", &record.plan.id))?;
-    Ok(views::rollout(record, rollout, now, shown))
+    Ok(views::rollout(record, rollout, now, filter))
 }
 
 impl App {
-    /// Commits an operation on a rollout and shows the rollout afterwards.
+    /// Commits a rollout operation and returns the updated rollout.
     pub async fn steer(
         &self,
         caller: &Caller,
         path: &PlanPath,
         op: Op,
-        shown: impl Fn(&RolloutAction) -> bool,
-    ) -> Result<RolloutAnswer, ApiError> {
+        filter: impl Fn(&RolloutAction) -> bool,
+    ) -> Result<RolloutResponse, ApiError> {
         let receipt = match op {
-            // Beside the state, the nodes are asked.
+            // Starting also runs preflight checks against the nodes.
             Op::Start { cluster, plan } => self.controller.start(caller, &cluster, &plan).await,
             op => self.controller.submit(caller, op).await,
         };
-        let receipt = receipt.map_err(|error| self.refuse(&path.cluster, error))?;
+        let receipt = receipt.map_err(|error| self.cluster_error(&path.cluster, error))?;
         let (cluster, record) = self.plan(path)?;
         let version = views::version_after(Some(&receipt), &cluster);
-        let rollout = view(&record, self.controller.now(), shown)?;
-        Ok(RolloutAnswer { generation: version.generation.0, epoch: version.epoch.0, rollout })
+        let rollout = view(&record, self.controller.now(), filter)?;
+        Ok(RolloutResponse { generation: version.generation.0, epoch: version.epoch.0, rollout })
     }
 
-    async fn steer_by(
+    async fn steer_with_verb(
         &self,
         path: &PlanPath,
-        input: &Input<MaybeJson<SteerRequest>>,
+        input: &WriteRequest<MaybeJson<SteerRequest>>,
         verb: SteerVerb,
-    ) -> Result<Json<RolloutAnswer>, ApiError> {
+    ) -> Result<Json<RolloutResponse>, ApiError> {
         let MaybeJson(request) = &input.body;
         let acks = request.acks.iter().map(|ack| ack.as_str().to_owned()).collect();
         let op = Op::Steer { cluster: path.cluster.clone(), plan: path.plan.clone(), verb, acks };
         let caller = input.caller(request.reason.as_ref());
-        self.steer(&caller, path, op, |action| Shown::Open.shows(action)).await.map(Json)
+        self.steer(&caller, path, op, |action| ActionFilter::Open.matches(action)).await.map(Json)
     }
 }
 
@@ -114,90 +114,100 @@ impl App {
     responses((status = 200, description = "The rollout.", body = RolloutView)))]
 pub async fn show_rollout(
     State(app): State<Shared>,
-    At(path): At<PlanPath>,
+    PathParams(path): PathParams<PlanPath>,
     Read(query): Read<RolloutQuery>,
 ) -> Result<Json<RolloutView>, ApiError> {
     let (_, record) = app.plan(&path)?;
-    view(&record, app.controller.now(), |action| query.actions.shows(action)).map(Json)
+    view(&record, app.controller.now(), |action| query.actions.matches(action)).map(Json)
 }
 
 /// Start an approved plan.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout", tag = "rollouts",
     params(PlanPath, WriteHeaders), request_body = Option<ReasonRequest>,
-    responses((status = 201, description = "Started.", body = RolloutAnswer)))]
+    responses((status = 201, description = "Started.", body = RolloutResponse)))]
 pub async fn start_rollout(
     State(app): State<Shared>,
-    At(path): At<PlanPath>,
-    input: Input<MaybeJson<ReasonRequest>>,
+    PathParams(path): PathParams<PlanPath>,
+    input: WriteRequest<MaybeJson<ReasonRequest>>,
 ) -> Result<Response, ApiError> {
     let MaybeJson(request) = &input.body;
     let op = Op::Start { cluster: path.cluster.clone(), plan: path.plan.clone() };
     let caller = input.caller(request.reason.as_ref());
-    let answer = app.steer(&caller, &path, op, |action| Shown::Open.shows(action)).await?;
-    Ok((StatusCode::CREATED, Json(answer)).into_response())
+    let response = app.steer(&caller, &path, op, |action| ActionFilter::Open.matches(action)).await?;
+    Ok((StatusCode::CREATED, Json(response)).into_response())
 }
 
-/// Start no more actions for now; those in flight finish.
+/// Pause a rollout.
+///
+/// In-flight actions finish, but no new actions start.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/pause", tag = "rollouts",
     params(PlanPath, WriteHeaders), request_body = Option<SteerRequest>,
-    responses((status = 200, description = "Paused.", body = RolloutAnswer)))]
+    responses((status = 200, description = "Paused.", body = RolloutResponse)))]
 pub async fn pause_rollout(
     State(app): State<Shared>,
-    At(path): At<PlanPath>,
-    input: Input<MaybeJson<SteerRequest>>,
-) -> Result<Json<RolloutAnswer>, ApiError> {
-    app.steer_by(&path, &input, SteerVerb::Pause).await
+    PathParams(path): PathParams<PlanPath>,
+    input: WriteRequest<MaybeJson<SteerRequest>>,
+) -> Result<Json<RolloutResponse>, ApiError> {
+    app.steer_with_verb(&path, &input, SteerVerb::Pause).await
 }
 
-/// Go on; failed actions are tried again.
+/// Resume a rollout.
+///
+/// Failed actions are retried. After a restore, an interrupted abort or rollback continues.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/resume", tag = "rollouts",
     params(PlanPath, WriteHeaders), request_body = Option<SteerRequest>,
-    responses((status = 200, description = "It goes on: running, or, after a restore, with the abort or rollback that was under way.", body = RolloutAnswer)))]
+    responses((status = 200, description = "Resumed.", body = RolloutResponse)))]
 pub async fn resume_rollout(
     State(app): State<Shared>,
-    At(path): At<PlanPath>,
-    input: Input<MaybeJson<SteerRequest>>,
-) -> Result<Json<RolloutAnswer>, ApiError> {
-    app.steer_by(&path, &input, SteerVerb::Resume).await
+    PathParams(path): PathParams<PlanPath>,
+    input: WriteRequest<MaybeJson<SteerRequest>>,
+) -> Result<Json<RolloutResponse>, ApiError> {
+    app.steer_with_verb(&path, &input, SteerVerb::Resume).await
 }
 
-/// End after the actions in flight; moved slots stay where they are.
+/// Abort a rollout.
+///
+/// The rollout ends once no actions are in flight. Completed moves are not reverted.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/abort", tag = "rollouts",
     params(PlanPath, WriteHeaders), request_body = Option<SteerRequest>,
-    responses((status = 200, description = "Aborting.", body = RolloutAnswer)))]
+    responses((status = 200, description = "Aborting.", body = RolloutResponse)))]
 pub async fn abort_rollout(
     State(app): State<Shared>,
-    At(path): At<PlanPath>,
-    input: Input<MaybeJson<SteerRequest>>,
-) -> Result<Json<RolloutAnswer>, ApiError> {
-    app.steer_by(&path, &input, SteerVerb::Abort).await
+    PathParams(path): PathParams<PlanPath>,
+    input: WriteRequest<MaybeJson<SteerRequest>>,
+) -> Result<Json<RolloutResponse>, ApiError> {
+    app.steer_with_verb(&path, &input, SteerVerb::Abort).await
 }
 
-/// Undo what was done.
+/// Roll back a rollout.
+///
+/// Reverts the actions that were executed.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/rollback", tag = "rollouts",
     params(PlanPath, WriteHeaders), request_body = Option<SteerRequest>,
-    responses((status = 200, description = "Rolling back.", body = RolloutAnswer)))]
+    responses((status = 200, description = "Rolling back.", body = RolloutResponse)))]
 pub async fn roll_back_rollout(
     State(app): State<Shared>,
-    At(path): At<PlanPath>,
-    input: Input<MaybeJson<SteerRequest>>,
-) -> Result<Json<RolloutAnswer>, ApiError> {
-    app.steer_by(&path, &input, SteerVerb::RollBack).await
+    PathParams(path): PathParams<PlanPath>,
+    input: WriteRequest<MaybeJson<SteerRequest>>,
+) -> Result<Json<RolloutResponse>, ApiError> {
+    app.steer_with_verb(&path, &input, SteerVerb::RollBack).await
 }
 
-/// Lower the pace, or return to the approved one.
+/// Throttle a rollout.
+///
+/// Lowers the rate limit or restores the approved one.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/throttle", tag = "rollouts",
     params(PlanPath, WriteHeaders), request_body = ThrottleRequest,
-    responses((status = 200, description = "The pace is changed.", body = RolloutAnswer)))]
+    responses((status = 200, description = "The rate limit was updated.", body = RolloutResponse)))]
 pub async fn throttle_rollout(
     State(app): State<Shared>,
-    At(path): At<PlanPath>,
-    input: Input<Body<ThrottleRequest>>,
-) -> Result<Json<RolloutAnswer>, ApiError> {
+    PathParams(path): PathParams<PlanPath>,
+    input: WriteRequest<Body<ThrottleRequest>>,
+) -> Result<Json<RolloutResponse>, ApiError> {
     let Body(request) = &input.body;
     request.validate()?;
     let slots_per_second = request.slots_per_second;
     let op = Op::Throttle { cluster: path.cluster.clone(), plan: path.plan.clone(), slots_per_second };
     let caller = input.caller(request.reason.as_ref());
-    app.steer(&caller, &path, op, |action| Shown::Open.shows(action)).await.map(Json)
+    app.steer(&caller, &path, op, |action| ActionFilter::Open.matches(action)).await.map(Json)
 }

@@ -1,20 +1,22 @@
-//! Shards: list, show, reweight, bound, pin, drain.
+//! Shard handlers.
 
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 
-use super::nodes::{UndrainQuery, balance};
-use super::{ClusterPath, ConditionalHeaders, ListQuery, ReadQuery, ShardPath, WriteHeaders, missing, tagged};
+use super::nodes::{UndrainQuery, rebalance_proposal};
+use super::{
+    ClusterPath, ConditionalHeaders, ListQuery, ReadQuery, ShardPath, WriteHeaders, missing_resource, with_etag,
+};
 use crate::controller::{Caller, Change, Propose};
 use crate::domain::{Rejection, ShardId};
 use crate::server::error::ApiError;
-use crate::server::input::{Conditional, Input, Json as Body, MaybeJson, Nothing};
-use crate::server::page::page;
-use crate::server::query::{At, Read};
+use crate::server::extract::pagination::page;
+use crate::server::extract::query::{PathParams, Read};
+use crate::server::extract::write::{ConditionalWrite, Json as Body, MaybeJson, NoBody, WriteRequest};
 use crate::server::{App, Shared, views};
-use crate::wire::{Page, Problem, ShardAnswer, ShardDrainRequest, ShardPatch, ShardView};
+use crate::wire::{Page, Problem, ShardDrainRequest, ShardPatch, ShardResponse, ShardView};
 
 impl App {
     async fn change_shard(
@@ -23,100 +25,111 @@ impl App {
         path: &ShardPath,
         change: Change,
         propose: Option<Propose>,
-    ) -> Result<ShardAnswer, ApiError> {
+    ) -> Result<ShardResponse, ApiError> {
         let changed = self.controller.change(caller, &path.cluster, vec![change], propose, false).await;
-        let changed = changed.map_err(|error| self.refuse(&path.cluster, error))?;
+        let changed = changed.map_err(|error| self.cluster_error(&path.cluster, error))?;
         let cluster = &changed.cluster;
         let version = changed.version;
         let shard = views::shard(cluster, &path.shard);
-        let shard = shard.ok_or_else(|| missing(changed.receipt.as_ref(), "shard", &path.shard))?;
-        Ok(ShardAnswer {
+        let shard = shard.ok_or_else(|| missing_resource(changed.receipt.as_ref(), "shard", &path.shard))?;
+        Ok(ShardResponse {
             generation: version.generation.0,
             epoch: version.epoch.0,
             shard,
             plan: changed.plan.as_ref().map(|record| views::plan_ref(&cluster.name, record)),
-            empty_because: changed.empty_because,
+            no_plan_reason: changed.empty_because,
         })
     }
 }
 
 /// List shards.
 #[utoipa::path(get, path = "/v1/clusters/{cluster}/shards", tag = "shards", params(ClusterPath, ListQuery),
-    responses((status = 200, description = "Shards, ascending by id.", body = Page<ShardView>)))]
+    responses((status = 200, description = "Shards, sorted by ID.", body = Page<ShardView>)))]
 pub async fn list_shards(
     State(app): State<Shared>,
-    At(path): At<ClusterPath>,
+    PathParams(path): PathParams<ClusterPath>,
     Read(query): Read<ListQuery>,
 ) -> Result<Json<Page<ShardView>>, ApiError> {
     let cluster = app.controller.cluster(&path.cluster)?;
-    let show = |id: &ShardId| views::shard(&cluster, id).expect("listed above");
-    page(&query, cluster.shards.keys(), |id| id.as_str(), show).map(Json)
+    let to_view = |id: &ShardId| views::shard(&cluster, id).expect("the ID comes from this cluster");
+    page(&query, cluster.shards.keys(), |id| id.as_str(), to_view).map(Json)
 }
 
 /// Show a shard.
 #[utoipa::path(get, path = "/v1/clusters/{cluster}/shards/{shard}", tag = "shards", params(ShardPath, ReadQuery),
     responses((status = 200, description = "The shard.", body = ShardView, headers(("ETag" = String)))))]
-pub async fn show_shard(State(app): State<Shared>, At(path): At<ShardPath>, _: Read) -> Result<Response, ApiError> {
+pub async fn show_shard(
+    State(app): State<Shared>,
+    PathParams(path): PathParams<ShardPath>,
+    _: Read,
+) -> Result<Response, ApiError> {
     let cluster = app.controller.cluster(&path.cluster)?;
     let shard = views::shard(&cluster, &path.shard).ok_or_else(|| Rejection::not_found("shard", &path.shard))?;
-    Ok(tagged(StatusCode::OK, shard.revision.0, shard))
+    Ok(with_etag(StatusCode::OK, shard.revision.0, shard))
 }
 
-/// Change a shard's weight, bounds or pins, and propose the plan for it.
+/// Change a shard's weight, bounds or pins.
+///
+/// By default, a rebalancing plan is proposed.
 #[utoipa::path(patch, path = "/v1/clusters/{cluster}/shards/{shard}", tag = "shards",
     params(ShardPath, ConditionalHeaders), request_body = ShardPatch,
     responses(
-        (status = 200, description = "Changed; no slot has moved yet.", body = ShardAnswer, headers(("ETag" = String))),
-        (status = 412, description = "It has another revision.", body = Problem, content_type = "application/problem+json"),
-        (status = 428, description = "`If-Match` is missing.", body = Problem, content_type = "application/problem+json"),
+        (status = 200, description = "Changed; no slot has moved yet.", body = ShardResponse, headers(("ETag" = String))),
+        (status = 412, description = "Revision mismatch.", body = Problem, content_type = "application/problem+json"),
+        (status = 428, description = "`If-Match` is missing.", body = Problem,
+            content_type = "application/problem+json"),
     ))]
 pub async fn change_shard(
     State(app): State<Shared>,
-    At(path): At<ShardPath>,
-    input: Conditional<Body<ShardPatch>>,
+    PathParams(path): PathParams<ShardPath>,
+    input: ConditionalWrite<Body<ShardPatch>>,
 ) -> Result<Response, ApiError> {
-    let Body(wanted) = &input.body;
+    let Body(update) = &input.body;
     let if_match = Some(input.if_match()?);
-    wanted.validate()?;
+    update.validate()?;
     let change = Change::SetShard {
         shard: path.shard.clone(),
         if_match,
-        weight: wanted.weight,
-        min_slots: wanted.min_slots,
-        max_slots: wanted.max_slots,
-        pinned: wanted.pinned.clone(),
+        weight: update.weight,
+        min_slots: update.min_slots,
+        max_slots: update.max_slots,
+        pinned: update.pinned.clone(),
     };
-    let propose = balance(wanted.propose, wanted.reason.as_ref());
-    let answer = app.change_shard(&input.caller(wanted.reason.as_ref()), &path, change, propose).await?;
-    Ok(tagged(StatusCode::OK, answer.shard.revision.0, answer))
+    let propose = rebalance_proposal(update.propose, update.reason.as_ref());
+    let response = app.change_shard(&input.caller(update.reason.as_ref()), &path, change, propose).await?;
+    Ok(with_etag(StatusCode::OK, response.shard.revision.0, response))
 }
 
-/// Mark a whole shard to be emptied, and propose the plan that does it.
+/// Drain a shard.
+///
+/// By default, proposes a plan that moves all of the shard's slots.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/shards/{shard}/drain", tag = "shards",
     params(ShardPath, WriteHeaders), request_body = Option<ShardDrainRequest>,
-    responses((status = 200, description = "Marked; no slot has moved yet.", body = ShardAnswer)))]
+    responses((status = 200, description = "Marked as draining; no slot has moved yet.", body = ShardResponse)))]
 pub async fn drain_shard(
     State(app): State<Shared>,
-    At(path): At<ShardPath>,
-    input: Input<MaybeJson<ShardDrainRequest>>,
-) -> Result<Json<ShardAnswer>, ApiError> {
+    PathParams(path): PathParams<ShardPath>,
+    input: WriteRequest<MaybeJson<ShardDrainRequest>>,
+) -> Result<Json<ShardResponse>, ApiError> {
     let MaybeJson(drain) = &input.body;
     let change = Change::DrainShard { shard: path.shard.clone() };
-    let propose = balance(drain.propose, drain.reason.as_ref());
+    let propose = rebalance_proposal(drain.propose, drain.reason.as_ref());
     app.change_shard(&input.caller(drain.reason.as_ref()), &path, change, propose).await.map(Json)
 }
 
-/// Take a drain back, and propose the plan that restores the balance where slots have moved already.
+/// Cancel a shard's drain.
+///
+/// By default, proposes a rebalancing plan if slots have already moved.
 #[utoipa::path(delete, path = "/v1/clusters/{cluster}/shards/{shard}/drain", tag = "shards",
     params(ShardPath, UndrainQuery, WriteHeaders),
-    responses((status = 200, description = "No longer marked.", body = ShardAnswer)))]
+    responses((status = 200, description = "The drain was cancelled.", body = ShardResponse)))]
 pub async fn undrain_shard(
     State(app): State<Shared>,
-    At(path): At<ShardPath>,
-    input: Input<Nothing, UndrainQuery>,
-) -> Result<Json<ShardAnswer>, ApiError> {
+    PathParams(path): PathParams<ShardPath>,
+    input: WriteRequest<NoBody, UndrainQuery>,
+) -> Result<Json<ShardResponse>, ApiError> {
     let query = &input.query;
     let change = Change::UndrainShard { shard: path.shard.clone() };
-    let propose = balance(query.propose, query.reason.as_ref());
+    let propose = rebalance_proposal(query.propose, query.reason.as_ref());
     app.change_shard(&input.caller(query.reason.as_ref()), &path, change, propose).await.map(Json)
 }

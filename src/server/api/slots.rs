@@ -1,4 +1,4 @@
-//! Single slots: owner, key look-up, explanation.
+//! Slot lookups, key lookups and ownership explanations.
 
 use axum::extract::{RawQuery, State};
 use axum::{Extension, Json};
@@ -7,40 +7,40 @@ use utoipa::IntoParams;
 
 use super::{ClusterPath, ReadQuery};
 use crate::domain::{ClusterName, Slot, hash_tag, is_plain_number};
-use crate::server::context::Context;
+use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
-use crate::server::query::{At, Consistency, Read};
+use crate::server::extract::query::{Consistency, PathParams, Read};
 use crate::server::{Shared, views};
 use crate::wire::{ExplainView, KeySlotView, SlotView, schema};
 
-/// A slot in a path.
+/// Path parameters of a slot.
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
 pub struct SlotPath {
-    /// The cluster's name.
+    /// Cluster name.
     #[param(value_type = schema::Name, inline)]
     pub cluster: ClusterName,
-    /// The slot.
+    /// Slot number.
     #[param(value_type = u16, maximum = 16383)]
     #[serde(deserialize_with = "slot")]
     pub slot: Slot,
 }
 
-/// A number in the one way it is written: no sign, no leading zeros.
+/// Parses a slot number without a sign or leading zeros.
 fn slot<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Slot, D::Error> {
     let text = String::deserialize(deserializer)?;
     let number = is_plain_number(&text).then(|| text.parse().ok()).flatten().and_then(|n| Slot::new(n).ok());
-    number.ok_or_else(|| serde::de::Error::custom(format!("slot: {text:?} is not a number in 0..=16383")))
+    number.ok_or_else(|| serde::de::Error::custom(format!("slot: {text:?} is not an integer from 0 to 16383")))
 }
 
 /// A key to look up.
 #[derive(Debug, IntoParams)]
 #[into_params(parameter_in = Query)]
-#[expect(dead_code, reason = "describes the query; it is read as bytes")]
+#[expect(dead_code, reason = "only used for OpenAPI; read_query parses the query")]
 pub struct KeyQuery {
-    /// The key, percent-encoded; any bytes.
+    /// Percent-encoded key. May contain any bytes.
     key: String,
-    /// How fresh the answer must be; `linearizable` when absent.
+    /// Read consistency. Defaults to `linearizable`.
     #[param(inline)]
     consistency: Option<Consistency>,
 }
@@ -48,18 +48,24 @@ pub struct KeyQuery {
 /// Show a slot.
 #[utoipa::path(get, path = "/v1/clusters/{cluster}/slots/{slot}", tag = "slots", params(SlotPath, ReadQuery),
     responses((status = 200, description = "The slot and its owner.", body = SlotView)))]
-pub async fn show_slot(State(app): State<Shared>, At(path): At<SlotPath>, _: Read) -> Result<Json<SlotView>, ApiError> {
+pub async fn show_slot(
+    State(app): State<Shared>,
+    PathParams(path): PathParams<SlotPath>,
+    _: Read,
+) -> Result<Json<SlotView>, ApiError> {
     let cluster = app.controller.cluster(&path.cluster)?;
     Ok(Json(views::slot(&cluster, path.slot)))
 }
 
-/// Explain why a slot is where it is, and what the open plan does with it.
+/// Explain a slot's owner.
+///
+/// Also describes how the open plan affects the slot.
 #[utoipa::path(get, path = "/v1/clusters/{cluster}/slots/{slot}/explain", tag = "slots",
     params(SlotPath, ReadQuery),
-    responses((status = 200, description = "The reasons.", body = ExplainView)))]
+    responses((status = 200, description = "The explanation.", body = ExplainView)))]
 pub async fn explain_slot(
     State(app): State<Shared>,
-    At(path): At<SlotPath>,
+    PathParams(path): PathParams<SlotPath>,
     _: Read,
 ) -> Result<Json<ExplainView>, ApiError> {
     let explanation = app.controller.explain(&path.cluster, path.slot)?;
@@ -67,7 +73,7 @@ pub async fn explain_slot(
         slot: explanation.slot,
         owner: explanation.owner,
         plan: explanation.plan,
-        because: explanation.because,
+        messages: explanation.because,
     }))
 }
 
@@ -76,44 +82,45 @@ pub async fn explain_slot(
     responses((status = 200, description = "The key's slot and its owner.", body = KeySlotView)))]
 pub async fn key_slot(
     State(app): State<Shared>,
-    At(path): At<ClusterPath>,
+    PathParams(path): PathParams<ClusterPath>,
     RawQuery(query): RawQuery,
     Extension(context): Extension<Context>,
 ) -> Result<Json<KeySlotView>, ApiError> {
     let (key, consistency) = read_query(query.as_deref().unwrap_or_default())?;
-    consistency.reach(&app, Some(&context)).await?;
+    consistency.ensure(&app, Some(&context)).await?;
     let cluster = app.controller.cluster(&path.cluster)?;
     let slot = views::slot(&cluster, Slot::of_key(&key));
-    let shown = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Ok(Json(KeySlotView { key: shown(&key), hash_tag: shown(hash_tag(&key)), slot }))
+    let lossy = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    Ok(Json(KeySlotView { key: lossy(&key), hash_tag: lossy(hash_tag(&key)), slot }))
 }
 
-/// The key as bytes: keys need not be UTF-8, so that the usual reader of queries would refuse or change some.
+/// Parses the query by hand, because keys need not be valid UTF-8.
 fn read_query(query: &str) -> Result<(Vec<u8>, Consistency), ApiError> {
     let (mut key, mut consistency) = (None, None);
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        let value =
-            decode(value).ok_or_else(|| ApiError::malformed("a percent sign without two hex digits").field(name))?;
+        let value = decode(value).ok_or_else(|| ApiError::malformed("invalid percent-encoding").field(name))?;
         let repeated = match (name, value.as_slice()) {
             ("key", _) => key.replace(value).is_some(),
             ("consistency", b"local") => consistency.replace(Consistency::Local).is_some(),
             ("consistency", b"lease") => consistency.replace(Consistency::Lease).is_some(),
             ("consistency", b"linearizable") => consistency.replace(Consistency::Linearizable).is_some(),
             ("consistency", _) => {
-                return Err(ApiError::malformed("consistency is linearizable, lease or local").field("consistency"));
+                return Err(
+                    ApiError::malformed("consistency must be linearizable, lease or local").field("consistency")
+                );
             }
             _ => return Err(ApiError::malformed(format!("unknown parameter {name:?}")).field(name)),
         };
         if repeated {
-            return Err(ApiError::malformed(format!("{name} is given twice")).field(name));
+            return Err(ApiError::malformed(format!("duplicate parameter `{name}`")).field(name));
         }
     }
-    let key = key.ok_or_else(|| ApiError::malformed("the parameter key is missing").field("key"))?;
+    let key = key.ok_or_else(|| ApiError::malformed("missing parameter `key`").field("key"))?;
     Ok((key, consistency.unwrap_or_default()))
 }
 
-/// `application/x-www-form-urlencoded` to bytes.
+/// Decodes an `application/x-www-form-urlencoded` value.
 fn decode(text: &str) -> Option<Vec<u8>> {
     let digit = |byte: Option<u8>| char::from(byte?).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
     let (mut bytes, mut out) = (text.bytes(), Vec::with_capacity(text.len()));
@@ -132,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_bytes() {
+    fn key_parameter_is_decoded_as_raw_bytes() {
         let key = |query: &str| read_query(query).map(|(key, _)| key);
         assert_eq!(b"a b{\xff}&".to_vec(), key("key=a+b%7b%FF%7D%26").unwrap());
         assert_eq!(b"".to_vec(), key("key=").unwrap());

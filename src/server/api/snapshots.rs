@@ -1,4 +1,4 @@
-//! Snapshots: taken by a member for itself, and carried away as backups.
+//! Handlers that take and download snapshots.
 
 use axum::body::Body;
 use axum::extract::State;
@@ -9,33 +9,42 @@ use axum::{Extension, Json};
 use super::{ReadQuery, WriteHeaders};
 use crate::controller::Caller;
 use crate::server::Shared;
-use crate::server::context::Context;
+use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
-use crate::server::input::{Input, Nothing};
-use crate::server::query::{Consistency, Read};
+use crate::server::extract::query::{Consistency, Read};
+use crate::server::extract::write::{NoBody, WriteRequest};
 use crate::wire::SnapshotTaken;
 
-/// Take a snapshot: the member that answers writes one of everything committed before, so that its log can be shortened.
+/// Take a snapshot.
+///
+/// The responding member stores a snapshot of all committed entries, which allows it to compact its log.
 #[utoipa::path(post, path = "/v1/snapshots", tag = "snapshots", params(WriteHeaders),
-    responses((status = 200, description = "It is on the member's disk.", body = SnapshotTaken)))]
-pub async fn take_snapshot(State(app): State<Shared>, input: Input<Nothing>) -> Result<Json<SnapshotTaken>, ApiError> {
+    responses((status = 200, description = "The snapshot was written to the member's disk.", body = SnapshotTaken)))]
+pub async fn take_snapshot(
+    State(app): State<Shared>,
+    input: WriteRequest<NoBody>,
+) -> Result<Json<SnapshotTaken>, ApiError> {
     app.controller.linearize_for(&input.caller(None).principal).await?;
     let index = app.controller.take_snapshot().await?;
     Ok(Json(SnapshotTaken { member_id: app.controller.status().id, index }))
 }
 
-/// Download a snapshot of now: the state and the retained audit of every cluster, with a checksum. It holds hashes of
-/// tokens: keep it like a secret. That it was taken is in the audit, also in the one that it holds; with `consistency=local`,
-/// where there is no leader, in this member's log alone.
+/// Download a backup.
+///
+/// The backup contains the current state, the retained audit log and a checksum. Store it securely, because it includes
+/// token hashes.
+///
+/// The download is recorded in the audit log before the backup is taken. With `consistency=local` and no leader, it is
+/// recorded only in this member's process log.
 #[utoipa::path(get, path = "/v1/snapshots/latest", tag = "snapshots", params(ReadQuery),
-    responses((status = 200, description = "Lines of JSON; the first one names the format, the last one has the checksum.",
+    responses((status = 200, description = "JSON lines, from a format header to a final checksum.",
         body = String, content_type = "application/x-ndjson")))]
 pub async fn download_snapshot(
     State(app): State<Shared>,
     Read(query): Read<ReadQuery>,
     Extension(context): Extension<Context>,
 ) -> Result<Response, ApiError> {
-    let principal = context.principal.ok_or_else(|| ApiError::internal("a download without a principal"))?;
+    let principal = context.principal.ok_or_else(|| ApiError::internal("download request has no principal"))?;
     let caller = Caller { principal, reason: None, idempotency: None };
     let backup = app.controller.backup(&caller, query.consistency != Consistency::Local).await?;
     let headers = [

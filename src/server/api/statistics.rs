@@ -1,4 +1,4 @@
-//! What the nodes count of each slot.
+//! The live slot statistics handler.
 
 use axum::Json;
 use axum::extract::State;
@@ -6,30 +6,32 @@ use axum::extract::State;
 use super::{ClusterPath, ReadQuery};
 use crate::server::Shared;
 use crate::server::error::ApiError;
-use crate::server::query::{At, Read};
-use crate::wire::{MeasuredSlotView, MeasuredView, Problem, Timestamp};
+use crate::server::extract::query::{PathParams, Read};
+use crate::wire::{LiveSlotView, LiveStatisticsView, Problem, Timestamp};
 
-/// Ask the primaries what they count of each slot: keys, bytes, and processor time where they count it. Changes nothing.
+/// Collect per-slot statistics.
+///
+/// Queries the primaries for key counts, memory usage and, if available, CPU time. Makes no changes.
 #[utoipa::path(get, path = "/v1/clusters/{cluster}/statistics", tag = "clusters", params(ClusterPath, ReadQuery),
     responses(
-        (status = 200, description = "The figures of every slot that has an owner.", body = MeasuredView),
-        (status = 409, description = "The cluster's driver does not ask its nodes.", body = Problem,
+        (status = 200, description = "Statistics for every assigned slot.", body = LiveStatisticsView),
+        (status = 409, description = "The cluster's driver cannot query nodes.", body = Problem,
             content_type = "application/problem+json"),
-        (status = 503, description = "A primary does not answer, or nodes are being asked for others: try again.",
+        (status = 503, description = "A primary is unreachable, or too many node queries are running. Retry later.",
             body = Problem, content_type = "application/problem+json"),
     ))]
 pub async fn show_statistics(
     State(app): State<Shared>,
-    At(ClusterPath { cluster }): At<ClusterPath>,
+    PathParams(ClusterPath { cluster }): PathParams<ClusterPath>,
     _: Read,
-) -> Result<Json<MeasuredView>, ApiError> {
+) -> Result<Json<LiveStatisticsView>, ApiError> {
     let (controller, name) = (app.controller.clone(), cluster.clone());
-    let measured = app.look(&cluster, async move { controller.measure(&name).await }).await?;
-    let slots = measured.slots.into_iter().map(|of| MeasuredSlotView {
-        slot: of.slot,
-        keys: of.keys,
-        bytes: of.bytes,
-        busy_us: of.busy_us,
+    let statistics = app.query_nodes(&cluster, async move { controller.measure(&name).await }).await?;
+    let slots = statistics.slots.into_iter().map(|stats| LiveSlotView {
+        slot: stats.slot,
+        keys: stats.keys,
+        bytes: stats.bytes,
+        busy_us: stats.busy_us,
     });
-    Ok(Json(MeasuredView { taken_at: Timestamp(measured.taken_at), slots: slots.collect() }))
+    Ok(Json(LiveStatisticsView { taken_at: Timestamp(statistics.taken_at), slots: slots.collect() }))
 }

@@ -1,4 +1,4 @@
-//! Tokens.
+//! Token handlers.
 
 use axum::Json;
 use axum::extract::State;
@@ -12,13 +12,13 @@ use super::{ListQuery, WriteHeaders};
 use crate::controller::Op;
 use crate::domain::{Rejection, TokenId};
 use crate::server::error::ApiError;
-use crate::server::input::{Input, Json as Body, Nothing};
-use crate::server::page::page;
-use crate::server::query::{At, Read};
+use crate::server::extract::pagination::page;
+use crate::server::extract::query::{PathParams, Read};
+use crate::server::extract::write::{Json as Body, NoBody, WriteRequest};
 use crate::server::{Shared, views};
-use crate::wire::{Page, TokenAnswer, TokenCreate, TokenCreated, TokenView, schema};
+use crate::wire::{Page, TokenCreate, TokenCreated, TokenResponse, TokenView, schema};
 
-/// A token in a path.
+/// Path parameters of a token.
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Path)]
 pub struct TokenPath {
@@ -29,7 +29,7 @@ pub struct TokenPath {
 
 /// List tokens, without their secrets.
 #[utoipa::path(get, path = "/v1/tokens", tag = "access", params(ListQuery),
-    responses((status = 200, description = "Tokens, ascending by id.", body = Page<TokenView>)))]
+    responses((status = 200, description = "Tokens, sorted by ID.", body = Page<TokenView>)))]
 pub async fn list_tokens(
     State(app): State<Shared>,
     Read(query): Read<ListQuery>,
@@ -37,15 +37,20 @@ pub async fn list_tokens(
     page(&query, &app.controller.tokens(), |token| token.id.as_str(), views::token).map(Json)
 }
 
-/// Create a token. Its secret is in the answer and nowhere else.
+/// Create a token.
+///
+/// The secret is returned only in this response.
 #[utoipa::path(post, path = "/v1/tokens", tag = "access", params(WriteHeaders), request_body = TokenCreate,
-    responses((status = 201, description = "Created; keep the secret.", body = TokenCreated)))]
-pub async fn create_token(State(app): State<Shared>, input: Input<Body<TokenCreate>>) -> Result<Response, ApiError> {
+    responses((status = 201, description = "The token and its secret.", body = TokenCreated)))]
+pub async fn create_token(
+    State(app): State<Shared>,
+    input: WriteRequest<Body<TokenCreate>>,
+) -> Result<Response, ApiError> {
     let Body(create) = &input.body;
     create.validate()?;
     let expires_at = create.expires_at.map(|time| time.0);
     if expires_at.is_some_and(|at| at <= app.controller.now()) {
-        return Err(ApiError::invalid("expires_at", "has passed already"));
+        return Err(ApiError::invalid("expires_at", "must be in the future"));
     }
     let caller = input.caller(create.reason.as_ref());
     let created = app.controller.create_token(&caller, create.name.clone(), create.role, expires_at).await;
@@ -55,17 +60,18 @@ pub async fn create_token(State(app): State<Shared>, input: Input<Body<TokenCrea
     Ok((StatusCode::CREATED, Json(TokenCreated { token: views::token(&token), secret })).into_response())
 }
 
-/// Revoke a token. The last one of an admin that does not expire stays (409 `last-admin-token`), unless no tokens are
-/// asked for here.
+/// Revoke a token.
+///
+/// Except in development mode, the last non-expiring admin token cannot be revoked (409 `last-admin-token`).
 #[utoipa::path(delete, path = "/v1/tokens/{token}", tag = "access", params(TokenPath, RemovalQuery, WriteHeaders),
-    responses((status = 200, description = "It works no more.", body = TokenAnswer)))]
+    responses((status = 200, description = "Revoked.", body = TokenResponse)))]
 pub async fn revoke_token(
     State(app): State<Shared>,
-    At(path): At<TokenPath>,
-    input: Input<Nothing, RemovalQuery>,
-) -> Result<Json<TokenAnswer>, ApiError> {
+    PathParams(path): PathParams<TokenPath>,
+    input: WriteRequest<NoBody, RemovalQuery>,
+) -> Result<Json<TokenResponse>, ApiError> {
     let caller = input.caller(input.query.reason.as_ref());
     let may_be_last = app.config.insecure_dev;
     app.controller.submit(&caller, Op::RevokeToken { id: path.token.clone(), may_be_last }).await?;
-    Ok(Json(TokenAnswer { revoked: path.token }))
+    Ok(Json(TokenResponse { revoked: path.token }))
 }

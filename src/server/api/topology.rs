@@ -1,4 +1,4 @@
-//! The topology: whole snapshots, rendered once per epoch, and the long poll for the next one.
+//! The topology handler: cached responses, deltas and long polling.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,124 +15,129 @@ use utoipa::IntoParams;
 use super::ClusterPath;
 use crate::domain::{ClusterName, Epoch, Generation, Rejection, TokenId, Version, is_plain_number};
 use crate::publish::{LEADER, ROLE, Rendered, STALE_MS, Snapshot};
-use crate::server::context::{Connection, Context};
+use crate::server::conn::context::{Connection, Context};
 use crate::server::error::ApiError;
-use crate::server::query::{At, Consistency, Query, number, version};
-use crate::server::{App, Shared, auth};
-use crate::wire::{Problem, TopologyAnswer};
+use crate::server::extract::query::{Consistency, PathParams, Query, number, version};
+use crate::server::middleware::auth;
+use crate::server::{App, Shared};
+use crate::wire::{Problem, TopologyResponse};
 
-/// Its path.
+/// The route of [`topology`].
 pub const PATH: &str = "/v1/clusters/{cluster}/topology";
 
-/// Longest wait.
+/// Maximum duration of a long poll.
 const WAIT_MAX: Duration = Duration::from_secs(55);
-/// How long a read waits for what it must have seen.
-const CATCH_UP: Duration = Duration::from_secs(2);
-/// Least time between two looks at how old this member's state is.
-const LOOK: Duration = Duration::from_millis(100);
+/// How long a read waits for this member to publish a required version.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Minimum interval between staleness checks during a long poll.
+const STALENESS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Which version is asked for.
+/// Query parameters for reading the topology.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct TopologyQuery {
-    /// `GENERATION.EPOCH` that the client holds: answered once it is exceeded.
+    /// The client's current version, as `GENERATION.EPOCH`. Only a newer topology is returned.
     #[serde(default, deserialize_with = "version")]
     #[param(value_type = Option<String>, pattern = "^(0|[1-9][0-9]{0,19})\\.(0|[1-9][0-9]{0,19})$", example = "1772460300.41")]
     pub after: Option<Version>,
-    /// `1`: what changed since `after` is enough, where that is less than all (`kind` says which came). Goes with `after`.
-    #[serde(default, deserialize_with = "number")]
+    /// Set to `1` to accept a delta if it is smaller than the full topology. Requires `after`. `kind` in the response
+    /// identifies the format.
+    #[serde(default, deserialize_with = "delta_flag")]
     #[param(minimum = 0, maximum = 1)]
-    pub delta: Option<u64>,
-    /// How long to wait for that, such as `30s` or `500ms`; bare numbers are seconds. At most 55 s.
+    pub delta: Option<u8>,
+    /// How long to wait for a version newer than `after`, such as `30s` or `500ms`. The default unit is seconds. Capped
+    /// at 55 s.
     #[param(example = "30s")]
     pub wait: Option<String>,
-    /// `GENERATION.EPOCH` that the answer must have reached: read your own writes.
+    /// Minimum acceptable version, as `GENERATION.EPOCH`. Use it to read your own writes.
     #[serde(default, deserialize_with = "version")]
     #[param(value_type = Option<String>, pattern = "^(0|[1-9][0-9]{0,19})\\.(0|[1-9][0-9]{0,19})$")]
-    pub min_epoch: Option<Version>,
-    /// 503 from a member whose state is older than so many milliseconds, or becomes so while the request waits.
+    pub min_version: Option<Version>,
+    /// Maximum staleness of this member's state, in milliseconds. If it is exceeded, including during a long poll, the
+    /// response is 503.
     #[serde(default, deserialize_with = "number")]
     pub max_stale: Option<u64>,
-    /// `linearizable` (or `lease`, which trusts clocks): everything committed before the request is seen. This member's
-    /// newest when absent.
+    /// Read consistency. Defaults to `local`. `linearizable` includes all writes committed before the request; `lease`
+    /// does the same but assumes bounded clock drift.
     #[param(inline)]
     pub consistency: Option<Consistency>,
 }
 
-/// Show the topology, or wait for the next.
+/// Get the topology, or wait for a newer version.
 #[utoipa::path(get, path = "/v1/clusters/{cluster}/topology", tag = "topology",
     params(ClusterPath, TopologyQuery,
-        ("If-None-Match" = Option<String>, Header, description = "`ETag` of the snapshot held."),
-        ("Prefer" = Option<String>, Header, description = "`wait=30`: like `wait`, in seconds. One that cannot be read is no preference (RFC 7240).")),
+        ("If-None-Match" = Option<String>, Header, description = "`ETag` of the client's cached topology."),
+        ("Prefer" = Option<String>, Header,
+            description = "`wait=SECONDS`, an alternative to `wait`. Invalid values are ignored (RFC 7240).")),
     responses(
-        (status = 200, description = "The newest snapshot, or what changed.", body = TopologyAnswer, headers(
+        (status = 200, description = "The full topology or a delta.", body = TopologyResponse, headers(
             ("ETag" = String), ("Slotkeeper-Cluster" = String), ("Slotkeeper-Generation" = u64),
             ("Slotkeeper-Epoch" = u64), ("Slotkeeper-Role" = String), ("Slotkeeper-Leader" = u64),
             ("Slotkeeper-Stale-Ms" = u64))),
-        (status = 204, description = "Nothing newer than `after` came in time; the headers tell the version."),
-        (status = 304, description = "It is the snapshot held."),
-        (status = 429, description = "Too many requests wait already.", body = Problem, content_type = "application/problem+json"),
+        (status = 204, description = "No version newer than `after` is available. See the version headers."),
+        (status = 304, description = "The client's cached topology is current."),
+        (status = 429, description = "Too many long polls.", body = Problem, content_type = "application/problem+json"),
     ))]
 pub async fn topology(
     State(app): State<Shared>,
-    At(ClusterPath { cluster }): At<ClusterPath>,
+    PathParams(ClusterPath { cluster }): PathParams<ClusterPath>,
     Query(query): Query<TopologyQuery>,
     request: Request,
 ) -> Result<Response, ApiError> {
     let headers = request.headers();
     let wait = match &query.wait {
-        Some(text) => duration(text)
-            .ok_or_else(|| ApiError::malformed("wait is not a duration such as 30s or 500ms").field("wait"))?,
+        Some(text) => parse_wait(text).ok_or_else(|| {
+            ApiError::malformed("invalid wait: expected a duration such as 30s or 500ms").field("wait")
+        })?,
         None => preferred_wait(headers).unwrap_or(Duration::ZERO),
     };
-    let delta = match (query.delta, query.after) {
-        (Some(2..), _) => return Err(ApiError::malformed("delta is neither 0 nor 1").field("delta")),
-        (Some(1), None) => return Err(ApiError::malformed("delta=1 goes with after: since when?").field("delta")),
-        (delta, _) => delta == Some(1),
-    };
+    let delta = query.delta == Some(1);
+    if delta && query.after.is_none() {
+        return Err(ApiError::malformed("delta=1 requires `after`").field("delta"));
+    }
     app.controller.ready()?;
     if let Some(max_stale) = query.max_stale {
-        app.fresh_for(max_stale)?;
+        app.time_until_stale(max_stale)?;
     }
-    if let Some(fresh @ (Consistency::Linearizable | Consistency::Lease)) = query.consistency {
+    if let Some(consistency @ (Consistency::Linearizable | Consistency::Lease)) = query.consistency {
         let context = request.extensions().get();
-        fresh.reach(&app, context).await?;
+        consistency.ensure(&app, context).await?;
         let version = app.controller.cluster(&cluster)?.version();
-        app.reached(&cluster, version).await?;
+        app.wait_for_version(&cluster, version).await?;
     }
-    if let Some(version) = query.min_epoch {
-        app.reached(&cluster, version).await?;
+    if let Some(version) = query.min_version {
+        app.wait_for_version(&cluster, version).await?;
     }
-    let newest = app.published(&cluster).await?;
-    let Some(after) = query.after else { return Ok(app.full(&newest, headers, true)) };
+    let newest = app.wait_until_published(&cluster).await?;
+    let Some(after) = query.after else { return Ok(app.respond_full(&newest, headers, true)) };
     if newest.topology.version > after {
-        return Ok(app.newer(&newest, after, delta, headers));
+        return Ok(app.respond_newer(&newest, after, delta, headers));
     }
-    // A body that may come with it is not waited with: the request is not kept.
+    // Drop the request body before the long wait.
     let (parts, _) = request.into_parts();
-    let ends = Ends::of(&parts.extensions, query.max_stale);
-    let found = app.wait_newer(&cluster, after, wait, &ends).await?;
+    let interrupts = PollInterrupts::new(&parts.extensions, query.max_stale);
+    let found = app.wait_newer(&cluster, after, wait, &interrupts).await?;
     if let Some(snapshot) = found {
-        return Ok(app.newer(&snapshot, after, delta, &parts.headers));
+        return Ok(app.respond_newer(&snapshot, after, delta, &parts.headers));
     }
     let newest = app.newest(&cluster)?;
-    // It came as the wait ended.
+    // A new version may have been published just as the wait ended.
     if newest.topology.version > after {
-        return Ok(app.newer(&newest, after, delta, &parts.headers));
+        return Ok(app.respond_newer(&newest, after, delta, &parts.headers));
     }
-    Ok(app.unchanged(&newest, &parts.headers))
+    Ok(app.respond_unchanged(&newest, &parts.headers))
 }
 
-/// What ends a wait before its time.
-struct Ends<'a> {
+/// Conditions that end a long poll early: shutdown, token revocation and staleness.
+struct PollInterrupts<'a> {
     connection: Option<&'a Connection>,
     token: Option<&'a TokenId>,
     max_stale: Option<u64>,
 }
 
-impl<'a> Ends<'a> {
-    fn of(extensions: &'a Extensions, max_stale: Option<u64>) -> Self {
+impl<'a> PollInterrupts<'a> {
+    fn new(extensions: &'a Extensions, max_stale: Option<u64>) -> Self {
         let context = extensions.get::<Context>();
         let caller = context.and_then(|context| context.principal.as_ref());
         let connection = context.and_then(|context| context.connection.as_deref());
@@ -141,18 +146,18 @@ impl<'a> Ends<'a> {
 }
 
 impl App {
-    /// What [`topology`] answers a plain `GET` with, without what it would be read by and waited for; none where there
-    /// is anything else to say.
-    pub fn topology_at_once(&self, request: &Request) -> Option<Response> {
+    /// Serves a `GET` without a query, bypassing the extractors. Returns `None` if [`topology`] must handle the
+    /// request.
+    pub fn topology_fast_path(&self, request: &Request) -> Option<Response> {
         if request.method() != Method::GET || request.uri().query().is_some() {
             return None;
         }
         let name = request.uri().path().strip_prefix("/v1/clusters/")?.strip_suffix("/topology")?;
-        // A name that has to be decoded first is none here.
+        // Percent-encoded names fail validation here and take the slow path.
         let cluster = ClusterName::new(name).ok()?;
         self.controller.ready().ok()?;
         let newest = self.controller.publisher().newest(&cluster)?;
-        Some(self.full(&newest, request.headers(), true))
+        Some(self.respond_full(&newest, request.headers(), true))
     }
 
     fn newest(&self, cluster: &ClusterName) -> Result<Arc<Snapshot>, ApiError> {
@@ -162,49 +167,52 @@ impl App {
         })
     }
 
-    /// The newest snapshot; a cluster that was created a moment ago is waited for.
-    async fn published(&self, cluster: &ClusterName) -> Result<Arc<Snapshot>, ApiError> {
+    /// Returns the newest snapshot, waiting briefly if a new cluster has not been published yet.
+    async fn wait_until_published(&self, cluster: &ClusterName) -> Result<Arc<Snapshot>, ApiError> {
         match self.newest(cluster) {
             Err(error) if error.status() == StatusCode::SERVICE_UNAVAILABLE => {
-                let found = self.controller.publisher().wait_newer(cluster, Version::default(), CATCH_UP).await;
+                let found = self.controller.publisher().wait_newer(cluster, Version::default(), CATCH_UP_TIMEOUT).await;
                 found.ok_or(error)
             }
             found => found,
         }
     }
 
-    /// How long at least what this member has will not be older than so many milliseconds.
-    fn fresh_for(&self, max_stale: u64) -> Result<Duration, ApiError> {
+    /// Returns the minimum time until staleness exceeds `max_stale` milliseconds, or an error if it already does.
+    fn time_until_stale(&self, max_stale: u64) -> Result<Duration, ApiError> {
         match self.controller.standing().stale_ms {
             Some(stale_ms) if stale_ms <= max_stale => Ok(Duration::from_millis(max_stale - stale_ms)),
             stale_ms => {
                 let detail = stale_ms.map_or_else(
-                    || "this member has never had all that its group committed".to_owned(),
-                    |stale_ms| format!("what this member has is {stale_ms} ms old"),
+                    || "this member has not caught up with its group yet".to_owned(),
+                    |stale_ms| format!("this member's state is {stale_ms} ms old (max_stale is {max_stale})"),
                 );
-                // Behind one address another member may take the next connection.
+                // Close the connection so that a load balancer can pick another member.
                 Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "stale-member", detail).close())
             }
         }
     }
 
-    /// Returns once what this member has is older than that.
-    async fn grown_stale(&self, max_stale: u64) -> ApiError {
+    /// Resolves when staleness exceeds `max_stale` milliseconds.
+    async fn wait_until_stale(&self, max_stale: u64) -> ApiError {
         loop {
-            match self.fresh_for(max_stale) {
-                // Those who wait are not to come to the next member all at once.
-                Ok(left) => tokio::time::sleep(left.max(LOOK).mul_f64(1.0 + self.controller.chance() / 8.0)).await,
+            match self.time_until_stale(max_stale) {
+                // Jitter prevents all waiting clients from switching members at once.
+                Ok(left) => {
+                    tokio::time::sleep(left.max(STALENESS_CHECK_INTERVAL).mul_f64(1.0 + self.controller.chance() / 8.0))
+                        .await
+                }
                 Err(error) => return error,
             }
         }
     }
 
-    /// Waits a moment until a version is published here.
-    async fn reached(&self, cluster: &ClusterName, version: Version) -> Result<(), ApiError> {
-        let is_there = |snapshot: &Snapshot| snapshot.topology.version >= version;
-        // A cluster that is nowhere is not waited for.
+    /// Waits up to [`CATCH_UP_TIMEOUT`] for this member to publish `version`.
+    async fn wait_for_version(&self, cluster: &ClusterName, version: Version) -> Result<(), ApiError> {
+        let is_new_enough = |snapshot: &Snapshot| snapshot.topology.version >= version;
+        // Do not wait for a cluster that does not exist.
         let newest = self.newest(cluster);
-        if newest.as_ref().is_ok_and(|newest| is_there(newest)) {
+        if newest.as_ref().is_ok_and(|newest| is_new_enough(newest)) {
             return Ok(());
         }
         if let Err(error) = newest
@@ -212,11 +220,11 @@ impl App {
         {
             return Err(error);
         }
-        let found = self.controller.publisher().wait_newer(cluster, before(version), CATCH_UP).await;
+        let found = self.controller.publisher().wait_newer(cluster, predecessor(version), CATCH_UP_TIMEOUT).await;
         if found.is_some() {
             return Ok(());
         }
-        let detail = format!("this member has not got to {version} within {} s", CATCH_UP.as_secs());
+        let detail = format!("this member did not reach version {version} within {} s", CATCH_UP_TIMEOUT.as_secs());
         Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "behind", detail))
     }
 
@@ -225,35 +233,35 @@ impl App {
         cluster: &ClusterName,
         after: Version,
         wait: Duration,
-        ends: &Ends<'_>,
+        interrupts: &PollInterrupts<'_>,
     ) -> Result<Option<Arc<Snapshot>>, ApiError> {
         if wait.is_zero() {
             return Ok(None);
         }
         let publisher = self.controller.publisher();
         if publisher.waiting() >= self.config.waiters_max {
-            let detail = format!("{} requests wait already", self.config.waiters_max);
+            let detail = format!("too many pending long polls (limit {}); retry later", self.config.waiters_max);
             return Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, "too-many-waiters", detail));
         }
-        // Ended a little early and not all at once: those who began together must not come back together.
+        // Shorten the wait randomly so that clients that started together do not poll again together.
         let wait = wait.min(WAIT_MAX);
         let wait = wait.saturating_sub(wait.mul_f64(self.controller.chance() / 16.0));
         let deadline = Instant::now() + wait;
         let stopped = async {
-            match ends.connection {
+            match interrupts.connection {
                 Some(connection) => connection.stopped().await,
                 None => std::future::pending().await,
             }
         };
-        let gone = async {
-            match ends.token {
+        let revoked = async {
+            match interrupts.token {
                 Some(token) => self.controller.token_gone(token).await,
                 None => std::future::pending().await,
             }
         };
         let stale = async {
-            match ends.max_stale {
-                Some(max_stale) => self.grown_stale(max_stale).await,
+            match interrupts.max_stale {
+                Some(max_stale) => self.wait_until_stale(max_stale).await,
                 None => std::future::pending().await,
             }
         };
@@ -261,26 +269,26 @@ impl App {
             found = publisher.wait_newer(cluster, after, deadline - Instant::now()) => Ok(found),
             () = stopped => Ok(None),
             error = stale => Err(error),
-            () = gone => Err(auth::gone()),
+            () = revoked => Err(auth::revoked_error()),
         }
     }
 
-    /// What is newer than what the client has: what changed, where it takes that and it is less, else everything.
-    fn newer(&self, snapshot: &Snapshot, after: Version, delta: bool, headers: &HeaderMap) -> Response {
+    /// Responds with a delta if the client accepts one and it is available, otherwise with the full topology.
+    fn respond_newer(&self, snapshot: &Snapshot, after: Version, delta: bool, headers: &HeaderMap) -> Response {
         match delta.then(|| snapshot.since(after)).flatten() {
-            Some(changed) => self.body(&changed, accepts_gzip(headers)),
-            None => self.full(snapshot, headers, false),
+            Some(delta) => self.body(&delta, accepts_gzip(headers)),
+            None => self.respond_full(snapshot, headers, false),
         }
     }
 
-    /// The snapshot, or 304 when `revalidate` and the client has it.
-    fn full(&self, snapshot: &Snapshot, headers: &HeaderMap, revalidate: bool) -> Response {
+    /// Responds with the full topology, or with 304 if `revalidate` is set and the entity tag matches.
+    fn respond_full(&self, snapshot: &Snapshot, headers: &HeaderMap, revalidate: bool) -> Response {
         let gzip = accepts_gzip(headers);
-        let etag = if gzip { &snapshot.whole.etag_gzip } else { &snapshot.whole.etag };
+        let etag = if gzip { &snapshot.full.etag_gzip } else { &snapshot.full.etag };
         if revalidate && if_none_match(headers, etag) {
             return self.without_body(snapshot, gzip, StatusCode::NOT_MODIFIED);
         }
-        self.body(&snapshot.whole, gzip)
+        self.body(&snapshot.full, gzip)
     }
 
     fn body(&self, rendered: &Rendered, gzip: bool) -> Response {
@@ -290,17 +298,18 @@ impl App {
         response
     }
 
-    /// Nothing newer: 304 to a client that revalidates this snapshot, 204 to others.
-    fn unchanged(&self, snapshot: &Snapshot, headers: &HeaderMap) -> Response {
-        let has_it = [&snapshot.whole.etag, &snapshot.whole.etag_gzip].iter().any(|etag| if_none_match(headers, etag));
-        let status = if has_it { StatusCode::NOT_MODIFIED } else { StatusCode::NO_CONTENT };
+    /// Responds with 304 if the entity tag matches, otherwise with 204.
+    fn respond_unchanged(&self, snapshot: &Snapshot, headers: &HeaderMap) -> Response {
+        let etag_matches =
+            [&snapshot.full.etag, &snapshot.full.etag_gzip].iter().any(|etag| if_none_match(headers, etag));
+        let status = if etag_matches { StatusCode::NOT_MODIFIED } else { StatusCode::NO_CONTENT };
         self.without_body(snapshot, accepts_gzip(headers), status)
     }
 
     fn without_body(&self, snapshot: &Snapshot, gzip: bool, status: StatusCode) -> Response {
-        let mut headers = self.headers(&snapshot.whole, gzip);
-        for of_the_body in [CONTENT_TYPE, CONTENT_ENCODING, CONTENT_LENGTH] {
-            headers.remove(of_the_body);
+        let mut headers = self.headers(&snapshot.full, gzip);
+        for name in [CONTENT_TYPE, CONTENT_ENCODING, CONTENT_LENGTH] {
+            headers.remove(name);
         }
         let mut response = Response::new(Body::empty());
         *response.status_mut() = status;
@@ -308,7 +317,7 @@ impl App {
         response
     }
 
-    /// The headers of a body, and what this member knows of its group.
+    /// Returns the pre-rendered headers with this member's Raft status filled in.
     fn headers(&self, rendered: &Rendered, gzip: bool) -> HeaderMap {
         let member = self.controller.standing();
         let mut headers = if gzip { rendered.headers_gzip.clone() } else { rendered.headers.clone() };
@@ -323,44 +332,52 @@ impl App {
     }
 }
 
+fn delta_flag<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<u8>, D::Error> {
+    match String::deserialize(deserializer)?.as_str() {
+        "0" => Ok(Some(0)),
+        "1" => Ok(Some(1)),
+        other => Err(serde::de::Error::custom(format!("invalid value {other:?}: expected 0 or 1"))),
+    }
+}
+
 const PREFER: HeaderName = HeaderName::from_static("prefer");
 
-/// A number as a header has it; the leader's own answers have only small ones.
+/// Formats a header value. Single digits, the usual case on the leader, need no allocation.
 fn number_value(value: u64) -> HeaderValue {
     const SMALL: [&str; 10] = ["0", "1", "2", "3", "4", "5", "6", "7", "8", "9"];
     let small = usize::try_from(value).ok().and_then(|value| SMALL.get(value));
     small.map_or_else(|| HeaderValue::from(value), |text| HeaderValue::from_static(text))
 }
 
-/// The version right below another: what exceeds it has reached that one.
-fn before(version: Version) -> Version {
+/// Returns the greatest version below `version`.
+fn predecessor(version: Version) -> Version {
     match (version.generation.0, version.epoch.0) {
         (generation, epoch @ 1..) => Version { generation: Generation(generation), epoch: Epoch(epoch - 1) },
         (generation, 0) => Version { generation: Generation(generation.saturating_sub(1)), epoch: Epoch(u64::MAX) },
     }
 }
 
-/// `30s`, `500ms`, `30`, `1.5`, `1e9`: a number of seconds, or milliseconds. Far too long is clamped later.
-fn duration(text: &str) -> Option<Duration> {
+/// Parses `30s`, `500ms`, `30`, `1.5` or `1e9` and clamps the result to [`WAIT_MAX`]. The default unit is seconds.
+fn parse_wait(text: &str) -> Option<Duration> {
     let (number, scale) = match (text.strip_suffix("ms"), text.strip_suffix('s')) {
         (Some(number), _) => (number, 0.001),
         (None, Some(number)) => (number, 1.0),
         (None, None) => (text, 1.0),
     };
     let (digits, exponent) = number.split_once('e').map_or((number, "0"), |(digits, exponent)| (digits, exponent));
-    let (whole, part) = digits.split_once('.').unwrap_or((digits, "0"));
-    let is_written_so = is_plain_number(whole) && is_plain_number(exponent);
-    let is_written_so = is_written_so && !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
-    let seconds: f64 = number.parse().ok().filter(|_| is_written_so)?;
+    let (integer, part) = digits.split_once('.').unwrap_or((digits, "0"));
+    let is_canonical = is_plain_number(integer) && is_plain_number(exponent);
+    let is_canonical = is_canonical && !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
+    let seconds: f64 = number.parse().ok().filter(|_| is_canonical)?;
     Some(Duration::from_secs_f64((seconds * scale).min(WAIT_MAX.as_secs_f64())))
 }
 
-/// `Prefer: wait=30` (RFC 7240). What cannot be read is no preference.
+/// Parses `Prefer: wait=30`. Invalid values are ignored, as RFC 7240 requires.
 fn preferred_wait(headers: &HeaderMap) -> Option<Duration> {
     let values = headers.get_all(PREFER).iter().filter_map(|value| value.to_str().ok());
     values.flat_map(|value| value.split([',', ';'])).find_map(|part| {
         let (name, value) = part.trim().split_once('=')?;
-        name.trim().eq_ignore_ascii_case("wait").then(|| duration(value.trim().trim_matches('"')))?
+        name.trim().eq_ignore_ascii_case("wait").then(|| parse_wait(value.trim().trim_matches('"')))?
     })
 }
 
@@ -371,10 +388,10 @@ fn accepts_gzip(headers: &HeaderMap) -> bool {
     for element in values.flat_map(|value| value.split(',')) {
         let mut parts = element.split(';').map(str::trim);
         let coding = parts.next().unwrap_or_default().to_ascii_lowercase();
-        let refused = parts.any(|p| p.strip_prefix("q=").is_some_and(|q| q.parse::<f32>().is_ok_and(|q| q <= 0.0)));
+        let excluded = parts.any(|p| p.strip_prefix("q=").is_some_and(|q| q.parse::<f32>().is_ok_and(|q| q <= 0.0)));
         match coding.as_str() {
-            "gzip" | "x-gzip" => gzip = Some(!refused),
-            "*" => any = Some(!refused),
+            "gzip" | "x-gzip" => gzip = Some(!excluded),
+            "*" => any = Some(!excluded),
             _ => {}
         }
     }
@@ -394,24 +411,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_are_read_and_clamped() {
-        assert_eq!(Some(Duration::from_secs(30)), duration("30s"));
-        assert_eq!(Some(Duration::from_secs(30)), duration("30"));
-        assert_eq!(Some(Duration::from_millis(500)), duration("500ms"));
+    fn wait_durations_are_parsed_and_clamped() {
+        assert_eq!(Some(Duration::from_secs(30)), parse_wait("30s"));
+        assert_eq!(Some(Duration::from_secs(30)), parse_wait("30"));
+        assert_eq!(Some(Duration::from_millis(500)), parse_wait("500ms"));
         for long in ["1e9", "1e999", "55s", "99999999999999999999999s"] {
-            assert_eq!(Some(WAIT_MAX), duration(long), "{long}");
+            assert_eq!(Some(WAIT_MAX), parse_wait(long), "{long}");
         }
-        assert_eq!(Some(Duration::from_millis(1050)), duration("1.05s"));
+        assert_eq!(Some(Duration::from_millis(1050)), parse_wait("1.05s"));
         for bad in [
             "abc", "", "s", "-1", "nan", "inf", "infs", "+3", "3 s", "3m", "05s", "5.", ".5", "1e", "1e+3", "1e03",
             "1.+3", "1_0", "0x5",
         ] {
-            assert_eq!(None, duration(bad), "{bad}");
+            assert_eq!(None, parse_wait(bad), "{bad}");
         }
     }
 
     #[test]
-    fn preferences_and_codings_are_found_in_lists() {
+    fn list_valued_headers_are_parsed() {
         let with = |name: &'static str, value: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(name, value.parse().unwrap());
@@ -430,11 +447,11 @@ mod tests {
     }
 
     #[test]
-    fn the_version_below_is_exceeded_by_the_version_alone() {
+    fn predecessor_is_below_the_version() {
         let version = |generation, epoch| Version { generation: Generation(generation), epoch: Epoch(epoch) };
         for v in [version(5, 3), version(5, 0), version(1, 0)] {
-            assert!(before(v) < v);
+            assert!(predecessor(v) < v);
         }
-        assert_eq!(version(4, u64::MAX), before(version(5, 0)));
+        assert_eq!(version(4, u64::MAX), predecessor(version(5, 0)));
     }
 }

@@ -1,4 +1,4 @@
-//! Bad inputs and their answers, over real sockets.
+//! Error responses for invalid requests and unavailable members.
 
 use serde_json::Value;
 
@@ -10,22 +10,22 @@ use crate::server::listener;
 const JSON: &str = "content-type: application/json";
 
 #[tokio::test]
-async fn bodies_that_are_no_json_are_400() {
+async fn malformed_bodies_return_400() {
     let server = Server::start().await;
     let deep = format!(r#"{{"host":{}"#, "[".repeat(100_000));
     for body in [&b""[..], b"{", b"{\"host\":NaN}", b"{} x", b"{\"host\":\"\xff\"}", deep.as_bytes()] {
-        let answer = server.send(Role::Admin, "POST", "/v1/clusters/default/nodes", &[JSON], body).await;
-        assert_eq!("malformed", answer.problem(400), "{}", String::from_utf8_lossy(&body[..body.len().min(40)]));
+        let response = server.send(Role::Admin, "POST", "/v1/clusters/default/nodes", &[JSON], body).await;
+        assert_eq!("malformed", response.problem(400), "{}", String::from_utf8_lossy(&body[..body.len().min(40)]));
     }
 }
 
 #[tokio::test]
-async fn values_that_cannot_be_are_422_and_named() {
+async fn invalid_values_return_422_with_the_field() {
     let server = Server::start().await;
     server.import_two().await;
     let shard = format!("/v1/clusters/default/shards/{}", "a".repeat(40));
-    let weightless = format!(r#"{{"reweight":{{"{}":0,"{}":0}}}}"#, "a".repeat(40), "b".repeat(40));
-    let hasty = r#"{"add":[{"host":"h","port":1}],"limits":{"slots_per_move":16384}}"#;
+    let zero_weights = format!(r#"{{"reweight":{{"{}":0,"{}":0}}}}"#, "a".repeat(40), "b".repeat(40));
+    let oversized_move = r#"{"add":[{"host":"h","port":1}],"limits":{"slots_per_move":16384}}"#;
     for (method, path, body, field) in [
         ("POST", "/v1/clusters", r#"{"name":"a b","driver":"flip"}"#, "name"),
         ("POST", "/v1/clusters", r#"{"name":"a","driver":"flip","policy":{"approvals":3}}"#, "policy.approvals"),
@@ -43,8 +43,8 @@ async fn values_that_cannot_be_are_422_and_named() {
             "goal.tolerance_ppm",
         ),
         ("POST", "/v1/clusters/default/plans", r#"{"limits":{"slots_per_move":0}}"#, "limits.slots_per_move"),
-        ("POST", "/v1/clusters/default/plans", &weightless, "reweight"),
-        ("POST", "/v1/clusters/default/plans", hasty, "limits.slots_per_move"),
+        ("POST", "/v1/clusters/default/plans", &zero_weights, "reweight"),
+        ("POST", "/v1/clusters/default/plans", oversized_move, "limits.slots_per_move"),
         ("PATCH", &shard, r#"{"pinned":[[0,5],[5,9]]}"#, "pinned"),
         ("PATCH", &shard, r#"{"pinned":[[9,5]]}"#, "pinned[0]"),
         ("PATCH", &shard, r#"{"pinned":[[1,2,3]]}"#, "pinned[0]"),
@@ -62,15 +62,15 @@ async fn values_that_cannot_be_are_422_and_named() {
         ("GET", "/v1/clusters/default/plans/%F0%9F%98%80", "", "plan"),
     ] {
         let headers = if method == "PATCH" { &[JSON, "if-match: \"r1\""][..] } else { &[JSON] };
-        let answer = server.send(Role::Admin, method, path, headers, body.as_bytes()).await;
-        assert_eq!("invalid", answer.problem(422), "{path} {body}");
-        let named = answer.json()["field"].as_str().unwrap().to_owned();
-        assert_eq!(field, named, "{path} {body}: {}", answer.json());
+        let response = server.send(Role::Admin, method, path, headers, body.as_bytes()).await;
+        assert_eq!("invalid-argument", response.problem(422), "{path} {body}");
+        let actual_field = response.json()["field"].as_str().unwrap().to_owned();
+        assert_eq!(field, actual_field, "{path} {body}: {}", response.json());
     }
 }
 
 #[tokio::test]
-async fn other_types_and_codings_are_415() {
+async fn unsupported_types_and_encodings_return_415() {
     let server = Server::start().await;
     let body = br#"{"name":"x","driver":"flip"}"#;
     for headers in [
@@ -80,15 +80,15 @@ async fn other_types_and_codings_are_415() {
         &[],
         &[JSON, "content-encoding: gzip"],
     ] {
-        let answer = server.send(Role::Admin, "POST", "/v1/clusters", headers, body).await;
-        assert_eq!("unsupported-media-type", answer.problem(415), "{headers:?}");
+        let response = server.send(Role::Admin, "POST", "/v1/clusters", headers, body).await;
+        assert_eq!("unsupported-media-type", response.problem(415), "{headers:?}");
     }
     let charset = ["content-type: application/json; charset=utf-8"];
     assert_eq!(201, server.send(Role::Admin, "POST", "/v1/clusters", &charset, body).await.status);
 }
 
 #[tokio::test]
-async fn what_is_not_there_is_404_and_wrong_methods_405() {
+async fn unknown_paths_return_404_and_wrong_methods_405() {
     let server = Server::start().await;
     for path in [
         "/nothing",
@@ -103,9 +103,9 @@ async fn what_is_not_there_is_404_and_wrong_methods_405() {
     ] {
         assert_eq!("not-found", server.get(path).await.problem(404), "{path}");
     }
-    let answer = server.send(Role::Admin, "PUT", "/v1/clusters/default", &[], b"").await;
-    assert_eq!("method-not-allowed", answer.problem(405));
-    let allow: std::collections::BTreeSet<&str> = answer.header("allow").unwrap().split(',').collect();
+    let response = server.send(Role::Admin, "PUT", "/v1/clusters/default", &[], b"").await;
+    assert_eq!("method-not-allowed", response.problem(405));
+    let allow: std::collections::BTreeSet<&str> = response.header("allow").unwrap().split(',').collect();
     assert_eq!(std::collections::BTreeSet::from(["GET", "HEAD", "PATCH", "DELETE"]), allow);
     let head = server.send(Role::Admin, "HEAD", "/v1/clusters/default", &[], b"").await;
     assert_eq!((200, 0), (head.status, head.body.len()));
@@ -114,7 +114,7 @@ async fn what_is_not_there_is_404_and_wrong_methods_405() {
 }
 
 #[tokio::test]
-async fn a_revision_that_nobody_compares_is_refused() {
+async fn unconditional_writes_reject_if_match() {
     let server = Server::start().await;
     server.import_two().await;
     let node = format!("/v1/clusters/default/nodes/{}", "a".repeat(40));
@@ -122,15 +122,15 @@ async fn a_revision_that_nobody_compares_is_refused() {
     for (method, path, body) in
         [("POST", "/v1/clusters", r#"{"name":"x","driver":"flip"}"#), ("POST", &drain, "{}"), ("DELETE", &drain, "")]
     {
-        let answer = server.send(Role::Admin, method, path, &[JSON, "if-match: \"r1\""], body.as_bytes()).await;
-        assert_eq!("malformed", answer.problem(400), "{method} {path}");
-        assert_eq!("If-Match", answer.json()["field"]);
+        let response = server.send(Role::Admin, method, path, &[JSON, "if-match: \"r1\""], body.as_bytes()).await;
+        assert_eq!("malformed", response.problem(400), "{method} {path}");
+        assert_eq!("If-Match", response.json()["field"]);
     }
     assert_eq!("active", server.get(&node).await.json()["state"]);
 }
 
 #[tokio::test]
-async fn a_repeated_request_whose_work_is_gone_says_so() {
+async fn replay_after_resource_deletion_returns_409() {
     let server = Server::start().await;
     server.import_two().await;
     let key = [JSON, "idempotency-key: k1"];
@@ -140,15 +140,15 @@ async fn a_repeated_request_whose_work_is_gone_says_so() {
     let (node, revision) = (added.header("location").unwrap(), added.header("etag").unwrap());
     let removed = server.send(Role::Admin, "DELETE", node, &[&format!("if-match: {revision}")], b"").await;
     assert_eq!(200, removed.status, "{}", removed.json());
-    let again = add().await;
-    assert_eq!(("conflict", "Idempotency-Key"), (&*again.problem(409), again.json()["field"].as_str().unwrap()));
+    let replay = add().await;
+    assert_eq!(("conflict", "Idempotency-Key"), (&*replay.problem(409), replay.json()["field"].as_str().unwrap()));
 
     let key = [JSON, "idempotency-key: k2"];
     let create = || server.send(Role::Admin, "POST", "/v1/clusters", &key, br#"{"name":"x","driver":"flip"}"#);
     let revision = format!("if-match: {}", create().await.header("etag").unwrap());
     assert_eq!(200, server.send(Role::Admin, "DELETE", "/v1/clusters/x", &[&revision], b"").await.status);
-    let again = create().await;
-    assert_eq!(("conflict", "Idempotency-Key"), (&*again.problem(409), again.json()["field"].as_str().unwrap()));
+    let replay = create().await;
+    assert_eq!(("conflict", "Idempotency-Key"), (&*replay.problem(409), replay.json()["field"].as_str().unwrap()));
 }
 
 #[tokio::test]
@@ -186,19 +186,22 @@ async fn revisions_are_required_and_compared() {
 }
 
 #[tokio::test]
-async fn sizes_are_bounded() {
+async fn oversized_requests_are_rejected() {
     let server = Server::start().await;
     let large = vec![b' '; 3 << 20];
-    let answer = server.send(Role::Admin, "POST", "/v1/clusters", &[JSON], &large).await;
-    assert_eq!("too-large", answer.problem(413));
-    // Announced alone is enough: nothing of it has to arrive.
+    let response = server.send(Role::Admin, "POST", "/v1/clusters", &[JSON], &large).await;
+    assert_eq!("too-large", response.problem(413));
+    // The declared length is rejected before any of the body arrives.
     let announced = format!(
         "POST /v1/clusters HTTP/1.1\r\nhost: x\r\nconnection: close\r\n{JSON}\r\nauthorization: Bearer {}\r\n\
          content-length: 3145728\r\n\r\n",
         server.token(Role::Admin)
     );
-    let answer = tokio::time::timeout(std::time::Duration::from_secs(5), server.exchange(announced.as_bytes())).await;
-    assert_eq!("too-large", super::fixture::Answer::parse(&answer.expect("at once")).problem(413));
+    let response = tokio::time::timeout(std::time::Duration::from_secs(5), server.exchange(announced.as_bytes())).await;
+    assert_eq!(
+        "too-large",
+        super::fixture::TestResponse::parse(&response.expect("an immediate response")).problem(413)
+    );
     let chunked = format!(
         "POST /v1/clusters HTTP/1.1\r\nhost: x\r\nconnection: close\r\n{JSON}\r\nauthorization: Bearer {}\r\n\
          transfer-encoding: chunked\r\n\r\n60000\r\n{}\r\n0\r\n\r\n",
@@ -212,24 +215,25 @@ async fn sizes_are_bounded() {
     assert_eq!("uri-too-long", server.get(&format!("/v1/clusters?x={}", "y".repeat(9000))).await.problem(414));
     assert_eq!("uri-too-long", server.get(&format!("/v1/{}", "y".repeat(70_000))).await.problem(414));
     let long = format!("x-long: {}", "y".repeat(17_000));
-    let answer = server.send(Role::Admin, "GET", "/v1/clusters", &[&long], b"").await;
-    assert_eq!(("headers-too-large".to_owned(), Some("1")), (answer.problem(431), answer.header("retry-after")));
+    let response = server.send(Role::Admin, "GET", "/v1/clusters", &[&long], b"").await;
+    assert_eq!(("headers-too-large".to_owned(), Some("1")), (response.problem(431), response.header("retry-after")));
     let long = format!("x-long: {}", "y".repeat(600_000));
-    let answer = server.send(Role::Admin, "GET", "/v1/clusters", &[&long], b"").await;
-    assert_eq!(("headers-too-large".to_owned(), Some("1")), (answer.problem(431), answer.header("retry-after")));
+    let response = server.send(Role::Admin, "GET", "/v1/clusters", &[&long], b"").await;
+    assert_eq!(("headers-too-large".to_owned(), Some("1")), (response.problem(431), response.header("retry-after")));
     let many: Vec<String> = (0..200).map(|n| format!("x-{n}: y")).collect();
     let many: Vec<&str> = many.iter().map(String::as_str).collect();
     assert_eq!("headers-too-large", server.send(Role::Admin, "GET", "/v1/clusters", &many, b"").await.problem(431));
 }
 
 #[tokio::test]
-async fn ambiguous_requests_are_400_and_end_the_connection() {
+async fn ambiguous_framing_returns_400_and_closes() {
     let server = Server::start().await;
     let next = "GET /livez HTTP/1.1\r\nhost: x\r\n\r\n";
     let token = server.token(Role::Admin);
-    let behind_much = format!("x: {}y\r\ncontent-length: 3\r\ntransfer-encoding: chunked\r\n", " ".repeat(30_000));
+    let after_long_header =
+        format!("x: {}y\r\ncontent-length: 3\r\ntransfer-encoding: chunked\r\n", " ".repeat(30_000));
     for head in [
-        behind_much.as_str(),
+        after_long_header.as_str(),
         "content-length: 3\r\ntransfer-encoding: chunked\r\n",
         "transfer-encoding: chunked\r\ncontent-length: 3\r\n",
         "content-length: 3\r\ncontent-length: 4\r\n",
@@ -248,8 +252,8 @@ async fn ambiguous_requests_are_400_and_end_the_connection() {
         );
         let received = server.exchange(request.as_bytes()).await;
         let text = String::from_utf8_lossy(&received);
-        assert_eq!("malformed", super::fixture::Answer::parse(&received).problem(400), "{head}: {text}");
-        assert_eq!(1, text.matches("HTTP/1.1 ").count(), "{head}: nothing may be answered after it: {text}");
+        assert_eq!("malformed", super::fixture::TestResponse::parse(&received).problem(400), "{head}: {text}");
+        assert_eq!(1, text.matches("HTTP/1.1 ").count(), "{head}: the pipelined request must not be served: {text}");
     }
     for request in [
         format!("GET /livez HTTP/1.1\r\n\r\n{next}"),
@@ -259,12 +263,12 @@ async fn ambiguous_requests_are_400_and_end_the_connection() {
         let received = server.exchange(request.as_bytes()).await;
         let text = String::from_utf8_lossy(&received);
         assert_eq!(1, text.matches("HTTP/1.1 ").count(), "{request}: {text}");
-        assert_eq!("malformed", super::fixture::Answer::parse(&received).problem(400), "{request}");
+        assert_eq!("malformed", super::fixture::TestResponse::parse(&received).problem(400), "{request}");
     }
 }
 
 #[tokio::test]
-async fn queries_are_read_strictly() {
+async fn invalid_queries_return_400() {
     let server = Server::start().await;
     for path in [
         "/v1/clusters?limit=0",
@@ -285,18 +289,18 @@ async fn queries_are_read_strictly() {
     ] {
         assert_eq!("malformed", server.get(path).await.problem(400), "{path}");
     }
-    // RFC 7240: a preference that cannot be read is none; the answer comes at once.
+    // RFC 7240: an invalid preference is ignored, so the response is immediate.
     let (g, e) = server.import_published().await;
     let path = format!("/v1/clusters/default/topology?after={g}.{e}");
     for preference in ["prefer: wait=abc", "prefer: wait=-1", "prefer: wait", "prefer: wait=0"] {
         assert_eq!(204, server.send(Role::Admin, "GET", &path, &[preference], b"").await.status, "{preference}");
     }
-    let answer = server.send(Role::Admin, "GET", "/v1/clusters", &["accept: text/html"], b"").await;
-    assert_eq!("not-acceptable", answer.problem(406));
+    let response = server.send(Role::Admin, "GET", "/v1/clusters", &["accept: text/html"], b"").await;
+    assert_eq!("not-acceptable", response.problem(406));
 }
 
 #[tokio::test]
-async fn without_a_leader_writes_and_fresh_reads_are_503_and_local_reads_go_on() {
+async fn only_local_reads_succeed_without_a_leader() {
     let server = Server::start().await;
     server.group.set_leading(None);
     for (method, path, body) in [
@@ -306,9 +310,9 @@ async fn without_a_leader_writes_and_fresh_reads_are_503_and_local_reads_go_on()
         ("POST", "/v1/clusters/default/plans", "{}"),
         ("GET", "/readyz", ""),
     ] {
-        let answer = server.as_role(Role::Admin, method, path, body).await;
-        assert_eq!("unavailable", answer.problem(503), "{method} {path}");
-        assert_eq!(Some("1"), answer.header("retry-after"));
+        let response = server.as_role(Role::Admin, method, path, body).await;
+        assert_eq!("unavailable", response.problem(503), "{method} {path}");
+        assert_eq!(Some("1"), response.header("retry-after"));
     }
     assert_eq!("stale-member", server.get("/v1/clusters/default/topology?max_stale=5").await.problem(503));
     assert_eq!(200, server.get("/v1/clusters?consistency=local").await.status);
@@ -316,7 +320,7 @@ async fn without_a_leader_writes_and_fresh_reads_are_503_and_local_reads_go_on()
 }
 
 #[tokio::test]
-async fn parameters_at_fault_are_named() {
+async fn query_errors_name_the_parameter() {
     let server = Server::start().await;
     for (query, field) in [
         ("limit=x", "limit"),
@@ -330,9 +334,9 @@ async fn parameters_at_fault_are_named() {
         ("consistency=perhaps", "consistency"),
         ("limit=1&unknown=1", "unknown"),
     ] {
-        let answer = server.get(&format!("/v1/clusters?{query}")).await;
-        assert_eq!("malformed", answer.problem(400), "{query}");
-        assert_eq!(field, answer.json()["field"], "{query}: {}", answer.json());
+        let response = server.get(&format!("/v1/clusters?{query}")).await;
+        assert_eq!("malformed", response.problem(400), "{query}");
+        assert_eq!(field, response.json()["field"], "{query}: {}", response.json());
     }
     let topology = "/v1/clusters/default/topology";
     for (path, field) in [
@@ -343,62 +347,62 @@ async fn parameters_at_fault_are_named() {
         (format!("{topology}?after=1.1&delta=2"), "delta"),
         (format!("{topology}?delta=1"), "delta"),
         (format!("{topology}?after=01.1"), "after"),
-        (format!("{topology}?min_epoch=1.%2B1"), "min_epoch"),
+        (format!("{topology}?min_version=1.%2B1"), "min_version"),
         ("/v1/audit?after=%2B1".to_owned(), "after"),
         ("/v1/audit?after=01".to_owned(), "after"),
         ("/v1/audit?limit=01".to_owned(), "limit"),
-        // The cursor of +1, of 01, and of 1 in other digits than it was given in.
+        // Cursors that encode `+1` and `01`, and one with uppercase hex digits.
         ("/v1/audit?cursor=2b31".to_owned(), "cursor"),
         ("/v1/audit?cursor=3031".to_owned(), "cursor"),
         ("/v1/clusters?cursor=6A".to_owned(), "cursor"),
         ("/v1/members/2?force=1".to_owned(), "force"),
     ] {
         let method = if path.contains("force") { "DELETE" } else { "GET" };
-        let answer = server.as_role(Role::Admin, method, &path, "").await;
-        assert_eq!("malformed", answer.problem(400), "{path}");
-        assert_eq!(field, answer.json()["field"], "{path}: {}", answer.json());
+        let response = server.as_role(Role::Admin, method, &path, "").await;
+        assert_eq!("malformed", response.problem(400), "{path}");
+        assert_eq!(field, response.json()["field"], "{path}: {}", response.json());
     }
-    let answer = server.get("/v1/clusters/default/keyslot?key=a&kez=b").await;
-    assert_eq!("kez", answer.json()["field"], "{}", answer.json());
+    let response = server.get("/v1/clusters/default/keyslot?key=a&kez=b").await;
+    assert_eq!("kez", response.json()["field"], "{}", response.json());
 }
 
 #[tokio::test]
-async fn a_leader_that_is_silent_is_none() {
+async fn leader_is_unknown_after_the_contact_timeout() {
     let server = Server::start().await;
     server.import_published().await;
     let topology = "/v1/clusters/default/topology";
     let status = server.get("/v1/status").await.json();
     assert_eq!((&Value::from(1), &Value::from(true)), (&status["leader"], &status["ready"]));
     server.group.set_stale_ms(LEADER_SILENCE_MAX_MS);
-    assert_eq!(200, server.get("/readyz").await.status, "the silence is not longer than allowed");
+    assert_eq!(200, server.get("/readyz").await.status, "the contact timeout is not exceeded yet");
     server.group.set_stale_ms(LEADER_SILENCE_MAX_MS + 1);
     let ready = server.get("/readyz?verbose").await;
     assert_eq!("unavailable", ready.problem(503));
-    assert!(ready.json()["detail"].as_str().unwrap().contains("leader: none was heard of for 2001 ms"));
+    assert!(ready.json()["detail"].as_str().unwrap().contains("leader: no leader for 2001 ms"));
     assert_eq!(200, server.get("/livez").await.status);
     let status = server.get("/v1/status").await.json();
     assert_eq!((&Value::Null, &Value::from(false)), (&status["leader"], &status["ready"]));
     assert_eq!(Value::from(false), server.get("/v1/members").await.json()["items"][0]["leader"]);
-    let answer = server.get(topology).await;
-    assert_eq!((200, None), (answer.status, answer.header("slotkeeper-leader")));
-    assert_eq!(Some("2001"), answer.header("slotkeeper-stale-ms"));
+    let response = server.get(topology).await;
+    assert_eq!((200, None), (response.status, response.header("slotkeeper-leader")));
+    assert_eq!(Some("2001"), response.header("slotkeeper-stale-ms"));
     server.group.set_stale_ms(0);
     assert_eq!(Some("1"), server.get(topology).await.header("slotkeeper-leader"));
     assert_eq!(200, server.get("/readyz").await.status);
 }
 
 #[tokio::test]
-async fn request_ids_are_echoed_when_they_are_harmless() {
+async fn only_valid_request_ids_are_echoed() {
     let server = Server::start().await;
-    let id = |answer: &super::fixture::Answer| answer.header("x-request-id").unwrap().to_owned();
-    let answer = server.send(Role::Admin, "GET", "/livez", &["x-request-id: abc-1"], b"").await;
-    assert_eq!("abc-1", id(&answer));
-    let answer = server.send(Role::Admin, "GET", "/livez", &["x-request-id: <script>"], b"").await;
-    assert_eq!(16, id(&answer).len());
+    let id = |response: &super::fixture::TestResponse| response.header("x-request-id").unwrap().to_owned();
+    let response = server.send(Role::Admin, "GET", "/livez", &["x-request-id: abc-1"], b"").await;
+    assert_eq!("abc-1", id(&response));
+    let response = server.send(Role::Admin, "GET", "/livez", &["x-request-id: <script>"], b"").await;
+    assert_eq!(16, id(&response).len());
 }
 
 #[tokio::test]
-async fn one_connection_too_many_is_told_so() {
+async fn connection_over_the_limit_receives_503() {
     use tokio::io::AsyncReadExt;
     let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = socket.local_addr().unwrap();
@@ -406,9 +410,9 @@ async fn one_connection_too_many_is_told_so() {
     let serving = tokio::spawn(listener::serve(socket, axum::Router::new(), limits, std::future::pending()));
     let mut received = Vec::new();
     tokio::net::TcpStream::connect(address).await.unwrap().read_to_end(&mut received).await.unwrap();
-    let answer = super::fixture::Answer::parse(&received);
-    assert_eq!("unavailable", answer.problem(503));
-    assert_eq!((Some("1"), Some("close")), (answer.header("retry-after"), answer.header("connection")));
-    assert_eq!(16, answer.header("x-request-id").unwrap().len());
+    let response = super::fixture::TestResponse::parse(&received);
+    assert_eq!("unavailable", response.problem(503));
+    assert_eq!((Some("1"), Some("close")), (response.header("retry-after"), response.header("connection")));
+    assert_eq!(16, response.header("x-request-id").unwrap().len());
     serving.abort();
 }

@@ -1,4 +1,4 @@
-//! A server on a free port of loopback, and a client that hides nothing.
+//! A test server on a loopback port and a raw HTTP client.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -14,10 +14,9 @@ use crate::controller::{Caller, Controller, FirstStart, Local};
 use crate::domain::{DriverKind, Policy, PrincipalName, Role};
 use crate::server::{ServerConfig, listener, router};
 
-/// Longest wait of a test for an answer.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A server and everything to talk to it.
+/// A running server with one token per role.
 pub struct Server {
     pub controller: Controller,
     pub group: Local,
@@ -28,16 +27,16 @@ pub struct Server {
     _background: watch::Sender<bool>,
 }
 
-/// An answer, read to the end of the connection.
+/// A raw HTTP response.
 #[derive(Debug)]
-pub struct Answer {
+pub struct TestResponse {
     pub status: u16,
     pub headers: BTreeMap<String, String>,
     pub body: Vec<u8>,
 }
 
-impl Answer {
-    /// Reads what came over a connection that was closed after it.
+impl TestResponse {
+    /// Parses all bytes received on a connection as one response.
     pub fn parse(bytes: &[u8]) -> Self {
         let end = bytes.windows(4).position(|w| w == b"\r\n\r\n");
         let end = end.unwrap_or_else(|| panic!("no head in {:?}", String::from_utf8_lossy(bytes)));
@@ -50,19 +49,19 @@ impl Answer {
     }
 
     pub fn json(&self) -> Value {
-        let shown = || String::from_utf8_lossy(&self.body).into_owned();
-        serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{}: {error}: {:?}", self.status, shown()))
+        let body = || String::from_utf8_lossy(&self.body).into_owned();
+        serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{}: {error}: {:?}", self.status, body()))
     }
 
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).map(String::as_str)
     }
 
-    /// Asserts that it is a whole problem with this status, and gives its code.
+    /// Asserts that the response is a complete problem with this status, and returns its code.
     pub fn problem(&self, status: u16) -> String {
-        let shown = String::from_utf8_lossy(&self.body);
-        assert_eq!(status, self.status, "{shown}");
-        assert_eq!(Some("application/problem+json"), self.header("content-type"), "{shown}");
+        let body = String::from_utf8_lossy(&self.body);
+        assert_eq!(status, self.status, "{body}");
+        assert_eq!(Some("application/problem+json"), self.header("content-type"), "{body}");
         let problem = self.json();
         assert_eq!(status, u16::try_from(problem["status"].as_u64().unwrap()).unwrap());
         assert_eq!(self.header("x-request-id"), problem["request_id"].as_str());
@@ -74,7 +73,7 @@ impl Answer {
 }
 
 impl Server {
-    /// A server that wants tokens, with a cluster `default` of the manual driver.
+    /// Starts a server with authentication and a `default` cluster that uses the manual driver.
     pub async fn start() -> Self {
         Self::start_with(ServerConfig::default(), DriverKind::Manual).await
     }
@@ -104,10 +103,10 @@ impl Server {
         Self { controller, group, address, tokens, stop, serving, _background: background }
     }
 
-    /// Begins a shutdown and gives what ends with it.
+    /// Starts a shutdown and returns the listener's task.
     pub fn shut_down(&self) -> JoinHandle<()> {
-        self.stop.lock().unwrap().take().expect("once").send(()).expect("it serves");
-        self.serving.lock().unwrap().take().expect("once")
+        self.stop.lock().unwrap().take().expect("shut_down is called once").send(()).expect("the server is running");
+        self.serving.lock().unwrap().take().expect("shut_down is called once")
     }
 
     pub fn token(&self, role: Role) -> &str {
@@ -115,29 +114,29 @@ impl Server {
     }
 
     /// Sends bytes and reads to the end of the connection.
-    pub async fn raw(&self, bytes: &[u8]) -> Answer {
-        Answer::parse(&self.exchange(bytes).await)
+    pub async fn raw(&self, bytes: &[u8]) -> TestResponse {
+        TestResponse::parse(&self.exchange(bytes).await)
     }
 
     pub async fn exchange(&self, bytes: &[u8]) -> Vec<u8> {
         let mut stream = TcpStream::connect(self.address).await.unwrap();
         let mut received = Vec::new();
-        tokio::time::timeout(PATIENCE, async {
+        tokio::time::timeout(TIMEOUT, async {
             let (mut read, mut write) = stream.split();
             let reading = read.read_to_end(&mut received);
-            // A server that refuses early may not take everything.
+            // The write may fail if the server rejects the request early.
             let (read, _) = tokio::join!(reading, write.write_all(bytes));
             if let Err(error) = read {
                 assert_eq!(std::io::ErrorKind::ConnectionReset, error.kind());
             }
         })
         .await
-        .expect("an answer and the end of the connection");
+        .expect("the server should respond and close the connection");
         received
     }
 
-    /// A request with a role's token, headers as lines without their end, and a body.
-    pub async fn send(&self, role: Role, method: &str, path: &str, headers: &[&str], body: &[u8]) -> Answer {
+    /// Sends a request with the token of `role`. `headers` are lines without CRLF.
+    pub async fn send(&self, role: Role, method: &str, path: &str, headers: &[&str], body: &[u8]) -> TestResponse {
         self.raw(&self.request(role, method, path, headers, body)).await
     }
 
@@ -160,44 +159,44 @@ impl Server {
         [head.as_bytes(), body].concat()
     }
 
-    pub async fn get(&self, path: &str) -> Answer {
+    pub async fn get(&self, path: &str) -> TestResponse {
         self.send(Role::Admin, "GET", path, &[], b"").await
     }
 
-    pub async fn post(&self, path: &str, body: &str) -> Answer {
+    pub async fn post(&self, path: &str, body: &str) -> TestResponse {
         self.as_role(Role::Admin, "POST", path, body).await
     }
 
-    pub async fn as_role(&self, role: Role, method: &str, path: &str, body: &str) -> Answer {
+    pub async fn as_role(&self, role: Role, method: &str, path: &str, body: &str) -> TestResponse {
         let json: &[&str] = if body.is_empty() { &[] } else { &["content-type: application/json"] };
         self.send(role, method, path, json, body.as_bytes()).await
     }
 
-    /// Two shards that share all slots, and nothing else.
+    /// Imports two shards that own half of the slots each.
     pub async fn import_two(&self) {
         let text = include_str!("two.nodes.txt");
         let path = "/v1/clusters/default/import";
-        let answer = self.send(Role::Admin, "POST", path, &["content-type: text/plain"], text.as_bytes()).await;
-        assert_eq!(200, answer.status, "{}", answer.json());
+        let response = self.send(Role::Admin, "POST", path, &["content-type: text/plain"], text.as_bytes()).await;
+        assert_eq!(200, response.status, "{}", response.json());
     }
 
-    /// The same, and its version, once that is published.
+    /// Imports two shards, waits until they are published and returns the generation and epoch.
     pub async fn import_published(&self) -> (u64, u64) {
         self.import_two().await;
         let cluster = self.get("/v1/clusters/default").await.json();
         let (generation, epoch) = (cluster["generation"].as_u64().unwrap(), cluster["epoch"].as_u64().unwrap());
-        let path = format!("/v1/clusters/default/topology?min_epoch={generation}.{epoch}");
+        let path = format!("/v1/clusters/default/topology?min_version={generation}.{epoch}");
         assert_eq!(200, self.get(&path).await.status);
         (generation, epoch)
     }
 
-    /// Returns once a request waits for a new epoch.
-    pub async fn somebody_waits(&self) {
+    /// Waits until a long poll is pending.
+    pub async fn wait_for_long_poll(&self) {
         let waiting = async {
             while self.controller.publisher().waiting() == 0 {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, waiting).await.expect("somebody waits");
+        tokio::time::timeout(TIMEOUT, waiting).await.expect("a long poll should be pending");
     }
 }

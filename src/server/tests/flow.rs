@@ -1,4 +1,4 @@
-//! From an import to a finished rollout by an outside mover, over HTTP alone.
+//! API workflows, from import to a rollout completed by an external mover.
 
 use serde_json::{Value, json};
 
@@ -7,47 +7,47 @@ use crate::domain::{ActionProgress, ActionState, DriverKind, Role, is_open};
 
 const CLUSTER: &str = "/v1/clusters/default";
 
-async fn proposed(server: &Server) -> (String, Value) {
+async fn propose_plan(server: &Server) -> (String, Value) {
     let body = json!({"add": [{"host": "10.0.0.3", "port": 7000, "name": "cache-3"}], "reason": "growth"}).to_string();
     let dry = server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/plans?dry_run=true"), &body).await;
     assert_eq!(200, dry.status, "{}", dry.json());
     assert_eq!(0, server.get(&format!("{CLUSTER}/plans")).await.json()["items"].as_array().unwrap().len());
-    let answer = server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/plans"), &body).await;
-    assert_eq!(201, answer.status, "{}", answer.json());
-    let plan = answer.json()["plan"].clone();
+    let response = server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/plans"), &body).await;
+    assert_eq!(201, response.status, "{}", response.json());
+    let plan = response.json()["plan"].clone();
     assert_eq!(dry.json()["plan"]["summary"], plan["summary"]);
     let href = format!("{CLUSTER}/plans/{}", plan["id"].as_str().unwrap());
-    assert_eq!(Some(href.as_str()), answer.header("location"));
+    assert_eq!(Some(href.as_str()), response.header("location"));
     (href, plan)
 }
 
-/// A plan that may start.
-async fn approved(server: &Server) -> (String, Value) {
-    let (href, plan) = proposed(server).await;
+/// Proposes and approves a plan.
+async fn approve_plan(server: &Server) -> (String, Value) {
+    let (href, plan) = propose_plan(server).await;
     let approval = json!({"digest": plan["digest"]}).to_string();
-    let answer = server.as_role(Role::Approver, "POST", &format!("{href}/approvals"), &approval).await;
-    assert_eq!("approved", answer.json()["plan"]["state"]);
+    let response = server.as_role(Role::Approver, "POST", &format!("{href}/approvals"), &approval).await;
+    assert_eq!("approved", response.json()["plan"]["state"]);
     (href, plan)
 }
 
 #[tokio::test]
-async fn a_plan_is_proposed_reviewed_and_carried_out_by_a_mover() {
+async fn plan_is_proposed_approved_and_executed_by_a_mover() {
     let server = Server::start().await;
     server.import_two().await;
-    let (href, plan) = proposed(&server).await;
-    // 16384 over three shards: 5461 + 5461 + 5462; the two that are there give what they have above that.
+    let (href, plan) = propose_plan(&server).await;
+    // 16384 = 5461 + 5461 + 5462. The minimal plan gives the new shard 5461 slots.
     let slots = plan["summary"]["slots"].as_u64().unwrap();
     assert!(slots == 5461 && plan["summary"]["minimal"] == true, "{}", plan["summary"]);
     assert_eq!("cache-3", plan["intent"]["add"][0]["shard"]);
     let digest = plan["digest"].as_str().unwrap();
 
     let early = server.as_role(Role::Operator, "POST", &format!("{href}/rollout"), "").await;
-    assert_eq!("plan-state", early.problem(409));
+    assert_eq!("invalid-plan-state", early.problem(409));
     assert!(early.json()["epoch"].as_u64().is_some());
     let wrong = json!({"digest": format!("sha256:{}", "0".repeat(64))}).to_string();
-    let refused = server.as_role(Role::Approver, "POST", &format!("{href}/approvals"), &wrong).await;
-    assert_eq!("digest-mismatch", refused.problem(409));
-    assert_eq!(digest, refused.json()["digest"]);
+    let rejected = server.as_role(Role::Approver, "POST", &format!("{href}/approvals"), &wrong).await;
+    assert_eq!("digest-mismatch", rejected.problem(409));
+    assert_eq!(digest, rejected.json()["digest"]);
     let approval = json!({"digest": digest}).to_string();
     let approved = server.as_role(Role::Approver, "POST", &format!("{href}/approvals"), &approval).await;
     assert_eq!("approved", approved.json()["plan"]["state"]);
@@ -58,7 +58,7 @@ async fn a_plan_is_proposed_reviewed_and_carried_out_by_a_mover() {
         server.as_role(Role::Operator, "POST", &format!("{href}/rollout/pause"), r#"{"reason":"lunch"}"#).await;
     assert_eq!("paused", paused.json()["rollout"]["state"]);
     let again = server.as_role(Role::Operator, "POST", &format!("{href}/rollout/pause"), "").await;
-    assert_eq!("rollout-state", again.problem(409));
+    assert_eq!("invalid-rollout-state", again.problem(409));
     server.as_role(Role::Operator, "POST", &format!("{href}/rollout/resume"), "").await;
 
     let all = server.get(&format!("{href}/rollout?actions=all")).await.json();
@@ -102,7 +102,7 @@ async fn nodes_are_added_drained_and_removed_with_their_plans() {
     assert_eq!(body["plan"]["digest"], plan["digest"]);
     let duplicate =
         server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/nodes"), r#"{"host":"h","port":1}"#).await;
-    assert_eq!("exists", duplicate.problem(409));
+    assert_eq!("already-exists", duplicate.problem(409));
     let drained =
         server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/nodes/{node}/drain"), r#"{"propose":false}"#).await;
     assert_eq!(
@@ -122,20 +122,20 @@ async fn nodes_are_added_drained_and_removed_with_their_plans() {
     assert_eq!("revision-mismatch", stale.problem(412));
     let revision = format!("if-match: {}", patched.header("etag").unwrap());
     let busy = format!("{CLUSTER}/nodes/{}", "a".repeat(40));
-    let refused = server.send(Role::Operator, "DELETE", &busy, &["if-match: \"r1\""], b"").await;
-    assert_eq!("in-use", refused.problem(409));
+    let rejected = server.send(Role::Operator, "DELETE", &busy, &["if-match: \"r1\""], b"").await;
+    assert_eq!("in-use", rejected.problem(409));
     let removed = server.send(Role::Operator, "DELETE", &path, &[&revision], b"").await;
     assert_eq!(node, removed.json()["removed"], "{}", removed.json());
     assert_eq!("not-found", server.get(&format!("{CLUSTER}/shards/{shard}")).await.problem(404));
 }
 
 #[tokio::test]
-async fn an_empty_plan_says_why_and_pages_follow() {
+async fn empty_plan_has_a_reason_and_lists_are_paginated() {
     let server = Server::start().await;
     server.import_two().await;
     let empty = server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/plans"), "{}").await;
     assert_eq!((200, &Value::Null), (empty.status, &empty.json()["plan"]));
-    assert!(!empty.json()["empty_because"].as_str().unwrap().is_empty());
+    assert!(!empty.json()["no_plan_reason"].as_str().unwrap().is_empty());
     let first = server.get(&format!("{CLUSTER}/nodes?limit=1")).await.json();
     let next = first["next"].as_str().unwrap();
     let second = server.get(&format!("{CLUSTER}/nodes?limit=1&cursor={next}")).await.json();
@@ -143,7 +143,7 @@ async fn an_empty_plan_says_why_and_pages_follow() {
 }
 
 #[tokio::test]
-async fn a_dry_run_tells_the_version_that_there_is() {
+async fn dry_run_reports_the_current_version() {
     let server = Server::start().await;
     let (generation, epoch) = server.import_published().await;
     let path = format!("{CLUSTER}/plans?dry_run=true");
@@ -154,7 +154,7 @@ async fn a_dry_run_tells_the_version_that_there_is() {
 }
 
 #[tokio::test]
-async fn where_everybody_is_one_an_author_may_approve() {
+async fn insecure_dev_allows_self_approval_by_default() {
     for (insecure_dev, body, expected) in [
         (true, r#"{"name":"x","driver":"flip"}"#, true),
         (true, r#"{"name":"x","driver":"flip","policy":{"approvals":2}}"#, true),
@@ -170,7 +170,7 @@ async fn where_everybody_is_one_an_author_may_approve() {
 }
 
 #[tokio::test]
-async fn requests_are_counted_by_the_name_of_their_method() {
+async fn request_metrics_are_labelled_by_method() {
     let server = Server::start().await;
     server.get("/v1/clusters").await;
     let metrics = server.get("/metrics").await;
@@ -182,7 +182,7 @@ async fn requests_are_counted_by_the_name_of_their_method() {
 }
 
 #[tokio::test]
-async fn a_repeated_request_with_its_key_is_answered_once_more() {
+async fn idempotent_replay_returns_the_original_result() {
     let server = Server::start().await;
     server.import_two().await;
     let headers = ["content-type: application/json", "idempotency-key: order-66"];
@@ -197,8 +197,8 @@ async fn a_repeated_request_with_its_key_is_answered_once_more() {
     assert_eq!(3, server.get("/v1/clusters/default/nodes").await.json()["items"].as_array().unwrap().len());
     for bad in ["idempotency-key: ", &format!("idempotency-key: {}", "x".repeat(129))] {
         let headers = ["content-type: application/json", bad];
-        let answer = server.send(Role::Operator, "POST", "/v1/clusters/default/nodes", &headers, b"{}").await;
-        assert_eq!("malformed", answer.problem(400), "{bad}");
+        let response = server.send(Role::Operator, "POST", "/v1/clusters/default/nodes", &headers, b"{}").await;
+        assert_eq!("malformed", response.problem(400), "{bad}");
     }
 }
 
@@ -206,7 +206,7 @@ async fn a_repeated_request_with_its_key_is_answered_once_more() {
 async fn plans_are_refreshed_compared_and_ended() {
     let server = Server::start().await;
     server.import_two().await;
-    let (href, plan) = proposed(&server).await;
+    let (href, plan) = propose_plan(&server).await;
     let refreshed = server.as_role(Role::Operator, "POST", &format!("{href}/refresh"), "").await;
     assert_eq!(201, refreshed.status, "{}", refreshed.json());
     let successor = refreshed.json()["plan"].clone();
@@ -228,7 +228,7 @@ async fn plans_are_refreshed_compared_and_ended() {
         )
     );
     let twice = server.as_role(Role::Operator, "POST", &format!("{href}/withdrawal"), "").await;
-    assert_eq!("plan-state", twice.problem(409));
+    assert_eq!("invalid-plan-state", twice.problem(409));
     assert_eq!("rejected", twice.json()["state"]);
 }
 
@@ -243,80 +243,83 @@ async fn slots_and_keys_are_looked_up() {
     );
     // From the Redis Cluster specification: `redis-cli cluster keyslot` of these keys.
     for (key, expected) in [("123456789", 12739), ("foo", 12182), ("%7Bfoo%7Dbar", 12182), ("a%00b", u64::MAX)] {
-        let answer = server.get(&format!("{CLUSTER}/keyslot?key={key}")).await.json();
+        let response = server.get(&format!("{CLUSTER}/keyslot?key={key}")).await.json();
         if expected != u64::MAX {
-            assert_eq!(expected, answer["slot"]["slot"].as_u64().unwrap(), "{key}");
+            assert_eq!(expected, response["slot"]["slot"].as_u64().unwrap(), "{key}");
         }
     }
-    let why = server.get(&format!("{CLUSTER}/slots/1/explain")).await.json();
-    assert!(!why["because"].as_array().unwrap().is_empty());
+    let explanation = server.get(&format!("{CLUSTER}/slots/1/explain")).await.json();
+    assert!(!explanation["messages"].as_array().unwrap().is_empty());
 }
 
 #[tokio::test]
 async fn a_plan_is_explained_per_slot_and_per_shard() {
     let server = Server::start().await;
     server.import_two().await;
-    let (href, _) = proposed(&server).await;
+    let (href, _) = propose_plan(&server).await;
     let slot = server.get(&format!("{href}/explain?slot=1")).await.json();
     assert_eq!(1, slot["slot"]);
-    assert!(slot["because"][0].as_str().unwrap().starts_with("slot 1 "), "{slot}");
+    assert!(slot["messages"][0].as_str().unwrap().starts_with("slot 1 "), "{slot}");
     let shard = server.get(&format!("{href}/explain?shard={}", "a".repeat(40))).await.json();
-    assert!(shard["because"][0].as_str().unwrap().contains(" of 16384 slots, its band "), "{shard}");
-    assert_eq!("not-found", server.get(&format!("{href}/explain?shard=nobody")).await.problem(404));
+    assert!(shard["messages"][0].as_str().unwrap().contains(" of 16384 slots, its band "), "{shard}");
+    assert_eq!("not-found", server.get(&format!("{href}/explain?shard=unknown")).await.problem(404));
     for query in ["", "?slot=1&shard=a", "?slot=01", "?slot=16384", "?plan=1"] {
-        let answer = server.get(&format!("{href}/explain{query}")).await;
-        assert!(matches!(answer.status, 400 | 422), "{query}: {}", answer.status);
+        let response = server.get(&format!("{href}/explain{query}")).await;
+        assert!(matches!(response.status, 400 | 422), "{query}: {}", response.status);
     }
     let place = r#"{"placement":{"replicas":1,"spread":"zone"}}"#;
-    let refused = server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/plans?dry_run=true"), place).await;
-    let detail = refused.json()["detail"].as_str().unwrap_or_default().to_owned();
-    assert!(refused.status == 422 && detail.contains("is not known"), "{} {detail}", refused.status);
-    assert_eq!("placement", refused.json()["field"]);
+    let rejected = server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/plans?dry_run=true"), place).await;
+    let detail = rejected.json()["detail"].as_str().unwrap_or_default().to_owned();
+    assert!(rejected.status == 422 && detail.contains("is not known"), "{} {detail}", rejected.status);
+    assert_eq!("placement", rejected.json()["field"]);
     let none = r#"{"placement":{"replicas":0,"spread":"zone"}}"#;
-    let refused = server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/plans?dry_run=true"), none).await;
-    assert_eq!("invalid", refused.problem(422));
-    assert_eq!("placement.replicas", refused.json()["field"]);
+    let rejected = server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/plans?dry_run=true"), none).await;
+    assert_eq!("invalid-argument", rejected.problem(422));
+    assert_eq!("placement.replicas", rejected.json()["field"]);
 }
 
 #[tokio::test]
-async fn movers_touch_no_cluster_that_moves_by_itself() {
+async fn mover_requests_require_the_manual_driver() {
     let server = Server::start_with(crate::server::ServerConfig::default(), DriverKind::Flip).await;
     server.import_two().await;
-    let (href, _) = proposed(&server).await;
-    let answer = server.as_role(Role::Mover, "POST", &format!("{href}/rollout/actions/a-1/done"), "").await;
-    assert_eq!("conflict", answer.problem(409));
+    let (href, _) = propose_plan(&server).await;
+    let response = server.as_role(Role::Mover, "POST", &format!("{href}/rollout/actions/a-1/done"), "").await;
+    assert_eq!("conflict", response.problem(409));
     for (action, field) in [("1", "action"), ("a-x", "action"), ("a--1", "action"), ("a-01", "action")] {
-        let answer = server.as_role(Role::Mover, "POST", &format!("{href}/rollout/actions/{action}/done"), "").await;
-        assert_eq!("invalid", answer.problem(422));
-        assert_eq!(field, answer.json()["field"]);
+        let response = server.as_role(Role::Mover, "POST", &format!("{href}/rollout/actions/{action}/done"), "").await;
+        assert_eq!("invalid-argument", response.problem(422));
+        assert_eq!(field, response.json()["field"]);
     }
 }
 
 #[tokio::test]
-async fn members_are_named_in_one_way_and_dialled_at_an_address() {
+async fn invalid_member_ids_and_addresses_return_422() {
     let server = Server::start().await;
     for number in ["01", "+1", "x", "18446744073709551616"] {
-        let answer = server.as_role(Role::Admin, "POST", &format!("/v1/members/{number}/promote"), "").await;
-        assert_eq!(("invalid", "member"), (answer.problem(422).as_str(), answer.json()["field"].as_str().unwrap()));
+        let response = server.as_role(Role::Admin, "POST", &format!("/v1/members/{number}/promote"), "").await;
+        assert_eq!(
+            ("invalid-argument", "member"),
+            (response.problem(422).as_str(), response.json()["field"].as_str().unwrap())
+        );
     }
     for address in ["", "x", ":1", "x:0", "x:65536", "x:080", "x:+80"] {
         let body = json!({"peer_address": address}).to_string();
         for (method, path) in [("POST", "/v1/members"), ("PATCH", "/v1/members/1")] {
-            let answer = server.as_role(Role::Admin, method, path, &body).await;
-            let named = (answer.problem(422), answer.json()["field"].clone());
-            assert_eq!(("invalid", "peer_address"), (named.0.as_str(), named.1.as_str().unwrap()));
+            let response = server.as_role(Role::Admin, method, path, &body).await;
+            let named = (response.problem(422), response.json()["field"].clone());
+            assert_eq!(("invalid-argument", "peer_address"), (named.0.as_str(), named.1.as_str().unwrap()));
         }
     }
 }
 
-/// Slots that flip are paced at 64 a second; servers that move them with their keys go as fast as clients allow.
+/// By default the flip driver is limited to 64 slots per second and the Redis driver is unlimited.
 #[tokio::test]
-async fn another_driver_brings_its_own_pace_where_nobody_chose_one() {
+async fn driver_change_updates_only_a_default_rate_limit() {
     let server = Server::start().await;
     let configure = async |revision: &str, patch: Value| {
         let head = ["content-type: application/json", revision];
-        let answer = server.send(Role::Admin, "PATCH", CLUSTER, &head, patch.to_string().as_bytes()).await;
-        let cluster = answer.json()["cluster"].clone();
+        let response = server.send(Role::Admin, "PATCH", CLUSTER, &head, patch.to_string().as_bytes()).await;
+        let cluster = response.json()["cluster"].clone();
         (cluster["policy"]["approvals"].clone(), cluster["policy"]["limits"]["slots_per_second"].clone())
     };
     assert_eq!((json!(1), json!(64)), configure("if-match: \"r1\"", json!({"driver": "flip"})).await);
@@ -329,10 +332,10 @@ async fn another_driver_brings_its_own_pace_where_nobody_chose_one() {
 }
 
 #[tokio::test]
-async fn outside_of_its_time_windows_a_rollout_waits_and_says_until_when() {
+async fn rollout_waits_for_the_next_time_window() {
     let server = Server::start().await;
     server.import_two().await;
-    // One of the two is closed, whenever this runs.
+    // At least one of these windows is closed at any time.
     let windows = ["mon 00:00-00:01", "thu 00:00-00:01"];
     let closed = windows.into_iter().find(|text| !is_open(&[text.parse().unwrap()], server.controller.now())).unwrap();
     let patch = |windows: Value| json!({"policy": {"limits": {"windows": windows}}}).to_string();
@@ -341,23 +344,23 @@ async fn outside_of_its_time_windows_a_rollout_waits_and_says_until_when() {
         server.send(Role::Admin, "PATCH", CLUSTER, &head, patch(windows).as_bytes()).await
     };
     let bad = configure("if-match: \"r2\"", json!(["mon 25:00-26:00"])).await;
-    assert_eq!("invalid", bad.problem(422));
+    assert_eq!("invalid-argument", bad.problem(422));
     assert_eq!("policy.limits.windows[0]", bad.json()["field"]);
     let set = configure("if-match: \"r2\"", json!([closed])).await.json();
     assert_eq!(json!([closed]), set["cluster"]["policy"]["limits"]["windows"]);
-    // A plan may only be narrower.
+    // A plan cannot widen the policy's windows.
     let wider = json!({"add": [{"host": "10.0.0.4", "port": 7000}], "limits": {"windows": []}}).to_string();
-    let refused = server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/plans"), &wider).await;
+    let rejected = server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/plans"), &wider).await;
     assert_eq!("limits.windows", {
-        refused.problem(422);
-        refused.json()["field"].clone()
+        rejected.problem(422);
+        rejected.json()["field"].clone()
     });
 
-    let (href, plan) = approved(&server).await;
+    let (href, plan) = approve_plan(&server).await;
     assert_eq!(json!([closed]), plan["limits"]["windows"]);
     let started = server.as_role(Role::Operator, "POST", &format!("{href}/rollout"), "").await;
-    assert_eq!(201, started.status, "a rollout may start: it waits by itself");
-    let until = started.json()["rollout"]["waits_until"].as_str().unwrap().to_owned();
+    assert_eq!(201, started.status, "a rollout may start outside its windows");
+    let until = started.json()["rollout"]["next_window_at"].as_str().unwrap().to_owned();
     assert!(until.ends_with("T00:00:00Z"), "{until}");
     let begin = format!("{href}/rollout/actions/a-1/begin");
     let early = server.as_role(Role::Mover, "POST", &begin, "").await;
@@ -365,31 +368,31 @@ async fn outside_of_its_time_windows_a_rollout_waits_and_says_until_when() {
     assert!(early.json()["detail"].as_str().unwrap().contains("time windows"), "{}", early.json());
     assert_eq!("running", server.get(&format!("{href}/rollout")).await.json()["state"]);
 
-    // What was begun before it closed waits for nothing.
+    // Once all actions have begun, the rollout no longer waits for a window.
     let cluster = server.controller.cluster(&"default".parse().unwrap()).unwrap();
     let record = cluster.active_plan().unwrap();
     let mut rollout = record.rollout.clone().unwrap();
     let (state, since) = (ActionState::Begun, rollout.started_at);
     for action in &record.plan.body.actions {
-        let shown = crate::server::views::rollout(record, &rollout, since, |_| false);
-        assert!(shown.waits_until.is_some(), "{} is to come", action.id);
+        let view = crate::server::views::rollout(record, &rollout, since, |_| false);
+        assert!(view.next_window_at.is_some(), "{} is still pending", action.id);
         let progress = ActionProgress { state, since, attempts: 1, error: None, came_from: None, by: None };
         rollout.actions.insert(action.id, progress);
     }
-    assert_eq!(None, crate::server::views::rollout(record, &rollout, since, |_| false).waits_until);
+    assert_eq!(None, crate::server::views::rollout(record, &rollout, since, |_| false).next_window_at);
 }
 
 #[tokio::test]
-async fn a_late_word_of_a_mover_does_not_confirm_the_way_back() {
+async fn delayed_done_request_does_not_complete_a_rollback() {
     let server = Server::start().await;
     server.import_two().await;
-    let (href, _) = approved(&server).await;
+    let (href, _) = approve_plan(&server).await;
     server.as_role(Role::Operator, "POST", &format!("{href}/rollout"), "").await;
     let step = async |verb: &str, body: &str| {
-        let answer = server.as_role(Role::Mover, "POST", &format!("{href}/rollout/actions/a-1/{verb}"), body).await;
-        (answer.status, answer.json())
+        let response = server.as_role(Role::Mover, "POST", &format!("{href}/rollout/actions/a-1/{verb}"), body).await;
+        (response.status, response.json())
     };
-    let state = |answer: &(u16, Value)| answer.1["rollout"]["actions"][0]["state"].clone();
+    let state = |response: &(u16, Value)| response.1["rollout"]["actions"][0]["state"].clone();
     assert_eq!(json!("begun"), state(&step("begin", "").await));
     assert_eq!(json!("done"), state(&step("done", r#"{"undone":false}"#).await));
     server.as_role(Role::Operator, "POST", &format!("{href}/rollout/rollback"), "").await;
@@ -403,10 +406,10 @@ async fn a_late_word_of_a_mover_does_not_confirm_the_way_back() {
 }
 
 #[tokio::test]
-async fn a_plan_that_waits_is_refreshed_to_a_stricter_policy() {
+async fn stricter_policy_requires_refreshing_the_plan() {
     let server = Server::start().await;
     server.import_two().await;
-    let (href, _) = approved(&server).await;
+    let (href, _) = approve_plan(&server).await;
     let policy = json!({"policy": {"approvals": 2, "limits": {"slots_per_second": 7}}}).to_string();
     let head = ["content-type: application/json", "if-match: \"r2\""];
     assert_eq!(200, server.send(Role::Admin, "PATCH", CLUSTER, &head, policy.as_bytes()).await.status);
@@ -416,5 +419,8 @@ async fn a_plan_that_waits_is_refreshed_to_a_stricter_policy() {
     let refreshed = server.as_role(Role::Operator, "POST", &format!("{href}/refresh"), "").await;
     assert_eq!(201, refreshed.status, "{}", refreshed.json());
     let plan = refreshed.json()["plan"].clone();
-    assert_eq!((json!(2), json!(7)), (plan["approvals_required"].clone(), plan["limits"]["slots_per_second"].clone()));
+    assert_eq!(
+        (json!(2), json!(7)),
+        (plan["must be between 0 and 2, got {}"].clone(), plan["limits"]["slots_per_second"].clone())
+    );
 }

@@ -1,25 +1,26 @@
-//! Snapshots and the long poll.
+//! Topology reads and long polling.
 
 use std::time::{Duration, Instant};
 
-use super::fixture::{Answer, Server};
+use super::fixture::{Server, TestResponse};
 use crate::domain::Role;
 
 const PATH: &str = "/v1/clusters/default/topology";
 
-fn version(answer: &Answer) -> (u64, u64) {
-    let number = |name: &str| answer.header(name).unwrap().parse().unwrap();
+fn version(response: &TestResponse) -> (u64, u64) {
+    let number = |name: &str| response.header(name).unwrap().parse().unwrap();
     (number("slotkeeper-generation"), number("slotkeeper-epoch"))
 }
 
 #[tokio::test]
-async fn a_snapshot_has_its_headers_and_is_revalidated() {
+async fn topology_has_version_headers_and_supports_etags() {
     let server = Server::start().await;
     let (g, e) = server.import_published().await;
     let full = server.send(Role::Client, "GET", PATH, &[], b"").await;
     assert_eq!((200, (g, e)), (full.status, version(&full)));
     let body = full.json();
     assert_eq!(("full", e), (body["kind"].as_str().unwrap(), body["epoch"].as_u64().unwrap()));
+    assert_eq!(format!("{g}.{e}"), body["version"]);
     assert_eq!(serde_json::json!([[0, 8191]]), body["shards"][0]["ranges"]);
     assert_eq!(body["cluster_id"].as_str(), full.header("slotkeeper-cluster"));
     assert_eq!(
@@ -41,70 +42,71 @@ async fn a_snapshot_has_its_headers_and_is_revalidated() {
 }
 
 #[tokio::test]
-async fn an_older_version_is_answered_at_once_and_never_with_an_older_map() {
+async fn poll_returns_only_versions_newer_than_after() {
     let server = Server::start().await;
     let (g, e) = server.import_published().await;
     for after in [format!("{g}.0"), format!("{}.999", g - 1), "0.0".to_owned()] {
-        let answer = server.get(&format!("{PATH}?after={after}&wait=50s")).await;
-        assert_eq!((200, (g, e)), (answer.status, version(&answer)), "{after}");
+        let response = server.get(&format!("{PATH}?after={after}&wait=50s")).await;
+        assert_eq!((200, (g, e)), (response.status, version(&response)), "{after}");
     }
     for ahead in [format!("{g}.{e}"), format!("{g}.{}", e + 9), format!("{}.0", g + 1), format!("{g}.{}", u64::MAX)] {
         let started = Instant::now();
-        let answer = server.get(&format!("{PATH}?after={ahead}&wait=160ms")).await;
-        assert_eq!((204, 0, (g, e)), (answer.status, answer.body.len(), version(&answer)), "{ahead}");
+        let response = server.get(&format!("{PATH}?after={ahead}&wait=160ms")).await;
+        assert_eq!((204, 0, (g, e)), (response.status, response.body.len(), version(&response)), "{ahead}");
         assert!(started.elapsed() >= Duration::from_millis(150), "{ahead}: {:?}", started.elapsed());
-        let answer = server.get(&format!("{PATH}?after={ahead}")).await;
-        assert_eq!(204, answer.status, "{ahead}: without a wait it is told at once");
+        let response = server.get(&format!("{PATH}?after={ahead}")).await;
+        assert_eq!(204, response.status, "{ahead}: a poll without `wait` returns immediately");
     }
     let poll = format!("{PATH}?after={g}.{e}&wait=20ms");
     let tag = format!("if-none-match: {}", server.get(PATH).await.header("etag").unwrap());
-    for (held, status) in [(&*tag, 304), ("if-none-match: \"x\"", 204)] {
-        let answer = server.send(Role::Client, "GET", &poll, &[held], b"").await;
-        assert_eq!(status, answer.status, "{held}");
+    for (condition, status) in [(&*tag, 304), ("if-none-match: \"x\"", 204)] {
+        let response = server.send(Role::Client, "GET", &poll, &[condition], b"").await;
+        assert_eq!(status, response.status, "{condition}");
     }
-    let answer = server.send(Role::Client, "GET", &format!("{PATH}?after={g}.{e}"), &["prefer: wait=0.02"], b"").await;
-    assert_eq!(204, answer.status);
+    let response =
+        server.send(Role::Client, "GET", &format!("{PATH}?after={g}.{e}"), &["prefer: wait=0.02"], b"").await;
+    assert_eq!(204, response.status);
 }
 
 #[tokio::test]
-async fn a_waiting_client_hears_of_the_next_epoch() {
+async fn long_poll_returns_the_next_epoch() {
     let server = Server::start().await;
     let (g, e) = server.import_published().await;
     let poll = server.request(Role::Client, "GET", &format!("{PATH}?after={g}.{e}&wait=50s"), &[], b"");
     let waiting = server.exchange(&poll);
     let changing = async {
-        server.somebody_waits().await;
+        server.wait_for_long_poll().await;
         let added = server.post("/v1/clusters/default/nodes", r#"{"host":"10.0.0.3","port":7000}"#).await;
         assert_eq!(201, added.status, "{}", added.json());
     };
     let (received, ()) = tokio::join!(waiting, changing);
-    let answer = Answer::parse(&received);
-    assert_eq!((200, (g, e + 1)), (answer.status, version(&answer)));
-    assert_eq!(3, answer.json()["shards"].as_array().unwrap().len());
+    let response = TestResponse::parse(&received);
+    assert_eq!((200, (g, e + 1)), (response.status, version(&response)));
+    assert_eq!(3, response.json()["shards"].as_array().unwrap().len());
 }
 
 #[tokio::test]
-async fn a_waiting_client_is_sent_away_when_its_member_is_cut_off() {
+async fn long_poll_fails_when_the_member_becomes_stale() {
     let server = Server::start().await;
     let (g, e) = server.import_published().await;
     let poll = format!("{PATH}?after={g}.{e}&wait=50s&max_stale=300");
-    let cut_off = async {
-        server.somebody_waits().await;
+    let make_stale = async {
+        server.wait_for_long_poll().await;
         server.group.set_stale_ms(301);
     };
     let started = Instant::now();
-    let (answer, ()) = tokio::join!(server.get(&poll), cut_off);
-    assert_eq!("stale-member", answer.problem(503));
+    let (response, ()) = tokio::join!(server.get(&poll), make_stale);
+    assert_eq!("stale-member", response.problem(503));
     assert!(started.elapsed() < Duration::from_secs(10), "{:?}", started.elapsed());
 }
 
-/// The bodies of the fixture are small: a node that changes is less than all nodes, and a cluster that was made of others is not.
+/// The delta for one changed node is smaller than the full topology; the delta for an import is not.
 #[tokio::test]
-async fn who_asks_for_what_changed_gets_that_where_it_is_less() {
+async fn delta_is_returned_only_when_smaller() {
     let server = Server::start().await;
     let (g, e) = server.import_published().await;
-    let whole = server.get(PATH).await.json();
-    let node = whole["shards"][0]["primary"]["id"].as_str().unwrap().to_owned();
+    let full = server.get(PATH).await.json();
+    let node = full["shards"][0]["primary"]["id"].as_str().unwrap().to_owned();
     let tag = server.get(&format!("/v1/clusters/default/nodes/{node}")).await.header("etag").unwrap().to_owned();
     let (path, tag) = (format!("/v1/clusters/default/nodes/{node}"), format!("if-match: {tag}"));
     let changed =
@@ -127,16 +129,16 @@ async fn who_asks_for_what_changed_gets_that_where_it_is_less() {
 }
 
 #[tokio::test]
-async fn a_client_reads_its_own_writes_or_hears_that_it_cannot() {
+async fn min_version_returns_own_writes_or_503() {
     let server = Server::start().await;
     let (g, e) = server.import_published().await;
     let added = server.post("/v1/clusters/default/nodes", r#"{"host":"10.0.0.3","port":7000}"#).await.json();
     assert_eq!((g, e + 1), (added["generation"].as_u64().unwrap(), added["epoch"].as_u64().unwrap()));
-    let answer = server.get(&format!("{PATH}?min_epoch={g}.{}", e + 1)).await;
-    assert_eq!((200, (g, e + 1)), (answer.status, version(&answer)));
-    let answer = server.get(&format!("{PATH}?min_epoch={g}.{}", e + 2)).await;
-    assert_eq!("behind", answer.problem(503));
-    assert_eq!(Some("1"), answer.header("retry-after"));
+    let response = server.get(&format!("{PATH}?min_version={g}.{}", e + 1)).await;
+    assert_eq!((200, (g, e + 1)), (response.status, version(&response)));
+    let response = server.get(&format!("{PATH}?min_version={g}.{}", e + 2)).await;
+    assert_eq!("behind", response.problem(503));
+    assert_eq!(Some("1"), response.header("retry-after"));
     assert_eq!(200, server.get(&format!("{PATH}?consistency=linearizable")).await.status);
 }
 
@@ -145,7 +147,7 @@ async fn waiters_are_capped() {
     let config = crate::server::ServerConfig { waiters_max: 0, ..crate::server::ServerConfig::default() };
     let server = Server::start_with(config, crate::domain::DriverKind::Flip).await;
     let (g, e) = server.import_published().await;
-    let answer = server.get(&format!("{PATH}?after={g}.{e}&wait=1s")).await;
-    assert_eq!("too-many-waiters", answer.problem(429));
-    assert_eq!(Some("1"), answer.header("retry-after"));
+    let response = server.get(&format!("{PATH}?after={g}.{e}&wait=1s")).await;
+    assert_eq!("too-many-waiters", response.problem(429));
+    assert_eq!(Some("1"), response.header("retry-after"));
 }

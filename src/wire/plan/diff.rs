@@ -1,4 +1,4 @@
-//! Two plans beside each other.
+//! Differences between two plans.
 
 use std::collections::BTreeMap;
 
@@ -8,19 +8,19 @@ use utoipa::ToSchema;
 use super::{MoveView, schema};
 use crate::domain::{PairMove, Plan, PlanId, ShardId, SlotSet};
 
-/// Slots of one shard when either plan is done.
+/// A shard's final slot count under each plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ShardCount {
-    /// The shard.
+    /// Shard ID.
     #[schema(value_type = schema::Name)]
     pub shard: ShardId,
-    /// Slots after the first plan; none when the plan has no such shard.
+    /// Slot count after the first plan, or `null` if that plan does not include the shard.
     pub first: Option<u32>,
-    /// Slots after the second plan; none when the plan has no such shard.
+    /// Slot count after the second plan, or `null` if that plan does not include the shard.
     pub second: Option<u32>,
 }
 
-/// Two plans compared.
+/// The differences between two plans.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlanDiff {
     /// The first plan.
@@ -29,16 +29,16 @@ pub struct PlanDiff {
     /// The second plan.
     #[schema(value_type = schema::Name)]
     pub second: PlanId,
-    /// Moves of the first that the second has not.
+    /// Moves that only the first plan contains.
     pub only_in_first: Vec<MoveView>,
-    /// Moves of the second that the first has not.
+    /// Moves that only the second plan contains.
     pub only_in_second: Vec<MoveView>,
-    /// Shards that end with another number of slots.
+    /// Shards whose final slot counts differ.
     pub shards: Vec<ShardCount>,
 }
 
 impl PlanDiff {
-    /// What either plan does that the other does not.
+    /// Compares two plans.
     #[must_use]
     pub fn between(first: &Plan, second: &Plan) -> Self {
         let mut counts: BTreeMap<&ShardId, (Option<u32>, Option<u32>)> = BTreeMap::new();
@@ -62,14 +62,14 @@ impl PlanDiff {
     }
 }
 
-/// The moves of one plan that another has not: by source, target and slot.
-fn only_in(one: &Plan, other: &Plan) -> Vec<MoveView> {
-    let theirs = other.body.moves();
+/// Returns the moves in `plan` that are not in `other`, compared by source, target and slot.
+fn only_in(plan: &Plan, other: &Plan) -> Vec<MoveView> {
+    let other_moves = other.body.moves();
     let mut moves = Vec::new();
-    for pair in one.body.moves() {
-        let same = theirs.iter().find(|their| (&their.from, &their.to) == (&pair.from, &pair.to));
+    for pair in plan.body.moves() {
+        let same = other_moves.iter().find(|other| (&other.from, &other.to) == (&pair.from, &pair.to));
         let slots: SlotSet =
-            pair.slots.iter().filter(|&slot| same.is_none_or(|their| !their.slots.contains(slot))).collect();
+            pair.slots.iter().filter(|&slot| same.is_none_or(|other| !other.slots.contains(slot))).collect();
         if !slots.is_empty() {
             moves.push(MoveView::from(PairMove { slots, ..pair }));
         }

@@ -1,4 +1,4 @@
-//! The parts of a plan's JSON.
+//! Components of the plan document.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -10,21 +10,21 @@ use crate::domain::{
 use crate::wire::schema;
 use crate::wire::timestamp::Timestamp;
 
-/// Why a plan was made: the difference between the desired and the actual cluster, and the goal.
+/// The goal and the desired-state changes that a plan implements.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct IntentView {
     /// The goal.
     pub goal: GoalView,
-    /// Shards that own nothing yet and are to get their share.
+    /// New shards that own no slots yet.
     pub add: Vec<ShardWeight>,
-    /// Shards to be emptied.
+    /// Shards to drain.
     #[schema(value_type = Vec<String>)]
     pub drain: Vec<ShardId>,
     /// Shards with a new weight.
     pub reweight: Vec<ShardWeight>,
-    /// The operator's words; may be empty.
+    /// Reason given by the author. May be empty.
     pub reason: String,
-    /// The copies every active shard is to have, where asked for.
+    /// Replica placement goal, if requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placement: Option<super::PlacementGoalView>,
 }
@@ -32,187 +32,187 @@ pub struct IntentView {
 /// A shard and its weight.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ShardWeight {
-    /// The shard.
+    /// Shard ID.
     #[schema(value_type = String)]
     pub shard: ShardId,
-    /// Its weight, `0..=10000`.
+    /// Relative share of the slots, from 0 to 10000.
     #[schema(value_type = u32, maximum = 10000)]
     pub weight: Weight,
 }
 
-/// What a plan is to reach.
+/// The planning goal. A shard's quota is its weighted share of the slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", tag = "kind", deny_unknown_fields)]
 pub enum GoalView {
-    /// Fewest moves that bring every shard inside its band; with tolerance 0: to its quota.
+    /// Bring every shard within the tolerance of its quota, using the fewest moves.
     Balance {
-        /// Half-width of the band in parts per million of the quota: 1 % is 10000.
+        /// Allowed deviation from the quota, in parts per million (10000 is 1%).
         #[serde(default, skip_serializing_if = "is_zero")]
         #[schema(maximum = 1_000_000)]
         tolerance_ppm: u32,
     },
-    /// As `redis-cli --cluster-threshold`: nothing while no shard is farther from its quota than so much of what it
-    /// owns, and none owns more or fewer slots than it may; else every shard to its quota.
+    /// Rebalance fully, but only if a shard exceeds the threshold or violates its slot bounds. Similar to `redis-cli
+    /// --cluster-threshold`.
     BalanceAbove {
-        /// The distance that sets it off, in parts per million of what a shard owns: 1 % is 10000.
+        /// Deviation from the quota that triggers rebalancing, in parts per million of the shard's current slot count
+        /// (10000 is 1%).
         #[schema(maximum = 1_000_000)]
         trigger_ppm: u32,
     },
-    /// Empty the draining shards, touch nothing else.
+    /// Empty the draining shards without moving any other slots.
     DrainOnly {},
-    /// The best balance reachable in so many moves.
+    /// Find the best balance within a move budget.
     Budget {
-        /// Most slots that may move.
+        /// Maximum number of slots to move.
         #[schema(maximum = 16384)]
         max_moves: u32,
     },
     /// Balance keys, bytes or operations instead of slot counts.
     BalanceLoad {
-        /// What to balance.
+        /// Metric to balance.
         #[schema(schema_with = schema::load_metric)]
         metric: LoadMetric,
-        /// Half-width of the band in parts per million: 1 % is 10000.
+        /// Allowed deviation from a shard's weighted share, in parts per million (10000 is 1%).
         #[serde(default)]
         #[schema(maximum = 1_000_000)]
         tolerance_ppm: u32,
     },
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "the signature serde asks for")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
 const fn is_zero(number: &u32) -> bool {
     *number == 0
 }
 
-/// What a plan was computed from.
+/// The cluster state that a plan was computed from.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct BaseView {
-    /// Which cluster.
+    /// Cluster ID.
     #[schema(value_type = String)]
     pub cluster_id: ClusterId,
-    /// Its generation then.
+    /// Cluster generation at planning time.
     pub generation: u64,
-    /// Its epoch then.
+    /// Cluster epoch at planning time.
     pub epoch: u64,
-    /// SHA-256 of what must not change until the start.
+    /// SHA-256 of the planner's inputs. The plan becomes stale if they change before it starts.
     #[schema(value_type = String)]
     pub fingerprint: Fingerprint,
 }
 
-/// Whether the plan still stands on what it was computed from.
+/// Whether a plan is still valid for the current cluster state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct FreshnessView {
-    /// It does.
+    /// `false` if the plan is stale.
     pub fresh: bool,
-    /// Epoch now.
+    /// Current cluster epoch.
     pub epoch: u64,
-    /// What changed, a sentence each.
+    /// Changes that made the plan stale.
     pub changes: Vec<String>,
 }
 
-/// The figures to look at first.
+/// Summary statistics of a plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SummaryView {
-    /// Slots that change their owner.
+    /// Number of slots that change owner.
     pub slots: u32,
     /// Unassigned slots that get an owner.
     #[serde(default)]
     pub assigned: u32,
-    /// Contiguous ranges now.
+    /// Number of contiguous slot ranges before the plan.
     pub ranges_before: u32,
-    /// Contiguous ranges afterwards.
+    /// Number of contiguous slot ranges after the plan.
     pub ranges_after: u32,
-    /// No plan for this goal moves fewer slots; where some are hotter than a band, none with these at the same shards.
+    /// Lower bound on the number of moves for this goal. If there are hot slots, the bound applies only to plans that
+    /// place them on the same shards.
     pub lower_bound: u32,
-    /// `slots` equals `lower_bound`.
+    /// Whether `slots` equals `lower_bound`.
     pub minimal: bool,
     /// Number of waves.
     pub waves: u32,
-    /// No order of these actions within the limits needs fewer.
+    /// Lower bound on the number of waves for these actions and limits.
     pub waves_lower_bound: u32,
-    /// Keys in the moved slots, where known.
+    /// Estimated number of keys to move, if known.
     pub keys_est: Option<u64>,
-    /// Bytes in the moved slots, where known.
+    /// Estimated number of bytes to move, if known.
     pub bytes_est: Option<u64>,
-    /// Shortest and longest expected duration in seconds, where it can be told.
+    /// Estimated duration in seconds, as `[min, max]`, if known.
     #[schema(value_type = Option<Vec<u64>>)]
     pub eta_seconds: Option<(u64, u64)>,
-    /// Slots by which the worst shard is away from its quota; negative: too few.
+    /// Largest deviation of any shard from its quota.
     pub worst_deviation: DeviationView,
 }
 
-/// A figure before and after.
+/// A deviation from the quota, in slots. Negative values are below the quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DeviationView {
-    /// Now.
+    /// Deviation before the plan.
     pub before: i64,
-    /// Afterwards.
+    /// Deviation after the plan.
     pub after: i64,
 }
 
-/// Why no plan moves fewer slots: `max(A, B - unassigned, 0)`.
+/// Proof of the lower bound on the number of moves: `max(surplus, deficit - unassigned, 0)`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CertificateView {
-    /// Slots above their shard's upper bound.
-    #[serde(rename = "A")]
+    /// Total number of slots by which shards exceed their maximum.
     pub surplus: u32,
-    /// Slots missing below their shard's lower bound.
-    #[serde(rename = "B")]
+    /// Total number of slots by which shards fall short of their minimum.
     pub deficit: u32,
-    /// Slots without an owner.
+    /// Number of unassigned slots.
     pub unassigned: u32,
-    /// The bounds of every shard, ascending by id.
+    /// Allowed slot counts, sorted by shard ID.
     pub bands: Vec<BandView>,
 }
 
-/// Bounds on the slots of one shard.
+/// The allowed slot count of a shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct BandView {
-    /// The shard.
+    /// Shard ID.
     #[schema(value_type = String)]
     pub shard: ShardId,
-    /// Fewest slots.
-    pub lo: u32,
-    /// Most slots.
-    pub hi: u32,
+    /// Minimum number of slots.
+    pub min: u32,
+    /// Maximum number of slots.
+    pub max: u32,
 }
 
-/// One shard before and after.
+/// A shard before and after the plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ShardChangeView {
-    /// The shard.
+    /// Shard ID.
     #[schema(value_type = String)]
     pub id: ShardId,
-    /// Its weight.
+    /// Relative share of the slots.
     #[schema(value_type = u32, maximum = 10000)]
     pub weight: Weight,
     /// Desired state.
     #[schema(schema_with = schema::shard_state)]
     pub state: ShardState,
-    /// Its exact share as a fraction in lowest terms.
+    /// Exact weighted share of the slots, as a reduced fraction.
     #[schema(example = "16384/5")]
     pub quota: String,
-    /// Slots now.
+    /// Slot count before the plan.
     pub before: u32,
-    /// Slots when every action is done.
+    /// Slot count after the plan.
     pub after: u32,
-    /// Slots the plan aims at.
+    /// Target slot count. Always equals `after`.
     pub target: u32,
-    /// Fewest slots it may own, where set.
+    /// Configured minimum slot count, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub min_slots: Option<u16>,
-    /// Most slots it may own, where set.
+    /// Configured maximum slot count, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_slots: Option<u16>,
-    /// Slots that must not leave it.
+    /// Slots that must not leave this shard.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<[u16; 2]>)]
     pub pinned: Vec<SlotRange>,
-    /// Its nodes when the plan was read, the primary first: by them `plan check` finds it in the text of `CLUSTER NODES`. Not part
-    /// of the digest.
+    /// The shard's current nodes, primary first. `plan check` uses them to find the shard in `CLUSTER NODES` output.
+    /// Not covered by the digest.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<String>)]
     pub nodes: Vec<NodeId>,
-    /// Where these nodes were then, `HOST:PORT` each, in the same order; absent where that is not known.
+    /// `HOST:PORT` of each entry in `nodes`. Omitted if unknown.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<String>)]
     pub addresses: Vec<Address>,
@@ -221,85 +221,85 @@ pub struct ShardChangeView {
 /// All moves between one pair of shards.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MoveView {
-    /// Owner before; none for slots that had none.
+    /// Source shard, or `null` for unassigned slots.
     #[schema(value_type = Option<String>)]
     pub from: Option<ShardId>,
-    /// Owner after.
+    /// Target shard.
     #[schema(value_type = String)]
     pub to: ShardId,
-    /// The slots, as maximal ranges, both ends included.
+    /// Inclusive slot ranges. Adjacent ranges are merged.
     #[schema(value_type = Vec<[u16; 2]>)]
     pub ranges: Vec<SlotRange>,
-    /// How many.
+    /// Number of slots.
     pub slots: u32,
 }
 
 /// One step of a plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ActionView {
-    /// `a-N`, from 1.
+    /// Action ID: `a-1`, `a-2` and so on.
     #[schema(value_type = String, example = "a-1")]
     pub id: ActionName,
-    /// What it does.
+    /// Action type and parameters.
     #[serde(flatten)]
     pub kind: ActionKindView,
 }
 
-/// The kinds of steps.
+/// The type and parameters of an action.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", tag = "kind")]
 pub enum ActionKindView {
     /// Move slots with their data.
     MoveSlots {
-        /// Owner before.
+        /// Source shard.
         #[schema(value_type = String)]
         from: ShardId,
-        /// Owner after.
+        /// Target shard.
         #[schema(value_type = String)]
         to: ShardId,
-        /// The slots: ascending and disjoint.
+        /// Inclusive slot ranges, sorted and disjoint.
         #[schema(value_type = Vec<[u16; 2]>)]
         ranges: Vec<SlotRange>,
     },
-    /// Give slots an owner without reading a source.
+    /// Assign slots without migrating data.
     AssignSlots {
-        /// The lost shard that owned them; none when they were unassigned.
+        /// The lost shard that owned the slots, or `null` if they were unassigned.
         #[schema(value_type = Option<String>)]
         from: Option<ShardId>,
-        /// Owner after.
+        /// Target shard.
         #[schema(value_type = String)]
         to: ShardId,
-        /// The slots: ascending and disjoint.
+        /// Inclusive slot ranges, sorted and disjoint.
         #[schema(value_type = Vec<[u16; 2]>)]
         ranges: Vec<SlotRange>,
     },
     /// Make a replica the primary of its shard.
     Promote {
-        /// The shard.
+        /// Shard ID.
         #[schema(value_type = String)]
         shard: ShardId,
-        /// The primary before.
+        /// Current primary.
         #[schema(value_type = String)]
         from: NodeId,
-        /// The primary after.
+        /// Replica to promote.
         #[schema(value_type = String)]
         to: NodeId,
     },
     /// Make a node a replica of a shard.
     SetReplicaOf {
-        /// The node.
+        /// Node ID.
         #[schema(value_type = String)]
         node: NodeId,
-        /// Its shard after.
+        /// Shard to replicate.
         #[schema(value_type = String)]
         shard: ShardId,
     },
-    /// Close an open slot so that this shard owns it.
+    /// Repair a slot so that only `owner` serves it.
     RepairSlot {
-        /// The slot.
+        /// Slot number.
         #[schema(value_type = u16, maximum = 16383)]
         slot: Slot,
-        /// The owner after.
+        /// Owner after the repair.
         #[schema(value_type = String)]
         owner: ShardId,
     },
@@ -310,84 +310,84 @@ pub enum ActionKindView {
 #[serde(try_from = "String", into = "String")]
 pub struct ActionName(pub ActionId);
 
-/// A check that came with the plan.
+/// The result of a review or preflight check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CheckView {
-    /// Unique within the plan; a warning is acknowledged by it or by its name.
+    /// Code that is unique within the plan. A warning is acknowledged by its code or name.
     pub code: String,
     /// Stable name.
     pub name: String,
-    /// How serious.
+    /// Severity.
     #[schema(schema_with = schema::check_level)]
     pub level: CheckLevel,
-    /// One sentence that names what it is about.
+    /// Description of the finding.
     #[serde(default)]
-    pub text: String,
-    /// Whether an approval must acknowledge it.
+    pub message: String,
+    /// Whether an approver must acknowledge the finding.
     #[serde(default)]
     pub needs_ack: bool,
 }
 
-/// How fast a rollout may go.
+/// Concurrency and rate limits of a rollout.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LimitsView {
-    /// Actions in flight that leave one shard.
+    /// Maximum concurrent actions per source shard.
     #[schema(minimum = 1, maximum = 1024)]
     pub moves_per_source: u32,
-    /// Actions in flight that enter one shard.
+    /// Maximum concurrent actions per target shard.
     #[schema(minimum = 1, maximum = 1024)]
     pub moves_per_target: u32,
-    /// Slots of one action.
+    /// Maximum slots per action.
     #[schema(minimum = 1, maximum = 1024)]
     pub slots_per_move: u32,
-    /// Slots per second of the whole rollout; no limit when null.
+    /// Slot rate limit across all actions. `null` means unlimited.
     #[schema(minimum = 1, maximum = 1_000_000)]
     pub slots_per_second: Option<u32>,
-    /// Bytes per second of the whole rollout; no limit when null.
+    /// Byte rate limit across all actions. `null` means unlimited.
     #[schema(minimum = 1)]
     pub bytes_per_second: Option<u64>,
-    /// How long a flipped range stays listed as moving.
+    /// Milliseconds that a range stays listed in `moving` after the `flip` driver changes its owner.
     #[schema(maximum = 86_400_000)]
     pub overlap_ms: u64,
-    /// Weekly times, in UTC, in which actions may start; any time when there are none.
+    /// Weekly UTC time windows in which actions may start. An empty list allows any time.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<schema::WindowText>, max_items = 32)]
     pub windows: Vec<Window>,
 }
 
-/// One approval.
+/// An approval of a plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ApprovalView {
-    /// Who.
+    /// Approver.
     #[schema(value_type = String)]
     pub by: PrincipalName,
-    /// When.
+    /// Approval time.
     #[schema(value_type = String, format = DateTime)]
     pub at: Timestamp,
-    /// The digest as approved.
+    /// Digest that was approved.
     #[schema(value_type = String)]
     pub digest: Digest,
 }
 
-/// How a plan ended before it started.
+/// Details of a plan's rejection or withdrawal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct EndedView {
-    /// Who ended it.
+    /// Principal that rejected or withdrew the plan.
     #[schema(value_type = String)]
     pub by: PrincipalName,
-    /// When.
+    /// Time of the rejection or withdrawal.
     #[schema(value_type = String, format = DateTime)]
     pub at: Timestamp,
-    /// Why.
+    /// Reason given, if any.
     pub reason: Option<String>,
-    /// With `revert_intent`: what of the desired state went back, a sentence each.
+    /// Desired-state changes that `revert_intent` reverted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reverted: Vec<String>,
-    /// With `revert_intent`: what did not go back, and why.
+    /// Desired-state changes that `revert_intent` kept, with the reason for each.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kept: Vec<String>,
-    /// Whether what was asked for, such as a drain or its end, stays desired: the next plan does it.
+    /// Whether the plan's desired-state changes, such as a drain, remain in effect and will be part of the next plan.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub still_desired: bool,
 }

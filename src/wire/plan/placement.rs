@@ -1,91 +1,91 @@
-//! The placement of copies as JSON.
+//! The replica placement section of the plan document.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::domain::{Host, Invalid, NodeId, PlacedHost, PlacedShard, Placement, PlacementGoal, ShardId, Spread, Zone};
 
-/// What the copies of a shard must not share.
+/// The failure domain across which a shard's nodes are spread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum SpreadView {
-    /// A zone, as far as there are enough of them, and never a host.
+    /// Use distinct zones where possible, and always distinct hosts.
     Zone,
-    /// A host.
+    /// Use distinct hosts.
     Host,
 }
 
-/// The copies that every active shard is to have.
+/// The desired replica count and spread for every active shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PlacementGoalView {
-    /// Copies beside the primary.
+    /// Replicas per shard, excluding the primary.
     #[schema(minimum = 1, maximum = 64)]
     pub replicas: u16,
-    /// Where they must not meet.
+    /// Failure domain to spread across.
     pub spread: SpreadView,
 }
 
-/// Where every copy is when the plan is done, and the fewest changes that lead there.
+/// Node placement after the plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlacementView {
-    /// What was asked.
+    /// Requested placement.
     pub goal: PlacementGoalView,
-    /// Nodes that get another shard.
+    /// Number of nodes that change shard.
     pub changes: u32,
-    /// No placement of the goal changes fewer.
+    /// Lower bound on `changes` for this goal.
     pub lower_bound: u32,
-    /// Shards that get another primary.
+    /// Number of shards that change primary.
     pub failovers: u32,
-    /// No choice of primaries that is spread as evenly needs fewer.
+    /// Lower bound on `failovers` for an equally even spread of primaries.
     pub failovers_lower_bound: u32,
-    /// Most copies of one shard in one zone.
+    /// Maximum number of a shard's nodes in one zone.
     pub per_zone: u32,
-    /// Nodes of active shards that count for nothing, since they are draining or lost; ascending.
+    /// Draining or lost nodes that were excluded from the placement, sorted by ID.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<String>)]
     pub left_out: Vec<NodeId>,
-    /// Every active shard, ascending by id.
+    /// Active shards, sorted by ID.
     pub shards: Vec<PlacedShardView>,
-    /// Every host with copies, ascending by zone and name.
+    /// Hosts with placed nodes, sorted by zone and name.
     pub hosts: Vec<PlacedHostView>,
 }
 
-/// The copies of one shard that count.
+/// The nodes of a shard after the plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlacedShardView {
-    /// The shard.
+    /// Shard ID.
     #[schema(value_type = String)]
     pub shard: ShardId,
-    /// Its primary afterwards.
+    /// Primary node.
     #[schema(value_type = String)]
     pub primary: NodeId,
-    /// The other copies, ascending.
+    /// Replica nodes, sorted by ID.
     #[schema(value_type = Vec<String>)]
     pub replicas: Vec<NodeId>,
 }
 
-/// The copies on one host: the nodes of one address in one zone.
+/// Node counts of a host after the plan. A host is identified by its zone and address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlacedHostView {
-    /// Its zone.
+    /// Failure domain.
     #[schema(value_type = Option<String>)]
     pub zone: Option<Zone>,
-    /// Its address.
+    /// Host name or IP address.
     #[schema(value_type = String)]
     pub host: Host,
-    /// Copies afterwards.
+    /// Number of primaries and replicas.
     pub copies: u32,
-    /// Primaries afterwards.
+    /// Number of primaries.
     pub primaries: u32,
-    /// Fewest primaries of an even spread.
-    pub lo: u32,
-    /// Most primaries of an even spread.
-    pub hi: u32,
+    /// Minimum number of primaries in an even spread.
+    pub min: u32,
+    /// Maximum number of primaries in an even spread.
+    pub max: u32,
 }
 
 impl PlacementGoalView {
-    /// Most replicas that can be asked for.
+    /// Maximum value of `replicas`.
     pub const REPLICAS_MAX: u16 = 64;
 }
 
@@ -103,7 +103,7 @@ impl TryFrom<PlacementGoalView> for PlacementGoal {
     type Error = Invalid;
     fn try_from(goal: PlacementGoalView) -> Result<Self, Invalid> {
         if !(1..=PlacementGoalView::REPLICAS_MAX).contains(&goal.replicas) {
-            return Err(Invalid::new("replicas", format!("{} is not in 1..=64", goal.replicas)));
+            return Err(Invalid::new("replicas", format!("must be between 1 and 64, got {}", goal.replicas)));
         }
         let spread = match goal.spread {
             SpreadView::Zone => Spread::Zone,
@@ -125,8 +125,8 @@ impl From<&Placement> for PlacementView {
             host: host.host.clone(),
             copies: host.copies,
             primaries: host.primaries,
-            lo: host.lo,
-            hi: host.hi,
+            min: host.lo,
+            max: host.hi,
         };
         Self {
             goal: placement.goal.into(),
@@ -155,8 +155,8 @@ impl TryFrom<PlacementView> for Placement {
             host: host.host,
             copies: host.copies,
             primaries: host.primaries,
-            lo: host.lo,
-            hi: host.hi,
+            lo: host.min,
+            hi: host.max,
         };
         Ok(Self {
             goal: view.goal.try_into()?,

@@ -1,4 +1,4 @@
-//! What changed in a topology since a version that the client holds, and the newer topology that it makes of that one.
+//! Topology deltas: the changes since a version that the client has cached.
 
 use std::collections::BTreeSet;
 
@@ -6,80 +6,80 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{
-    MovingBody, ShardStateBody, TopologyBody, TopologyNodeBody, check_nodes, moving_values, range, shard_value,
+    MovingBody, ShardStateBody, TopologyBody, TopologyNodeBody, check_nodes, parse_moving_ranges, parse_shard, range,
 };
 use crate::domain::{
     ClusterId, Epoch, Generation, Invalid, SLOT_COUNT, ShardId, SlotSet, Topology, TopologyShard, Version,
 };
 
-/// What `GET …/topology` answers: everything, or with `delta=1` what changed where that is less.
+/// A full topology or, if `delta=1` was requested and a smaller one is available, a delta.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(untagged)]
-pub enum TopologyAnswer {
+pub enum TopologyResponse {
     /// `kind` is `full`.
     Full(TopologyBody),
     /// `kind` is `delta`.
     Delta(TopologyDelta),
 }
 
-/// What changed since an epoch of the same generation. Whatever is not listed is as it was then.
+/// The changes since an earlier epoch of the same generation. Anything not listed is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TopologyDelta {
-    /// `delta`: the body is to be applied to the topology at `from`.
+    /// Always `delta`.
     pub kind: DeltaKind,
-    /// Identity of the cluster; a client refuses another one.
+    /// Cluster ID. Clients must reject a different ID.
     pub cluster_id: String,
-    /// That of both epochs.
+    /// Generation of both epochs.
     pub generation: u64,
-    /// The epoch that was asked after.
+    /// Epoch that the delta applies to.
     pub from: u64,
-    /// The epoch that it leads to.
+    /// Epoch after applying the delta.
     pub to: u64,
-    /// Shards that came or changed, whole but for their slots, ascending by id.
+    /// Added or changed shards, without their slots, sorted by ID.
     pub shards: Vec<ShardChangeBody>,
-    /// Shards that are not there any more, with those that came and went since.
+    /// Removed shards. May include shards that were added after `from`.
     #[schema(value_type = Vec<String>)]
     pub removed: Vec<ShardId>,
-    /// Slots that may have another owner, ascending.
+    /// Current owners of the slots that may have changed, in ascending order.
     pub ranges: Vec<OwnedRange>,
-    /// All ranges on their way from one shard to another now.
+    /// All slot ranges being migrated. Replaces the previous list.
     pub moving: Vec<MovingBody>,
-    /// Hot keys and their read trees; empty as long as there are none.
+    /// Reserved for hot keys and their read trees. Currently always empty.
     #[serde(default)]
     #[schema(value_type = Vec<Object>)]
     pub hot: Vec<serde_json::Value>,
 }
 
-/// What such a body holds.
+/// Identifies a delta response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum DeltaKind {
-    /// What changed.
+    /// A topology delta.
     Delta,
 }
 
 /// A shard and its nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ShardChangeBody {
-    /// Its id.
+    /// Shard ID.
     pub id: String,
-    /// Relative share of the slots, `0..=10000`.
+    /// Relative share of the slots, from 0 to 10000.
     pub weight: u32,
-    /// What the operator wants of it.
+    /// Desired state.
     pub state: ShardStateBody,
-    /// The node that serves its slots.
+    /// Primary node.
     pub primary: TopologyNodeBody,
-    /// The nodes that copy it.
+    /// Replica nodes.
     pub replicas: Vec<TopologyNodeBody>,
 }
 
-/// Slots and who owns them.
+/// A slot range and its owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct OwnedRange {
     /// First and last slot.
     #[schema(example = json!([0, 63]))]
     pub range: [u16; 2],
-    /// Their shard; null when nobody owns them.
+    /// Owning shard, or `null` if the slots are unassigned.
     #[schema(value_type = Option<String>)]
     pub shard: Option<ShardId>,
 }
@@ -97,7 +97,7 @@ impl From<&TopologyShard> for ShardChangeBody {
 }
 
 impl TopologyDelta {
-    /// What leads from an epoch of the same generation to this topology, when these slots and shards are all that may have changed.
+    /// Builds the delta from epoch `from` to `topology`. `slots` and `shards` must cover every change in between.
     #[must_use]
     pub fn new(from: Epoch, topology: &Topology, slots: &SlotSet, shards: &BTreeSet<ShardId>) -> Self {
         let table = &topology.table;
@@ -109,7 +109,7 @@ impl TopologyDelta {
                 _ => ranges.push(OwnedRange { range: [number, number], shard: owner.cloned() }),
             }
         }
-        let is_there = |id: &&ShardId| table.index_of(id).is_some();
+        let exists = |id: &&ShardId| table.index_of(id).is_some();
         Self {
             kind: DeltaKind::Delta,
             cluster_id: topology.cluster_id.to_string(),
@@ -117,54 +117,57 @@ impl TopologyDelta {
             from: from.0,
             to: topology.version.epoch.0,
             shards: topology.shards.iter().filter(|shard| shards.contains(&shard.id)).map(Into::into).collect(),
-            removed: shards.iter().filter(|id| !is_there(id)).cloned().collect(),
+            removed: shards.iter().filter(|id| !exists(id)).cloned().collect(),
             ranges,
             moving: topology.moving.iter().map(MovingBody::from).collect(),
             hot: Vec::new(),
         }
     }
 
-    /// The topology that it makes of the one at `from`.
+    /// Applies the delta to `base` and returns the new topology.
     ///
     /// # Errors
-    /// [`Invalid`] when that is not the one held, or it makes no sound topology of it.
-    pub fn apply(self, held: &Topology) -> Result<Topology, Invalid> {
+    /// Returns [`Invalid`] if `base` has a different cluster ID or version, or if the result is inconsistent.
+    pub fn apply(self, base: &Topology) -> Result<Topology, Invalid> {
         let version = Version { generation: Generation(self.generation), epoch: Epoch(self.to) };
         let from = Version { epoch: Epoch(self.from), ..version };
-        if ClusterId::new(&self.cluster_id)? != held.cluster_id {
-            let why = format!("of cluster {}, and what is held is of {}", self.cluster_id, held.cluster_id);
-            return Err(Invalid::new("delta", why));
+        if ClusterId::new(&self.cluster_id)? != base.cluster_id {
+            let reason = format!(
+                "is for cluster {}, but the cached topology is for cluster {}",
+                self.cluster_id, base.cluster_id
+            );
+            return Err(Invalid::new("delta", reason));
         }
-        if from != held.version || version <= from {
-            let why = format!("from {from} to {version}, and what is held has the version {}", held.version);
-            return Err(Invalid::new("delta", why));
+        if from != base.version || version <= from {
+            let reason = format!("from {from} to {version} cannot be applied to version {}", base.version);
+            return Err(Invalid::new("delta", reason));
         }
-        let (mut shards, mut table) = (held.shards.clone(), held.table.clone());
+        let (mut shards, mut table) = (base.shards.clone(), base.table.clone());
         for change in self.shards {
-            let shard = shard_value(change.id, change.weight, change.state, change.primary, change.replicas)?;
+            let shard = parse_shard(change.id, change.weight, change.state, change.primary, change.replicas)?;
             match shards.binary_search_by(|known| known.id.cmp(&shard.id)) {
-                Ok(at) => shards[at] = shard,
-                Err(at) => {
-                    // Bounded by the table, as in a whole topology.
+                Ok(index) => shards[index] = shard,
+                Err(index) => {
+                    // Enforce the same shard limit as for a full topology.
                     if shards.len() == SLOT_COUNT {
                         return Err(Invalid::new("delta", "more shards than slots".to_owned()));
                     }
                     table.insert_shard(shard.id.clone());
-                    shards.insert(at, shard);
+                    shards.insert(index, shard);
                 }
             }
         }
         for owned in self.ranges {
             table.assign(range(owned.range)?, owned.shard.as_ref())?;
         }
-        for gone in self.removed {
-            if let Ok(at) = shards.binary_search_by(|shard| shard.id.cmp(&gone)) {
-                table.remove_shard(&gone)?;
-                shards.remove(at);
+        for removed in self.removed {
+            if let Ok(index) = shards.binary_search_by(|shard| shard.id.cmp(&removed)) {
+                table.remove_shard(&removed)?;
+                shards.remove(index);
             }
         }
         check_nodes(&shards)?;
-        let moving = moving_values(self.moving, &table)?;
-        Ok(Topology { cluster_id: held.cluster_id.clone(), version, shards, table, moving })
+        let moving = parse_moving_ranges(self.moving, &table)?;
+        Ok(Topology { cluster_id: base.cluster_id.clone(), version, shards, table, moving })
     }
 }

@@ -1,4 +1,4 @@
-//! What is read back, what is tolerated, and what is refused.
+//! Parsing and validation of full topologies and deltas.
 
 use serde_json::{Value, json};
 
@@ -6,7 +6,7 @@ use super::*;
 
 fn body() -> Value {
     json!({
-        "kind": "full", "cluster_id": "c-1", "generation": 7, "epoch": 41, "slots": 16384,
+        "kind": "full", "cluster_id": "c-1", "generation": 7, "epoch": 41, "version": "7.41", "slots": 16384,
         "key_hash": "crc16-xmodem", "hash_tag": "{}",
         "shards": [
             {"id": "a", "weight": 1, "state": "active",
@@ -29,15 +29,15 @@ fn read(value: Value) -> Result<Topology, String> {
     Topology::try_from(body).map_err(|error| error.to_string())
 }
 
-/// The error after one change of the sound body, addressed by JSON pointer.
-fn refusal(pointer: &str, value: Value) -> String {
+/// Replaces the value at a JSON pointer in a valid body and returns the parse error.
+fn parse_error(pointer: &str, value: Value) -> String {
     let mut changed = body();
-    *changed.pointer_mut(pointer).expect("the pointer is of the body") = value;
-    read(changed).expect_err("the body is not sound")
+    *changed.pointer_mut(pointer).expect("the JSON pointer exists") = value;
+    read(changed).expect_err("the body should be rejected")
 }
 
 #[test]
-fn a_body_is_read_and_written_unchanged() {
+fn topology_round_trips_through_json() {
     let topology = read(body()).unwrap();
     assert_eq!(topology.version.to_string(), "7.41");
     assert_eq!(topology.table.counts(), [101, 15900]);
@@ -47,7 +47,7 @@ fn a_body_is_read_and_written_unchanged() {
 }
 
 #[test]
-fn fields_of_a_newer_controller_are_ignored() {
+fn unknown_topology_fields_are_ignored() {
     let mut newer = body();
     newer["colour"] = json!("blue");
     newer["shards"][0]["primary"]["rack"] = json!(4);
@@ -56,18 +56,18 @@ fn fields_of_a_newer_controller_are_ignored() {
 }
 
 #[test]
-fn shards_in_another_order_are_the_same_topology() {
+fn shard_order_does_not_matter() {
     let mut other = body();
     other["shards"].as_array_mut().unwrap().reverse();
     assert_eq!(read(other), read(body()));
 }
 
 #[test]
-fn what_is_not_one_complete_table_is_refused() {
-    for (pointer, value, words) in [
-        ("/slots", json!(4096), "slots: 4096 is not supported, only 16384"),
-        ("/key_hash", json!("md5"), "key_hash: \"md5\""),
-        ("/hash_tag", json!("<>"), "hash_tag: \"<>\""),
+fn inconsistent_topologies_are_rejected() {
+    for (pointer, value, expected) in [
+        ("/slots", json!(4096), "slots: unsupported value 4096: expected 16384"),
+        ("/key_hash", json!("md5"), "key_hash: unsupported value \"md5\""),
+        ("/hash_tag", json!("<>"), "hash_tag: unsupported value \"<>\""),
         ("/kind", json!("delta"), "unknown variant `delta`"),
         ("/shards/0/ranges", json!([[0, 100], [200, 200]]), "slot 100 is listed twice (again in 100-199)"),
         ("/shards/0/ranges", json!([[0, 99]]), "slot 200 (and 0 others) is listed neither"),
@@ -84,19 +84,19 @@ fn what_is_not_one_complete_table_is_refused() {
         ("/shards/1/primary/host", json!("no/host"), "host: \"no/host\""),
         ("/shards/1/primary/zone", json!(""), "zone: \"\" is empty"),
         ("/cluster_id", json!(""), "cluster id: \"\" is empty"),
-        ("/moving/0/to", json!("c"), "moving: 0-9: there is no shard c"),
+        ("/moving/0/to", json!("c"), "moving: 0-9: unknown shard c"),
         ("/moving/0/to", json!("a"), "moving: 0-9 is not owned by"),
         ("/moving/0/serving", json!("to"), "moving: 0-9 is not owned by"),
         ("/moving/0/range", json!([5, 105]), "moving: 5-105 is not owned by"),
         (
             "/moving/1",
             json!({"range": [9, 9], "from": "a", "to": "b", "serving": "from"}),
-            "not ascending and disjoint",
+            "must be sorted and disjoint",
         ),
         ("/epoch", json!(-1), "invalid value"),
     ] {
-        let refusal = refusal(pointer, value);
-        assert!(refusal.contains(words), "{pointer}: {refusal}");
+        let error = parse_error(pointer, value);
+        assert!(error.contains(expected), "{pointer}: {error}");
     }
 }
 
@@ -112,14 +112,14 @@ fn delta() -> Value {
     })
 }
 
-fn applied(value: Value) -> Result<Topology, String> {
+fn apply_delta(value: Value) -> Result<Topology, String> {
     let delta: TopologyDelta = serde_json::from_value(value).map_err(|error| error.to_string())?;
     delta.apply(&read(body()).unwrap()).map_err(|error| error.to_string())
 }
 
 #[test]
-fn what_changed_makes_the_newer_topology() {
-    let newer = applied(delta()).unwrap();
+fn delta_produces_the_newer_topology() {
+    let newer = apply_delta(delta()).unwrap();
     assert_eq!(newer.version.to_string(), "7.43");
     let owner = |slot| newer.table.owner(Slot::at(slot)).map(ShardId::as_str);
     assert_eq!(
@@ -131,20 +131,20 @@ fn what_changed_makes_the_newer_topology() {
 }
 
 #[test]
-fn shards_that_came_and_went_meanwhile_are_no_matter() {
+fn delta_may_remove_unknown_shards() {
     let mut more = delta();
     more["removed"] = json!(["a", "x"]);
-    assert_eq!(applied(more), applied(delta()));
+    assert_eq!(apply_delta(more), apply_delta(delta()));
 }
 
 #[test]
-fn what_does_not_go_with_the_topology_held_is_refused() {
-    for (pointer, value, why) in [
-        ("/cluster_id", json!("c-2"), "of cluster c-2, and what is held is of c-1"),
-        ("/generation", json!(8), "from 8.41 to 8.43, and what is held has the version 7.41"),
-        ("/from", json!(42), "from 7.42 to 7.43, and what is held has the version 7.41"),
-        ("/from", json!(40), "from 7.40 to 7.43, and what is held has the version 7.41"),
-        ("/to", json!(41), "from 7.41 to 7.41, and what is held has the version 7.41"),
+fn delta_that_does_not_match_its_base_is_rejected() {
+    for (pointer, value, expected) in [
+        ("/cluster_id", json!("c-2"), "is for cluster c-2, but the cached topology is for cluster c-1"),
+        ("/generation", json!(8), "from 8.41 to 8.43 cannot be applied to version 7.41"),
+        ("/from", json!(42), "from 7.42 to 7.43 cannot be applied to version 7.41"),
+        ("/from", json!(40), "from 7.40 to 7.43 cannot be applied to version 7.41"),
+        ("/to", json!(41), "from 7.41 to 7.41 cannot be applied to version 7.41"),
         ("/removed/0", json!("b"), "b still owns"),
         ("/ranges/0/shard", json!("x"), "x is not in the table"),
         ("/ranges/0/range", json!([9, 3]), "9"),
@@ -152,8 +152,8 @@ fn what_does_not_go_with_the_topology_held_is_refused() {
         ("/moving/0/serving", json!("from"), "100-109 is not owned by the shard that serves it"),
     ] {
         let mut changed = delta();
-        *changed.pointer_mut(pointer).expect("the pointer is of the body") = value;
-        let refusal = applied(changed).expect_err(pointer);
-        assert!(refusal.contains(why), "{pointer}: {refusal}");
+        *changed.pointer_mut(pointer).expect("the JSON pointer exists") = value;
+        let error = apply_delta(changed).expect_err(pointer);
+        assert!(error.contains(expected), "{pointer}: {error}");
     }
 }

@@ -81,7 +81,7 @@ fn a_plan_from_a_file_is_explained_within_the_screen() {
     assert!(lines.iter().all(|line| line.chars().count() <= 94), "{lines:#?}");
 
     let shard = run(&[&create[..], &["--explain-shard", "shard-e", "-o", "json"]].concat());
-    let because = json(&shard)["because"].clone();
+    let because = json(&shard)["messages"].clone();
     assert_eq!(because[0], "shard-e has weight 1: its share is 16384/5 of 16384 slots, its band 3276..=3277");
     assert_eq!(2, run(&[&create[..], &["--explain-shard", "nobody"]].concat()).code);
 

@@ -17,9 +17,9 @@ async fn because(member: &Member, plan: &str, what: &str, of: &str) -> Vec<Strin
     let answer = member.get(&path).await.expect(200);
     assert_eq!((answer["plan"].as_str(), answer[what].to_string().trim_matches('"')), (Some(plan), of));
     let told = told(member, &["plan", "show", plan, &format!("--{what}"), of]);
-    assert_eq!(told["because"], answer["because"]);
+    assert_eq!(told["messages"], answer["messages"]);
     let text = member.cli_ok(&["plan", "show", plan, &format!("--{what}"), of, "-o", "wide"]);
-    let said: Vec<String> = serde_json::from_value(answer["because"].clone()).unwrap();
+    let said: Vec<String> = serde_json::from_value(answer["messages"].clone()).unwrap();
     for sentence in &said {
         assert!(text.contains(sentence), "{sentence:?} is not in\n{text}");
     }

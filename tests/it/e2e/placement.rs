@@ -60,7 +60,7 @@ async fn copies_come_into_different_zones_and_primaries_onto_different_hosts() {
     // Why: the same over HTTP and on the command line.
     let shard = id("a1");
     let path = format!("{CLUSTER}/plans/{id_of}/explain?shard={shard}");
-    let because = m.get(&path).await.expect(200)["because"].clone();
+    let because = m.get(&path).await.expect(200)["messages"].clone();
     let because: Vec<&str> = because.as_array().unwrap().iter().map(|said| said.as_str().unwrap()).collect();
     let bound = "2 nodes change shard and 1 shards fail over in all; no placement of 1 replicas apart by zone changes \
                  fewer than 2 nodes";

@@ -85,7 +85,7 @@ async fn what_nobody_ordered_is_told_and_repaired() {
     assert_eq!(stage.until_drift(&[]).await, Vec::<serde_json::Value>::new());
     assert_eq!(servers[0].ask(&["GET", "hello"]).text(), "world");
     let nothing = stage.member.post(&format!("{CLUSTER}/plans"), json!({"repair": true})).await.expect(200);
-    assert!(nothing["empty_because"].as_str().unwrap().contains("no slot is open"), "{nothing}");
+    assert!(nothing["no_plan_reason"].as_str().unwrap().contains("no slot is open"), "{nothing}");
     let both = stage.member.post(&format!("{CLUSTER}/plans"), json!({"repair": true, "drain": [ids[0]]})).await;
     assert_eq!(both.expect(422)["field"], "repair");
 }
@@ -111,7 +111,7 @@ async fn the_nodes_speak_against_a_plan_when_it_is_made_and_when_it_starts() {
     // Statistics that nobody brought come from the nodes.
     let by_bytes = json!({"goal": {"kind": "balance_load", "metric": "bytes"}, "reason": "one key"});
     let answer = stage.member.post(&format!("{CLUSTER}/plans?dry_run=true"), by_bytes).await.expect(200);
-    assert!(answer["plan"].is_object() || answer["empty_because"].is_string(), "{answer}");
+    assert!(answer["plan"].is_object() || answer["no_plan_reason"].is_string(), "{answer}");
     // With an objective the plan tells what the other one would cost.
     let few_ranges = json!({"objective": "ranges"});
     let answer = stage.member.post(&format!("{CLUSTER}/plans?dry_run=true"), few_ranges).await.expect(200);
@@ -165,7 +165,7 @@ async fn a_cluster_that_serves_nobody_is_not_clean() {
         (!kinds.iter().any(|kind| kind == "unreachable")).then_some(kinds)
     })
     .await;
-    assert_eq!(kinds, ["cluster-down", "taken-for-failed"]);
+    assert_eq!(kinds, ["cluster-down", "marked-failed"]);
     let checked = stage.member.cli(&["cluster", "check"]);
     let said = String::from_utf8_lossy(&checked.stdout).into_owned();
     assert_eq!(checked.status.code(), Some(3), "{said}");

@@ -54,7 +54,7 @@ async fn a_server_becomes_a_node_and_a_replica_and_is_forgotten_again() {
     }
     assert_eq!(stage.until_drift(&[]).await, Vec::<Value>::new());
     let twice = stage.member.post(&format!("{CLUSTER}/nodes"), body).await.expect(409);
-    assert_eq!(twice["code"], "exists", "{twice}");
+    assert_eq!(twice["code"], "already-exists", "{twice}");
 
     let removed = remove(&stage, &copy).await.expect(200);
     assert_eq!(removed["removed"], copy);

@@ -38,7 +38,7 @@ pub(super) fn lines(plan: &PlanView, names: &Names) -> String {
             load.metric.as_str(),
             percent(load.before_ppm),
             percent(load.reached_ppm),
-            percent(load.asked_ppm)
+            percent(load.requested_ppm)
         );
         if let Some(why) = &load.unreached {
             let said = format!("NOT REACHED: {}", names.shorten(&escape(why)));

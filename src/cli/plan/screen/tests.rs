@@ -9,7 +9,7 @@ use crate::domain::{
     Principal, Role, Shard, ShardId, SlotTable, Tolerance, Version, Weight,
 };
 use crate::plan::{self, Input};
-use crate::wire::plan::{ApprovalView, CheckView, FreshnessView, PlanLife};
+use crate::wire::plan::{ApprovalView, CheckView, FreshnessView, PlanStatus};
 use crate::wire::timestamp::Timestamp;
 
 mod load;
@@ -88,7 +88,7 @@ fn plan() -> Plan {
 
 fn view() -> PlanView {
     let plan = plan();
-    PlanView::new(&plan, PlanLife::proposed(&plan))
+    PlanView::new(&plan, PlanStatus::proposed(&plan))
 }
 
 fn render(plan: &PlanView, format: Format, full: bool) -> String {

@@ -30,7 +30,7 @@ fn commands(advice: &str) -> Vec<String> {
 fn every_command_is_one_that_the_program_takes() {
     let kinds = [
         DriftKind::ClusterDown,
-        DriftKind::TakenForFailed,
+        DriftKind::MarkedFailed,
         DriftKind::Uncovered,
         DriftKind::TwoOwners,
         DriftKind::ForeignClaim,

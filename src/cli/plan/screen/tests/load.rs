@@ -36,7 +36,7 @@ fn hot() -> PlanView {
     view.load = Some(LoadView {
         metric: LoadMetric::Ops,
         total: 32_766,
-        asked_ppm: 50_000,
+        requested_ppm: 50_000,
         before_ppm: 1_519_563,
         reached_ppm: 1_033_328,
         floor_ppm: 1_000_000,
@@ -84,7 +84,7 @@ fn reached() -> PlanView {
         (shard.before, shard.after, shard.lo, shard.hi) = (before, after, 974_775_000, 1_075_225_000);
     }
     view.intent.goal = GoalView::BalanceLoad { metric: LoadMetric::Bytes, tolerance_ppm: 49_000 };
-    load.asked_ppm = 49_000;
+    load.requested_ppm = 49_000;
     (view.summary.slots, view.summary.lower_bound, view.summary.minimal) = (7, 7, true);
     view.curve = points(&[(0, 24), (5_000, 17), (10_000, 13), (50_000, 6), (75_000, 0)]);
     view

@@ -1,4 +1,4 @@
-//! The `OpenAPI` document: what the routes say of themselves, completed by what holds for all of them.
+//! Builds the `OpenAPI` document from the handler annotations and the route table.
 
 use axum::Router;
 use utoipa::openapi::path::{Operation, PathItem};
@@ -9,25 +9,25 @@ use utoipa::openapi::{
 use utoipa::{PartialSchema, ToSchema};
 use utoipa_swagger_ui::{Config, SwaggerUi};
 
-use super::Shared;
-use super::routes::{Access, ROUTES, Route};
+use crate::server::Shared;
+use crate::server::routes::{Access, ROUTES, Route};
 use crate::wire::Problem;
 
 const BEARER: &str = "bearer";
 
-/// The browser's view of the document, from assets in the binary.
+/// Serves Swagger UI from embedded assets.
 pub fn ui() -> Router<Shared> {
     SwaggerUi::new("/docs").config(Config::from("/openapi.json").validator_url("none")).into()
 }
 
-/// Completes the document: title, security, and the problems every route can answer with.
+/// Adds the API description, the security scheme and the common error responses.
 pub fn finish(mut document: OpenApi) -> OpenApi {
     document.info = InfoBuilder::new()
         .title("slotkeeper")
         .version(env!("CARGO_PKG_VERSION"))
         .description(Some(
-            "Owns a table of 16384 slots per cluster: exact minimal plans, reviewed, carried out, and published by epoch. \
-             Every answer above 399 is a problem (RFC 9457) with a stable `code`.",
+            "Manages the 16384 hash slots of each cluster: plans minimal slot moves, rolls them out after review, \
+             and publishes versioned topologies. Errors are problem details (RFC 9457) with a stable `code`.",
         ))
         .license(Some(LicenseBuilder::new().name("Apache-2.0").identifier(Some("Apache-2.0")).build()))
         .build();
@@ -42,7 +42,10 @@ pub fn finish(mut document: OpenApi) -> OpenApi {
     for (path, item) in &mut document.paths.paths {
         for (method, operation) in operations(item) {
             let route = ROUTES.iter().find(|route| route.path == path && route.method == method);
-            complete(operation, route.unwrap_or_else(|| panic!("{method} {path} is missing in the table of routes")));
+            add_common_responses(
+                operation,
+                route.unwrap_or_else(|| panic!("{method} {path} is missing from the route table")),
+            );
         }
     }
     document
@@ -56,37 +59,37 @@ fn operations(item: &mut PathItem) -> impl Iterator<Item = (&'static str, &mut O
         .filter_map(|(method, operation)| Some((method, operation.as_mut()?)))
 }
 
-fn complete(operation: &mut Operation, route: &Route) {
+fn add_common_responses(operation: &mut Operation, route: &Route) {
     let mut problems = vec![
-        ("400", "Malformed: the request, its query, or its framing."),
-        ("403", "The role does not allow it."),
-        ("404", "It does not exist."),
+        ("400", "The request is malformed."),
+        ("403", "The caller does not have the required permission."),
+        ("404", "The resource was not found."),
         ("406", "`Accept` excludes JSON."),
         ("414", "The URI is longer than 8 KiB."),
-        ("431", "The headers are more than 100, or larger than 16 KiB."),
-        ("500", "A defect of the server."),
-        ("503", "No leader, or this member does not know enough yet: try again."),
+        ("431", "The request has more than 100 headers, or more than 16 KiB of headers."),
+        ("500", "Internal server error."),
+        ("503", "There is no leader, or this member has not caught up. Retry the request."),
     ];
     if let Access::Needs(permission) = route.access {
         problems.push(("401", "A valid token is required."));
-        let needs = SecurityRequirement::new(BEARER, Vec::<String>::new());
-        operation.security = Some(vec![needs]);
-        let note = format!("Needs the permission `{permission:?}`.");
+        let requirement = SecurityRequirement::new(BEARER, Vec::<String>::new());
+        operation.security = Some(vec![requirement]);
+        let note = format!("Requires the `{permission:?}` permission.");
         operation.description = Some(match operation.description.take() {
             Some(text) => format!("{text}\n\n{note}"),
             None => note,
         });
     }
     if route.path.contains('{') {
-        problems.push(("422", "Well-formed, but a value cannot be; `field` names it."));
+        problems.push(("422", "A value is invalid. `field` identifies it."));
     }
     if route.method != "GET" {
         problems.extend([
             ("408", "The body took more than 10 s to arrive."),
-            ("409", "The state does not allow it; `generation` and `epoch` tell the state."),
+            ("409", "The request conflicts with the current state. See `generation` and `epoch`."),
             ("413", "The body is too large."),
-            ("415", "The body's type or coding is not read here."),
-            ("422", "Well-formed, but a value cannot be; `field` names it."),
+            ("415", "The content type or encoding is not supported."),
+            ("422", "A value is invalid. `field` identifies it."),
         ]);
     }
     for (status, description) in problems {

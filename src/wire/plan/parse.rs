@@ -1,7 +1,6 @@
-//! From JSON to the domain, strictly: whatever a plan cannot say is refused with its place. Whether its claims are true
-//! is for `plan::check`.
+//! Parses and validates a plan document. The plan verifier, not this module, checks the plan's claims.
 
-use super::figures::figures;
+use super::metrics::parse_metrics;
 use super::parts::{ActionKindView, ActionName, ActionView, GoalView, IntentView, LimitsView, ShardWeight};
 use super::{FORMAT_VERSION, PlanView};
 use crate::domain::{
@@ -10,49 +9,49 @@ use crate::domain::{
     Version, Weight,
 };
 
-/// Why a text is not a plan.
+/// An error from parsing a plan document.
 #[derive(Debug, thiserror::Error)]
 pub enum PlanTextError {
-    /// Not JSON, or not of a plan's shape.
-    #[error("not a plan: {0}")]
+    /// The input is not JSON or does not match the plan schema.
+    #[error("invalid plan document: {0}")]
     Syntax(#[from] serde_json::Error),
-    /// A value that cannot be.
+    /// A field has an invalid value.
     #[error(transparent)]
     Invalid(#[from] Invalid),
 }
 
 impl PlanView {
-    /// Reads a plan's JSON. The version is looked at first, so that a plan of the future is called that, not malformed.
+    /// Parses a plan document. The version is checked first, so a newer format is not reported as a syntax error.
     ///
     /// # Errors
-    /// [`PlanTextError`] naming the place.
+    /// Returns [`PlanTextError`] if the document is malformed or has an unsupported version.
     pub fn from_json(text: &[u8]) -> Result<Self, PlanTextError> {
         #[derive(serde::Deserialize)]
         struct Versioned {
             format_version: String,
         }
         let head: Versioned = serde_json::from_slice(text)?;
-        known_version(&head.format_version)?;
+        check_version(&head.format_version)?;
         Ok(serde_json::from_slice(text)?)
     }
 }
 
-fn known_version(version: &str) -> Result<(), Invalid> {
+fn check_version(version: &str) -> Result<(), Invalid> {
     if version == FORMAT_VERSION {
         return Ok(());
     }
-    let shown: String = version.chars().take(32).collect();
-    Err(Invalid::new("format_version", format!("{shown:?} is not known here; this version reads {FORMAT_VERSION}")))
+    let excerpt: String = version.chars().take(32).collect();
+    Err(Invalid::new("format_version", format!("unsupported version {excerpt:?}: expected {FORMAT_VERSION}")))
 }
 
 impl TryFrom<GoalView> for Goal {
     type Error = Invalid;
     fn try_from(goal: GoalView) -> Result<Self, Invalid> {
-        let ppm = |what, ppm| {
+        let ppm = |field, ppm| {
             if ppm <= 1_000_000 {
                 Ok(Tolerance(ppm))
             } else {
-                Err(Invalid::new(what, format!("{ppm} is not in 0..=1000000")))
+                Err(Invalid::new(field, format!("must be between 0 and 1000000, got {ppm}")))
             }
         };
         let tolerance = |number| ppm("tolerance_ppm", number);
@@ -88,12 +87,12 @@ impl TryFrom<LimitsView> for Limits {
 impl TryFrom<IntentView> for Intent {
     type Error = Invalid;
     fn try_from(intent: IntentView) -> Result<Self, Invalid> {
-        let weights = |what, list: Vec<ShardWeight>| {
+        let weights = |field, list: Vec<ShardWeight>| {
             let pairs: Vec<(ShardId, Weight)> = list.into_iter().map(|entry| (entry.shard, entry.weight)).collect();
-            ascending(what, pairs.iter().map(|(shard, _)| shard))?;
+            check_sorted(field, pairs.iter().map(|(shard, _)| shard))?;
             Ok::<_, Invalid>(pairs)
         };
-        ascending("intent.drain", &intent.drain)?;
+        check_sorted("intent.drain", &intent.drain)?;
         Ok(Self {
             goal: intent.goal.try_into()?,
             add: weights("intent.add", intent.add)?,
@@ -105,22 +104,24 @@ impl TryFrom<IntentView> for Intent {
     }
 }
 
-/// The plan a view shows, whole, so that its digest can be computed and its body checked. The author's token is not in
-/// the view.
+/// Reconstructs the plan for digest computation and verification. The author's token ID is not recoverable.
 impl TryFrom<PlanView> for Plan {
     type Error = Invalid;
     fn try_from(view: PlanView) -> Result<Self, Invalid> {
-        known_version(&view.format_version)?;
+        check_version(&view.format_version)?;
         check_moves(&view)?;
         if view.approvals_required > 2 {
-            return Err(Invalid::new("approvals_required", format!("{} is not in 0..=2", view.approvals_required)));
+            return Err(Invalid::new(
+                "must be between 0 and 2, got {}",
+                format!("{} is not in 0..=2", view.approvals_required),
+            ));
         }
-        let body = body(&view)?;
+        let body = parse_body(&view)?;
         let checks = view.checks.into_iter().map(|check| Check {
             code: check.code,
             name: check.name,
             level: check.level,
-            text: check.text,
+            text: check.message,
             needs_ack: check.needs_ack,
         });
         let version = Version { generation: Generation(view.base.generation), epoch: Epoch(view.base.epoch) };
@@ -142,32 +143,33 @@ impl TryFrom<PlanView> for Plan {
     }
 }
 
-/// The reviewer's view of the moves: no slot twice, no shard to itself, counts that are right.
+/// Checks `moves` for duplicate slots, moves within one shard and wrong slot counts.
 fn check_moves(view: &PlanView) -> Result<(), Invalid> {
-    let mut seen = SlotSet::new();
+    let mut listed = SlotSet::new();
     for entry in &view.moves {
         if entry.from.as_ref() == Some(&entry.to) {
             return Err(Invalid::new("moves", format!("shard {} moves slots to itself", entry.to)));
         }
-        let count = claim("moves", &entry.ranges, &mut seen)?;
+        let count = insert_ranges("moves", &entry.ranges, &mut listed)?;
         if count != u64::from(entry.slots) {
-            let from = entry.from.as_ref().map_or("nowhere", ShardId::as_str);
-            let why = format!("{from} -> {}: the ranges hold {count} slots, not {}", entry.to, entry.slots);
-            return Err(Invalid::new("moves", why));
+            let from = entry.from.as_ref().map_or("unassigned", ShardId::as_str);
+            let reason =
+                format!("{from} -> {}: the ranges contain {count} slots, but `slots` is {}", entry.to, entry.slots);
+            return Err(Invalid::new("moves", reason));
         }
     }
     Ok(())
 }
 
-fn body(view: &PlanView) -> Result<PlanBody, Invalid> {
-    let shards = view.shards.iter().map(shard).collect::<Result<Vec<_>, _>>()?;
-    ascending("shards", shards.iter().map(|shard| &shard.id))?;
-    ascending("certificate.bands", view.certificate.bands.iter().map(|band| &band.shard))?;
-    let mut seen = SlotSet::new();
-    let actions = (1..).zip(&view.actions).map(|(number, view)| action(number, view, &mut seen));
+fn parse_body(view: &PlanView) -> Result<PlanBody, Invalid> {
+    let shards = view.shards.iter().map(parse_shard).collect::<Result<Vec<_>, _>>()?;
+    check_sorted("shards", shards.iter().map(|shard| &shard.id))?;
+    check_sorted("certificate.bands", view.certificate.bands.iter().map(|band| &band.shard))?;
+    let mut listed = SlotSet::new();
+    let actions = (1..).zip(&view.actions).map(|(number, view)| parse_action(number, view, &mut listed));
     let actions = actions.collect::<Result<Vec<_>, _>>()?;
     if view.summary.minimal != (view.summary.slots == view.summary.lower_bound) {
-        return Err(Invalid::new("summary.minimal", "does not agree with slots and lower_bound"));
+        return Err(Invalid::new("summary.minimal", "inconsistent with `slots` and `lower_bound`"));
     }
     Ok(PlanBody {
         summary: Summary {
@@ -192,30 +194,33 @@ fn body(view: &PlanView) -> Result<PlanBody, Invalid> {
                 .certificate
                 .bands
                 .iter()
-                .map(|band| Band { shard: band.shard.clone(), lo: band.lo, hi: band.hi })
+                .map(|band| Band { shard: band.shard.clone(), lo: band.min, hi: band.max })
                 .collect(),
         },
         shards,
-        waves: waves(&view.waves, actions.len())?,
+        waves: parse_waves(&view.waves, actions.len())?,
         actions,
-        figures: figures(view.costs, &view.curve, view.load.as_ref())?,
-        empty_because: view.empty_because.clone(),
+        figures: parse_metrics(view.costs, &view.curve, view.load.as_ref())?,
+        empty_because: view.no_plan_reason.clone(),
         placement: view.placement.clone().map(TryInto::try_into).transpose()?,
     })
 }
 
-fn shard(view: &super::ShardChangeView) -> Result<ShardChange, Invalid> {
+fn parse_shard(view: &super::ShardChangeView) -> Result<ShardChange, Invalid> {
     let number = |text: &str| crate::domain::is_plain_number(text).then(|| text.parse::<u64>().ok()).flatten();
     let quota = match view.quota.split_once('/') {
         None => number(&view.quota).map(|numerator| Quota { numerator, denominator: 1 }),
         Some((n, d)) => number(n).zip(number(d)).map(|(numerator, denominator)| Quota { numerator, denominator }),
     };
     let quota = quota.filter(|quota| quota.denominator > 0).ok_or_else(|| {
-        let shown: String = view.quota.chars().take(64).collect();
-        Invalid::new("quota", format!("{shown:?} of shard {} is not a fraction", view.id))
+        let excerpt: String = view.quota.chars().take(64).collect();
+        Invalid::new("quota", format!("{excerpt:?} of shard {} is not a fraction", view.id))
     })?;
     if view.target != view.after {
-        return Err(Invalid::new("target", format!("of shard {} is {}, not {}", view.id, view.target, view.after)));
+        return Err(Invalid::new(
+            "target",
+            format!("shard {} has target {}, but `after` is {}", view.id, view.target, view.after),
+        ));
     }
     SlotSet::from_ranges(view.pinned.iter().copied())?;
     Ok(ShardChange {
@@ -229,10 +234,10 @@ fn shard(view: &super::ShardChangeView) -> Result<ShardChange, Invalid> {
     })
 }
 
-fn action(number: u32, view: &ActionView, seen: &mut SlotSet) -> Result<Action, Invalid> {
+fn parse_action(number: u32, view: &ActionView, listed: &mut SlotSet) -> Result<Action, Invalid> {
     let ActionName(id) = view.id;
     if id != ActionId(number) {
-        return Err(Invalid::new("actions", format!("{id} stands where a-{number} belongs")));
+        return Err(Invalid::new("actions", format!("expected ID a-{number}, got {id}")));
     }
     let kind = match view.kind.clone() {
         ActionKindView::MoveSlots { from, to, ranges } => ActionKind::MoveSlots { from, to, ranges },
@@ -247,48 +252,49 @@ fn action(number: u32, view: &ActionView, seen: &mut SlotSet) -> Result<Action, 
         return Err(Invalid::new("actions", format!("{id} moves slots of {from} to itself")));
     }
     if kind.target().is_some() && kind.ranges().is_empty() {
-        return Err(Invalid::new("actions", format!("{id} moves no slot")));
+        return Err(Invalid::new("actions", format!("{id} has no slots")));
     }
-    claim("actions", kind.ranges(), seen).map_err(|fault| Invalid::new("actions", format!("{id}: {}", fault.why)))?;
+    insert_ranges("actions", kind.ranges(), listed)
+        .map_err(|error| Invalid::new("actions", format!("{id}: {}", error.why)))?;
     Ok(Action { id, kind })
 }
 
-/// Adds ascending, disjoint ranges to the slots seen before, none of which they may repeat; returns their slots.
-fn claim(what: &'static str, ranges: &[SlotRange], seen: &mut SlotSet) -> Result<u64, Invalid> {
+/// Adds `ranges` to `listed` and returns their slot count. Rejects duplicates and unsorted ranges.
+fn insert_ranges(field: &'static str, ranges: &[SlotRange], listed: &mut SlotSet) -> Result<u64, Invalid> {
     let mut count = 0;
     for (i, range) in ranges.iter().enumerate() {
-        if let Some(slot) = range.slots().find(|slot| !seen.insert(*slot)) {
-            return Err(Invalid::new(what, format!("slot {slot} is listed twice (again in {range})")));
+        if let Some(slot) = range.slots().find(|slot| !listed.insert(*slot)) {
+            return Err(Invalid::new(field, format!("slot {slot} is listed twice (again in {range})")));
         }
         if i > 0 && ranges[i - 1].last() >= range.first() {
-            return Err(Invalid::new(what, format!("range {range} is not above {}", ranges[i - 1])));
+            return Err(Invalid::new(field, format!("range {range} is out of order: it follows {}", ranges[i - 1])));
         }
         count += range.count() as u64;
     }
     Ok(count)
 }
 
-fn waves(waves: &[Vec<ActionName>], actions: usize) -> Result<Vec<Vec<ActionId>>, Invalid> {
-    let mut seen = vec![false; actions];
+fn parse_waves(waves: &[Vec<ActionName>], actions: usize) -> Result<Vec<Vec<ActionId>>, Invalid> {
+    let mut listed = vec![false; actions];
     for ActionName(id) in waves.iter().flatten() {
         let index = usize::try_from(id.0).ok().and_then(|number| number.checked_sub(1));
-        match index.and_then(|index| seen.get_mut(index)) {
+        match index.and_then(|index| listed.get_mut(index)) {
             None => return Err(Invalid::new("waves", format!("{id} is not an action of the plan"))),
             Some(true) => return Err(Invalid::new("waves", format!("{id} is listed twice"))),
-            Some(unseen) => *unseen = true,
+            Some(is_listed) => *is_listed = true,
         }
     }
-    if let Some(missing) = seen.iter().position(|seen| !seen) {
-        return Err(Invalid::new("waves", format!("a-{} is in no wave", missing + 1)));
+    if let Some(missing) = listed.iter().position(|listed| !listed) {
+        return Err(Invalid::new("waves", format!("a-{} is not in any wave", missing + 1)));
     }
     Ok(waves.iter().map(|wave| wave.iter().map(|name| name.0).collect()).collect())
 }
 
-fn ascending<'a>(what: &'static str, ids: impl IntoIterator<Item = &'a ShardId>) -> Result<(), Invalid> {
+fn check_sorted<'a>(field: &'static str, ids: impl IntoIterator<Item = &'a ShardId>) -> Result<(), Invalid> {
     let mut last: Option<&ShardId> = None;
     for id in ids {
         if last.is_some_and(|last| last >= id) {
-            return Err(Invalid::new(what, format!("shard {id} is listed twice or out of order")));
+            return Err(Invalid::new(field, format!("shard {id} is listed twice or out of order")));
         }
         last = Some(id);
     }

@@ -1,4 +1,4 @@
-//! What comes in with a write: body, query, who asks, idempotency key and revision, all checked for their form.
+//! The extractor for write requests: body, query, principal, idempotency key and `If-Match`.
 
 use std::time::Duration;
 
@@ -10,25 +10,25 @@ use http_body_util::{BodyExt, Limited};
 use serde::de::DeserializeOwned;
 use sha2::{Digest as _, Sha256};
 
-use super::Shared;
-use super::context::Context;
-use super::error::ApiError;
-use super::json;
-use super::query::{self, NoQuery};
 use crate::controller::{Caller, Idempotency};
 use crate::domain::Principal;
+use crate::server::Shared;
+use crate::server::conn::context::Context;
+use crate::server::error::ApiError;
+use crate::server::extract::json;
+use crate::server::extract::query::{self, NoQuery};
 use crate::wire::{Revision, Text};
 
-/// How long a body may take to arrive.
+/// Timeout for receiving a request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long what is left of a refused body is read, so that the client gets to read the refusal.
+/// How long to keep reading a rejected body; see [`discard`].
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest idempotency key.
+/// Maximum length of an idempotency key.
 const KEY_MAX_BYTES: usize = 128;
 
-/// A body as a route takes it.
+/// A request body type.
 pub trait Payload: Sized {
-    /// Reads the body; `media` is its content type without parameters, in lower case.
+    /// Parses the body. `media` is the lowercase content type without parameters.
     fn read(media: Option<&str>, bytes: &[u8]) -> Result<Self, ApiError>;
 }
 
@@ -36,31 +36,29 @@ pub trait Payload: Sized {
 #[derive(Debug)]
 pub struct Json<T>(pub T);
 
-/// A JSON object, or nothing at all.
+/// A JSON object, or `T::default()` if the body is empty.
 #[derive(Debug)]
 pub struct MaybeJson<T>(pub T);
 
-/// Nothing.
+/// An empty body.
 #[derive(Debug)]
-pub struct Nothing;
+pub struct NoBody;
 
-/// A write. One that does not look at `If-Match` refuses it: nobody may think that it was compared.
+/// A parsed write request. Unconditional writes reject `If-Match`, so that clients do not assume it was checked.
 #[derive(Debug)]
-pub struct Input<P, Q = NoQuery, const CONDITIONAL: bool = false> {
-    /// Its body.
+pub struct WriteRequest<P, Q = NoQuery, const CONDITIONAL: bool = false> {
     pub body: P,
-    /// Its query.
     pub query: Q,
     principal: Principal,
     idempotency: Option<Idempotency>,
     if_match: Vec<HeaderValue>,
 }
 
-/// A write of the revision that `If-Match` names.
-pub type Conditional<P, Q = NoQuery> = Input<P, Q, true>;
+/// A write request that requires `If-Match`.
+pub type ConditionalWrite<P, Q = NoQuery> = WriteRequest<P, Q, true>;
 
-impl<P, Q, const CONDITIONAL: bool> Input<P, Q, CONDITIONAL> {
-    /// Who calls, and why.
+impl<P, Q, const CONDITIONAL: bool> WriteRequest<P, Q, CONDITIONAL> {
+    /// Returns the caller's identity and idempotency key, with `reason` for the audit log.
     pub fn caller(&self, reason: Option<&Text>) -> Caller {
         Caller {
             principal: self.principal.clone(),
@@ -70,25 +68,28 @@ impl<P, Q, const CONDITIONAL: bool> Input<P, Q, CONDITIONAL> {
     }
 }
 
-impl<P, Q> Conditional<P, Q> {
-    /// The revision that `If-Match` names.
+impl<P, Q> ConditionalWrite<P, Q> {
+    /// Parses the revision in `If-Match`.
     pub fn if_match(&self) -> Result<u64, ApiError> {
         let [value] = self.if_match.as_slice() else {
             if !self.if_match.is_empty() {
-                return Err(ApiError::malformed("If-Match is given more than once").field("If-Match"));
+                return Err(ApiError::malformed("duplicate If-Match header").field("If-Match"));
             }
             let detail = "send If-Match with the resource's revision, such as \"r1\"";
             let error = ApiError::new(StatusCode::PRECONDITION_REQUIRED, "precondition-required", detail);
             return Err(error.field("If-Match"));
         };
         let revision = value.to_str().ok().filter(|text| text.starts_with('"')).and_then(|text| text.parse().ok());
-        let Revision(revision) =
-            revision.ok_or_else(|| ApiError::malformed("If-Match is not one \"r<n>\"").field("If-Match"))?;
+        let Revision(revision) = revision.ok_or_else(|| {
+            ApiError::malformed("invalid If-Match: expected one ETag such as \"r3\"").field("If-Match")
+        })?;
         Ok(revision)
     }
 }
 
-impl<P: Payload, Q: DeserializeOwned + Send, const CONDITIONAL: bool> FromRequest<Shared> for Input<P, Q, CONDITIONAL> {
+impl<P: Payload, Q: DeserializeOwned + Send, const CONDITIONAL: bool> FromRequest<Shared>
+    for WriteRequest<P, Q, CONDITIONAL>
+{
     type Rejection = ApiError;
 
     async fn from_request(request: Request, _: &Shared) -> Result<Self, ApiError> {
@@ -96,16 +97,16 @@ impl<P: Payload, Q: DeserializeOwned + Send, const CONDITIONAL: bool> FromReques
         let query = query::parse(parts.uri.query())?;
         let context = parts.extensions.get::<Context>();
         let principal = context.and_then(|context| context.principal.clone());
-        let principal = principal.ok_or_else(|| ApiError::internal("a write without a principal"))?;
+        let principal = principal.ok_or_else(|| ApiError::internal("write request has no principal"))?;
         let key = idempotency_key(&parts.headers)?;
         if let Some(coding) = parts.headers.get(CONTENT_ENCODING).filter(|coding| *coding != "identity") {
             discard(body);
-            let detail = format!("bodies with content coding {coding:?} are not read");
+            let detail = format!("unsupported content encoding {coding:?}; send an uncompressed body");
             return Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported-media-type", detail)
                 .field("Content-Encoding"));
         }
-        let most = context.and_then(|context| context.route).map_or(0, |route| route.body_max_bytes);
-        let bytes = read(body, most).await?;
+        let max_bytes = context.and_then(|context| context.route).map_or(0, |route| route.body_max_bytes);
+        let bytes = read(body, max_bytes).await?;
         let media = media_type(&parts.headers)?;
         let body = P::read(media.as_deref(), &bytes)?;
         let idempotency = key.map(|key| {
@@ -120,36 +121,36 @@ impl<P: Payload, Q: DeserializeOwned + Send, const CONDITIONAL: bool> FromReques
         });
         let if_match: Vec<_> = parts.headers.get_all(IF_MATCH).iter().cloned().collect();
         if !CONDITIONAL && !if_match.is_empty() {
-            let detail = "this request compares no revision: send it without If-Match";
+            let detail = "this operation does not support If-Match; remove the header";
             return Err(ApiError::malformed(detail).field("If-Match"));
         }
         Ok(Self { body, query, principal, idempotency, if_match })
     }
 }
 
-async fn read(body: Body, most: usize) -> Result<Bytes, ApiError> {
+async fn read(body: Body, max_bytes: usize) -> Result<Bytes, ApiError> {
     let too_large = || {
-        let detail = format!("the body has more than {most} bytes");
+        let detail = format!("request body too large (limit {max_bytes} bytes)");
         ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "too-large", detail)
     };
-    if body.size_hint().lower() > most as u64 {
+    if body.size_hint().lower() > max_bytes as u64 {
         discard(body);
         return Err(too_large());
     }
-    let collected = tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, most).collect()).await;
+    let collected = tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, max_bytes).collect()).await;
     match collected {
         Err(_) => {
-            let detail = format!("the body did not arrive within {} s", BODY_TIMEOUT.as_secs());
+            let detail = format!("request body was not received within {} s", BODY_TIMEOUT.as_secs());
             Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, "request-timeout", detail).close())
         }
         Ok(Ok(collected)) => Ok(collected.to_bytes()),
         Ok(Err(error)) if error.is::<http_body_util::LengthLimitError>() => Err(too_large().close()),
-        Ok(Err(_)) => Err(ApiError::malformed("the body ended early or is not framed as announced").close()),
+        Ok(Err(_)) => Err(ApiError::malformed("request body is truncated or incorrectly framed").close()),
     }
 }
 
-/// Reads on for a moment beside the answer: closing at once would reset the connection under a client that still
-/// sends, and it would never see why.
+/// Drains a rejected body in the background. Closing the connection while the client is still sending would reset it
+/// before the client reads the error.
 fn discard(body: Body) {
     tokio::spawn(tokio::time::timeout(DISCARD_TIMEOUT, async move {
         let mut body = body;
@@ -157,10 +158,10 @@ fn discard(body: Body) {
     }));
 }
 
-/// The content type without parameters, in lower case. A charset other than UTF-8 is refused.
+/// Returns the lowercase content type without parameters. Rejects charsets other than UTF-8.
 fn media_type(headers: &HeaderMap) -> Result<Option<String>, ApiError> {
     let Some(value) = headers.get(CONTENT_TYPE) else { return Ok(None) };
-    let text = value.to_str().map_err(|_| unsupported("an unreadable type"))?;
+    let text = value.to_str().map_err(|_| unsupported("(not ASCII)"))?;
     let mut parts = text.split(';').map(str::trim);
     let media = parts.next().unwrap_or_default().to_ascii_lowercase();
     let charset = parts.find_map(|part| {
@@ -173,9 +174,9 @@ fn media_type(headers: &HeaderMap) -> Result<Option<String>, ApiError> {
     }
 }
 
-/// 415.
+/// Returns a 415 error for `media`.
 pub fn unsupported(media: &str) -> ApiError {
-    let detail = format!("a body of {media:?} is not read here; send application/json");
+    let detail = format!("unsupported content type {media:?}; send application/json");
     ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported-media-type", detail).field("Content-Type")
 }
 
@@ -186,7 +187,7 @@ fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, ApiError> {
     let is_valid = (1..=KEY_MAX_BYTES).contains(&key.len()) && key.iter().all(|b| (b' '..=b'~').contains(b));
     match value.to_str() {
         Ok(text) if is_valid && another.is_none() => Ok(Some(text.to_owned())),
-        _ => Err(ApiError::malformed("the key is not one value of 1 to 128 printable ASCII characters")
+        _ => Err(ApiError::malformed("expected one idempotency key of 1 to 128 printable ASCII characters")
             .field("Idempotency-Key")),
     }
 }
@@ -195,7 +196,7 @@ impl<T: DeserializeOwned> Payload for Json<T> {
     fn read(media: Option<&str>, bytes: &[u8]) -> Result<Self, ApiError> {
         match media {
             Some("application/json") => json::read(bytes).map(Json),
-            other => Err(unsupported(other.unwrap_or("no type"))),
+            other => Err(unsupported(other.unwrap_or("(none)"))),
         }
     }
 }
@@ -206,8 +207,12 @@ impl<T: DeserializeOwned + Default> Payload for MaybeJson<T> {
     }
 }
 
-impl Payload for Nothing {
+impl Payload for NoBody {
     fn read(_: Option<&str>, bytes: &[u8]) -> Result<Self, ApiError> {
-        if bytes.is_empty() { Ok(Self) } else { Err(ApiError::malformed("this request takes no body")) }
+        if bytes.is_empty() {
+            Ok(Self)
+        } else {
+            Err(ApiError::malformed("this operation does not accept a request body"))
+        }
     }
 }

@@ -1,5 +1,5 @@
-//! Reading paths and queries: an unknown, repeated or unreadable parameter of a query is 400, a path segment that
-//! cannot be is 422.
+//! Path and query extractors. Unknown, duplicate or invalid query parameters return 400; invalid path segments return
+//! 422.
 
 use std::collections::BTreeSet;
 use std::str::FromStr;
@@ -13,95 +13,95 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer};
 use utoipa::IntoParams;
 
-use super::context::Context;
-use super::error::ApiError;
-use super::{App, Shared, auth};
 use crate::controller::Freshness;
 use crate::domain::{Version, is_plain_number};
+use crate::server::conn::context::Context;
+use crate::server::error::ApiError;
+use crate::server::middleware::auth;
+use crate::server::{App, Shared};
 
-/// The parameters of a path.
+/// Extracts the path parameters.
 #[derive(Debug)]
-pub struct At<T>(pub T);
+pub struct PathParams<T>(pub T);
 
 /// A query without parameters.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NoQuery {}
 
-/// How fresh a read must be.
+/// The consistency level of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Consistency {
-    /// Everything committed before the request is seen.
+    /// Includes all writes committed before the request.
     #[default]
     Linearizable,
-    /// The same, as far as the clocks of the members run alike: the leader trusts its lease and asks nobody.
+    /// Like `linearizable`, but uses the leader lease instead of a quorum check. Assumes bounded clock drift.
     Lease,
-    /// What this member has: perhaps old, but without asking anybody.
+    /// Reads this member's state, which may be stale.
     Local,
 }
 
 impl Consistency {
-    /// Waits until this member is as fresh. A token that it knows to be revoked by then opens nothing.
-    pub async fn reach(self, app: &App, context: Option<&Context>) -> Result<(), ApiError> {
+    /// Waits until this member satisfies the consistency level, then checks that the token is still valid.
+    pub async fn ensure(self, app: &App, context: Option<&Context>) -> Result<(), ApiError> {
         match self {
             Self::Linearizable => app.controller.catch_up(Freshness::ReadIndex).await?,
             Self::Lease => app.controller.catch_up(Freshness::Lease).await?,
             Self::Local => app.controller.ready()?,
         }
-        auth::check_again(app, context)
+        auth::recheck_token(app, context)
     }
 }
 
-/// A read.
+/// Query parameters of a read.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct ReadQuery {
-    /// How fresh the answer must be; `linearizable` when absent.
+    /// Read consistency. Defaults to `linearizable`.
     #[serde(default)]
     #[param(inline)]
     pub consistency: Consistency,
 }
 
-/// A read of a list.
+/// Query parameters of a paginated list.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct ListQuery {
-    /// Most entries of the page; 100 when absent.
+    /// Maximum entries per page. Defaults to 100.
     #[serde(default, deserialize_with = "number")]
     #[param(minimum = 1, maximum = 1000)]
     pub limit: Option<u16>,
-    /// `next` of the page before.
+    /// The `next` value of the previous page.
     pub cursor: Option<String>,
-    /// How fresh the answer must be; `linearizable` when absent.
+    /// Read consistency. Defaults to `linearizable`.
     #[serde(default)]
     #[param(inline)]
     pub consistency: Consistency,
 }
 
-/// A query that says how fresh its answer must be.
-pub trait Fresh {
-    /// How fresh.
+/// A query with a `consistency` parameter.
+pub trait HasConsistency {
     fn consistency(&self) -> Consistency;
 }
 
-/// A read, once this member is as fresh as the query asks.
+/// Extracts the query and waits for the requested consistency level.
 #[derive(Debug)]
 pub struct Read<Q = ReadQuery>(pub Q);
 
-impl<Q: DeserializeOwned + Fresh + Send> FromRequestParts<Shared> for Read<Q> {
+impl<Q: DeserializeOwned + HasConsistency + Send> FromRequestParts<Shared> for Read<Q> {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, app: &Shared) -> Result<Self, ApiError> {
         let query: Q = parse(parts.uri.query())?;
-        query.consistency().reach(app, parts.extensions.get()).await?;
+        query.consistency().ensure(app, parts.extensions.get()).await?;
         Ok(Self(query))
     }
 }
 
-/// A query that is read and no more.
+/// Extracts the query without waiting.
 #[derive(Debug)]
 pub struct Query<Q = NoQuery>(pub Q);
 
@@ -113,7 +113,7 @@ impl<Q: DeserializeOwned> FromRequestParts<Shared> for Query<Q> {
     }
 }
 
-impl<T: DeserializeOwned + Send> FromRequestParts<Shared> for At<T> {
+impl<T: DeserializeOwned + Send> FromRequestParts<Shared> for PathParams<T> {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, app: &Shared) -> Result<Self, ApiError> {
@@ -127,66 +127,70 @@ impl<T: DeserializeOwned + Send> FromRequestParts<Shared> for At<T> {
                     ApiError::invalid(key, &format!("{value:?} is not a {expected_type}"))
                 }
                 ErrorKind::DeserializeError { key, value: _, message } => ApiError::invalid(key, &message),
-                ErrorKind::Message(message) => misfit(parts, app, &message).await,
+                ErrorKind::Message(message) => path_segment_error(parts, app, &message).await,
                 other => ApiError::invalid("path", &other.to_string()),
             }),
-            Err(_) => Err(ApiError::internal("a route without path parameters")),
+            Err(_) => Err(ApiError::internal("route has no path parameters")),
         }
     }
 }
 
-/// The refusal of a segment whose value said no by itself: which one it is, its message tells by quoting it.
-async fn misfit(parts: &mut Parts, app: &Shared, message: &str) -> ApiError {
-    let why = message.split_once(": ").map_or(message, |(_, why)| why);
+/// Attributes a custom deserialization error to a path segment. axum omits the key, so this matches the value quoted in
+/// the message.
+async fn path_segment_error(parts: &mut Parts, app: &Shared, message: &str) -> ApiError {
+    let reason = message.split_once(": ").map_or(message, |(_, reason)| reason);
     let params = RawPathParams::from_request_parts(parts, app).await.ok();
-    let at_fault = params.as_ref().and_then(|params| {
+    let segment = params.as_ref().and_then(|params| {
         params
             .iter()
-            .find(|(_, value)| why.starts_with(&format!("{value:?} ")) || why.starts_with(&format!("{value} ")))
+            .find(|(_, value)| reason.starts_with(&format!("{value:?} ")) || reason.starts_with(&format!("{value} ")))
     });
-    ApiError::invalid(at_fault.map_or("path", |(key, _)| key), why)
+    ApiError::invalid(segment.map_or("path", |(key, _)| key), reason)
 }
 
-/// Reads a query.
+/// Parses a query string.
 pub fn parse<Q: DeserializeOwned>(query: Option<&str>) -> Result<Q, ApiError> {
     let query = query.unwrap_or_default();
     serde_urlencoded::from_str(query).map_err(|error| {
-        let name = at_fault::<Q>(query).unwrap_or_else(|| "query".to_owned());
+        let name = find_invalid_parameter::<Q>(query).unwrap_or_else(|| "query".to_owned());
         ApiError::new(StatusCode::BAD_REQUEST, "malformed", format!("{name}: {error}")).field(name)
     })
 }
 
-/// The parameter that a query was refused for: one that is refused when it stands alone, or the first that is repeated.
-fn at_fault<Q: DeserializeOwned>(query: &str) -> Option<String> {
+/// Finds the first parameter that fails to parse on its own, or else the first duplicate.
+fn find_invalid_parameter<Q: DeserializeOwned>(query: &str) -> Option<String> {
     let pairs: Vec<(String, String)> = serde_urlencoded::from_str(query).ok()?;
-    let alone = |pair: &&(String, String)| {
+    let is_invalid = |pair: &&(String, String)| {
         serde_urlencoded::to_string([pair]).is_ok_and(|text| serde_urlencoded::from_str::<Q>(&text).is_err())
     };
     let mut names = BTreeSet::new();
-    let name = pairs.iter().find(alone).or_else(|| pairs.iter().find(|(name, _)| !names.insert(name)));
+    let name = pairs.iter().find(is_invalid).or_else(|| pairs.iter().find(|(name, _)| !names.insert(name)));
     name.map(|(name, _)| name.chars().take(64).collect())
 }
 
-/// `G.E`.
+/// Parses `GENERATION.EPOCH`.
 pub fn version<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Version>, D::Error> {
     let text = String::deserialize(deserializer)?;
     text.parse().map(Some).map_err(D::Error::custom)
 }
 
-/// A number in the one way it is written: neither `05` nor `+5`.
+/// Parses an integer without a sign or leading zeros.
 pub fn number<'de, D: Deserializer<'de>, N: FromStr>(deserializer: D) -> Result<Option<N>, D::Error> {
     let text = String::deserialize(deserializer)?;
     let number = is_plain_number(&text).then(|| text.parse().ok()).flatten();
-    number.map(Some).ok_or_else(|| D::Error::custom(format!("{text:?} is not a number that can be here")))
+    number.map(Some).ok_or_else(|| {
+        let reason = if is_plain_number(&text) { "out of range" } else { "expected a plain decimal integer" };
+        D::Error::custom(format!("invalid value {text:?}: {reason}"))
+    })
 }
 
-impl Fresh for ReadQuery {
+impl HasConsistency for ReadQuery {
     fn consistency(&self) -> Consistency {
         self.consistency
     }
 }
 
-impl Fresh for ListQuery {
+impl HasConsistency for ListQuery {
     fn consistency(&self) -> Consistency {
         self.consistency
     }

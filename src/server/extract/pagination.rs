@@ -1,40 +1,45 @@
-//! Pages: a limit, and an opaque cursor that survives changes of the list between two pages.
+//! Cursor pagination. A cursor encodes the last key returned, so it stays valid when the list changes.
 
-use super::error::ApiError;
-use super::query::ListQuery;
 use crate::domain::hex;
+use crate::server::error::ApiError;
+use crate::server::extract::query::ListQuery;
 use crate::wire::Page;
 
 const LIMIT_DEFAULT: u16 = 100;
 const LIMIT_MAX: u16 = 1000;
 
-/// The number of entries asked for.
+/// Returns the validated page size.
 pub fn limit(query: &ListQuery) -> Result<usize, ApiError> {
     let limit = query.limit.unwrap_or(LIMIT_DEFAULT);
     if (1..=LIMIT_MAX).contains(&limit) {
         Ok(limit.into())
     } else {
-        Err(ApiError::malformed(format!("limit is not in 1..={LIMIT_MAX}")).field("limit"))
+        Err(ApiError::malformed(format!("invalid limit {limit}: must be between 1 and {LIMIT_MAX}")).field("limit"))
     }
 }
 
-/// The key a cursor stands for.
+/// Decodes the key in the request's cursor.
 pub fn after(query: &ListQuery) -> Result<Option<String>, ApiError> {
     let Some(cursor) = &query.cursor else { return Ok(None) };
-    decode(cursor).map(Some).ok_or_else(|| ApiError::malformed("cursor is not one of this API").field("cursor"))
+    decode(cursor).map(Some).ok_or_else(invalid_cursor)
 }
 
-/// The cursor of a key.
+/// Returns the error for a cursor that the server did not issue.
+pub fn invalid_cursor() -> ApiError {
+    ApiError::malformed("invalid cursor: use the `next` value of the previous page").field("cursor")
+}
+
+/// Encodes a key as a cursor.
 pub fn cursor(key: &str) -> String {
     hex(key.as_bytes())
 }
 
-/// The page of entries that come after the cursor's key. `entries` are ascending by key.
+/// Returns the page after the cursor. `entries` must be sorted by key.
 pub fn page<E, T>(
     query: &ListQuery,
     entries: impl IntoIterator<Item = E>,
     key: impl Fn(&E) -> &str,
-    show: impl Fn(E) -> T,
+    to_view: impl Fn(E) -> T,
 ) -> Result<Page<T>, ApiError> {
     let (limit, after) = (limit(query)?, after(query)?);
     let mut entries =
@@ -44,7 +49,7 @@ pub fn page<E, T>(
         if items.len() + 1 == limit && entries.peek().is_some() {
             next = Some(cursor(key(&entry)));
         }
-        items.push(show(entry));
+        items.push(to_view(entry));
         if items.len() == limit {
             break;
         }
@@ -75,20 +80,20 @@ mod tests {
     }
 
     #[test]
-    fn pages_follow_each_other_without_gap_or_repeat() {
+    fn pages_have_no_gaps_or_duplicates() {
         let all = ["a", "b", "c", "d", "e"];
         for limit in 1..=6 {
-            let (mut seen, mut cursor) = (Vec::new(), None);
+            let (mut items, mut cursor) = (Vec::new(), None);
             for _ in 0..10 {
                 let page = page(&query(Some(limit), cursor.as_deref()), all, |e| e, |e| e).unwrap();
                 assert!(page.items.len() <= limit.into());
-                seen.extend(page.items);
+                items.extend(page.items);
                 cursor = page.next;
                 if cursor.is_none() {
                     break;
                 }
             }
-            assert_eq!(all.to_vec(), seen, "limit {limit}");
+            assert_eq!(all.to_vec(), items, "limit {limit}");
         }
     }
 

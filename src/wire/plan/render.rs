@@ -1,4 +1,4 @@
-//! From the domain to JSON.
+//! Conversions from domain types to the plan document.
 
 use super::parts::{
     ActionKindView, ActionName, ActionView, BandView, CertificateView, CheckView, DeviationView, GoalView, IntentView,
@@ -57,7 +57,7 @@ impl From<&Summary> for SummaryView {
 
 impl From<&Certificate> for CertificateView {
     fn from(certificate: &Certificate) -> Self {
-        let band = |band: &Band| BandView { shard: band.shard.clone(), lo: band.lo, hi: band.hi };
+        let band = |band: &Band| BandView { shard: band.shard.clone(), min: band.lo, max: band.hi };
         Self {
             surplus: certificate.surplus,
             deficit: certificate.deficit,
@@ -112,7 +112,7 @@ impl From<&Check> for CheckView {
             code: check.code.clone(),
             name: check.name.clone(),
             level: check.level,
-            text: check.text.clone(),
+            message: check.text.clone(),
             needs_ack: check.needs_ack,
         }
     }

@@ -1,43 +1,43 @@
-//! Reading JSON bodies: what is not well-formed is 400, what cannot be is 422 and names its field.
+//! JSON body parsing. Syntax errors return 400; invalid values return 422 with the field path.
 
 use serde::de::DeserializeOwned;
 
-use super::error::ApiError;
+use crate::server::error::ApiError;
 
-/// Deepest nesting that is read.
+/// Maximum nesting depth.
 const DEPTH_MAX: usize = 64;
 
-/// Reads one JSON object.
+/// Parses a JSON object.
 pub fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     let text = std::str::from_utf8(bytes)
         .map_err(|error| ApiError::malformed(format!("the body is not UTF-8 after byte {}", error.valid_up_to())))?;
     check_depth(text)?;
-    // Well-formedness first, of the whole body: a bad field further up must not hide that the rest is broken.
+    // Check the syntax first, so that an invalid field does not mask a later syntax error.
     if let Err(error) = serde_json::from_str::<serde::de::IgnoredAny>(text) {
         return Err(ApiError::malformed(format!("the body is not JSON: {error}")));
     }
-    // A struct would also read from an array of its fields in order.
+    // serde would also accept an array for a struct.
     if !text.trim_start().starts_with('{') {
-        return Err(ApiError::invalid("body", "is not an object"));
+        return Err(ApiError::invalid("body", "must be a JSON object"));
     }
     let mut deserializer = serde_json::Deserializer::from_str(text);
     serde_path_to_error::deserialize(&mut deserializer).map_err(|error| {
         let path = error.path().to_string();
-        // It is JSON, as was seen above: whatever is wrong now, a value cannot be.
-        let why = error.into_inner().to_string();
-        let told = match without_position(&why) {
-            "trailing characters" | "trailing comma" => "has more elements than it can have",
-            told => told,
+        // The syntax is valid, so this is an invalid value.
+        let message = error.into_inner().to_string();
+        let reason = match without_position(&message) {
+            "trailing characters" | "trailing comma" => "has too many elements",
+            reason => reason,
         };
-        ApiError::invalid(field(&path, &why), told)
+        ApiError::invalid(field(&path, &message), reason)
     })
 }
 
-/// The path of the field at fault: serde names a missing, unknown or duplicate one in its message only.
-fn field(path: &str, why: &str) -> String {
+/// Returns the path of the invalid field. serde reports missing, unknown and duplicate fields only in the message.
+fn field(path: &str, message: &str) -> String {
     let named = ["unknown field `", "missing field `", "duplicate field `"]
         .iter()
-        .find_map(|start| why.strip_prefix(start))
+        .find_map(|start| message.strip_prefix(start))
         .and_then(|rest| rest.split('`').next());
     match (path, named) {
         ("." | "", Some(name)) => name.to_owned(),
@@ -48,8 +48,8 @@ fn field(path: &str, why: &str) -> String {
     }
 }
 
-fn without_position(why: &str) -> &str {
-    why.rsplit_once(" at line ").map_or(why, |(message, _)| message)
+fn without_position(message: &str) -> &str {
+    message.rsplit_once(" at line ").map_or(message, |(message, _)| message)
 }
 
 fn check_depth(text: &str) -> Result<(), ApiError> {
@@ -77,13 +77,13 @@ mod tests {
     use super::*;
     use crate::wire::{ClusterCreate, NodeAdd, PlanRequest, ShardPatch};
 
-    fn refusal<T: DeserializeOwned + std::fmt::Debug>(body: &[u8]) -> (u16, Option<String>) {
-        let error = read::<T>(body).expect_err("must be refused");
+    fn parse_error<T: DeserializeOwned + std::fmt::Debug>(body: &[u8]) -> (u16, Option<String>) {
+        let error = read::<T>(body).expect_err("the body should be rejected");
         (error.status().as_u16(), error.problem().field.clone())
     }
 
     #[test]
-    fn what_is_not_well_formed_is_400() {
+    fn malformed_json_returns_400() {
         let nested = |open: &str, n: usize| format!(r#"{{"host":"h","port":1,"zone":{}"#, open.repeat(n));
         for body in [
             &b""[..],
@@ -101,7 +101,7 @@ mod tests {
         ] {
             assert_eq!(
                 (400, None),
-                refusal::<NodeAdd>(body),
+                parse_error::<NodeAdd>(body),
                 "{}",
                 String::from_utf8_lossy(&body[..body.len().min(60)])
             );
@@ -109,8 +109,8 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_is_422_and_names_its_field() {
-        let node = |body: &str| refusal::<NodeAdd>(body.as_bytes());
+    fn invalid_value_returns_422_with_the_field_path() {
+        let node = |body: &str| parse_error::<NodeAdd>(body.as_bytes());
         let named = |field: &str| (422, Some(field.to_owned()));
         assert_eq!(named("hots"), node(r#"{"hots":"h","port":1}"#));
         assert_eq!(named("port"), node(r#"{"host":"h"}"#));
@@ -124,11 +124,11 @@ mod tests {
         assert_eq!(named("weight"), node(r#"{"host":"h","port":1,"weight":-1}"#));
         assert_eq!(named("body"), node("[1]"));
         assert_eq!(named("body"), node("null"));
-        let plan = |body: &str| refusal::<PlanRequest>(body.as_bytes());
+        let plan = |body: &str| parse_error::<PlanRequest>(body.as_bytes());
         assert_eq!(named("add[1].port"), plan(r#"{"add":[{"host":"a","port":1},{"host":"b","port":-1}]}"#));
         assert_eq!(named("add[0].hots"), plan(r#"{"add":[{"hots":"a","port":1}]}"#));
         assert_eq!(named("goal.max_moves"), plan(r#"{"goal":{"kind":"budget"}}"#));
-        let shard = |body: &str| refusal::<ShardPatch>(body.as_bytes());
+        let shard = |body: &str| parse_error::<ShardPatch>(body.as_bytes());
         for bad in [
             "[[1,2,3]]",
             "[[1,2,[]]]",
@@ -143,7 +143,7 @@ mod tests {
             let (status, field) = shard(&format!(r#"{{"pinned":{bad}}}"#));
             assert!(status == 422 && field.as_deref().is_some_and(|f| f.starts_with("pinned[0]")), "{bad}: {field:?}");
         }
-        let cluster = |body: &str| refusal::<ClusterCreate>(body.as_bytes());
+        let cluster = |body: &str| parse_error::<ClusterCreate>(body.as_bytes());
         let limits = r#"{"name":"c","driver":"flip","policy":{"limits":{"slots":1}}}"#;
         assert_eq!(named("policy.limits.slots"), cluster(limits));
         assert_eq!(named("driver"), cluster(r#"{"name":"c","driver":"teleport"}"#));

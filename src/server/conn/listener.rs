@@ -1,6 +1,5 @@
-//! The listener: connections with timeouts and caps, and a shutdown that ends what waits.
+//! The accept loop, with connection limits, timeouts and graceful shutdown.
 
-use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
@@ -8,7 +7,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
-use axum::http::{Request, Response};
+use axum::http::Request;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -19,19 +18,19 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tower::ServiceExt;
 
-use super::context::{Connection, Context};
-use super::error::ApiError;
-use super::framing::{self, Noted};
-use super::timer::OneTimer;
+use crate::server::conn::context::{Connection, Context};
+use crate::server::conn::framing::{self, MonitoredStream};
+use crate::server::conn::timer::OneTimer;
+use crate::server::error::ApiError;
 
-/// Bounds of a listener.
+/// Limits and timeouts of a listener.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Most connections at one time; one more is answered 503 and closed.
+    /// Maximum concurrent connections. Further connections receive a 503 and are closed.
     pub connections_max: usize,
-    /// How long a request's head may take, and how long a connection may be idle.
+    /// Timeout for reading request headers. Also limits how long a connection may be idle.
     pub head_timeout: Duration,
-    /// How long requests under way may take to end after a shutdown began.
+    /// Grace period for in-flight requests during shutdown.
     pub drain: Duration,
 }
 
@@ -41,17 +40,17 @@ impl Default for Limits {
     }
 }
 
-/// How long a peer may take no byte of what is to be sent to it.
+/// How long sent data may remain unacknowledged before the connection is dropped.
 #[cfg(target_os = "linux")]
-const UNREAD_MS: u32 = 30_000;
+const TCP_USER_TIMEOUT_MS: u32 = 30_000;
 
-/// Most bytes of a head that the HTTP library reads before it gives up by itself: above what the router refuses with a
-/// problem, so that the usual refusals say why. The library's own (431, 414, 400) get a general one in [`Noted`]; so does
-/// more than its 100 headers, since room for more would be made on the heap for every request.
+/// Size of hyper's header buffer. It exceeds the middleware's limits so that most oversized requests get a specific
+/// error; [`MonitoredStream`] adds a generic one to hyper's own rejections. hyper's limit of 100 headers is left unchanged
+/// because raising it costs an allocation per request.
 const HEAD_READ_MAX_BYTES: usize = 128 * 1024;
 
-/// Serves a router on a listener until `shutdown` is there; then ends what waits, and returns when everything under
-/// way has ended, or `limits.drain` later.
+/// Serves `router` until `shutdown` resolves, then ends long polls and waits up to `limits.drain` for in-flight
+/// requests.
 pub async fn serve(listener: TcpListener, router: Router, limits: Limits, shutdown: impl Future<Output = ()>) {
     let graceful = GracefulShutdown::new();
     let (stop, stopping) = watch::channel(false);
@@ -66,13 +65,13 @@ pub async fn serve(listener: TcpListener, router: Router, limits: Limits, shutdo
             Ok((stream, _)) => match Arc::clone(&permits).try_acquire_owned() {
                 Ok(permit) => {
                     let (stopping, watcher) = (stopping.clone(), graceful.watcher());
-                    tokio::spawn(connection(stream, router.clone(), limits, stopping, watcher, permit));
+                    tokio::spawn(serve_connection(stream, router.clone(), limits, stopping, watcher, permit));
                 }
-                Err(_) => drop(tokio::spawn(turn_away(stream))),
+                Err(_) => drop(tokio::spawn(reject_connection(stream))),
             },
             Err(error) => {
-                // Most often no file descriptor is left: some connection must end first.
-                tracing::warn!(%error, "a connection was not accepted");
+                // The usual cause is file descriptor exhaustion, so wait for connections to close.
+                tracing::warn!(%error, "failed to accept connection");
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
@@ -80,11 +79,11 @@ pub async fn serve(listener: TcpListener, router: Router, limits: Limits, shutdo
     drop(listener);
     stop.send_replace(true);
     if tokio::time::timeout(limits.drain, graceful.shutdown()).await.is_err() {
-        tracing::warn!("connections were still open at the end of the drain");
+        tracing::warn!("shutdown grace period expired with connections still open");
     }
 }
 
-async fn connection(
+async fn serve_connection(
     stream: TcpStream,
     router: Router,
     limits: Limits,
@@ -92,21 +91,21 @@ async fn connection(
     watcher: Watcher,
     permit: OwnedSemaphorePermit,
 ) {
-    // Small answers must not wait for an acknowledgement of the one before.
+    // Nagle's algorithm would delay small responses.
     if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(%error, "no TCP_NODELAY");
+        tracing::debug!(%error, "failed to set TCP_NODELAY");
     }
-    // Who reads no answer holds a place that others need.
+    // A client that stops reading must not hold its connection permit forever.
     #[cfg(target_os = "linux")]
-    if let Err(error) = rustix::net::sockopt::set_tcp_user_timeout(&stream, UNREAD_MS) {
-        tracing::debug!(%error, "no TCP_USER_TIMEOUT");
+    if let Err(error) = rustix::net::sockopt::set_tcp_user_timeout(&stream, TCP_USER_TIMEOUT_MS) {
+        tracing::debug!(%error, "failed to set TCP_USER_TIMEOUT");
     }
-    let stream = Noted::new(stream);
-    let shared = Arc::new(Connection::new(stream.head(), stopping));
+    let stream = MonitoredStream::new(stream);
+    let shared = Arc::new(Connection::new(stream.framing(), stopping));
     let service = service_fn(move |mut request: Request<Incoming>| {
         let context = Context { connection: Some(Arc::clone(&shared)), ..Context::default() };
         request.extensions_mut().insert(context);
-        answer(router.clone(), request.map(Body::new))
+        router.clone().oneshot(request.map(Body::new))
     });
     let connection = http1::Builder::new()
         .timer(OneTimer::new())
@@ -114,25 +113,21 @@ async fn connection(
         .max_buf_size(HEAD_READ_MAX_BYTES)
         .serve_connection(TokioIo::new(stream), service);
     if let Err(error) = watcher.watch(connection).await {
-        tracing::debug!(%error, "a connection ended with an error");
+        tracing::debug!(%error, "connection closed with an error");
     }
     drop(permit);
 }
 
-async fn answer(router: Router, request: Request<Body>) -> Result<Response<Body>, Infallible> {
-    router.oneshot(request).await
-}
-
-/// Says why, without reading a request: there is no room for one more connection.
-async fn turn_away(mut stream: TcpStream) {
+/// Responds with 503 without reading the request.
+async fn reject_connection(mut stream: TcpStream) {
     const HEAD: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\n";
-    let answer = framing::with_problem(HEAD, ApiError::unavailable("too many connections"));
+    let response = framing::with_problem(HEAD, ApiError::unavailable("too many connections"));
     let written: io::Result<()> = async {
-        stream.write_all(&answer).await?;
+        stream.write_all(&response).await?;
         stream.shutdown().await
     }
     .await;
     if let Err(error) = written {
-        tracing::debug!(%error, "a connection over the cap was gone already");
+        tracing::debug!(%error, "failed to send 503 to a connection over the limit");
     }
 }

@@ -1,4 +1,4 @@
-//! What a plan tells beside its actions: both costs, the curve, loads. Not part of the digest; the checker recomputes it.
+//! Plan metrics: costs, tolerance curve and loads. The digest does not cover them; the verifier recomputes them.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -9,74 +9,74 @@ use crate::domain::{
 };
 use crate::wire::schema;
 
-/// What the slots were chosen for, and what that and the other choice cost.
+/// The cost of the plan compared with the alternative objective.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CostsView {
-    /// What the slots were chosen for.
+    /// Objective used to select the slots.
     #[schema(schema_with = schema::objective)]
     pub objective: Objective,
-    /// What this plan costs.
+    /// Cost of this plan.
     pub chosen: CostView,
-    /// What the other objective would have cost with as many moves.
+    /// Cost under the other objective, with the same number of moves.
     pub other: CostView,
 }
 
-/// What one choice of slots costs.
+/// The cost of a slot selection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CostView {
-    /// Contiguous ranges afterwards.
+    /// Number of contiguous slot ranges after the plan.
     pub ranges: u32,
     /// Bytes in the moved slots.
     pub bytes: u64,
 }
 
-/// The fewest moves at one tolerance.
+/// The minimum number of moves at a given tolerance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CurvePointView {
-    /// Half-width of the band in parts per million: 1 % is 10000.
+    /// Allowed deviation from a shard's weighted share, in parts per million (10000 is 1%).
     pub tolerance_ppm: u32,
-    /// The fewest moves that bring every shard inside; of a load plan no fewer than these.
+    /// Moves needed to bring every shard within the tolerance. For load plans, this is a lower bound.
     pub moves: u32,
 }
 
-/// What a plan that balances load reaches.
+/// The result of load balancing. Deviations are in parts per million of a shard's weighted share.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LoadView {
-    /// What is balanced.
+    /// Balanced metric.
     #[schema(schema_with = schema::load_metric)]
     pub metric: LoadMetric,
-    /// All of it.
+    /// Total load of all slots.
     pub total: u64,
-    /// What was asked for, in parts per million of a share.
-    pub asked_ppm: u32,
-    /// How far the farthest shard is from its share now, rounded up.
+    /// Requested tolerance.
+    pub requested_ppm: u32,
+    /// Largest deviation before the plan, rounded up.
     pub before_ppm: u32,
-    /// How far it is afterwards.
+    /// Largest deviation after the plan.
     pub reached_ppm: u32,
-    /// No owners of these slots bring every shard nearer than this.
+    /// Lower bound on the largest deviation, over all slot assignments.
     pub floor_ppm: u32,
-    /// Why `reached_ppm` is above `asked_ppm`, and what would help.
+    /// Explains why `reached_ppm` exceeds `requested_ppm` and suggests a remedy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unreached: Option<String>,
-    /// Slots that alone are above the band of every shard, hottest first.
+    /// Slots whose load exceeds the maximum of every shard, hottest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hot: Vec<HotSlotView>,
-    /// In how many cases, by where the hottest slots end, the lower bound was looked for; 0 where it is that of `shards`.
+    /// Number of branch-and-bound cases used to prove the lower bound. 0 if the bound follows directly from `shards`.
     #[serde(default)]
     pub cases: u32,
-    /// Every shard, ascending by id: the lower bound is `max(Σ shed, Σ fill - unassigned)`, or more where cases were told apart.
+    /// Loads sorted by shard ID. The lower bound is `max(Σ shed, Σ fill - unassigned)`, or higher if `cases` is not 0.
     pub shards: Vec<ShardLoadView>,
 }
 
-/// A slot that is too hot.
+/// A slot whose load exceeds the maximum of every shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct HotSlotView {
-    /// The slot.
+    /// Slot number.
     #[schema(value_type = u16, maximum = 16383)]
     pub slot: Slot,
-    /// Its load.
+    /// Load of the slot.
     pub load: u64,
-    /// Who has it afterwards.
+    /// Owner after the plan.
     #[schema(value_type = String)]
     pub shard: ShardId,
 }
@@ -84,20 +84,20 @@ pub struct HotSlotView {
 /// One shard's load.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ShardLoadView {
-    /// The shard.
+    /// Shard ID.
     #[schema(value_type = String)]
     pub shard: ShardId,
-    /// Load now.
+    /// Load before the plan.
     pub before: u64,
-    /// Load when every action is done.
+    /// Load after the plan.
     pub after: u64,
-    /// Least load it is to have.
-    pub lo: u64,
-    /// Most load it is to have.
-    pub hi: u64,
-    /// Moves counted where they leave, at least so many whoever plans; prices included.
+    /// Minimum allowed load.
+    pub min: u64,
+    /// Maximum allowed load.
+    pub max: u64,
+    /// This shard's contribution to the lower bound on outgoing moves, including follow-up moves they force.
     pub shed: u32,
-    /// Moves counted where they arrive, at least so many whoever plans; prices included.
+    /// This shard's contribution to the lower bound on incoming moves, including follow-up moves they force.
     pub fill: u32,
 }
 
@@ -128,15 +128,15 @@ impl From<&LoadFigures> for LoadView {
             shard: load.shard.clone(),
             before: load.before,
             after: load.after,
-            lo: load.lo,
-            hi: load.hi,
+            min: load.lo,
+            max: load.hi,
             shed: load.shed,
             fill: load.fill,
         };
         Self {
             metric: load.metric,
             total: load.total,
-            asked_ppm: load.asked.0,
+            requested_ppm: load.asked.0,
             before_ppm: load.before.0,
             reached_ppm: load.reached.0,
             floor_ppm: load.floor.0,
@@ -155,15 +155,15 @@ impl From<&LoadView> for LoadFigures {
             shard: load.shard.clone(),
             before: load.before,
             after: load.after,
-            lo: load.lo,
-            hi: load.hi,
+            lo: load.min,
+            hi: load.max,
             shed: load.shed,
             fill: load.fill,
         };
         Self {
             metric: load.metric,
             total: load.total,
-            asked: Tolerance(load.asked_ppm),
+            asked: Tolerance(load.requested_ppm),
             before: Tolerance(load.before_ppm),
             reached: Tolerance(load.reached_ppm),
             floor: Tolerance(load.floor_ppm),
@@ -175,8 +175,8 @@ impl From<&LoadView> for LoadFigures {
     }
 }
 
-/// The figures of a view.
-pub(super) fn figures(
+/// Validates the metrics of a plan document and converts them to domain types.
+pub(super) fn parse_metrics(
     costs: Option<CostsView>,
     curve: &[CurvePointView],
     load: Option<&LoadView>,

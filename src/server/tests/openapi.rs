@@ -1,4 +1,4 @@
-//! The document and the table of routes agree.
+//! The `OpenAPI` document and the metrics endpoint.
 
 use std::collections::BTreeSet;
 
@@ -30,33 +30,33 @@ fn every_listed_route_is_documented() {
 }
 
 #[test]
-fn every_operation_documents_its_answers() {
+fn every_operation_documents_its_responses() {
     let mut ids = BTreeSet::new();
     for (method, path, operation) in operations() {
-        let at = format!("{method} {path}");
-        assert!(ids.insert(operation["operationId"].as_str().unwrap().to_owned()), "{at}: its id is taken");
-        assert!(!operation["summary"].as_str().unwrap().is_empty(), "{at}");
+        let context = format!("{method} {path}");
+        assert!(ids.insert(operation["operationId"].as_str().unwrap().to_owned()), "{context}: duplicate operation ID");
+        assert!(!operation["summary"].as_str().unwrap().is_empty(), "{context}");
         let responses = operation["responses"].as_object().unwrap();
-        assert!(responses.keys().any(|status| status.starts_with('2')), "{at}");
+        assert!(responses.keys().any(|status| status.starts_with('2')), "{context}");
         for status in ["400", "500", "503"] {
-            assert!(responses.contains_key(status), "{at}: {status}");
+            assert!(responses.contains_key(status), "{context}: {status}");
         }
         if operation.get("requestBody").is_some() {
             for status in ["408", "409", "413", "415", "422"] {
-                assert!(responses.contains_key(status), "{at}: {status}");
+                assert!(responses.contains_key(status), "{context}: {status}");
             }
         }
-        let names_revision = serde_json::to_string(&operation["parameters"]).unwrap().contains("If-Match");
-        assert_eq!(names_revision, responses.contains_key("428") && responses.contains_key("412"), "{at}");
+        let is_conditional = serde_json::to_string(&operation["parameters"]).unwrap().contains("If-Match");
+        assert_eq!(is_conditional, responses.contains_key("428") && responses.contains_key("412"), "{context}");
         for (status, response) in responses.iter().filter(|(status, _)| status.as_str() >= "400") {
             let schema = &response["content"]["application/problem+json"]["schema"]["$ref"];
-            assert_eq!("#/components/schemas/Problem", schema, "{at}: {status}");
+            assert_eq!("#/components/schemas/Problem", schema, "{context}: {status}");
         }
     }
 }
 
 #[test]
-fn every_reference_leads_somewhere() {
+fn every_schema_reference_resolves() {
     fn references(value: &serde_json::Value, found: &mut BTreeSet<String>) {
         match value {
             serde_json::Value::Object(map) => {
@@ -78,7 +78,7 @@ fn every_reference_leads_somewhere() {
 }
 
 #[tokio::test]
-async fn the_document_and_its_browser_are_served_from_the_binary() {
+async fn openapi_document_and_swagger_ui_are_embedded() {
     let server = Server::start().await;
     let document = server.get("/openapi.json").await;
     assert_eq!((200, Some("application/json")), (document.status, document.header("content-type")));
@@ -96,13 +96,13 @@ async fn the_document_and_its_browser_are_served_from_the_binary() {
 }
 
 #[tokio::test]
-async fn metrics_tell_of_requests_epochs_raft_and_the_process() {
+async fn metrics_cover_requests_clusters_raft_and_process() {
     let server = Server::start().await;
     server.import_two().await;
     server.get("/v1/clusters/default").await;
-    let answer = server.get("/metrics").await;
-    assert!(answer.header("content-type").unwrap().starts_with("application/openmetrics-text"));
-    let text = String::from_utf8(answer.body).unwrap();
+    let response = server.get("/metrics").await;
+    assert!(response.header("content-type").unwrap().starts_with("application/openmetrics-text"));
+    let text = String::from_utf8(response.body).unwrap();
     for line in [
         "slotkeeper_http_requests_total{method=\"GET\",route=\"/v1/clusters/{cluster}\",status=\"200\"} 1\n",
         "slotkeeper_http_panics_total 0\n",
@@ -111,7 +111,10 @@ async fn metrics_tell_of_requests_epochs_raft_and_the_process() {
         "slotkeeper_raft_role{role=\"leader\"} 1\n",
         "slotkeeper_cluster_shards{cluster=\"default\"} 2\n",
         "slotkeeper_store_commit_duration_seconds_bucket{le=\"+Inf\"} 0\n",
-        "slotkeeper_process_open_fds ",
+        "slotkeeper_raft_leader_id 1\n",
+        "slotkeeper_raft_has_leader 1\n",
+        "\nslotkeeper_raft_staleness_seconds 0",
+        "\nprocess_open_fds ",
         "# EOF\n",
     ] {
         assert!(text.contains(line), "{line} is not in\n{text}");

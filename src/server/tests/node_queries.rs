@@ -1,4 +1,4 @@
-//! Few readers have the nodes asked at one time.
+//! The concurrency limit on reads that query data nodes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -18,57 +18,57 @@ use crate::driver::looked::Looked;
 use crate::driver::nodes::{Sample, Survey};
 use crate::server::ServerConfig;
 
-/// A driver whose nodes answer once they may.
+/// A driver whose queries block until `open` is set.
 #[derive(Default)]
-struct Gated {
-    asked: AtomicUsize,
+struct GatedDriver {
+    queries: AtomicUsize,
     open: watch::Sender<bool>,
 }
 
-impl Gated {
-    async fn pass(&self) {
-        self.asked.fetch_add(1, Ordering::Relaxed);
+impl GatedDriver {
+    async fn wait_for_gate(&self) {
+        self.queries.fetch_add(1, Ordering::Relaxed);
         let mut open = self.open.subscribe();
         let _ = open.wait_for(|open| *open).await;
     }
 
-    async fn are_asked(&self, times: usize) {
-        let asked = async {
-            while self.asked.load(Ordering::Relaxed) < times {
+    async fn wait_for_queries(&self, times: usize) {
+        let queries = async {
+            while self.queries.load(Ordering::Relaxed) < times {
                 sleep(Duration::from_millis(2)).await;
             }
         };
-        timeout(Duration::from_secs(20), asked).await.expect("the nodes are asked");
+        timeout(Duration::from_secs(20), queries).await.expect("the nodes should be queried");
     }
 }
 
-impl Looked for Gated {
+impl Looked for GatedDriver {
     fn survey<'a>(&'a self, _: &'a Topology) -> BoxFuture<'a, Survey> {
         Box::pin(async move {
-            self.pass().await;
+            self.wait_for_gate().await;
             Survey::default()
         })
     }
 
     fn sample<'a>(&'a self, _: &'a SlotSet) -> BoxFuture<'a, Sample> {
         Box::pin(async move {
-            self.pass().await;
+            self.wait_for_gate().await;
             Sample::default()
         })
     }
 }
 
 #[tokio::test]
-async fn two_reads_at_most_have_the_nodes_asked_also_when_their_readers_give_up() {
+async fn node_query_limit_holds_after_client_disconnect() {
     const PATHS: [&str; 2] = ["/v1/clusters/default/drift", "/v1/clusters/default/statistics"];
     let server = Server::start_with(ServerConfig::default(), DriverKind::Redis).await;
-    let nodes = Arc::new(Gated::default());
+    let nodes = Arc::new(GatedDriver::default());
     server.controller.set_drivers([(DriverKind::Redis, Arc::clone(&nodes) as Arc<dyn Driver>)].into());
-    let mut impatient = TcpStream::connect(server.address).await.unwrap();
-    impatient.write_all(&server.request(Role::Viewer, "GET", PATHS[1], &[], b"")).await.unwrap();
-    nodes.are_asked(1).await;
-    drop(impatient);
-    // Time for the server to notice: the nodes are still at it.
+    let mut abandoned = TcpStream::connect(server.address).await.unwrap();
+    abandoned.write_all(&server.request(Role::Viewer, "GET", PATHS[1], &[], b"")).await.unwrap();
+    nodes.wait_for_queries(1).await;
+    drop(abandoned);
+    // Let the server notice the disconnect while the query is still running.
     sleep(Duration::from_millis(50)).await;
     let reads = PATHS.iter().cycle().take(10).map(|path| server.send(Role::Viewer, "GET", path, &[], b""));
     let mut reads: FuturesUnordered<_> = reads.collect();
@@ -77,8 +77,8 @@ async fn two_reads_at_most_have_the_nodes_asked_also_when_their_readers_give_up(
         assert_eq!("unavailable", refused.problem(503));
         assert_eq!(Some("1"), refused.header("retry-after"));
     }
-    assert_eq!(2, nodes.asked.load(Ordering::Relaxed));
+    assert_eq!(2, nodes.queries.load(Ordering::Relaxed));
     nodes.open.send_replace(true);
     assert_eq!(200, reads.next().await.unwrap().status);
-    assert_eq!(200, server.get(PATHS[0]).await.status, "there is a place again");
+    assert_eq!(200, server.get(PATHS[0]).await.status, "the permit should be released");
 }

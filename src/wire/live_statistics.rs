@@ -1,4 +1,4 @@
-//! What the nodes of a cluster count of each slot.
+//! Per-slot statistics collected from the data nodes.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -6,30 +6,29 @@ use utoipa::ToSchema;
 use super::timestamp::Timestamp;
 use crate::domain::Slot;
 
-/// What the nodes count of each slot, at one time.
+/// Per-slot statistics collected from the primaries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct MeasuredView {
-    /// When they were asked.
+pub struct LiveStatisticsView {
+    /// Measurement time.
     #[schema(value_type = String, format = DateTime)]
     pub taken_at: Timestamp,
-    /// Every slot that has an owner, ascending.
+    /// Assigned slots in ascending order.
     #[schema(max_items = 16384)]
-    pub slots: Vec<MeasuredSlotView>,
+    pub slots: Vec<LiveSlotView>,
 }
 
-/// The figures of one slot.
+/// The measured metrics of one slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct MeasuredSlotView {
-    /// The slot.
+pub struct LiveSlotView {
+    /// Slot number.
     #[schema(value_type = u16, maximum = 16383)]
     pub slot: Slot,
     /// Number of keys.
     pub keys: u64,
-    /// Bytes of memory: counted by the node, or estimated by a sample of its keys; absent where neither tells anything.
+    /// Memory usage, reported by the node or estimated by sampling keys. Omitted if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes: Option<u64>,
-    /// Microseconds of processor time that the slot took since its node counts them; absent where it does not
-    /// (`cluster-slot-stats-enabled`).
+    /// Cumulative CPU time in microseconds. Omitted unless the node has `cluster-slot-stats-enabled` set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub busy_us: Option<u64>,
 }

@@ -1,0 +1,108 @@
+//! The cached topology and its replacement rule: only a newer version of the same or an accepted cluster replaces it.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use arc_swap::ArcSwapOption;
+use tokio::sync::watch;
+
+use crate::client::{ClientError, Routes};
+use crate::domain::{ClusterId, Topology, Version};
+
+/// The cached topology. Reads are lock-free; the `accepted` mutex serializes updates.
+#[derive(Debug)]
+pub(super) struct CurrentTopology {
+    routes: ArcSwapOption<Routes>,
+    /// A different cluster ID that may replace the cached one.
+    accepted: Mutex<Option<ClusterId>>,
+    versions: watch::Sender<Option<Version>>,
+}
+
+/// The result of [`CurrentTopology::offer`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum OfferOutcome {
+    /// The topology was stored.
+    Stored(Version),
+    /// The topology was not newer than this cached version.
+    Ignored(Version),
+}
+
+/// An error from updating the topology cache.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CacheError {
+    /// The request failed.
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    /// The cluster ID changed: the cluster was recreated, or the endpoint belongs to another group. Call
+    /// [`crate::client::TopologyCache::accept`] to switch to the new cluster.
+    #[error("cluster ID changed from {cached} to {offered}; keeping the cached topology")]
+    OtherCluster {
+        /// ID of the cached cluster.
+        cached: ClusterId,
+        /// Cluster ID in the response.
+        offered: ClusterId,
+    },
+    /// A long poll returned a topology that is not newer than the cached one.
+    #[error("{endpoint} returned version {offered}, which is not newer than {cached}")]
+    NotNewer {
+        /// Endpoint that responded.
+        endpoint: String,
+        /// Cached version.
+        cached: Version,
+        /// Version in the response.
+        offered: Version,
+    },
+}
+
+impl OfferOutcome {
+    /// Returns the cached version after the offer.
+    pub(super) const fn cached(self) -> Version {
+        match self {
+            Self::Stored(version) | Self::Ignored(version) => version,
+        }
+    }
+}
+
+impl Default for CurrentTopology {
+    fn default() -> Self {
+        Self { routes: ArcSwapOption::empty(), accepted: Mutex::new(None), versions: watch::Sender::new(None) }
+    }
+}
+
+impl CurrentTopology {
+    pub(super) fn routes(&self) -> Option<Arc<Routes>> {
+        self.routes.load_full()
+    }
+
+    #[inline]
+    pub(super) fn with<R>(&self, read: impl FnOnce(&Routes) -> Option<R>) -> Option<R> {
+        self.routes.load().as_deref().and_then(read)
+    }
+
+    pub(super) fn watch(&self) -> watch::Receiver<Option<Version>> {
+        self.versions.subscribe()
+    }
+
+    pub(super) fn accept(&self, cluster: &ClusterId) {
+        *self.accepted.lock().unwrap_or_else(PoisonError::into_inner) = Some(cluster.clone());
+    }
+
+    /// Stores `topology` if it is newer than the cached one.
+    pub(super) fn offer(&self, topology: Topology) -> Result<OfferOutcome, CacheError> {
+        let accepted = self.accepted.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(cached) = self.routes() {
+            if *cached.cluster_id() != topology.cluster_id && accepted.as_ref() != Some(&topology.cluster_id) {
+                return Err(CacheError::OtherCluster {
+                    cached: cached.cluster_id().clone(),
+                    offered: topology.cluster_id,
+                });
+            }
+            if topology.version <= cached.version() {
+                return Ok(OfferOutcome::Ignored(cached.version()));
+            }
+        }
+        let version = topology.version;
+        self.routes.store(Some(Arc::new(Routes::new(topology))));
+        self.versions.send_replace(Some(version));
+        Ok(OfferOutcome::Stored(version))
+    }
+}

@@ -1,0 +1,82 @@
+//! Converts node specifications to `AddNode` changes and generates missing IDs.
+
+use crate::controller::{Caller, Candidate, Change, Place};
+use crate::domain::{ClusterName, NodeId, ShardId};
+use crate::server::App;
+use crate::server::error::ApiError;
+use crate::wire::{NodeSpec, Placement};
+
+/// A node specification and its field prefix for errors, such as `add[0].`.
+pub type RequestedNode<'a> = (&'a NodeSpec, String);
+
+impl App {
+    /// Returns one `AddNode` change per requested node, in order.
+    pub fn add_node_changes(
+        &self,
+        cluster: &ClusterName,
+        requested: &[RequestedNode<'_>],
+    ) -> Result<Vec<Change>, ApiError> {
+        let names = requested.iter().filter_map(|(spec, _)| spec.name.as_ref()).map(NodeId::as_str);
+        let shards = requested.iter().filter_map(|(spec, _)| spec.shard.as_ref()).map(ShardId::as_str);
+        let taken: Vec<&str> = names.chain(shards).collect();
+        let unnamed = requested.iter().filter(|(spec, _)| spec.name.is_none()).count();
+        let mut generated_ids = self.controller.fresh_names_for(cluster, unnamed, &taken)?.into_iter();
+        requested
+            .iter()
+            .map(|(spec, prefix)| {
+                add_node_change(spec, prefix, || generated_ids.next().expect("one ID was generated per unnamed node"))
+            })
+            .collect()
+    }
+}
+
+/// Node specifications with the IDs reported by their servers, and the inspected servers.
+pub struct InspectedNodes {
+    pub specs: Vec<NodeSpec>,
+    pub candidates: Vec<Candidate>,
+}
+
+impl App {
+    /// Inspects the servers of new nodes, if the driver supports it. Each node takes its server's ID.
+    pub async fn inspect(
+        &self,
+        caller: &Caller,
+        cluster: &ClusterName,
+        requested: Vec<RequestedNode<'_>>,
+    ) -> Result<InspectedNodes, ApiError> {
+        let mut inspected = InspectedNodes { specs: Vec::new(), candidates: Vec::new() };
+        let addresses: Vec<_> = requested.iter().map(|(spec, _)| spec.address()).collect();
+        for (spec, prefix) in requested {
+            let candidate = self.controller.candidate(caller, cluster, &spec.address(), &addresses).await;
+            let mut spec = spec.clone();
+            if let Some(candidate) = candidate.map_err(|error| self.cluster_error(cluster, error))? {
+                if let Some(name) = spec.name.filter(|name| *name != candidate.id) {
+                    let reason = format!("the server reports ID {}, not {name}; omit the name", candidate.id);
+                    return Err(ApiError::invalid(format!("{prefix}name"), &reason));
+                }
+                spec.name = Some(candidate.id.clone());
+                inspected.candidates.push(candidate);
+            }
+            inspected.specs.push(spec);
+        }
+        Ok(inspected)
+    }
+}
+
+fn add_node_change(
+    spec: &NodeSpec,
+    prefix: &str,
+    generated_ids: impl FnOnce() -> (NodeId, ShardId),
+) -> Result<Change, ApiError> {
+    let placement = spec.placement(prefix)?;
+    let (id, default_shard) = match &spec.name {
+        // By default a shard takes the name of its first node.
+        Some(name) => (name.clone(), ShardId::new(name.as_str()).expect("node and shard ids have the same form")),
+        None => generated_ids(),
+    };
+    let place = match placement {
+        Placement::ReplicaOf(shard) => Place::ReplicaOf { shard },
+        Placement::NewShard(shard, weight) => Place::NewShard { shard: shard.unwrap_or(default_shard), weight },
+    };
+    Ok(Change::AddNode { node: spec.node(id), place })
+}

@@ -1,0 +1,6 @@
+//! Connection handling: the accept loop, framing checks and per-connection state.
+
+pub mod context;
+mod framing;
+pub mod listener;
+mod timer;

@@ -1,0 +1,120 @@
+//! Authentication and authorization for all routes.
+
+use axum::extract::{MatchedPath, Request};
+use axum::http::header::AUTHORIZATION;
+use axum::http::{HeaderValue, Method, StatusCode};
+use axum::response::{IntoResponse, Response};
+
+use crate::controller::Bearer;
+use crate::domain::{Principal, PrincipalName, Role};
+use crate::server::App;
+use crate::server::conn::context::Context;
+use crate::server::error::ApiError;
+use crate::server::routes::{Access, Route, find};
+
+/// The result of authorizing a request that was not rejected.
+pub enum Admission {
+    /// The request may proceed. `None` means that no route matched and the fallback handles it.
+    Granted(Option<&'static Route>),
+    /// The route table has the path but not the method; see [`reject_unlisted`].
+    Unlisted(MatchedPath),
+}
+
+/// Checks the route's permission and stores the principal in the request's [`Context`].
+pub fn authorize(app: &App, request: &mut Request) -> Result<Admission, ApiError> {
+    // No route matched, so the fallback responds with 404.
+    let Some(path) = request.extensions().get::<MatchedPath>() else { return Ok(Admission::Granted(None)) };
+    let Some(route) = find(request.method(), path.as_str()) else {
+        let methods = [Method::GET, Method::POST, Method::PATCH, Method::DELETE];
+        let is_listed = methods.iter().any(|method| find(method, path.as_str()).is_some());
+        return if is_listed { Ok(Admission::Unlisted(path.clone())) } else { Err(missing_route_error(path.as_str())) };
+    };
+    let principal = admit(app, route, request)?;
+    let context = request.extensions_mut().get_or_insert_default::<Context>();
+    (context.principal, context.route) = (principal, Some(route));
+    Ok(Admission::Granted(Some(route)))
+}
+
+/// Passes on the router's 405. Any other response came from a handler that is missing from the route table and is
+/// replaced with 403.
+pub fn reject_unlisted(response: Response, path: &str) -> Response {
+    if response.status() == StatusCode::METHOD_NOT_ALLOWED {
+        response
+    } else {
+        missing_route_error(path).into_response()
+    }
+}
+
+fn missing_route_error(path: &str) -> ApiError {
+    tracing::error!(path, "route is missing from the route table");
+    ApiError::new(StatusCode::FORBIDDEN, "forbidden", "this route has no access rule")
+}
+
+fn admit(app: &App, route: &Route, request: &Request) -> Result<Option<Principal>, ApiError> {
+    let Access::Needs(permission) = route.access else { return Ok(None) };
+    let principal = authenticate(app, request)?;
+    if principal.role.may(permission) {
+        Ok(Some(principal))
+    } else {
+        let detail = format!("role {} may not {} {}", principal.role, route.method, route.path);
+        Err(ApiError::new(StatusCode::FORBIDDEN, "forbidden", detail))
+    }
+}
+
+fn authenticate(app: &App, request: &Request) -> Result<Principal, ApiError> {
+    let reject = |detail: &str| Err(ApiError::new(StatusCode::UNAUTHORIZED, "unauthenticated", detail));
+    let mut values = request.headers().get_all(AUTHORIZATION).iter();
+    let (value, another) = (values.next(), values.next());
+    match (value, another) {
+        (None, _) if app.config.insecure_dev => Ok(dev_principal()),
+        (None, _) => reject("missing token; send an `Authorization: Bearer` header"),
+        (Some(_), Some(_)) => reject("duplicate Authorization header"),
+        (Some(value), None) => {
+            let bearer = cached_bearer(request, value);
+            if let Some(principal) = bearer.as_ref().and_then(|bearer| app.controller.principal(bearer)) {
+                return Ok(principal);
+            }
+            // A member that is still catching up may not have the token yet. Return 503 so that the client tries
+            // another.
+            if bearer.is_some() {
+                app.controller.ready()?;
+            }
+            reject("the token is unknown, revoked or expired")
+        }
+    }
+}
+
+/// Returns whether the token is well-formed but unknown to this member. It may not have been replicated yet.
+pub fn has_unknown_token(app: &App, request: &Request) -> bool {
+    let bearer = request.headers().get(AUTHORIZATION).and_then(|value| cached_bearer(request, value));
+    bearer.is_some_and(|bearer| !app.controller.has_token(&bearer))
+}
+
+/// Rejects the request if its token was revoked or expired after authorization.
+pub fn recheck_token(app: &App, context: Option<&Context>) -> Result<(), ApiError> {
+    let principal = context.and_then(|context| context.principal.as_ref());
+    if principal.is_some_and(|principal| app.controller.still_knows(principal)) { Ok(()) } else { Err(revoked_error()) }
+}
+
+/// Returns the error for a token that became invalid during the request.
+pub fn revoked_error() -> ApiError {
+    let detail = "the token was revoked or expired during the request";
+    ApiError::new(StatusCode::UNAUTHORIZED, "unauthenticated", detail)
+}
+
+fn cached_bearer(request: &Request, value: &HeaderValue) -> Option<Bearer> {
+    let connection = request.extensions().get::<Context>().and_then(|context| context.connection.as_ref());
+    match connection {
+        Some(connection) => connection.bearer(value, parse_bearer),
+        None => parse_bearer(value),
+    }
+}
+
+fn parse_bearer(value: &HeaderValue) -> Option<Bearer> {
+    let (scheme, token) = value.to_str().ok()?.split_once(' ')?;
+    if scheme.eq_ignore_ascii_case("bearer") { Bearer::read(token.trim()) } else { None }
+}
+
+fn dev_principal() -> Principal {
+    Principal { name: PrincipalName::new("dev").expect("a valid name"), role: Role::Admin, token: None }
+}

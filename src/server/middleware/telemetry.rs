@@ -1,0 +1,73 @@
+//! The outermost middleware: assigns request IDs, records metrics, reports panics and serializes problems.
+
+use std::thread;
+use std::time::Instant;
+
+use axum::body::Body;
+use axum::extract::{MatchedPath, Request};
+use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use axum::http::{HeaderName, HeaderValue, Method};
+use axum::response::{IntoResponse, Response};
+
+use crate::server::App;
+use crate::server::error::{ApiError, PROBLEM_JSON, PendingProblem};
+use crate::server::request_id::{self, REQUEST_ID};
+
+/// Request data that is needed when the response is sent.
+pub struct RequestTelemetry {
+    started: Instant,
+    id: HeaderValue,
+    method: Method,
+    path: Option<MatchedPath>,
+}
+
+impl RequestTelemetry {
+    /// Starts timing a request.
+    pub fn begin(request: &Request) -> Self {
+        let path = request.extensions().get::<MatchedPath>().cloned();
+        Self {
+            started: Instant::now(),
+            id: request_id::from_headers(request.headers()),
+            method: request.method().clone(),
+            path,
+        }
+    }
+
+    /// Finalizes the response and records its metrics. A panic becomes a 500.
+    pub fn finish(self, app: &App, result: thread::Result<Response>) -> Response {
+        let Self { started, id, method, path } = self;
+        let mut response = result.unwrap_or_else(|panic| {
+            app.metrics.record_panic();
+            let panic_message =
+                panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
+            tracing::error!(request_id = ?id, panic_message, "request handler panicked");
+            let detail = "internal server error; search the server log for the request ID";
+            ApiError::internal(detail).into_response()
+        });
+        write_problem(&mut response, &id, method == Method::HEAD);
+        response.headers_mut().insert(REQUEST_ID, id);
+        let route = path.as_ref().map_or("none", MatchedPath::as_str);
+        app.metrics.record_request(&method, route, response.status(), started.elapsed());
+        response
+    }
+}
+
+fn write_problem(response: &mut Response, id: &HeaderValue, is_head: bool) {
+    if !response.status().is_client_error() && !response.status().is_server_error() {
+        return;
+    }
+    if response.extensions().get::<PendingProblem>().is_none() {
+        // axum generated this error, so it has no problem attached.
+        let (parts, _) = std::mem::take(response).into_parts();
+        *response = ApiError::from_status(parts.status).into_response();
+        response.headers_mut().extend(parts.headers.into_iter().filter_map(|(name, value)| {
+            let name = name?;
+            (name != CONTENT_TYPE && name != CONTENT_LENGTH).then_some((name, value))
+        }));
+    }
+    let Some(problem) = response.extensions_mut().remove::<PendingProblem>() else { return };
+    let body = problem.into_json(id.to_str().expect("request IDs are ASCII"));
+    response.headers_mut().insert(CONTENT_TYPE, PROBLEM_JSON);
+    response.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from(body.len()));
+    *response.body_mut() = if is_head { Body::empty() } else { Body::from(body) };
+}

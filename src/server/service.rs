@@ -1,0 +1,122 @@
+//! The service that wraps every route with telemetry, validation and authorization, in that order.
+//!
+//! They share one layer because each additional layer would box a future and clone the inner service per request.
+
+use std::convert::Infallible;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use axum::extract::Request;
+use axum::response::{IntoResponse, Response};
+use axum::routing::Route;
+use futures::future::BoxFuture;
+use futures::{FutureExt, TryFutureExt};
+use tower::Service;
+
+use crate::server::Shared;
+use crate::server::api;
+use crate::server::error::ApiError;
+use crate::server::middleware::auth::{self, Admission};
+use crate::server::middleware::telemetry::RequestTelemetry;
+use crate::server::middleware::validate;
+
+/// A route wrapped in the middleware.
+#[derive(Clone)]
+pub struct RouteService {
+    route: Route,
+    app: Shared,
+}
+
+/// How a request's response is produced.
+enum Dispatch {
+    /// An error or fast-path response that needs no handler.
+    Ready(Response),
+    Handler(<Route as Service<Request>>::Future),
+    /// A handler that needs an asynchronous step before or after it.
+    Deferred(BoxFuture<'static, Result<Response, Infallible>>),
+}
+
+impl RouteService {
+    pub const fn new(route: Route, app: Shared) -> Self {
+        Self { route, app }
+    }
+
+    fn admit(&mut self, mut request: Request) -> Dispatch {
+        if let Err(error) = validate::check_request(&self.app, &request) {
+            return Dispatch::Ready(error.into_response());
+        }
+        match auth::authorize(&self.app, &mut request) {
+            Err(_) if auth::has_unknown_token(&self.app, &request) => {
+                Dispatch::Deferred(Box::pin(self.clone().admit_after_catch_up(request)))
+            }
+            admission => self.dispatch(admission, request),
+        }
+    }
+
+    /// Catches up with recently created tokens, then retries authorization.
+    async fn admit_after_catch_up(mut self, mut request: Request) -> Result<Response, Infallible> {
+        if let Err(error) = self.app.controller.hear_of_tokens().await {
+            return Ok(ApiError::from(error).into_response());
+        }
+        let admission = auth::authorize(&self.app, &mut request);
+        match self.dispatch(admission, request) {
+            Dispatch::Ready(response) => Ok(response),
+            Dispatch::Handler(handler) => handler.await,
+            Dispatch::Deferred(deferred) => deferred.await,
+        }
+    }
+
+    fn dispatch(&mut self, admission: Result<Admission, ApiError>, request: Request) -> Dispatch {
+        match admission {
+            Ok(Admission::Granted(route)) => match route.and_then(|route| api::fast_path(&self.app, route, &request)) {
+                Some(response) => Dispatch::Ready(response),
+                None => Dispatch::Handler(self.route.call(request)),
+            },
+            Ok(Admission::Unlisted(path)) => {
+                // Never return the response of a handler that is missing from the route table.
+                let handler = self.route.call(request);
+                Dispatch::Deferred(Box::pin(
+                    handler.map_ok(move |response| auth::reject_unlisted(response, path.as_str())),
+                ))
+            }
+            Err(error) => Dispatch::Ready(error.into_response()),
+        }
+    }
+}
+
+/// Runs the handler, catches panics and records telemetry.
+async fn run_handler(
+    app: Shared,
+    telemetry: RequestTelemetry,
+    handler: impl Future<Output = Result<Response, Infallible>>,
+) -> Result<Response, Infallible> {
+    let result = AssertUnwindSafe(handler).catch_unwind().await;
+    let result = result.map(|response| response.unwrap_or_else(|never| match never {}));
+    Ok(telemetry.finish(&app, result))
+}
+
+fn ready(response: Response) -> BoxFuture<'static, Result<Response, Infallible>> {
+    Box::pin(std::future::ready(Ok(response)))
+}
+
+impl Service<Request> for RouteService {
+    type Response = Response;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        // An axum route is always ready.
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request) -> Self::Future {
+        let telemetry = RequestTelemetry::begin(&request);
+        match catch_unwind(AssertUnwindSafe(|| self.admit(request))) {
+            Ok(Dispatch::Ready(response)) => ready(telemetry.finish(&self.app, Ok(response))),
+            Ok(Dispatch::Handler(handler)) => Box::pin(run_handler(Arc::clone(&self.app), telemetry, handler)),
+            Ok(Dispatch::Deferred(deferred)) => Box::pin(run_handler(Arc::clone(&self.app), telemetry, deferred)),
+            Err(panic) => ready(telemetry.finish(&self.app, Err(panic))),
+        }
+    }
+}
