@@ -167,7 +167,7 @@ fn create(args: &CreateArgs, api: &Api, settings: &Settings) -> Result<(), Fault
     if settings.output.is_for_people() { show(&answer.cluster, settings) } else { settings.output.json(&answer) }
 }
 
-/// Clusters as a table, and below it whose nodes cannot be asked, and why rollouts do not go on.
+/// Clusters as a table, and below it whose nodes are unavailable, and why rollouts do not go on.
 #[must_use]
 pub fn list(clusters: &[ClusterView], status: &StatusView, settings: &Settings) -> String {
     let columns = [
@@ -204,8 +204,8 @@ fn nodes(clusters: &[ClusterView], status: &StatusView, settings: &Settings) -> 
     }
     let mut text = String::new();
     for brief in &status.nodes {
-        text.extend([brief.cluster.as_str(), ": ", &escape(&brief.cause), "\n"]);
-        text += &advice::line(Some(&brief.advice), &settings.for_cluster(&brief.cluster));
+        text.extend([brief.cluster.as_str(), ": ", &escape(&brief.message), "\n"]);
+        text += &advice::line(Some(&brief.hint), &settings.for_cluster(&brief.cluster));
     }
     text
 }
@@ -320,7 +320,7 @@ mod tests {
 
     fn status(role: &str, silent: &[&str]) -> StatusView {
         let brief =
-            |name: &&str| json!({"cluster": name, "cause": "2 of 4 nodes cannot be asked", "advice": "cluster check"});
+            |name: &&str| json!({"cluster": name, "message": "2 of 4 nodes are unavailable", "hint": "cluster check"});
         let status = json!({
             "version": "1", "member_id": 3, "group_id": "g", "leader": 2, "role": role, "term": 1, "committed": 1, "applied": 1,
             "state_hash": "", "state_hash_index": 1, "stale_ms": null, "ready": true, "waiting": 0, "clusters": 2, "members": [],
@@ -339,7 +339,7 @@ mod tests {
             text.split_inclusive('\n').skip(1 + clusters.len()).collect::<String>()
         };
         assert_eq!(below(&clusters, &status("leader", &[])), "");
-        let told = "east: 2 of 4 nodes cannot be asked\n      do: slotkeeper --cluster east cluster check\n";
+        let told = "east: 2 of 4 nodes are unavailable\n      do: slotkeeper --cluster east cluster check\n";
         assert_eq!(below(&clusters, &status("leader", &["east"])), told);
         let unseen = below(&clusters, &status("follower", &[]));
         assert!(unseen.starts_with("member 3 does not lead, and does not see whether nodes answer\n"), "{unseen}");

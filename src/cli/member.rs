@@ -148,7 +148,7 @@ fn remove(args: &RemoveArgs, api: &Api, settings: &Settings) -> Result<(), Fault
 
 /// What a removal by force comes to when no majority of the voters that stay answers.
 fn consequence(members: &[MemberView], leaving: MemberId) -> Option<String> {
-    let voters = members.iter().filter(|member| member.standing == MemberRole::Voter);
+    let voters = members.iter().filter(|member| member.role == MemberRole::Voter);
     let stay: Vec<&MemberView> = voters.filter(|member| member.id != leaving).collect();
     let answers =
         |member: &&&MemberView| member.leader || member.last_contact_ms.is_some_and(|ms| ms < HEARD_WITHIN_MS);
@@ -175,7 +175,7 @@ fn show(members: &[MemberView], settings: &Settings) -> Result<(), Fault> {
         vec![
             member.id.to_string(),
             member.peer_address.clone(),
-            if member.leader { "leader" } else { member.standing.as_str() }.to_owned(),
+            if member.leader { "leader" } else { member.role.as_str() }.to_owned(),
             number(member.lag),
             member.last_contact_ms.map_or_else(|| "-".to_owned(), |ms| format!("{ms} ms ago")),
         ]
@@ -249,8 +249,8 @@ fn make_voter(args: &AddArgs, added: &MemberAdded, api: &Api, settings: &Setting
         let member = members.iter().find(|member| member.id == id);
         let (ready, now) = match member {
             None => return Err(Fault::conflict(format!("member {id} was removed meanwhile"))),
-            Some(MemberView { standing: MemberRole::Voter, .. }) => break,
-            Some(MemberView { standing: MemberRole::Invited, .. }) => (false, "has not joined yet".to_owned()),
+            Some(MemberView { role: MemberRole::Voter, .. }) => break,
+            Some(MemberView { role: MemberRole::Invited, .. }) => (false, "has not joined yet".to_owned()),
             Some(MemberView { lag: Some(lag), last_contact_ms: Some(ms), .. }) if *ms < HEARD_WITHIN_MS => {
                 (*lag <= CAUGHT_UP, format!("is a learner, {lag} entries behind"))
             }

@@ -223,7 +223,7 @@ fn answer(answer: &NodeResponse, what: &str, settings: &Settings) -> Result<(), 
         return settings.output.json(answer);
     }
     let head = format!("Node {} of shard {} {what}; epoch {}.\n", answer.node.id, answer.shard, answer.epoch);
-    let plan = proposed::sentence(answer.plan.as_ref(), answer.empty_because.as_deref(), settings);
+    let plan = proposed::sentence(answer.plan.as_ref(), answer.no_plan_reason.as_deref(), settings);
     settings.output.sentences(&(head + &notes(&answer.notes) + &plan))
 }
 

@@ -11,8 +11,8 @@ use crate::wire::plan::CheckView;
 
 /// The plan proposed, with what stands against it, or why there is none; empty when none was asked for.
 #[must_use]
-pub fn sentence(plan: Option<&PlanRef>, empty_because: Option<&str>, settings: &Settings) -> String {
-    match (plan, empty_because) {
+pub fn sentence(plan: Option<&PlanRef>, no_plan_reason: Option<&str>, settings: &Settings) -> String {
+    match (plan, no_plan_reason) {
         (Some(plan), _) => format!(
             "Plan {} is proposed: {}.\n{}Next: slotkeeper{} plan show {}\n",
             plan.id,
@@ -48,7 +48,7 @@ fn failing(checks: &[CheckView], format: Format) -> String {
     };
     let room = if format == Format::Wide { usize::MAX } else { WIDTH - 4 };
     for check in failing {
-        let said = escape(&format!("{}: {}", check.name, check.text));
+        let said = escape(&format!("{}: {}", check.name, check.message));
         let _ = writeln!(text, "  {}", wrap(&said, room).join("\n    "));
     }
     text

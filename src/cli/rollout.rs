@@ -302,8 +302,8 @@ fn line(rollout: &RolloutView) -> String {
     if let Some(until) = rollout.next_window_at {
         let _ = write!(text, ", waits for its time window until {until}");
     }
-    if let Some(ms) = rollout.eta_ms.filter(|_| !rollout.state.is_final()) {
-        let _ = write!(text, ", ETA {}", super::plan::span_of_seconds(ms.div_ceil(1000)));
+    if let Some((seconds, _)) = rollout.eta_seconds.filter(|_| !rollout.state.is_final()) {
+        let _ = write!(text, ", ETA {}", super::plan::span_of_seconds(seconds));
     }
     if let Some(cause) = &rollout.cause {
         let _ = write!(text, ": {}", escape(cause));

@@ -160,7 +160,7 @@ fn answer(answer: &ShardResponse, what: &str, settings: &Settings) -> Result<(),
     let head = format!("Shard {} {what}; epoch {}.\n", answer.shard.id, answer.epoch);
     settings
         .output
-        .sentences(&(head + &proposed::sentence(answer.plan.as_ref(), answer.empty_because.as_deref(), settings)))
+        .sentences(&(head + &proposed::sentence(answer.plan.as_ref(), answer.no_plan_reason.as_deref(), settings)))
 }
 
 fn list(shards: &[ShardView], wide: bool) -> String {

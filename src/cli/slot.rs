@@ -74,7 +74,7 @@ pub fn run(command: &SlotCommand, settings: &Settings) -> Result<(), Fault> {
             }
             let owner = explained.owner.as_ref().map_or("nobody", |owner| owner.as_str());
             let mut said = vec![format!("slot {}: {owner}", explained.slot)];
-            said.extend(explained.because);
+            said.extend(explained.messages);
             output.text(&super::plan::sentences(&said, output))
         }
         SlotCommand::OfKey(args) => of_keys(args, output),

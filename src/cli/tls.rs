@@ -57,9 +57,9 @@ impl Tls {
         let authorities = self.authorities.as_ref().map(|(name, _)| name.as_str());
         let identity = self.identity.as_ref().map(|(name, _)| name.as_str());
         let files: Vec<&str> = match &error {
-            ClientError::Config { what: "certificate authorities", .. } => authorities.into_iter().collect(),
-            ClientError::Config { what: "client certificate", .. } => identity.into_iter().collect(),
-            ClientError::Config { what: "TLS", .. } => authorities.into_iter().chain(identity).collect(),
+            ClientError::Config { setting: "certificate authorities", .. } => authorities.into_iter().collect(),
+            ClientError::Config { setting: "client certificate", .. } => identity.into_iter().collect(),
+            ClientError::Config { setting: "TLS", .. } => authorities.into_iter().chain(identity).collect(),
             _ => Vec::new(),
         };
         let fault = Fault::from(error);

@@ -219,7 +219,7 @@ async fn the_reason_is_told_and_not_how_the_last_attempt_failed() {
     // Nobody knows whether a write was carried out that got no answer.
     let write = end_of(true, &[no_leader, (0, "")]).await;
     assert!(matches!(write, ClientError::Timeout { .. }), "{write}");
-    assert!(write.to_string().ends_with("ms; an earlier answer was: unavailable! (unavailable)"), "{write}");
+    assert!(write.to_string().ends_with("ms; an earlier attempt failed with: unavailable! (unavailable)"), "{write}");
     let write = end_of(true, &[unknown, no_leader, no_leader, no_leader]).await;
     assert_eq!(write.code(), Some("outcome-unknown"), "{write}");
 
@@ -280,13 +280,13 @@ async fn keys_are_bytes() {
 #[test]
 fn bad_settings_are_refused() {
     let refusal = |endpoints: &[&str]| Client::new(endpoints.iter().copied()).unwrap_err().to_string();
-    assert_eq!(refusal(&[]), "endpoint: none is given");
+    assert_eq!(refusal(&[]), "endpoint: at least one is required");
     for bad in ["", "http://", "ftp://h:1", "http://user:pw@h:1", "http://h:1/?a=b", "http://h:1/#x", "h:99999"] {
         assert!(refusal(&["h:1", bad]).starts_with("endpoint: "), "{bad}");
     }
     assert!(!refusal(&["http://user:pw@h:1"]).contains("pw"));
     assert!(Client::builder(["h:1"]).token("a\nb").build().is_err());
-    assert!(Client::builder(["h:1"]).authorities("no certificate").identity("none").build().is_err());
+    assert!(Client::builder(["h:1"]).authorities("no PEM certificate").identity("none").build().is_err());
     let client = Client::builder(["h:1", "http://[::1]:7/"]).token("sk_t_secret").build().unwrap();
     assert_eq!(client.endpoints(), ["http://h:1", "http://[::1]:7"]);
     assert!(!format!("{client:?}").contains("secret"));

@@ -102,7 +102,7 @@ async fn refuses_the_map_of_another_cluster_until_it_is_accepted() {
     server.asked().await.reply(200, &topology("other", 9, 1, 9));
     let refuse = async |server: &mut Scripted| server.asked().await.reply(200, &topology("other", 9, 1, 9));
     let (refreshed, ()) = tokio::join!(cache.refresh(), refuse(&mut server));
-    let error = CacheError::OtherCluster { held: ClusterId::new("c").unwrap(), offered: other.clone() };
+    let error = CacheError::OtherCluster { cached: ClusterId::new("c").unwrap(), offered: other.clone() };
     assert_eq!(refreshed, Err(error.clone()));
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert_eq!(cache.status().error, Some(error));

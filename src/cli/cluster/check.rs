@@ -47,7 +47,7 @@ fn heading(topology: &Topology, drift: Option<&DriftView>, cluster: &str) -> Str
         16384 - topology.table.unassigned_count()
     );
     if let Some(drift) = drift {
-        let _ = write!(text, "; {} of {} answer", drift.answered, counted(drift.asked, "node"));
+        let _ = write!(text, "; {} of {} answer", drift.nodes_reachable, counted(drift.nodes_queried, "node"));
         let gone = drift.drift.iter().filter(|item| [SILENT, "other-node"].contains(&item.kind.as_str()));
         let unserved: usize = gone.flat_map(|item| &item.ranges).map(|range| range.count()).sum();
         if unserved > 0 {
@@ -61,7 +61,7 @@ fn heading(topology: &Topology, drift: Option<&DriftView>, cluster: &str) -> Str
 /// Each difference with what to do about it; of many that are alike the first, and silent nodes by their zones.
 fn differences(topology: &Topology, items: &[DriftItem], settings: &Settings) -> String {
     let told = |what: &str, item: &DriftItem| {
-        format!("FAIL  {}: {}\n", escape(&item.kind), escape(what)) + &advice::line(Some(&item.advice), settings)
+        format!("FAIL  {}: {}\n", escape(&item.kind), escape(what)) + &advice::line(Some(&item.hint), settings)
     };
     let mut text = String::new();
     for alike in
@@ -77,7 +77,7 @@ fn differences(topology: &Topology, items: &[DriftItem], settings: &Settings) ->
         }
         let shown = if all { alike.len() } else { SHOWN };
         for item in &alike[..shown] {
-            text += &told(&item.what, item);
+            text += &told(&item.message, item);
         }
         if shown < alike.len() {
             let _ = writeln!(text, "      … and {} more like these (-o wide lists all)", alike.len() - shown);
@@ -99,7 +99,7 @@ fn by_zone<'a>(topology: &Topology, items: &[DriftItem], told: &'a [DriftItem]) 
         let first = told.iter().find(|item| item.node.as_ref().is_some_and(|node| nodes.contains(node)))?;
         let silent = nodes.iter().filter(|node| silent.contains(*node)).count();
         let place = zone.map_or_else(|| "without a zone".to_owned(), |zone| format!("in zone {zone}"));
-        Some((format!("{silent} of {} {place}, such as {}", counted(nodes.len() as u64, "node"), first.what), first))
+        Some((format!("{silent} of {} {place}, such as {}", counted(nodes.len() as u64, "node"), first.message), first))
     });
     told.collect()
 }
@@ -147,8 +147,8 @@ mod tests {
             node: Some(node.parse().unwrap()),
             shard: None,
             ranges: ranges.iter().map(|range| range.parse().unwrap()).collect(),
-            what: format!("{node} is away"),
-            advice: "plan create --repair".to_owned(),
+            message: format!("{node} is away"),
+            hint: "plan create --repair".to_owned(),
         }
     }
 
@@ -159,7 +159,7 @@ mod tests {
         let mut drift = vec![item("unreachable", "p0", &["0-99", "200-299"])];
         drift.extend((0..7).map(|n| item("unreachable", &format!("r{n}"), &[])));
         drift.extend((0..7).map(|n| item("missing-node", &format!("r{n}"), &[])));
-        let drift = DriftView { generation: 7, epoch: 41, asked: 16, answered: 8, drift };
+        let drift = DriftView { generation: 7, epoch: 41, nodes_queried: 16, nodes_reachable: 8, drift };
         let topology = topology();
         let heading = heading(&topology, Some(&drift), &settings.cluster);
         let expected = "cluster prod-07, epoch 41: 8 shards, 1 range, 16384 of 16384 slots have an owner in the table; \
@@ -168,7 +168,7 @@ mod tests {
 
         let text = differences(&topology, &drift.drift, &settings);
         let advice = "      do: slotkeeper --cluster prod-07 plan create --repair\n";
-        let told = |kind: &str, what: &str| format!("FAIL  {kind}: {what} is away\n{advice}");
+        let told = |kind: &str, message: &str| format!("FAIL  {kind}: {what} is away\n{advice}");
         let mut expected = told("unreachable", "p0") + &told("unreachable", "7 of 8 nodes in zone zone-2, such as r0");
         expected += "      -o wide lists each\n";
         expected.extend((0..5).map(|n| told("missing-node", &format!("r{n}"))));

@@ -44,7 +44,7 @@ pub fn import(args: &ImportArgs, api: &Api, settings: &Settings) -> Result<(), F
     let zones = args.zones.read()?;
     let body = ImportRequest {
         nodes_text: args.file.as_deref().map(input::read_utf8).transpose()?,
-        dialled: args.dialled.as_deref().map(Host::new).transpose()?,
+        default_host: args.dialled.as_deref().map(Host::new).transpose()?,
         seed: args.seed.clone(),
         zones: zones.named,
         zone_pattern: zones.pattern,

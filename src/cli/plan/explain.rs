@@ -38,7 +38,7 @@ pub fn show(because: &[String], output: Output) -> Result<(), Fault> {
     if output.is_for_people() {
         return output.text(&text(because, output));
     }
-    output.json(&serde_json::json!({ "because": because }))
+    output.json(&serde_json::json!({ "messages": because }))
 }
 
 /// The sentences, the first at the margin, each wrapped; long ids cut to what tells them apart.

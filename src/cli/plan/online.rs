@@ -111,7 +111,7 @@ fn show_answer(answer: &PlanResponse, full: bool, stored: bool, settings: &Setti
     if let Some(plan) = &answer.plan {
         return show(plan, &Shown { cluster: &settings.cluster, full, stored, file: None }, settings);
     }
-    let why = answer.empty_because.as_deref().unwrap_or("nothing is to move");
+    let why = answer.no_plan_reason.as_deref().unwrap_or("nothing is to move");
     settings.output.text(&format!("No plan is needed: {}.", escape(why)))
 }
 
@@ -166,7 +166,7 @@ pub fn show_one(args: &ShowArgs, settings: &Settings) -> Result<(), Fault> {
         if !settings.output.is_for_people() {
             return settings.output.json(&answer);
         }
-        return super::explain::show(&answer.because, settings.output);
+        return super::explain::show(&answer.messages, settings.output);
     }
     let plan = api.call(handle.show())?;
     if args.curve && settings.output.is_for_people() {

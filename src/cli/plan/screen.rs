@@ -146,7 +146,7 @@ impl Screen<'_> {
         let shown: Vec<_> =
             self.plan.checks.iter().filter(|check| self.full || self.wide || check.level != CheckLevel::Ok).collect();
         let width = shown.iter().map(|check| check.name.chars().count()).max().unwrap_or(0);
-        let told = self.plan.checks.iter().map(|check| check.text.as_str());
+        let told = self.plan.checks.iter().map(|check| check.message.as_str());
         let ids = self.plan.shards.iter().map(|shard| shard.id.as_str());
         let names = if self.full || self.wide { Names::whole() } else { Names::within(told.chain(ids)) };
         for check in shown {
@@ -158,7 +158,7 @@ impl Screen<'_> {
             let needs = if check.needs_ack && !parts::is_acknowledged(self.plan, check) { "  [needs ack]" } else { "" };
             let start = format!(" {} {:width$}  ", escape(&check.code), escape(&check.name));
             let indent = 6 + start.chars().count();
-            let body = format!("{}{needs}", names.shorten(&escape(&check.text)));
+            let body = format!("{}{needs}", names.shorten(&escape(&check.message)));
             let lines = if self.wide { vec![body] } else { wrap(&body, WIDTH - indent) };
             let _ = writeln!(text, "  {}{start}{}", self.output.paint(style, level), lines[0]);
             for line in &lines[1..] {

@@ -126,8 +126,9 @@ impl<'a> View<'a> {
         for warning in rollout.warnings.iter().filter(|_| self.output.is_for_people()).filter(is_new) {
             self.say(self.output.shortened(&warned(warning, self.settings)).trim_end())?;
         }
-        let eta_ms = rollout.eta_ms.or(self.pace.eta_ms(rollout, Instant::now()));
-        let timed = RolloutView { eta_ms, ..rollout.clone() };
+        let measured = self.pace.eta_ms(rollout, Instant::now()).map(|ms| ms.div_ceil(1000));
+        let eta_seconds = rollout.eta_seconds.or(measured.zip(measured));
+        let timed = RolloutView { eta_seconds, ..rollout.clone() };
         if let Some(bar) = &self.bar {
             bar.set_length(u64::from(rollout.progress.slots_total));
             bar.set_position(u64::from(rollout.progress.slots_done));
@@ -201,7 +202,7 @@ impl Pace {
     fn eta_ms(&mut self, rollout: &RolloutView, now: Instant) -> Option<u64> {
         let progress = &rollout.progress;
         let left = match rollout.state {
-            _ if rollout.eta_ms.is_some() || rollout.next_window_at.is_some() => 0,
+            _ if rollout.eta_seconds.is_some() || rollout.next_window_at.is_some() => 0,
             // It stands; one that goes back has a cause all the while.
             RolloutState::Running if rollout.cause.is_some() => 0,
             RolloutState::Running => progress.slots_total.saturating_sub(progress.slots_done),
@@ -316,7 +317,7 @@ mod tests {
         assert_eq!(after(120, &rollout("rolling_back", 1600)), None);
         // 1728 were to go back, 432 are left.
         assert_eq!(after(180, &rollout("rolling_back", 304)), Some(20_000));
-        assert_eq!(after(181, &RolloutView { eta_ms: Some(7), ..rollout("rolling_back", 304) }), None);
+        assert_eq!(after(181, &RolloutView { eta_seconds: Some((7, 7)), ..rollout("rolling_back", 304) }), None);
     }
 
     #[test]

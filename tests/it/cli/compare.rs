@@ -71,7 +71,7 @@ fn figures_as_json_and_a_chart() {
     for family in families {
         let has_weights = ["vnodes", "ketama", "rendezvous", "maglev", "bounded-load", "slots"]
             .contains(&family["family"].as_str().unwrap());
-        assert_eq!(has_weights, family.get("figures").is_some(), "{family}");
+        assert_eq!(has_weights, family.get("metrics").is_some(), "{family}");
         assert_eq!(has_weights, family.get("refused").is_none(), "{family}");
     }
     let svg = std::fs::read_to_string(&chart).expect("the chart");

@@ -233,8 +233,8 @@ fn plan_check_trusts_nothing() {
         ("/base/fingerprint", Value::from(digest), 3),
         ("/summary/ranges_after", Value::from(5), 1),
         ("/summary/waves_lower_bound", Value::from(1), 1),
-        ("/certificate/A", Value::from(1), 1),
-        ("/certificate/bands/0/hi", Value::from(4000), 1),
+        ("/certificate/surplus", Value::from(1), 1),
+        ("/certificate/bands/0/max", Value::from(4000), 1),
         ("/shards/0/quota", Value::from("4000"), 1),
         ("/moves/0/to", Value::from("shard-a"), 1),
     ];

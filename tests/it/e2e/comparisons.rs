@@ -5,7 +5,7 @@ use super::*;
 /// Without what the clock says.
 fn timeless(mut comparison: Value) -> Value {
     for family in comparison["families"].as_array_mut().unwrap() {
-        if let Some(figures) = family.get_mut("figures").and_then(Value::as_object_mut) {
+        if let Some(figures) = family.get_mut("metrics").and_then(Value::as_object_mut) {
             assert!(figures.remove("lookup_ns").is_some());
         }
     }
@@ -41,7 +41,7 @@ async fn a_comparison_over_http_has_the_figures_of_the_command_line() {
     assert_eq!((&answer["keys"], &answer["requests"]), (&json!(2), &json!(3)));
     for family in answer["families"].as_array().unwrap() {
         let refused = family["family"] == "jump";
-        assert_eq!((family["refused"].is_string(), family["figures"].is_object()), (refused, !refused), "{family}");
+        assert_eq!((family["refused"].is_string(), family["metrics"].is_object()), (refused, !refused), "{family}");
     }
 
     // The shards of the cluster, of which one leaves.

@@ -43,7 +43,7 @@ async fn each_real_output_is_adopted_and_planned_or_refused_with_the_reason() {
     let text = Value::String(fixture("05-fresh-single-node-empty-ip.nodes.txt"));
     let refused = member.post("/v1/clusters/open/import", text).await;
     assert_eq!(refused.status, 422, "no host is told: {}", refused.body);
-    let body = json!({"nodes_text": fixture("06-handshake.nodes.txt"), "dialled": "127.0.0.1"});
+    let body = json!({"nodes_text": fixture("06-handshake.nodes.txt"), "default_host": "127.0.0.1"});
     let adopted = member.post("/v1/clusters/open/import", body).await.expect(200);
     assert_eq!((&adopted["cluster"]["nodes"], &adopted["cluster"]["unassigned"]), (&json!(1), &json!(16383)));
     // One master with slot 100 alone: the rest has no owner, and two shards end with half each.

@@ -106,7 +106,7 @@ pub(super) async fn listed(member: &Member) -> Vec<(u64, String, bool)> {
     let items = answer["items"].as_array().unwrap().iter();
     items
         .map(|item| {
-            let standing = item["standing"].as_str().unwrap().to_owned();
+            let standing = item["role"].as_str().unwrap().to_owned();
             (item["id"].as_u64().unwrap(), standing, item["leader"].as_bool().unwrap())
         })
         .collect()

@@ -140,7 +140,7 @@ async fn a_request_names_one_source_only() {
     for (body, field) in [
         (json!({}), "seed"),
         (json!({"seed": "127.0.0.1:1", "nodes_text": "x"}), "seed"),
-        (json!({"seed": "127.0.0.1:1", "dialled": "h"}), "dialled"),
+        (json!({"seed": "127.0.0.1:1", "default_host": "h"}), "default_host"),
         (json!({"seed": "127.0.0.1"}), "seed"),
         (json!({"seed": "127.0.0.1:1", "password": "x"}), "password"),
         (json!({"seed": "127.0.0.1:1", "zone_pattern": "*"}), "zone_pattern"),

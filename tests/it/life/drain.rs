@@ -68,7 +68,7 @@ async fn a_drain_waits_for_a_replica_in_step_and_is_one_plan_however_often_it_is
     let refused = drain(&stage);
     let why = check(&refused, "replica-out-of-step");
     assert_eq!(why["level"], "fail", "{why}");
-    let (dead, text) = (stage.cluster.servers[4].address().to_string(), why["text"].as_str().unwrap());
+    let (dead, text) = (stage.cluster.servers[4].address().to_string(), why["message"].as_str().unwrap());
     assert!(text.starts_with(&dead) && text.contains("does not answer"), "{text}");
     assert_eq!(drain(&stage)["id"], refused["id"], "it is no better");
     let said = stage.member.cli_ok(&["node", "drain", &primary, "--yes", "-o", "wide"]);

@@ -101,8 +101,8 @@ async fn the_nodes_speak_against_a_plan_when_it_is_made_and_when_it_starts() {
     let plan = stage.propose(json!({"reweight": {(ids[0].clone()): 0}})).await;
     let big = check(&plan, "big-key");
     assert_eq!((&big["level"], &big["needs_ack"]), (&json!("warn"), &json!(true)), "{plan}");
-    assert!(big["text"].as_str().unwrap().contains("{06S}big"), "{big}");
-    let lossy = check(&plan, "durability")["text"].as_str().unwrap().to_owned();
+    assert!(big["message"].as_str().unwrap().contains("{06S}big"), "{big}");
+    let lossy = check(&plan, "durability")["message"].as_str().unwrap().to_owned();
     assert!(lossy.contains("lossy on crash") && lossy.contains("everysec"), "{lossy}");
     assert_eq!(check(&plan, "reachable")["level"], "ok");
     assert_eq!(plan["summary"]["keys_est"], 1, "{plan}");
@@ -127,7 +127,7 @@ async fn the_nodes_speak_against_a_plan_when_it_is_made_and_when_it_starts() {
     let address = stage.cluster.servers[2].address().to_string();
     assert!(refused["detail"].as_str().unwrap().contains(&address), "{refused}");
     let drift = stage.until_drift(&["unreachable"]).await;
-    assert!(drift[0]["what"].as_str().unwrap().contains(&address), "{drift:?}");
+    assert!(drift[0]["message"].as_str().unwrap().contains(&address), "{drift:?}");
     stage.cluster.servers[2].restart();
     stage.cluster.until_agreed();
     for target in [1, 2] {
@@ -182,10 +182,10 @@ async fn the_status_says_how_many_nodes_do_not_answer() {
     for dead in [1, 2] {
         stage.cluster.servers[dead].kill_9();
     }
-    let cause = "2 of 3 nodes cannot be asked";
+    let cause = "2 of 3 nodes are unavailable";
     eventually("the leader has seen it", || async {
         let status = stage.member.get("/v1/status").await.expect(200);
-        status["nodes"][0]["cause"].as_str().is_some_and(|told| told.starts_with(cause)).then_some(())
+        status["nodes"][0]["message"].as_str().is_some_and(|told| told.starts_with(cause)).then_some(())
     })
     .await;
     for command in [&["status"][..], &["cluster", "list"]] {

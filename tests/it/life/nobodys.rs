@@ -22,7 +22,7 @@ async fn stage(folder: &std::path::Path) -> Stage {
     let member = controller(folder, "").await;
     member.cli_ok(&["cluster", "configure", "default", "--driver", "redis", "--reason", "they are redis servers"]);
     let text = cluster.servers[0].ask(&["CLUSTER", "NODES"]).text();
-    let import = json!({"nodes_text": text, "dialled": "127.0.0.1"});
+    let import = json!({"nodes_text": text, "default_host": "127.0.0.1"});
     let adopted = member.post(&format!("{CLUSTER}/import"), import).await.expect(200);
     assert_eq!(adopted["cluster"]["unassigned"], 10, "{adopted}");
     Stage { member, cluster }
@@ -49,7 +49,7 @@ async fn slots_of_nobody_that_a_node_was_given_are_taken_into_the_table_with_the
     keeper.ask(&["SET", "{06S}key", "kept"]);
     let drift = stage.until_drift(&["foreign-claim"]).await;
     assert_eq!((&drift[0]["ranges"], &drift[0]["shard"]), (&json!([[0, 9]]), &Value::Null), "{drift:?}");
-    assert!(drift[0]["advice"].as_str().unwrap().contains("plan create --repair"), "{drift:?}");
+    assert!(drift[0]["hint"].as_str().unwrap().contains("plan create --repair"), "{drift:?}");
     // Any other plan waits for the repair, also one that would give the slots to somebody.
     let path = format!("{CLUSTER}/plans?dry_run=true");
     let weigh = stage.member.post(&path, json!({"reweight": {(ids[0].clone()): 2}})).await.expect(200);
@@ -58,7 +58,7 @@ async fn slots_of_nobody_that_a_node_was_given_are_taken_into_the_table_with_the
     let plan = stage.propose(json!({"repair": true})).await;
     assert_eq!(check(&plan, "nodes-agree")["level"], "ok", "{}", plan["checks"]);
     assert_eq!((&plan["summary"]["slots"], &plan["summary"]["assigned"]), (&json!(0), &json!(10)));
-    let said = check(&plan, "repair")["text"].as_str().unwrap().to_owned();
+    let said = check(&plan, "repair")["message"].as_str().unwrap().to_owned();
     assert!(said.contains("10 that the table gives to nobody"), "{said}");
     let said = stage.checked(folder.path(), &plan).await;
     assert!(said.contains("which gave 10 of them to nobody"), "{said}");
@@ -79,7 +79,7 @@ async fn a_cluster_that_is_down_for_want_of_owners_is_given_them_by_a_plan() {
     let stage = stage(folder.path()).await;
     let drift = stage.until_drift(&["cluster-down"]).await;
     assert_eq!(drift[0]["ranges"], json!([[0, 9]]), "{drift:?}");
-    assert!(drift[0]["advice"].as_str().unwrap().starts_with("plan create"), "{drift:?}");
+    assert!(drift[0]["hint"].as_str().unwrap().starts_with("plan create"), "{drift:?}");
     let plan = stage.propose(json!({})).await;
     assert_eq!(check(&plan, "nodes-agree")["level"], "ok", "{}", plan["checks"]);
     stage.carry_out(&plan).await;
@@ -99,10 +99,10 @@ async fn an_empty_server_at_the_address_of_a_lost_one_does_not_stand_in_the_way(
     server.restart();
     assert_ne!(server.id(), lost);
     let drift = stage.until_drift(&["other-node"]).await;
-    assert!(drift[0]["advice"].as_str().unwrap().contains("node drain --lost"), "{drift:?}");
+    assert!(drift[0]["hint"].as_str().unwrap().contains("node drain --lost"), "{drift:?}");
     stage.member.cli_ok(&["node", "drain", &lost, "--lost", "--reason", "its disk is gone", "--yes"]);
     let drift = stage.until_drift(&["unreachable"]).await;
-    assert!(drift[0]["advice"].as_str().unwrap().starts_with("plan create"), "{drift:?}");
+    assert!(drift[0]["hint"].as_str().unwrap().starts_with("plan create"), "{drift:?}");
     let plan = stage.propose(json!({})).await;
     assert_eq!(check(&plan, "nodes-agree")["level"], "ok", "{}", plan["checks"]);
     stage.carry_out(&plan).await;

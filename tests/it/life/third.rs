@@ -32,7 +32,7 @@ async fn a_slot_in_flight_that_a_third_node_got_is_shown_and_does_not_hold_an_ab
     let number: u64 = slot.parse().unwrap();
     assert_eq!(drift[0]["ranges"], json!([[number, number]]));
     let back = format!("redis-cli --cluster call {home} CLUSTER SETSLOT {slot} NODE {} --cluster-only-masters", ids[0]);
-    assert!(drift[0]["advice"].as_str().unwrap().starts_with(&back), "{drift:?}");
+    assert!(drift[0]["hint"].as_str().unwrap().starts_with(&back), "{drift:?}");
     let checked = stage.member.cli(&["cluster", "check"]);
     let said = String::from_utf8_lossy(&checked.stdout).into_owned();
     assert_eq!(checked.status.code(), Some(3), "{said}");
@@ -64,7 +64,7 @@ async fn a_slot_in_flight_that_a_third_node_got_is_shown_and_does_not_hold_an_ab
     let plan = stage.propose(json!({"repair": true})).await;
     assert_eq!(plan["actions"].as_array().unwrap().len(), 1, "{plan}");
     let one_way = super::check(&plan, "one-way");
-    assert!(one_way["text"].as_str().unwrap().contains("rollback does not undo"), "{one_way}");
+    assert!(one_way["message"].as_str().unwrap().contains("rollback does not undo"), "{one_way}");
     stage.carry_out(&plan).await;
     let rollout =
         stage.member.get(&format!("{CLUSTER}/plans/{}/rollout", plan["id"].as_str().unwrap())).await.expect(200);

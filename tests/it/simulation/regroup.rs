@@ -55,7 +55,7 @@ impl Client {
         let known = items.iter().map(|item| Known {
             id: item["id"].as_u64().expect("a number"),
             address: item["peer_address"].as_str().expect("an address").to_owned(),
-            votes: item["standing"] == "voter",
+            votes: item["role"] == "voter",
         });
         known.collect()
     }

@@ -97,7 +97,7 @@ pub(super) fn loads(load: &LoadView, changes: &[ShardChangeView], names: &Names,
             let off = |amount| shares.off(&shard.shard, amount);
             let (before, after) = (amount(shard.before), amount(shard.after));
             let name = names.show(shard.shard.as_str()).to_owned();
-            [name, before, off(shard.before), after, off(shard.after), amount(shard.lo), amount(shard.hi)]
+            [name, before, off(shard.before), after, off(shard.after), amount(shard.min), amount(shard.max)]
         })
         .collect();
     let head = ["LOAD", "BEFORE", "OFF", "AFTER", "OFF", "LEAST", "MOST"];
@@ -121,7 +121,7 @@ pub(super) fn loads(load: &LoadView, changes: &[ShardChangeView], names: &Names,
     let mut text = line(head) + "\n";
     for (row, shard) in rows.iter().zip(&load.shards) {
         let hot = load.hot.iter().filter(|hot| hot.shard == shard.shard).count();
-        let note = if !(shard.lo..=shard.hi).contains(&shard.after) {
+        let note = if !(shard.min..=shard.max).contains(&shard.after) {
             "   outside"
         } else if hot > 0 {
             "   hot slot"
@@ -150,7 +150,7 @@ impl<'a> Shares<'a> {
         let each: BTreeMap<&ShardId, i128> =
             growing.map(|change| (&change.id, i128::from(change.weight.get()))).filter(|(_, w)| *w > 0).collect();
         let resting = load.shards.iter().filter(|shard| !each.contains_key(&shard.shard));
-        let kept: i128 = resting.map(|shard| i128::from(shard.lo)).sum();
+        let kept: i128 = resting.map(|shard| i128::from(shard.min)).sum();
         Self { all: each.values().sum(), load: i128::from(load.total) - kept, each }
     }
 

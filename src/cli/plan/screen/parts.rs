@@ -26,7 +26,7 @@ const STEP_WIDTH: usize = 30;
 impl Screen<'_> {
     pub(super) fn summary(&self, names: &Names) -> String {
         let summary = &self.plan.summary;
-        if let Some(why) = &self.plan.empty_because {
+        if let Some(why) = &self.plan.no_plan_reason {
             let said = format!("nothing to do: {}", names.shorten(&escape(why)));
             return super::wrap(&said, WIDTH - 2).iter().flat_map(|line| ["  ", line, "\n"]).collect();
         }
@@ -400,7 +400,7 @@ fn fails(plan: &PlanView, name: &str) -> bool {
 /// Takes back what was given up and runs, as the check names it: whatever this plan is made of, it is not to be started.
 fn undrains(plan: &PlanView, globals: &str) -> Vec<String> {
     let told = plan.checks.iter().filter(|check| check.name == "lost-node-runs");
-    let named = told.flat_map(|check| check.text.split(" is drained").next().unwrap_or_default().split([',', ' ']));
+    let named = told.flat_map(|check| check.message.split(" is drained").next().unwrap_or_default().split([',', ' ']));
     let run = named.filter(|word| word.parse::<Address>().is_ok());
     let first = ["Next: "].into_iter().chain(std::iter::repeat("      "));
     first.zip(run).map(|(before, node)| format!("{before}slotkeeper{globals} node undrain {node}")).collect()

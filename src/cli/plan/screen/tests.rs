@@ -198,7 +198,7 @@ fn full_lists_every_range_and_wide_shortens_nothing() {
 fn nothing_from_elsewhere_reaches_the_terminal_raw() {
     let mut view = view();
     view.intent.reason = "\u{1b}]0;owned\u{7}\u{202e}".to_owned();
-    view.checks[1].text = "a\u{1b}[2J\u{85}b".to_owned();
+    view.checks[1].message = "a\u{1b}[2J\u{85}b".to_owned();
     view.checks[1].name = "x\r".to_owned();
     let text = render(&view, Format::Wide, true);
     assert!(text.chars().all(|c| c == '\n' || !c.is_control()), "{text:?}");

@@ -25,7 +25,7 @@ async fn three_and_a_learner() -> Trial {
     eventually("the learner has caught up", || async {
         let members = trial.member(0).get("/v1/members").await.expect(200);
         let learner = members["items"].as_array().unwrap().iter().find(|member| member["id"] == 4)?;
-        (learner["standing"] == "learner" && learner["lag"].as_u64()? == 0).then_some(())
+        (learner["role"] == "learner" && learner["lag"].as_u64()? == 0).then_some(())
     })
     .await;
     trial

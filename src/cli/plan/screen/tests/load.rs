@@ -81,7 +81,7 @@ fn reached() -> PlanView {
         (862_500_000, 975_000_000),
         (1_050_000_000, 1_030_000_000),
     ]) {
-        (shard.before, shard.after, shard.lo, shard.hi) = (before, after, 974_775_000, 1_075_225_000);
+        (shard.before, shard.after, shard.min, shard.max) = (before, after, 974_775_000, 1_075_225_000);
     }
     view.intent.goal = GoalView::BalanceLoad { metric: LoadMetric::Bytes, tolerance_ppm: 49_000 };
     load.requested_ppm = 49_000;
@@ -118,7 +118,7 @@ fn shares_follow_the_weights() {
         (300, 197, 190, 210),
         (100, 100, 100, 100),
     ]) {
-        (shard.before, shard.after, shard.lo, shard.hi) = (before, after, lo, hi);
+        (shard.before, shard.after, shard.min, shard.max) = (before, after, lo, hi);
     }
     let text = render(&view, Format::Table, false);
     let row = |name: &str| text.lines().filter(|line| line.starts_with(name)).nth(1).unwrap().to_owned();
@@ -138,7 +138,7 @@ fn long_names_and_amounts_keep_within_the_screen() {
     view.shards[1].id = long.parse().unwrap();
     (load.total, load.shards[2].after) = (u64::MAX, u64::MAX / 2);
     for shard in &mut load.shards {
-        (shard.lo, shard.before) = (u64::MAX / 9, u64::MAX / 3);
+        (shard.min, shard.before) = (u64::MAX / 9, u64::MAX / 3);
     }
     load.hot[0].shard = long.parse().unwrap();
     load.metric = LoadMetric::Bytes;
