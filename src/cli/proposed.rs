@@ -62,7 +62,7 @@ mod tests {
     fn what_stands_against_a_plan_is_told_with_it() {
         let check = |name: &str, level, text: &str| {
             let (code, name, text) = ("X1".to_owned(), name.to_owned(), text.to_owned());
-            CheckView { code, name, level, text, needs_ack: false }
+            CheckView { code, name, level, message: text, needs_ack: false }
         };
         let fine = [check("reachable", CheckLevel::Ok, "all"), check("durability", CheckLevel::Warn, "lossy")];
         assert_eq!(failing(&fine, Format::Table), "");

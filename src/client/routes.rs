@@ -135,11 +135,11 @@ mod tests {
     fn slots_route_to_their_primaries() {
         let routes = routes();
         for (slot, port) in [(0, 1), (7999, 1), (8000, 2), (12738, 2), (12739, 1), (12740, 2), (16000, 2)] {
-            assert_eq!(routes.node(Slot::index(slot)).map(|node| node.port), Some(port), "slot {slot}");
+            assert_eq!(routes.node(Slot::at(slot)).map(|node| node.port), Some(port), "slot {slot}");
         }
-        assert_eq!(routes.node(Slot::index(16001)), None);
+        assert_eq!(routes.node(Slot::at(16001)), None);
         assert_eq!(routes.route(b"123456789").unwrap().port, 1, "its slot is 12739");
-        assert_eq!(routes.shard(Slot::index(5)).unwrap().replicas[0].port, 3);
+        assert_eq!(routes.shard(Slot::at(5)).unwrap().replicas[0].port, 3);
     }
 
     #[test]
@@ -177,7 +177,7 @@ mod tests {
     #[test]
     fn previous_node_is_returned_only_after_a_flip() {
         let routes = routes();
-        let previous = |slot| routes.previous_node(Slot::index(slot)).map(|node| node.port);
+        let previous = |slot| routes.previous_node(Slot::at(slot)).map(|node| node.port);
         assert_eq!([29, 30, 39, 40].map(previous), [None, Some(2), Some(2), None]);
         assert_eq!(previous(9000), Some(1));
         assert_eq!(previous(15), None, "the source still serves it");

@@ -62,7 +62,7 @@ fn changed_slots(previous: &SlotTable, current: &SlotTable) -> Vec<SlotRange> {
     let new_indexes: Vec<Option<u16>> = previous.shards().iter().map(|shard| current.index_of(shard)).collect();
     let remap = |owner: u16| if owner == UNASSIGNED { Some(UNASSIGNED) } else { new_indexes[usize::from(owner)] };
     let owners = previous.owners().iter().zip(current.owners()).enumerate();
-    ranges_of(owners.filter(|(_, (old, new))| remap(**old) != Some(**new)).map(|(slot, _)| Slot::index(slot)))
+    ranges_of(owners.filter(|(_, (old, new))| remap(**old) != Some(**new)).map(|(slot, _)| Slot::at(slot)))
 }
 
 impl Changes {

@@ -197,7 +197,7 @@ fn mutate(before: &Topology, rng: &mut Rng) -> Topology {
         (Ok(_), _) => {}
     }
     let (first, more) = (rng.below(16_000), rng.below(300));
-    let range = SlotRange::new(Slot::index(first), Slot::index(first + more)).unwrap();
+    let range = SlotRange::new(Slot::at(first), Slot::at(first + more)).unwrap();
     next.table.assign(range, Some(&id)).unwrap();
     if let Some(from) = next.shards.iter().find(|shard| shard.id != id) {
         next.moving = vec![Moving { range, from: from.id.clone(), to: id, serving: Serving::To }];

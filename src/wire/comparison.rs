@@ -19,7 +19,7 @@ pub struct ComparedNode {
     #[schema(value_type = schema::Name)]
     pub name: NodeId,
     /// Relative share of the keys. Defaults to 1.
-    #[serde(default = "one")]
+    #[serde(default = "default_weight")]
     #[schema(value_type = schema::WeightNumber, required = false)]
     pub weight: Weight,
     /// Failure domain.

@@ -166,7 +166,7 @@ pub struct NodeResponse {
     pub plan: Option<PlanRef>,
     /// Explains why a requested plan was not created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub empty_because: Option<String>,
+    pub no_plan_reason: Option<String>,
     /// Warnings from the driver's inspection of the server.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,

@@ -86,7 +86,7 @@ pub struct PlanResponse {
     pub plan: Option<PlanView>,
     /// Explains why no plan was created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub empty_because: Option<String>,
+    pub no_plan_reason: Option<String>,
 }
 
 /// A plan summary, as returned by list requests.

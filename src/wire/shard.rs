@@ -93,7 +93,7 @@ pub struct ShardResponse {
     pub plan: Option<PlanRef>,
     /// Explains why a requested plan was not created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub empty_because: Option<String>,
+    pub no_plan_reason: Option<String>,
 }
 
 impl ShardView {

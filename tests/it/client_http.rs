@@ -286,7 +286,7 @@ fn bad_settings_are_refused() {
     }
     assert!(!refusal(&["http://user:pw@h:1"]).contains("pw"));
     assert!(Client::builder(["h:1"]).token("a\nb").build().is_err());
-    assert!(Client::builder(["h:1"]).authorities("no PEM certificate").identity("none").build().is_err());
+    assert!(Client::builder(["h:1"]).authorities("no certificate").identity("none").build().is_err());
     let client = Client::builder(["h:1", "http://[::1]:7/"]).token("sk_t_secret").build().unwrap();
     assert_eq!(client.endpoints(), ["http://h:1", "http://[::1]:7"]);
     assert!(!format!("{client:?}").contains("secret"));

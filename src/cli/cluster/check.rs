@@ -168,7 +168,7 @@ mod tests {
 
         let text = differences(&topology, &drift.drift, &settings);
         let advice = "      do: slotkeeper --cluster prod-07 plan create --repair\n";
-        let told = |kind: &str, message: &str| format!("FAIL  {kind}: {what} is away\n{advice}");
+        let told = |kind: &str, what: &str| format!("FAIL  {kind}: {what} is away\n{advice}");
         let mut expected = told("unreachable", "p0") + &told("unreachable", "7 of 8 nodes in zone zone-2, such as r0");
         expected += "      -o wide lists each\n";
         expected.extend((0..5).map(|n| told("missing-node", &format!("r{n}"))));

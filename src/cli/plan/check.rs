@@ -32,7 +32,7 @@ struct Report {
     unchecked: Vec<String>,
     faults: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    because: Vec<String>,
+    messages: Vec<String>,
 }
 
 /// Checks the plan of the file and says what was verified.
@@ -82,12 +82,12 @@ pub fn run(args: &CheckArgs, output: Output) -> Result<(), Fault> {
         Ok(()) => verified.extend(claims(&plan, are_roles_sound)),
         Err(found) => faults.extend(found),
     }
-    let because = if args.explain_slot.is_some() || args.explain_shard.is_some() {
+    let messages = if args.explain_slot.is_some() || args.explain_shard.is_some() {
         super::explain::offline(&plan, &table, args.explain_slot, args.explain_shard.as_deref())?
     } else {
         Vec::new()
     };
-    report(&Report { ok: faults.is_empty(), plan: plan.id, verified, unchecked, faults, because }, output)
+    report(&Report { ok: faults.is_empty(), plan: plan.id, verified, unchecked, faults, messages }, output)
 }
 
 /// Copies that are spread over zones cannot be looked at without them.
@@ -184,7 +184,7 @@ fn report(report: &Report, output: Output) -> Result<(), Fault> {
         }
         let verdict = if report.ok { "is" } else { "is NOT" };
         let _ = writeln!(text, "Plan {} {verdict} what it says it is.", report.plan);
-        text += &super::explain::text(&report.because, output);
+        text += &super::explain::text(&report.messages, output);
         output.text(&text)?;
     } else {
         output.json(report)?;

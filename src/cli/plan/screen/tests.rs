@@ -233,7 +233,7 @@ fn what_was_given_up_and_runs_is_taken_back_and_not_planned_anew() {
     let mut view = view();
     let text = "10.0.0.2:7000 and [fd00::2]:7000 is drained as lost, and runs: its keys would be gone".to_owned();
     let (name, level) = ("lost-node-runs".to_owned(), CheckLevel::Fail);
-    view.checks[1] = CheckView { name, level, text, ..view.checks[1].clone() };
+    view.checks[1] = CheckView { name, level, message: text, ..view.checks[1].clone() };
     let text = render(&view, Format::Table, false);
     let next = "Next: slotkeeper --cluster prod-eu node undrain 10.0.0.2:7000\n      slotkeeper --cluster prod-eu node undrain [fd00::2]:7000\n";
     assert!(text.ends_with(next), "{text}");

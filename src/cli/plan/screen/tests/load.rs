@@ -29,7 +29,7 @@ fn hot() -> PlanView {
     ]) {
         shard.after = after;
         let (shard, (before, after)) = (shard.id.clone(), load);
-        shards.push(ShardLoadView { shard, before, after, lo, hi, shed: 0, fill: 0 });
+        shards.push(ShardLoadView { shard, before, after, min: lo, max: hi, shed: 0, fill: 0 });
     }
     let slot = Slot::new(7000).unwrap();
     let at = view.shards[1].id.clone();
@@ -62,7 +62,7 @@ fn hot() -> PlanView {
         code: "W1".to_owned(),
         name: "not-reached".to_owned(),
         level: CheckLevel::Warn,
-        text: WHY.to_owned(),
+        message: WHY.to_owned(),
         needs_ack: false,
     }];
     view

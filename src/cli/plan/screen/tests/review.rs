@@ -13,7 +13,7 @@ fn given_up(moves: bool) -> PlanView {
         }
     }
     let text = "877 slots are assigned without a move: a rollback does not undo that".to_owned();
-    view.checks[1] = CheckView { name: "one-way".to_owned(), text, ..view.checks[1].clone() };
+    view.checks[1] = CheckView { name: "one-way".to_owned(), message: text, ..view.checks[1].clone() };
     view
 }
 
