@@ -17,7 +17,7 @@ pub enum ClientError {
         tried: Vec<String>,
     },
     /// The request timed out. The outcome of a write is unknown.
-    #[error("no response from {endpoint} within {} ms{}", after.as_millis(), format_last_problem(last_problem.as_deref()))]
+    #[error("no response from {endpoint} within {} ms{}", after.as_millis(), problem_suffix(last_problem.as_deref()))]
     Timeout {
         /// Last endpoint that timed out.
         endpoint: String,
@@ -44,7 +44,7 @@ pub enum ClientError {
     },
 }
 
-fn format_last_problem(last_problem: Option<&Problem>) -> String {
+fn problem_suffix(last_problem: Option<&Problem>) -> String {
     last_problem.map_or_else(String::new, |problem| {
         format!("; an earlier attempt failed with: {} ({})", problem.detail, problem.code)
     })

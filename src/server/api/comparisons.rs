@@ -25,7 +25,8 @@ const PROBES_MAX: u32 = 64;
 const EPSILON_PPM: std::ops::RangeInclusive<u32> = 1000..=1_000_000;
 
 /// Compare the cost of a scale event across hash families.
-#[utoipa::path(post, path = "/v1/comparisons", tag = "comparisons", params(WriteHeaders), request_body = ComparisonRequest,
+#[utoipa::path(post, path = "/v1/comparisons", tag = "comparisons", params(WriteHeaders),
+    request_body = ComparisonRequest,
     responses((status = 200, description = "Metrics for each family and a recommendation.", body = ComparisonView)))]
 pub async fn compare_families(input: WriteRequest<Body<ComparisonRequest>>) -> Result<Json<ComparisonView>, ApiError> {
     let request = input.body.0;

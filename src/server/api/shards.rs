@@ -74,7 +74,8 @@ pub async fn show_shard(
 #[utoipa::path(patch, path = "/v1/clusters/{cluster}/shards/{shard}", tag = "shards",
     params(ShardPath, ConditionalHeaders), request_body = ShardPatch,
     responses(
-        (status = 200, description = "Changed; no slot has moved yet.", body = ShardResponse, headers(("ETag" = String))),
+        (status = 200, description = "Changed; no slot has moved yet.", body = ShardResponse,
+            headers(("ETag" = String))),
         (status = 412, description = "Revision mismatch.", body = Problem, content_type = "application/problem+json"),
         (status = 428, description = "`If-Match` is missing.", body = Problem,
             content_type = "application/problem+json"),

@@ -39,7 +39,8 @@ const STALENESS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub struct TopologyQuery {
     /// The client's current version, as `GENERATION.EPOCH`. Only a newer topology is returned.
     #[serde(default, deserialize_with = "version")]
-    #[param(value_type = Option<String>, pattern = "^(0|[1-9][0-9]{0,19})\\.(0|[1-9][0-9]{0,19})$", example = "1772460300.41")]
+    #[param(value_type = Option<String>, pattern = "^(0|[1-9][0-9]{0,19})\\.(0|[1-9][0-9]{0,19})$",
+        example = "1772460300.41")]
     pub after: Option<Version>,
     /// Set to `1` to accept a delta if it is smaller than the full topology. Requires `after`. `kind` in the response
     /// identifies the format.

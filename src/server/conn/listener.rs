@@ -45,8 +45,8 @@ impl Default for Limits {
 const TCP_USER_TIMEOUT_MS: u32 = 30_000;
 
 /// Size of hyper's header buffer. It exceeds the middleware's limits so that most oversized requests get a specific
-/// error; [`MonitoredStream`] adds a generic one to hyper's own rejections. hyper's limit of 100 headers is left unchanged
-/// because raising it costs an allocation per request.
+/// error; [`MonitoredStream`] adds a generic one to hyper's own rejections. hyper's limit of 100 headers is left
+/// unchanged because raising it costs an allocation per request.
 const HEAD_READ_MAX_BYTES: usize = 128 * 1024;
 
 /// Serves `router` until `shutdown` resolves, then ends long polls and waits up to `limits.drain` for in-flight

@@ -260,8 +260,8 @@ async fn last_admin_token_cannot_be_revoked() {
         assert_eq!(200, server.send(Role::Admin, "DELETE", &format!("/v1/tokens/{id}"), &[], b"").await.status);
     }
     let path = format!("/v1/tokens/{own}");
-    let refused = server.send(Role::Admin, "DELETE", &path, &[], b"").await;
-    assert_eq!("last-admin-token", refused.problem(409));
+    let rejected = server.send(Role::Admin, "DELETE", &path, &[], b"").await;
+    assert_eq!("last-admin-token", rejected.problem(409));
     let another = server.post("/v1/tokens", r#"{"name":"successor","role":"admin"}"#).await;
     assert_eq!(201, another.status);
     assert_eq!(200, server.send(Role::Admin, "DELETE", &path, &[], b"").await.status);

@@ -419,8 +419,5 @@ async fn stricter_policy_requires_refreshing_the_plan() {
     let refreshed = server.as_role(Role::Operator, "POST", &format!("{href}/refresh"), "").await;
     assert_eq!(201, refreshed.status, "{}", refreshed.json());
     let plan = refreshed.json()["plan"].clone();
-    assert_eq!(
-        (json!(2), json!(7)),
-        (plan["must be between 0 and 2, got {}"].clone(), plan["limits"]["slots_per_second"].clone())
-    );
+    assert_eq!((json!(2), json!(7)), (plan["approvals_required"].clone(), plan["limits"]["slots_per_second"].clone()));
 }

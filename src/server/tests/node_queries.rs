@@ -73,9 +73,9 @@ async fn node_query_limit_holds_after_client_disconnect() {
     let reads = PATHS.iter().cycle().take(10).map(|path| server.send(Role::Viewer, "GET", path, &[], b""));
     let mut reads: FuturesUnordered<_> = reads.collect();
     for _ in 0..9 {
-        let refused = reads.next().await.unwrap();
-        assert_eq!("unavailable", refused.problem(503));
-        assert_eq!(Some("1"), refused.header("retry-after"));
+        let rejected = reads.next().await.unwrap();
+        assert_eq!("unavailable", rejected.problem(503));
+        assert_eq!(Some("1"), rejected.header("retry-after"));
     }
     assert_eq!(2, nodes.queries.load(Ordering::Relaxed));
     nodes.open.send_replace(true);

@@ -112,8 +112,8 @@ impl TryFrom<PlanView> for Plan {
         check_moves(&view)?;
         if view.approvals_required > 2 {
             return Err(Invalid::new(
-                "must be between 0 and 2, got {}",
-                format!("{} is not in 0..=2", view.approvals_required),
+                "approvals_required",
+                format!("must be between 0 and 2, got {}", view.approvals_required),
             ));
         }
         let body = parse_body(&view)?;
