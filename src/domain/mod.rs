@@ -5,6 +5,7 @@ mod advice;
 mod blocking;
 mod comparison;
 mod digest;
+pub(crate) mod double_option;
 mod epoch;
 mod figures;
 mod goal;

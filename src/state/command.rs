@@ -1,8 +1,6 @@
 //! What can be asked of the replicated state. A command is complete: time, principal and every id come in
 //! with it, so that applying it needs no clock and no randomness.
 
-mod clearable;
-
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -11,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::domain::{
     ActionId, ClusterId, ClusterName, Digest, DriverKind, Host, Instant, MemberId, Node, NodeId, Plan, PlanId, Policy,
     Principal, PrincipalName, Role, Shard, ShardId, SlotRange, SlotTable, TokenId, Version, Weight, Zone,
+    double_option,
 };
 
 /// Version of the commands this member writes. An apply rule never changes for a version that was released.
@@ -370,7 +369,7 @@ pub enum Change {
         /// New port.
         port: Option<u16>,
         /// New zone; `Some(None)` clears it.
-        #[serde(default, skip_serializing_if = "Option::is_none", with = "clearable")]
+        #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "double_option::deserialize")]
         zone: Option<Option<Zone>>,
     },
     /// Mark a node to be emptied; the last active node of a shard drains the shard.
@@ -401,10 +400,10 @@ pub enum Change {
         /// New weight.
         weight: Option<Weight>,
         /// New lower bound; `Some(None)` clears it.
-        #[serde(default, skip_serializing_if = "Option::is_none", with = "clearable")]
+        #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "double_option::deserialize")]
         min_slots: Option<Option<u16>>,
         /// New upper bound; `Some(None)` clears it.
-        #[serde(default, skip_serializing_if = "Option::is_none", with = "clearable")]
+        #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "double_option::deserialize")]
         max_slots: Option<Option<u16>>,
         /// New pins, whole.
         pinned: Option<Vec<SlotRange>>,

@@ -60,7 +60,11 @@ pub struct ComparisonRequest {
     #[schema(value_type = Vec<schema::Name>, max_items = 256)]
     pub drain: Vec<NodeId>,
     /// New weights by node.
-    #[serde(default, deserialize_with = "super::patch::distinct_keys", skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(
+        default,
+        deserialize_with = "super::distinct_keys::deserialize",
+        skip_serializing_if = "BTreeMap::is_empty"
+    )]
     #[schema(value_type = BTreeMap<String, schema::WeightNumber>)]
     pub weights: BTreeMap<NodeId, Weight>,
     /// Hash families to compare. Defaults to all.

@@ -25,7 +25,11 @@ pub struct ImportRequest {
     #[schema(value_type = Option<schema::AddressText>)]
     pub seed: Option<Address>,
     /// The zone of each node, by node id, `host:port` or host.
-    #[serde(default, deserialize_with = "super::patch::distinct_keys", skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(
+        default,
+        deserialize_with = "super::distinct_keys::deserialize",
+        skip_serializing_if = "BTreeMap::is_empty"
+    )]
     #[schema(value_type = BTreeMap<String, schema::Name>)]
     pub zones: BTreeMap<String, Zone>,
     /// Derives the zone from the host name, for nodes that are not listed in `zones`.

@@ -14,7 +14,7 @@ mod list;
 mod live_statistics;
 mod member;
 mod node;
-mod patch;
+mod distinct_keys;
 pub mod plan;
 mod policy;
 mod problem;

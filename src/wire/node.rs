@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{FieldError, PlanRef, Revision, Text, schema};
-use crate::domain::{Address, Host, Node, NodeId, NodeState, ShardId, Weight, Zone};
+use crate::domain::{Address, Host, Node, NodeId, NodeState, ShardId, Weight, Zone, double_option};
 
 /// A node's role in its shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -127,7 +127,7 @@ pub struct NodePatch {
     #[schema(value_type = Option<u16>, minimum = 1, maximum = 65535)]
     pub port: Option<NonZeroU16>,
     /// New zone. `null` clears it.
-    #[serde(default, deserialize_with = "super::patch::present", skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::Name>)]
     pub zone: Option<Option<Zone>>,
     /// Reason to record in the audit log.

@@ -6,7 +6,7 @@ use utoipa::ToSchema;
 use super::plan::LimitsView;
 use super::problem::FieldError;
 use super::schema;
-use crate::domain::{Limits, Policy, Window};
+use crate::domain::{Limits, Policy, Window, double_option};
 
 /// The review policy and rollout limits of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -42,11 +42,11 @@ pub struct LimitsPatch {
     #[schema(minimum = 1, maximum = 1024)]
     pub slots_per_move: Option<u32>,
     /// Slot rate limit across all actions. `null` removes the limit.
-    #[serde(default, deserialize_with = "super::patch::present", skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u32>, minimum = 1, maximum = 1_000_000)]
     pub slots_per_second: Option<Option<u32>>,
     /// Byte rate limit across all actions. `null` removes the limit.
-    #[serde(default, deserialize_with = "super::patch::present", skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u64>, minimum = 1)]
     pub bytes_per_second: Option<Option<u64>>,
     /// Milliseconds that a range stays listed in `moving` after the `flip` driver changes its owner.
@@ -76,7 +76,7 @@ pub struct PolicyPatch {
     pub ttl_ms: Option<u64>,
     /// Plans that move or repair at most this many slots are approved automatically. Promotions count as zero slots.
     /// `null` disables automatic approval.
-    #[serde(default, deserialize_with = "super::patch::present", skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u32>)]
     pub auto_approve_max_slots: Option<Option<u32>>,
     /// Rollout limits.

@@ -26,7 +26,11 @@ pub struct PlanRequest {
     #[schema(value_type = Vec<schema::Name>, max_items = 4096)]
     pub drain_shards: Vec<ShardId>,
     /// New weights by shard.
-    #[serde(default, deserialize_with = "super::patch::distinct_keys", skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(
+        default,
+        deserialize_with = "super::distinct_keys::deserialize",
+        skip_serializing_if = "BTreeMap::is_empty"
+    )]
     #[schema(value_type = BTreeMap<String, schema::WeightNumber>)]
     pub reweight: BTreeMap<ShardId, Weight>,
     /// Planning goal. Defaults to `balance` with zero tolerance.

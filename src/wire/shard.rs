@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{FieldError, PlanRef, Revision, Text, schema};
-use crate::domain::{NodeId, Shard, ShardId, ShardState, SlotRange, SlotSet, SlotTable, Weight};
+use crate::domain::{NodeId, Shard, ShardId, ShardState, SlotRange, SlotSet, SlotTable, Weight, double_option};
 
 /// A shard: one primary node and its replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -49,11 +49,11 @@ pub struct ShardPatch {
     #[schema(value_type = Option<schema::WeightNumber>)]
     pub weight: Option<Weight>,
     /// New minimum slot count. `null` removes the bound.
-    #[serde(default, deserialize_with = "super::patch::present", skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u16>, maximum = 16384)]
     pub min_slots: Option<Option<u16>>,
     /// New maximum slot count. `null` removes the bound.
-    #[serde(default, deserialize_with = "super::patch::present", skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u16>, maximum = 16384)]
     pub max_slots: Option<Option<u16>>,
     /// Replaces the pinned ranges. The ranges must not overlap.

@@ -1,4 +1,4 @@
-//! Reading partial updates: a field that is absent is left alone, a field that is `null` is cleared.
+//! Strict deserialization of JSON maps.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,14 +7,8 @@ use std::marker::PhantomData;
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
-/// With `#[serde(default)]`: absent gives `None`, `null` gives `Some(None)`.
-#[expect(clippy::option_option, reason = "absent and null mean different things in a partial update")]
-pub fn present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Option<T>>, D::Error> {
-    Option::deserialize(deserializer).map(Some)
-}
-
 /// Deserializes a map and rejects duplicate keys, which serde would silently overwrite.
-pub fn distinct_keys<'de, K, V, D>(deserializer: D) -> Result<BTreeMap<K, V>, D::Error>
+pub fn deserialize<'de, K, V, D>(deserializer: D) -> Result<BTreeMap<K, V>, D::Error>
 where
     K: Deserialize<'de> + Ord + fmt::Display,
     V: Deserialize<'de>,

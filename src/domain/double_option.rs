@@ -1,0 +1,9 @@
+//! Serde support for patch fields that distinguish "omitted" from `null`.
+
+use serde::{Deserialize, Deserializer};
+
+/// Deserializes `null` as `Some(None)`. With `#[serde(default)]`, an omitted field is `None`.
+#[expect(clippy::option_option, reason = "omitted leaves a field unchanged, null clears it")]
+pub fn deserialize<'de, T: Deserialize<'de>, D: Deserializer<'de>>(input: D) -> Result<Option<Option<T>>, D::Error> {
+    Option::deserialize(input).map(Some)
+}
