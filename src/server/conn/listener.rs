@@ -11,7 +11,7 @@ use axum::http::Request;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
@@ -20,7 +20,6 @@ use tower::ServiceExt;
 
 use crate::server::conn::context::{Connection, Context};
 use crate::server::conn::framing::{self, MonitoredStream};
-use crate::server::conn::timer::OneTimer;
 use crate::server::error::ApiError;
 
 /// Limits and timeouts of a listener.
@@ -108,7 +107,7 @@ async fn serve_connection(
         router.clone().oneshot(request.map(Body::new))
     });
     let connection = http1::Builder::new()
-        .timer(OneTimer::new())
+        .timer(TokioTimer::new())
         .header_read_timeout(limits.head_timeout)
         .max_buf_size(HEAD_READ_MAX_BYTES)
         .serve_connection(TokioIo::new(stream), service);
@@ -129,5 +128,29 @@ async fn reject_connection(mut stream: TcpStream) {
     .await;
     if let Err(error) = written {
         tracing::debug!(%error, "failed to send 503 to a connection over the limit");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn idle_connection_is_closed_after_the_head_timeout() {
+        let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(socket.local_addr().unwrap()).await.unwrap();
+        client.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
+        let limits = Limits { head_timeout: Duration::from_millis(300), ..Limits::default() };
+        let router = Router::new().fallback(move || tokio::time::sleep(limits.head_timeout));
+        let started = std::time::Instant::now();
+        let server = tokio::spawn(serve(socket, router, limits, std::future::pending()));
+        let mut response = String::new();
+        let read = tokio::time::timeout(Duration::from_secs(20), client.read_to_string(&mut response)).await;
+        read.expect("the server should close the connection").unwrap();
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+        assert!(started.elapsed() >= 2 * limits.head_timeout, "the timeout restarts after each response");
+        server.abort();
     }
 }

@@ -3,4 +3,3 @@
 pub mod context;
 mod framing;
 pub mod listener;
-mod timer;
