@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use super::slot_of_key;
 use crate::domain::tree::Tree;
 use crate::domain::{ClusterId, Node, Serving, Slot, Topology, TopologyShard, Version};
 
@@ -48,7 +47,7 @@ impl Routes {
     #[inline]
     #[must_use]
     pub fn route(&self, key: &[u8]) -> Option<&Arc<Node>> {
-        self.node(slot_of_key(key))
+        self.node(Slot::of_key(key))
     }
 
     /// Returns the primary for `slot`, or `None` if it is unassigned.

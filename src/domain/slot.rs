@@ -1,7 +1,4 @@
 //! A slot number, and the slot of a key exactly as Redis Cluster computes it.
-//!
-//! The shipped implementation is the `crc16` crate; the SDK has a faster table of its own and is
-//! tested against this one.
 
 use std::fmt;
 
