@@ -188,7 +188,9 @@ impl From<Rejection> for ApiError {
             | Rejection::ChecksFailed { plan, failed: list } => {
                 (problem.plan, problem.missing) = (Some(plan), list);
             }
-            Rejection::RolloutActive { plan, .. } | Rejection::ApprovalRefused { plan, .. } => {
+            Rejection::RolloutActive { plan, .. }
+            | Rejection::ApprovalRefused { plan, .. }
+            | Rejection::SelfApproval { plan, .. } => {
                 problem.plan = Some(plan);
             }
             Rejection::Invalid { field, .. } => problem.field = Some(field),
@@ -244,7 +246,9 @@ const fn status_of(rejection: &Rejection) -> StatusCode {
         | Rejection::LimitExceeded { .. } => StatusCode::CONFLICT,
         Rejection::RevisionMismatch { .. } => StatusCode::PRECONDITION_FAILED,
         Rejection::Invalid { .. } | Rejection::IdempotencyMismatch { .. } => StatusCode::UNPROCESSABLE_ENTITY,
-        Rejection::ApprovalRefused { .. } | Rejection::Forbidden { .. } => StatusCode::FORBIDDEN,
+        Rejection::ApprovalRefused { .. } | Rejection::SelfApproval { .. } | Rejection::Forbidden { .. } => {
+            StatusCode::FORBIDDEN
+        }
         // The leader runs a newer version, so this member needs an upgrade.
         Rejection::UnknownVersion { .. } => StatusCode::SERVICE_UNAVAILABLE,
     }
@@ -254,7 +258,7 @@ fn title(code: &str) -> &'static str {
     match code {
         "acknowledgement-missing" => "Warning not acknowledged",
         "action-refused" => "Action update rejected",
-        "already-exists" => "Resource already exists",
+        "already-exists" | "self-approval" => "Resource already exists",
         "approval-refused" => "Approval not allowed",
         "behind" => "Member has not reached the requested version",
         "checks-failed" => "Plan checks failed",
@@ -320,6 +324,7 @@ mod tests {
             Rejection::PlanState { plan: text(), state: text(), verb: text() },
             Rejection::RolloutState { plan: text(), state: text(), verb: text() },
             Rejection::RolloutActive { cluster: text(), plan: text() },
+            Rejection::SelfApproval { plan: text(), author: text() },
             Rejection::ApprovalRefused { plan: text(), who: text(), why: text() },
             Rejection::AcknowledgementMissing { plan: text(), missing: vec![] },
             Rejection::ChecksFailed { plan: text(), failed: vec![] },

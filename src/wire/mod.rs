@@ -22,6 +22,7 @@ mod propose;
 mod review;
 mod revision;
 mod rollout;
+mod cause;
 pub mod schema;
 mod shard;
 mod slot;
@@ -33,6 +34,7 @@ mod token;
 mod topology;
 
 pub use audit::{AuditView, PrincipalBody};
+pub use cause::{CauseView, DataLossView};
 pub use cluster::{ClusterCreate, ClusterPatch, ClusterResponse, ClusterView, Receipt, RolloutBrief};
 pub use comparison::{
     ComparedNode, ComparisonRequest, ComparisonView, CopiesView, FamilyMetricsView, FamilyName, FamilyView,
@@ -54,7 +56,7 @@ pub use review::{ApprovalRequest, EndRequest};
 pub use revision::Revision;
 pub use rollout::{
     ActionStatus, DoneRequest, FailedRequest, ProgressBody, ReasonRequest, RolloutAction, RolloutResponse, RolloutView,
-    SteerRequest, ThrottleRequest, told,
+    SteerRequest, ThrottleRequest,
 };
 pub use shard::{ShardDrainRequest, ShardPatch, ShardResponse, ShardView};
 pub use slot::{ExplainView, KeySlotView, NodeAddress, PlanExplainView, SlotView};

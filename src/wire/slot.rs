@@ -65,7 +65,7 @@ pub struct ExplainView {
     #[schema(value_type = Option<schema::Name>)]
     pub plan: Option<PlanId>,
     /// The explanation, one sentence per entry.
-    pub messages: Vec<String>,
+    pub explanation: Vec<String>,
 }
 
 /// Explains a plan's decision for one slot or shard.
@@ -83,7 +83,7 @@ pub struct PlanExplainView {
     #[schema(value_type = Option<schema::Name>)]
     pub shard: Option<ShardId>,
     /// The explanation, one sentence per entry.
-    pub messages: Vec<String>,
+    pub explanation: Vec<String>,
 }
 
 impl From<&Node> for NodeAddress {

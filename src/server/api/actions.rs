@@ -7,7 +7,7 @@ use utoipa::IntoParams;
 
 use super::{PlanPath, WriteHeaders};
 use crate::controller::{Caller, Op};
-use crate::domain::{ActionId, ClusterName, DriverKind, PlanId, Rejection};
+use crate::domain::{ActionId, Cause, CauseCode, ClusterName, DriverKind, PlanId, Rejection};
 use crate::server::error::ApiError;
 use crate::server::extract::query::PathParams;
 use crate::server::extract::write::{Json as Body, MaybeJson, WriteRequest};
@@ -100,7 +100,7 @@ pub async fn fail_action(
     PathParams(path): PathParams<ActionPath>,
     input: WriteRequest<Body<FailedRequest>>,
 ) -> Result<Json<RolloutResponse>, ApiError> {
-    let (caller, error) = (input.caller(None), input.body.0.error.as_str().to_owned());
+    let (caller, error) = (input.caller(None), Cause::new(CauseCode::MoverFailed, input.body.0.error.as_str()));
     let op = Op::Fail { cluster: path.cluster.clone(), plan: path.plan.clone(), action: path.action, error };
     app.acknowledge(&caller, path, op).await
 }

@@ -6,7 +6,7 @@ use tokio::sync::Semaphore;
 
 use super::WriteHeaders;
 use crate::domain::{Family, Invalid, Millionths, PlacedNode};
-use crate::hashing::{self, Event, Key, Question, Sample, Terms, Tuning};
+use crate::hashing::{self, Event, Key, Options, Sample, Scenario, Tuning};
 use crate::server::error::ApiError;
 use crate::server::extract::write::{Json as Body, WriteRequest};
 use crate::wire::{ComparisonRequest, ComparisonView};
@@ -41,7 +41,7 @@ pub async fn compare_families(input: WriteRequest<Body<ComparisonRequest>>) -> R
     task.await.map_err(|_| ApiError::internal("the comparison task failed"))?.map(Json)
 }
 
-fn compare(request: &ComparisonRequest, scenario: &Question, keys: usize) -> Result<ComparisonView, ApiError> {
+fn compare(request: &ComparisonRequest, scenario: &Scenario, keys: usize) -> Result<ComparisonView, ApiError> {
     let sample = if request.keys.is_empty() {
         let generated = hashing::generate(request.seed.unwrap_or(1), 0..keys as u64);
         Sample::of_generated(generated, request.zipf)
@@ -51,13 +51,13 @@ fn compare(request: &ComparisonRequest, scenario: &Question, keys: usize) -> Res
     let sample = sample.map_err(|invalid| field_error(request, &invalid))?;
     let started = Instant::now();
     let clock = || u64::try_from(started.elapsed().as_nanos()).unwrap_or(u64::MAX);
-    let study = |&family: &Family| hashing::study(scenario, &sample, family, &clock);
-    let outcomes = scenario.families().iter().map(study).collect();
-    Ok(ComparisonView::from(&hashing::conclude(scenario, &sample, outcomes)))
+    let evaluate = |&family: &Family| hashing::evaluate(scenario, &sample, family, &clock);
+    let outcomes = scenario.families().iter().map(evaluate).collect();
+    Ok(ComparisonView::from(&hashing::summarize(scenario, &sample, outcomes)))
 }
 
 /// Validates and returns the number of keys to simulate.
-fn key_count(request: &ComparisonRequest, scenario: &Question) -> Result<usize, ApiError> {
+fn key_count(request: &ComparisonRequest, scenario: &Scenario) -> Result<usize, ApiError> {
     let (field, keys) = match (request.keys.len(), request.sample) {
         (0, None) => ("sample", DEFAULT_KEYS),
         (0, Some(sample)) => ("sample", sample as usize),
@@ -78,9 +78,9 @@ fn key_count(request: &ComparisonRequest, scenario: &Question) -> Result<usize, 
     Ok(keys)
 }
 
-fn build_scenario(request: &ComparisonRequest) -> Result<Question, ApiError> {
+fn build_scenario(request: &ComparisonRequest) -> Result<Scenario, ApiError> {
     let (before, after) = nodes(request)?;
-    let default = Terms::default();
+    let default = Options::default();
     let views = request.views.unwrap_or(default.views);
     if views > VIEWS_MAX {
         return Err(ApiError::invalid("views", &format!("must be between 1 and {VIEWS_MAX}, got {views}")));
@@ -89,7 +89,7 @@ fn build_scenario(request: &ComparisonRequest) -> Result<Question, ApiError> {
         [] => default.families.clone(),
         some => some.iter().map(|&family| family.into()).collect(),
     };
-    let terms = Terms {
+    let terms = Options {
         families,
         tuning: tuning(request)?,
         copies: request.copies.unwrap_or(default.copies),
@@ -99,7 +99,7 @@ fn build_scenario(request: &ComparisonRequest) -> Result<Question, ApiError> {
         slots_per_second: request.slots_per_second.unwrap_or(default.slots_per_second),
         arity: request.arity.unwrap_or(default.arity),
     };
-    Question::new(before, after, terms, None).map_err(|invalid| field_error(request, &invalid))
+    Scenario::new(before, after, terms, None).map_err(|invalid| field_error(request, &invalid))
 }
 
 /// Validates the tuning parameters against the API's limits.
@@ -191,11 +191,11 @@ mod tests {
             (r#"{"count":3,"to":3}"#, "body", "changes nothing"),
             (r#"{"count":3,"nodes":[{"name":"a"}],"to":2}"#, "count", "combined with nodes"),
             (r#"{"count":3,"to":4,"drain":["node-1"]}"#, "to", "combined with add, drain or weights"),
-            (r#"{"count":3,"drain":["x"]}"#, "drain", "x is not one of the nodes"),
+            (r#"{"count":3,"drain":["x"]}"#, "drain", "unknown node x"),
             (r#"{"count":1,"drain":["node-1"]}"#, "drain", "0 is not in"),
-            (r#"{"count":3,"weights":{"x":2}}"#, "weights", "x is not one of the nodes"),
+            (r#"{"count":3,"weights":{"x":2}}"#, "weights", "unknown node x"),
             (r#"{"count":1,"weights":{"node-1":0}}"#, "weights", "no node has a weight above 0"),
-            (r#"{"count":3,"add":[{"name":"node-1"}]}"#, "add", "node-1 is there already"),
+            (r#"{"count":3,"add":[{"name":"node-1"}]}"#, "add", "node-1 already exists"),
             (r#"{"nodes":[{"name":"a"},{"name":"a"}],"to":1}"#, "nodes", "a is given twice"),
             (r#"{"nodes":[{"name":"a","weight":0}],"to":2}"#, "nodes", "no node has a weight above 0"),
             (r#"{"count":3,"to":4,"families":["ring","ring"]}"#, "families", "ring is given twice"),

@@ -240,9 +240,9 @@ pub async fn explain_plan(
         (None, Some(shard)) => Subject::Shard(shard.clone()),
         _ => return Err(ApiError::malformed("exactly one of slot and shard is required").field("slot")),
     };
-    let messages = app.controller.explain_plan(&path.cluster, &path.plan, &subject)?;
+    let explanation = app.controller.explain_plan(&path.cluster, &path.plan, &subject)?;
     let slot = query.slot.and_then(|number| Slot::new(number).ok());
-    Ok(Json(PlanExplainView { plan: path.plan, slot, shard: query.shard, messages }))
+    Ok(Json(PlanExplainView { plan: path.plan, slot, shard: query.shard, explanation }))
 }
 
 /// Compare two plans.

@@ -73,7 +73,7 @@ pub async fn explain_slot(
         slot: explanation.slot,
         owner: explanation.owner,
         plan: explanation.plan,
-        messages: explanation.because,
+        explanation: explanation.because,
     }))
 }
 

@@ -72,7 +72,8 @@ async fn plan_is_proposed_approved_and_executed_by_a_mover() {
             let failed =
                 server.as_role(Role::Mover, "POST", &format!("{step}/failed"), r#"{"error":"disk full"}"#).await;
             assert_eq!("failed", failed.json()["rollout"]["actions"][0]["state"]);
-            assert_eq!("disk full", failed.json()["rollout"]["actions"][0]["error"]);
+            let error = &failed.json()["rollout"]["actions"][0]["error"];
+            assert_eq!((&json!("mover-failed"), &json!("disk full")), (&error["code"], &error["message"]));
             let begun = server.as_role(Role::Mover, "POST", &format!("{step}/begin"), "").await;
             assert_eq!(200, begun.status, "{}", begun.json());
         }
@@ -249,7 +250,7 @@ async fn slots_and_keys_are_looked_up() {
         }
     }
     let explanation = server.get(&format!("{CLUSTER}/slots/1/explain")).await.json();
-    assert!(!explanation["messages"].as_array().unwrap().is_empty());
+    assert!(!explanation["explanation"].as_array().unwrap().is_empty());
 }
 
 #[tokio::test]
@@ -259,9 +260,9 @@ async fn a_plan_is_explained_per_slot_and_per_shard() {
     let (href, _) = propose_plan(&server).await;
     let slot = server.get(&format!("{href}/explain?slot=1")).await.json();
     assert_eq!(1, slot["slot"]);
-    assert!(slot["messages"][0].as_str().unwrap().starts_with("slot 1 "), "{slot}");
+    assert!(slot["explanation"][0].as_str().unwrap().starts_with("slot 1 "), "{slot}");
     let shard = server.get(&format!("{href}/explain?shard={}", "a".repeat(40))).await.json();
-    assert!(shard["messages"][0].as_str().unwrap().contains(" of 16384 slots, its band "), "{shard}");
+    assert!(shard["explanation"][0].as_str().unwrap().contains(" of 16384 slots, its band "), "{shard}");
     assert_eq!("not-found", server.get(&format!("{href}/explain?shard=unknown")).await.problem(404));
     for query in ["", "?slot=1&shard=a", "?slot=01", "?slot=16384", "?plan=1"] {
         let response = server.get(&format!("{href}/explain{query}")).await;

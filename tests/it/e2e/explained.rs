@@ -17,9 +17,9 @@ async fn because(member: &Member, plan: &str, what: &str, of: &str) -> Vec<Strin
     let answer = member.get(&path).await.expect(200);
     assert_eq!((answer["plan"].as_str(), answer[what].to_string().trim_matches('"')), (Some(plan), of));
     let told = told(member, &["plan", "show", plan, &format!("--{what}"), of]);
-    assert_eq!(told["messages"], answer["messages"]);
+    assert_eq!(told["explanation"], answer["messages"]);
     let text = member.cli_ok(&["plan", "show", plan, &format!("--{what}"), of, "-o", "wide"]);
-    let said: Vec<String> = serde_json::from_value(answer["messages"].clone()).unwrap();
+    let said: Vec<String> = serde_json::from_value(answer["explanation"].clone()).unwrap();
     for sentence in &said {
         assert!(text.contains(sentence), "{sentence:?} is not in\n{text}");
     }
@@ -55,8 +55,8 @@ async fn plans_by_load_and_by_bytes_are_explained_in_the_same_words_everywhere()
     let said = because(m, id, "slot", "16383").await;
     assert_eq!(said[0], format!("slot 16383 stays with {LAST}"));
     let curve = m.cli_ok(&["plan", "show", id, "--curve"]);
-    assert!(curve.starts_with("CURVE   no fewer moves can bring every shard's ops so near its share\n"), "{curve}");
-    let asked = curve.lines().find(|line| line.ends_with("<- asked")).unwrap();
+    assert!(curve.starts_with("CURVE   lower bound on moves to balance ops within each tolerance\n"), "{curve}");
+    let asked = curve.lines().find(|line| line.ends_with("<- target")).unwrap();
     assert!(
         asked.trim_start().starts_with("1 %  ") && curve.contains(&format!("Plan {id} moves {slots} slots and")),
         "{curve}"

@@ -53,14 +53,14 @@ async fn copies_come_into_different_zones_and_primaries_onto_different_hosts() {
     let id_of = plan["id"].as_str().unwrap();
     let screen = m.cli_ok(&["plan", "show", id_of]);
     assert!(
-        screen.contains("2 nodes change shard (bound 2), 1 failover (bound 1): 1 replica a shard, apart by zone"),
+        screen.contains("2 nodes change shard (bound 2), 1 failover (bound 1): 1 replica per shard, spread by zone"),
         "{screen}"
     );
 
     // Why: the same over HTTP and on the command line.
     let shard = id("a1");
     let path = format!("{CLUSTER}/plans/{id_of}/explain?shard={shard}");
-    let because = m.get(&path).await.expect(200)["messages"].clone();
+    let because = m.get(&path).await.expect(200)["explanation"].clone();
     let because: Vec<&str> = because.as_array().unwrap().iter().map(|said| said.as_str().unwrap()).collect();
     let bound = "2 nodes change shard and 1 shards fail over in all; no placement of 1 replicas apart by zone changes \
                  fewer than 2 nodes";
