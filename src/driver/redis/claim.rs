@@ -14,6 +14,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::advice;
 use super::links::Links;
+use super::loss_check::LossCheck;
+use super::ownership::authorize_claim;
 use super::pace::Bucket;
 use super::sight::{AWAY, Fault, Sight, member_ids, members, primary};
 use super::soon::{self, until_ms};
@@ -39,6 +41,7 @@ pub(super) struct Claim<'a> {
     pub(super) unheard: OnceLock<Instant>,
     /// How often something came of it: portions of keys that were fetched, slots that were claimed.
     pub(super) sent: AtomicU64,
+    pub(super) loss_check: Arc<LossCheck>,
 }
 
 /// Most words that a script can pass on are some thousands.
@@ -204,6 +207,7 @@ impl Claim<'_> {
             // So that the claim wins over whatever others remember.
             commands.push(command(&["CLUSTER", "BUMPEPOCH"]));
         }
+        authorize_claim(self.links, self.job, &target, &Vec::from_iter(&others), slots).await?;
         self.order(&target, commands).await?;
         Err(Fault::Passing(format!("{} has just been given the slots", target.node)))
     }

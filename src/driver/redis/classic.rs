@@ -15,6 +15,7 @@ use super::advice;
 use super::drain::Drained;
 use super::keys::Listings;
 use super::links::Links;
+use super::loss_check::LossCheck;
 use super::pace::Bucket;
 use super::protocol::{self, Ends, Obstacle, Step, Way};
 use super::sight::{Fault, Sight, member_ids, members};
@@ -88,6 +89,7 @@ pub(super) struct Mover<'a> {
     /// Who was primary at the last look.
     hints: (NodeId, NodeId),
     pub(super) past: &'a mut Past,
+    loss_check: &'a LossCheck,
     pub(super) listings: Listings,
     /// What the servers last refused, by slot.
     pub(super) refused: BTreeMap<Slot, String>,
@@ -119,6 +121,7 @@ impl<'a> Mover<'a> {
         (from, to): (&'a TopologyShard, &'a TopologyShard),
         bucket: Arc<Bucket>,
         past: &'a mut Past,
+        loss_check: &'a LossCheck,
     ) -> Self {
         // Another one may have led meanwhile, and closed slots.
         past.trusted.retain(|_, history| history.is_none());
@@ -130,6 +133,7 @@ impl<'a> Mover<'a> {
             bucket,
             hints: (from.primary.id.clone(), to.primary.id.clone()),
             past,
+            loss_check,
             listings: Listings::new(),
             refused: BTreeMap::new(),
             halted: BTreeMap::new(),

@@ -22,7 +22,7 @@ use super::pace::{Bucket, Pace};
 use super::portion::{BYTES_MAX, Batch};
 use super::sight::{Fault, Sight};
 use super::value::{command, list, text};
-use crate::domain::{self, MIGRATE_BYTES_PER_MS, Slot, advised};
+use crate::domain::{self, MIGRATE_BYTES_PER_MS, Slot, SlotSet, advised};
 use crate::driver::Job;
 
 /// Time for one write or read of `MIGRATE`: a source that waits longer is taken for dead by the others.
@@ -162,7 +162,10 @@ impl Drain<'_> {
             self.job.lease.held().await;
             let commands = group.iter().map(|batch| self.migrate(target, batch, node_timeout_ms, false)).collect();
             let (begun, way) = (Instant::now(), link.way());
-            let replies = link.pipeline(commands, link.timeout() + Duration::from_millis(4 * wait_ms)).await?;
+            let replies = link.pipeline(commands, link.timeout() + Duration::from_millis(4 * wait_ms)).await;
+            let replies = replies.inspect_err(|_| {
+                hold::warn_of_stale_copies(self.job, self.target, &group.iter().map(|batch| batch.slot).collect());
+            })?;
             let took = begun.elapsed();
             // By itself: clients that wait for the keys need not wait for this as well. What the replies say counts, whatever comes of it.
             let told = if pace.asks() { counted(link).await.unwrap_or_default() } else { None };
@@ -173,6 +176,7 @@ impl Drain<'_> {
             let commands = u32::try_from(group.len()).expect("a few");
             pace.note(Sent { commands, weight, took, way }, told);
             let (mut silent, mut refused) = (None, BTreeSet::new());
+            let mut unguarded = SlotSet::new();
             for (mut batch, reply) in group.into_iter().zip(replies) {
                 let Err(refusal) = reply.map(|said| self.count(&said)) else { continue };
                 match self.guard().hears(batch.slot, batch.names(), &refusal) {
@@ -200,6 +204,7 @@ impl Drain<'_> {
                     // Both ends may have the keys now. What the source still has is sent once more; where the target has
                     // it too, it says so.
                     Verdict::Unknown if batch.tries < TRIES => {
+                        unguarded.insert(batch.slot);
                         batch.tries += 1;
                         sleep(TRY_AGAIN * batch.tries).await;
                         batches.push_back(batch);
@@ -218,6 +223,7 @@ impl Drain<'_> {
                     }
                 }
             }
+            hold::warn_of_stale_copies(self.job, self.target, &unguarded);
             hold::resume(self.links, self.job, (self.source, self.target), &refused).await?;
             if let Some(why) = silent {
                 put_off(&mut batches, ends, &why);

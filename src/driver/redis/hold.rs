@@ -20,11 +20,11 @@ use tracing::info;
 use super::advice::named;
 use super::link::{Link, LinkError, Refusal};
 use super::links::Links;
-use super::sight::{Fault, Sight, members};
+use super::sight::{Fault, Sight, member_ids, members};
 use super::soon::{ask_of_keys, in_time, until_ms};
 use super::steps::{Set, set_slot};
 use super::value::{command, number, text};
-use crate::domain::{ClusterName, NodeId, Slot};
+use crate::domain::{ClusterName, NodeId, Slot, SlotSet};
 use crate::driver::Job;
 use crate::nodes_text::{Flag, Health, Role};
 
@@ -62,6 +62,8 @@ struct Held {
     keys: BTreeSet<Vec<u8>>,
     /// Whether the target may still read what was sent.
     unread: bool,
+    /// Whether `keys` lists every key of which the target may have a stale copy.
+    complete: bool,
 }
 
 /// What is held, of all clusters. The next leader sees that a slot is held, but not for which keys.
@@ -175,13 +177,20 @@ impl<'a> Guard<'a> {
         let is_newer = self.trusted.get(&slot).is_some_and(|history| history.as_deref() == Some(self.history));
         let left = keys.zip(left.bytes()).filter(|(_, is_left)| is_newer && *is_left == b'1');
         let left = left.map(|(key, _)| key.to_vec());
-        let new = || Held { at: self.at.clone(), elsewhere: elsewhere.clone(), keys: BTreeSet::new(), unread: false };
+        let new = || Held {
+            at: self.at.clone(),
+            elsewhere: elsewhere.clone(),
+            keys: BTreeSet::new(),
+            unread: false,
+            complete: true,
+        };
         let mut slots = locked(&self.links.holds.slots);
         let held = slots.entry((self.cluster.clone(), slot)).or_insert_with(new);
         if held.at != *self.at || held.elsewhere != *elsewhere {
             *held = new();
         }
         held.keys.extend(left);
+        held.complete &= is_newer;
         let unread = refusal.text().contains("IOERR");
         held.unread |= unread;
         if unread { Heard::Held } else { Heard::Refused }
@@ -311,6 +320,13 @@ async fn clear(
             ended => ended?,
         }
     }
+    // A flag that names a former primary of the target stems from a failover, not from an interrupted `MIGRATE`.
+    let target_shard = job.topology.shards.iter().map(member_ids).find(|ids| ids.contains(&target.id));
+    let unknown = held.iter().zip(&left).filter(|((_, redirect), (_, record))| match record {
+        Some(record) => !record.complete,
+        None => target_shard.as_ref().is_none_or(|ids| !ids.contains(redirect)),
+    });
+    warn_of_stale_copies(job, target, &unknown.map(|((slot, _), _)| *slot).collect());
     for (slot, held) in left {
         let keys = held.map(|held| held.keys).unwrap_or_default();
         match remove_left(links, job, (source, target), slot, &keys).await {
@@ -322,6 +338,17 @@ async fn clear(
         locked(&links.holds.slots).remove(&(job.cluster.clone(), slot));
     }
     Ok(())
+}
+
+/// Warns that the target may keep copies from an interrupted `MIGRATE` that the driver cannot identify and remove.
+pub(super) fn warn_of_stale_copies(job: &Job, target: &Sight, slots: &SlotSet) {
+    if !slots.is_empty() {
+        job.warn(&format!(
+            "slots {slots}: a MIGRATE to {} was interrupted and its outcome is unknown; keys that clients deleted \
+             during the interruption may reappear",
+            target.node
+        ));
+    }
 }
 
 /// Sees to it that the target reads nothing more of what the source has sent to it.

@@ -13,12 +13,15 @@ mod copied;
 mod drain;
 mod failpoints;
 mod fence;
+mod former_primary;
 mod handover;
 mod hold;
 mod keys;
 mod link;
 mod links;
+mod loss_check;
 mod nodes;
+mod ownership;
 mod pace;
 mod portion;
 pub mod protocol;
@@ -37,9 +40,12 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use futures::future::BoxFuture;
+use tracing::info;
 
 use self::claim::{Claim, What};
 use self::classic::{Mover, Past};
+use self::former_primary::Recovery;
+use self::loss_check::LossCheck;
 use self::pace::Bucket;
 use self::tasks::{Busy, Ran, Spoken, Whole};
 use crate::domain::{
@@ -75,6 +81,8 @@ struct Running {
     bucket: Arc<Bucket>,
     /// Its actions that stay open, as planned or taken back.
     open: BTreeMap<(ActionId, bool), Past>,
+    /// The evidence for each unfinished action.
+    loss_checks: BTreeMap<ActionId, Arc<LossCheck>>,
 }
 
 impl Redis {
@@ -96,24 +104,7 @@ impl Redis {
         match &job.action.kind {
             ActionKind::MoveSlots { from, to, ranges } => {
                 let (from, to) = if back { (to, from) } else { (from, to) };
-                let (ends, slots) = ((named(from)?, named(to)?), slots_of(ranges));
-                let ran = if let Some(dialect) = self.spoken.dialect(&self.links, job, ends, &slots).await {
-                    let (links, (from, to)) = (&self.links, ends);
-                    let whole = Whole { links, job, from, to, dialect, bucket: self.bucket(job), busy: &self.busy };
-                    whole.run(&slots).await
-                } else {
-                    Ok(Ran::Classic)
-                };
-                let moved = match ran {
-                    Ok(Ran::Whole) => Ok(()),
-                    Ok(Ran::Classic) => self.move_by_key(job, ends, &slots).await,
-                    Err(error) => Err(error),
-                };
-                let Err(DriverError::Halt(why)) = moved else { return moved };
-                let withdrawn = self.spoken.withdraw(&self.links, job, ends, &slots).await;
-                let Err(also) = withdrawn else { return Err(DriverError::Halt(why)) };
-                let (why, advice) = split_advice(&why);
-                Err(DriverError::Open(advised(&format!("{why}; {also}"), advice.unwrap_or_default())))
+                self.move_slots(job, named(from)?, named(to)?, &slots_of(ranges)).await
             }
             // The table has had the owner all the time.
             ActionKind::RepairSlot { .. } if back => Ok(()),
@@ -126,7 +117,8 @@ impl Redis {
                 self.claim(job, named(to)?, lost).run(What::Assign(&slots_of(ranges))).await
             }
             ActionKind::RepairSlot { slot, owner } => {
-                self.claim(job, named(owner)?, None).run(What::Repair(*slot)).await
+                self.claim(job, named(owner)?, None).run(What::Repair(*slot)).await?;
+                self.verify_keys(job, named(owner)?).await
             }
             ActionKind::Promote { shard: id, from, to } => {
                 roles::promote(&self.links, job, named(id)?, if back { from } else { to }).await
@@ -140,6 +132,92 @@ impl Redis {
         }
     }
 
+    /// Moves slots between two shards and checks that their keys arrived.
+    async fn move_slots(
+        &self,
+        job: &Job,
+        from: &TopologyShard,
+        to: &TopologyShard,
+        slots: &[Slot],
+    ) -> Result<(), DriverError> {
+        let loss_check = self.loss_check(job);
+        self.recover(job, from, to, slots).await?;
+        let mut result = self.migrate(job, (from, to), slots, &loss_check).await;
+        // A former primary may have returned during the attempt.
+        if result.is_err() && self.recover(job, from, to, slots).await? {
+            result = self.migrate(job, (from, to), slots, &loss_check).await;
+        }
+        match result {
+            Ok(()) => return self.verify_keys(job, to).await,
+            // The slots are back on the source. An abort must be able to finish even if the source is unreachable.
+            Err(DriverError::Halt(_)) => drop(loss_check.compare(&self.links, job, from).await),
+            Err(_) => {}
+        }
+        result
+    }
+
+    /// Moves the slots that a former primary owns to the target. Returns whether there were any.
+    async fn recover(
+        &self,
+        job: &Job,
+        from: &TopologyShard,
+        to: &TopologyShard,
+        slots: &[Slot],
+    ) -> Result<bool, DriverError> {
+        let Some(recovery) = Recovery::find(&self.links, job, from, to, slots).await else { return Ok(false) };
+        let node = &recovery.from.primary;
+        info!(cluster = %job.cluster, action = %job.action.id, %node, "recovering slots from a former primary");
+        // Like a rollback, a recovery cannot be cancelled: the slots must not stay on the former primary.
+        let job = &Job { direction: Direction::Back, ending: false, ..job.clone() };
+        let incomplete =
+            |reason: &str| DriverError::Open(format!("cannot recover slots from former primary {node}: {reason}"));
+        let loss_check = LossCheck::default();
+        recovery.redirect_imports(&self.links, job).await.map_err(|error| incomplete(error.why()))?;
+        let result = self.migrate(job, (&recovery.from, &recovery.to), &recovery.slots, &loss_check).await;
+        result.map_err(|error| incomplete(&error.to_string()))?;
+        loss_check.verify(&self.links, job, &recovery.to).await.map_err(|error| incomplete(error.why()))?;
+        if let Err(error) = recovery.reattach(&self.links, job).await {
+            info!(cluster = %job.cluster, %node, reason = error.why(), "former primary was not reattached as a replica");
+        }
+        Ok(true)
+    }
+
+    /// Migrates slots between the primaries of two shards.
+    async fn migrate(
+        &self,
+        job: &Job,
+        ends: (&TopologyShard, &TopologyShard),
+        slots: &[Slot],
+        loss_check: &LossCheck,
+    ) -> Result<(), DriverError> {
+        let ran = if let Some(dialect) = self.spoken.dialect(&self.links, job, ends, slots).await {
+            let (links, (from, to)) = (&self.links, ends);
+            let whole = Whole { links, job, from, to, dialect, bucket: self.bucket(job), busy: &self.busy, loss_check };
+            whole.run(slots).await
+        } else {
+            Ok(Ran::Classic)
+        };
+        let moved = match ran {
+            Ok(Ran::Whole) => Ok(()),
+            Ok(Ran::Classic) => self.move_by_key(job, ends, slots, loss_check).await,
+            Err(error) => Err(error),
+        };
+        let Err(DriverError::Halt(why)) = moved else { return moved };
+        let withdrawn = self.spoken.withdraw(&self.links, job, ends, slots).await;
+        let Err(also) = withdrawn else { return Err(DriverError::Halt(why)) };
+        let (why, advice) = split_advice(&why);
+        Err(DriverError::Open(advised(&format!("{why}; {also}"), advice.unwrap_or_default())))
+    }
+
+    fn loss_check(&self, job: &Job) -> Arc<LossCheck> {
+        self.of_plan(job, |running| Arc::clone(running.loss_checks.entry(job.action.id).or_default()))
+    }
+
+    async fn verify_keys(&self, job: &Job, owner: &TopologyShard) -> Result<(), DriverError> {
+        let result = self.loss_check(job).verify(&self.links, job, owner).await;
+        result.map_err(|error| DriverError::Open(format!("cannot verify that the keys arrived: {}", error.why())))
+    }
+
     fn claim<'a>(&'a self, job: &'a Job, to: &'a TopologyShard, lost: Option<&'a TopologyShard>) -> Claim<'a> {
         Claim {
             links: &self.links,
@@ -149,6 +227,7 @@ impl Redis {
             bucket: self.bucket(job),
             unheard: OnceLock::new(),
             sent: AtomicU64::new(0),
+            loss_check: self.loss_check(job),
         }
     }
 
@@ -157,10 +236,11 @@ impl Redis {
         job: &Job,
         ends: (&TopologyShard, &TopologyShard),
         slots: &[Slot],
+        loss_check: &LossCheck,
     ) -> Result<(), DriverError> {
         let key = (job.action.id, job.direction == Direction::Back);
         let mut past = self.of_plan(job, |running| running.open.remove(&key)).unwrap_or_default();
-        let moved = Mover::new(&self.links, job, ends, self.bucket(job), &mut past).run(slots).await;
+        let moved = Mover::new(&self.links, job, ends, self.bucket(job), &mut past, loss_check).run(slots).await;
         if matches!(moved, Err(DriverError::Open(_))) {
             self.of_plan(job, |running| running.open.insert(key, past));
         }
@@ -173,7 +253,12 @@ impl Redis {
 
     fn of_plan<T>(&self, job: &Job, f: impl FnOnce(&mut Running) -> T) -> T {
         let mut plans = self.plans.lock().unwrap_or_else(PoisonError::into_inner);
-        let new = || Running { plan: job.plan.clone(), bucket: Arc::new(Bucket::new()), open: BTreeMap::new() };
+        let new = || Running {
+            plan: job.plan.clone(),
+            bucket: Arc::new(Bucket::new()),
+            open: BTreeMap::new(),
+            loss_checks: BTreeMap::new(),
+        };
         let running = plans.entry(job.cluster.clone()).or_insert_with(new);
         if running.plan != job.plan {
             *running = new();
@@ -201,7 +286,13 @@ impl Driver for Redis {
     }
 
     fn execute<'a>(&'a self, job: &'a Job) -> BoxFuture<'a, Result<(), DriverError>> {
-        Box::pin(async move { self.carry_out(job).await.map_err(|error| advice::and_then(job, error)) })
+        Box::pin(async move {
+            let result = self.carry_out(job).await;
+            if !matches!(result, Err(DriverError::Open(_))) {
+                self.of_plan(job, |running| running.loss_checks.remove(&job.action.id));
+            }
+            result.map_err(|error| advice::and_then(job, error))
+        })
     }
 
     fn nodes(&self) -> Option<&dyn Nodes> {

@@ -219,6 +219,23 @@ impl Sight {
         self.view.myself().into_iter().flat_map(|me| &me.ranges).flat_map(|range| range.slots())
     }
 
+    /// Returns whether the node reports itself as the owner of `slot`.
+    pub(super) fn owns(&self, slot: Slot) -> bool {
+        self.view.myself().is_some_and(|me| me.ranges.iter().any(|range| range.contains(slot)))
+    }
+
+    /// Returns the primary of `shard` that has replaced this node according to `view`.
+    fn successor<'v>(&self, view: &'v View, shard: &TopologyShard) -> Option<&'v Seen> {
+        let has_slots = view.node(&self.id).is_some_and(|entry| !entry.ranges.is_empty());
+        view.nodes.iter().find(|node| {
+            node.role == Role::Master
+                && node.id != self.id
+                // A former primary without slots can obtain a higher epoch through an epoch collision.
+                && (!node.ranges.is_empty(), node.config_epoch) > (has_slots, self.config_epoch())
+                && members(shard).any(|member| member.id == node.id)
+        })
+    }
+
     /// Whether it knows any node of a shard.
     pub(super) fn knows(&self, shard: &TopologyShard) -> bool {
         members(shard).any(|node| self.view.node(&node.id).is_some())
@@ -290,13 +307,7 @@ impl Sight {
     #[must_use]
     pub fn doubted_by(&self, other: &Self, shard: &TopologyShard) -> Option<String> {
         let seen = other.view.node(&self.id)?;
-        let newer = other.view.nodes.iter().find(|node| {
-            node.role == Role::Master
-                && node.id != self.id
-                && node.config_epoch > self.config_epoch()
-                && members(shard).any(|member| member.id == node.id)
-        });
-        if let Some(newer) = newer {
+        if let Some(newer) = self.successor(&other.view, shard).filter(|node| node.config_epoch > self.config_epoch()) {
             return Some(format!("{} says that {} took over from {}", other.node, newer.id, self.node));
         }
         let fails_over = seen.health == Health::Failed && members(shard).count() > 1;
@@ -359,21 +370,22 @@ pub async fn primary(
             said.push(why.to_owned());
         }
     };
-    let answer = ask(hinted).await;
-    match answer {
-        Ok(sight) if sight.is_master => return Ok(sight),
+    let mut masters = Vec::new();
+    match ask(hinted).await {
+        Ok(sight) if sight.is_master && sight.successor(&sight.view, shard).is_none() => return Ok(sight),
+        Ok(sight) if sight.is_master => masters.push(sight),
         answer => note(hinted, &answer),
     }
     let others: Vec<&Node> = members(shard).filter(|node| node.id != hinted.id).collect();
     let answers = join_all(others.iter().map(|node| ask(node))).await;
-    let mut masters = Vec::new();
     for (node, answer) in others.into_iter().zip(answers) {
         match answer {
             Ok(sight) if sight.is_master => masters.push(sight),
             answer => note(node, &answer),
         }
     }
-    if let Some(newest) = masters.into_iter().max_by_key(Sight::config_epoch) {
+    if let Some(newest) = masters.into_iter().max_by_key(|probe| (probe.owned().next().is_some(), probe.config_epoch()))
+    {
         return Ok(newest);
     }
     let why = format!("shard {} has no primary that answers: {}", shard.id, said.join("; "));

@@ -10,6 +10,7 @@ use super::handover;
 use super::hold::settle;
 use super::keys::{Listings, largest, list_keys, too_big};
 use super::link::{LinkError, Reply};
+use super::ownership::authorize_claim;
 use super::pace::at_once;
 use super::protocol::{Step, Way};
 use super::sight::{Fault, Sight};
@@ -97,8 +98,9 @@ impl Mover<'_> {
             let own = if way == Way::Exchanged { self.when_others_are_done(source, target, own) } else { own };
             let own = self.all_but_the_last(way, source, own);
             claimed |= !own.is_empty();
-            let owned = self.set(target, own, Set::Node(&target.id), "own").await?;
             let release = take(Step::Release);
+            authorize_claim(self.links, self.job, target, &[source], &[&own[..], &release].concat()).await?;
+            let owned = self.set(target, own, Set::Node(&target.id), "own").await?;
             let mut untold = Vec::new();
             if !release.is_empty() && target.config_epoch() <= source.config_epoch() {
                 // It took the slot without raising its claim: to everybody else the source would go on owning it.

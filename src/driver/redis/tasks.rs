@@ -18,6 +18,7 @@ use self::turn::Claim;
 use super::advice;
 use super::atomic::{self, Asked, Dialect, FAILURES_MAX, Failures, Next, Task, Whereabouts};
 use super::links::Links;
+use super::loss_check::LossCheck;
 use super::pace::Bucket;
 use super::sight::{Fault, Sight, has_gone_over, member_ids, primary};
 use super::soon::{self, until_ms};
@@ -59,6 +60,7 @@ pub(super) struct Whole<'a> {
     pub(super) dialect: Dialect,
     pub(super) bucket: Arc<Bucket>,
     pub(super) busy: &'a Arc<Busy>,
+    pub(super) loss_check: &'a LossCheck,
 }
 
 /// Both ends, and where the slots are.
@@ -110,6 +112,8 @@ struct Course {
     hints: (NodeId, NodeId),
     /// Who has the list of the tasks.
     asked: Node,
+    /// Identifies the target process at the last probe.
+    target_history: Option<String>,
 }
 
 /// When to look again.
@@ -154,6 +158,7 @@ impl Whole<'_> {
             last: None,
             hints: (self.from.primary.id.clone(), self.to.primary.id.clone()),
             asked: asked.clone(),
+            target_history: None,
         };
         let begun = Instant::now();
         let mut seen = [self.from, self.to]
@@ -350,6 +355,17 @@ impl Whole<'_> {
                 return Err(Fault::Passing(why));
             }
         }
+        let nodes = [&source.node, &target.node];
+        let numbers: Vec<Slot> = slots.iter().collect();
+        self.loss_check.record(links, self.job, &nodes, &numbers).await?;
+        let previous = course.target_history.replace(target.history.clone());
+        if previous.is_some_and(|history| history != target.history) || self.job.failed_over.contains(&self.to.id) {
+            self.job.warn(&format!(
+                "slots {slots}: the target shard {} restarted or failed over during atomic migration; writes that \
+                 were acknowledged between the hand-over and the return of its former primary may be lost",
+                self.to.id
+            ));
+        }
         course.hints = (source.id.clone(), target.id.clone());
         let holder = if self.dialect == Dialect::Valkey { &source } else { &target };
         if holder.node != course.asked {
@@ -360,9 +376,11 @@ impl Whole<'_> {
         for slot in slots.iter() {
             let owner = |sight: &Sight| sight.view.owner(slot).map(|owner| owner.id.clone());
             let (here, there) = (owner(&source), owner(&target));
-            if let Some(other) = there.iter().find(|owner| ![&source.id, &target.id].contains(owner)) {
+            if let Some(other) = there.iter().chain(&here).find(|owner| ![&source.id, &target.id].contains(owner)) {
                 // News of a failover travel; what another tool did does not pass.
-                return Err(Fault::Passing(format!("{} says that {other} owns slot {slot}", target.node)));
+                return Err(Fault::Passing(format!(
+                    "slot {slot} is owned by node {other}, not by the source or target"
+                )));
             }
             match [here, there].iter().flatten().filter(|owner| **owner == target.id).count() {
                 0 => at.left.insert(slot),

@@ -10,6 +10,7 @@ use super::super::drain::{Drain, Drained};
 use super::super::handover::hear;
 use super::super::hold::settle;
 use super::super::keys::{Listings, largest};
+use super::super::ownership::authorize_claim;
 use super::super::pace::Pace;
 use super::super::sight::{Fault, Sight, member_ids};
 use super::super::value::command;
@@ -85,6 +86,9 @@ impl Seen {
 impl Claim<'_> {
     pub(super) async fn repair_once(&self, slot: Slot) -> Missing {
         let seen = self.look(slot).await?;
+        let is_involved = |probe: &&Sight| probe.id == seen.target.id || probe.end(slot).keys > 0;
+        let nodes: Vec<_> = seen.all().filter(is_involved).map(|probe| &probe.node).collect();
+        self.loss_check.record(self.links, self.job, &nodes, &[slot]).await?;
         let (target, next) = (&seen.target, seen.next());
         if !matches!(next, Next::LetGo(..))
             && seen.keeper().is_none()
@@ -171,6 +175,8 @@ impl Claim<'_> {
             }
         }
         self.not_cut_off(taker)?;
+        let probes: Vec<&Sight> = seen.all().collect();
+        authorize_claim(self.links, self.job, taker, &probes, &[slot]).await?;
         // Importing from somebody raises the epoch of the claim; any other node will do.
         let from = owner.or_else(|| seen.all().find(|other| other.id != taker.id));
         let from = from.ok_or_else(|| Fault::Lasting("a cluster of one node has nobody to claim from".to_owned()))?;

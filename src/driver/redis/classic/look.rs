@@ -4,7 +4,7 @@ use super::super::protocol::End;
 use super::super::sight::{Fault, Sight, has_gone_over, member_ids, primary};
 use super::super::{advice, hold};
 use super::{Aim, Mover, Pair};
-use crate::domain::{NodeId, Slot};
+use crate::domain::{NodeId, Slot, SlotSet};
 use crate::nodes_text::Flag;
 
 impl Mover<'_> {
@@ -38,8 +38,12 @@ impl Mover<'_> {
                 return Err(Fault::Passing(why));
             }
         }
+        self.loss_check.record(links, self.job, &[&source.node, &target.node], slots).await?;
         self.seen = true;
         self.warn_of_failover(slots, &source, &target);
+        if aim == Aim::There {
+            self.warn_of_hidden_keys(slots, &source, &target);
+        }
         self.hints = (source.id.clone(), target.id.clone());
         self.note_keys(slots, &target);
         for slot in slots {
@@ -116,7 +120,12 @@ impl Mover<'_> {
 
     /// Tells that the target is another one than before, with slots half way: also those that an earlier leader opened.
     fn warn_of_failover(&self, slots: &[Slot], source: &Sight, target: &Sight) {
-        let before = &self.hints.1;
+        // If the table has already followed the failover, only the source's flags still name the former primary.
+        let flagged = slots.iter().find_map(|slot| match source.view.flag(*slot) {
+            Some(Flag::Migrating(to)) if *to != target.id && member_ids(self.to).contains(to) => Some(to),
+            _ => None,
+        });
+        let before = flagged.unwrap_or(&self.hints.1);
         // Valkey puts the new primary into the flag.
         let is_it = |to: &NodeId| to == before || target.is_valkey && *to == target.id;
         let is_open = |slot: &Slot| matches!(source.view.flag(*slot), Some(Flag::Migrating(to)) if is_it(to));
@@ -124,6 +133,20 @@ impl Mover<'_> {
             let (slots, before, now) = (advice::named(slots), self.named(before), &target.node);
             self.job.warn(&format!(
                 "{slots}: their target {before} failed over to {now} in the middle: keys that had not reached its replica are lost"
+            ));
+        }
+    }
+
+    /// Warns about partly migrated slots that the source no longer redirects. Redis does not replicate the `MIGRATING`
+    /// state, so a promoted replica reports the keys that have already moved as missing.
+    fn warn_of_hidden_keys(&self, slots: &[Slot], source: &Sight, target: &Sight) {
+        let is_hidden = |slot: &Slot| source.end(*slot).is_home() && target.end(*slot).keys > 0;
+        let hidden: SlotSet = slots.iter().copied().filter(is_hidden).collect();
+        if !hidden.is_empty() {
+            self.job.warn(&format!(
+                "slots {hidden}: the source {} stopped redirecting clients during the migration, for example after a \
+                 failover; keys that had moved to {} read as missing, and deleting them had no effect",
+                source.node, target.node
             ));
         }
     }

@@ -7,6 +7,7 @@
 
 use stateright::{Model, Property};
 
+use super::super::ownership::check_claim;
 use super::{End, Ends, Flag, Step, back, forward};
 
 type Id = usize;
@@ -105,6 +106,11 @@ enum Happens {
     Gossip(Id, Id),
     Crash(Id),
     Restart(Id),
+    /// The target completes an atomic import, saves its claim and fails. Its replica is promoted without the slot or
+    /// its keys. The former primary can restart at any later time.
+    FailOverAtHandOver {
+        source_notified: bool,
+    },
     /// The replica may not have heard of the last key that went.
     FailOver {
         id: Id,
@@ -125,6 +131,8 @@ enum Flaw {
     NoHold,
     /// A replica that took over is believed like its primary.
     TrustedReplica,
+    /// The coordinator treats every node of a shard as its primary and skips the ownership invariant.
+    NoOwnershipCheck,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -136,6 +144,8 @@ struct Move {
     deletes: u8,
     stalls: u8,
     aborts: bool,
+    /// Whether the run starts with [`Happens::FailOverAtHandOver`].
+    interrupted_hand_over: bool,
 }
 
 impl State {
@@ -148,7 +158,36 @@ impl State {
 impl Move {
     /// The primary of a shard: the one that says it is.
     fn primary(state: &State, shard: [Id; 2]) -> Option<Id> {
-        shard.into_iter().find(|&id| state.servers[id].master && state.servers[id].up)
+        shard.into_iter().rfind(|&id| state.servers[id].master).filter(|&id| state.servers[id].up)
+    }
+
+    /// Returns the former primary of the target if it is running and still owns the slot.
+    fn former_primary(&self, state: &State) -> Option<Id> {
+        let server = &state.servers[TARGET];
+        let is_split = server.up && server.master && server.owns(TARGET) && state.servers[TARGET_REPLICA].master;
+        (is_split && self.flaw != Flaw::NoOwnershipCheck).then_some(TARGET)
+    }
+
+    /// Applies the ownership invariant as `authorize_claim` does.
+    fn is_authorized(&self, state: &State, (step, at, peer): (Step, Id, Id), mut probes: Vec<End<Id>>) -> bool {
+        // These flaws show what an unchecked claim does.
+        if matches!(self.flaw, Flaw::NoOwnershipCheck | Flaw::EarlyFinalise) {
+            return true;
+        }
+        let claimant = match step {
+            Step::Own => at,
+            Step::Release => peer,
+            _ => return true,
+        };
+        let owners = probes.iter().filter(|probe| probe.owner == Some(probe.me));
+        let newest = owners.map(|probe| state.servers[probe.me].epoch).max();
+        let is_superseded = |id: &Id| newest > Some(state.servers[*id].epoch);
+        for owner in [probes[0].owner, probes[1].owner].into_iter().flatten() {
+            if state.servers[owner].up && !is_superseded(&owner) && probes.iter().all(|probe| probe.me != owner) {
+                probes.push(Self::end(state, owner));
+            }
+        }
+        check_claim(&claimant, &probes, is_superseded).is_ok()
     }
 
     fn end(state: &State, me: Id) -> End<Id> {
@@ -165,14 +204,16 @@ impl Move {
         } else {
             source
         };
-        let (source, target, from, to) = if coordinator.ending && target.owner == Some(target.me) {
+        let (source, target, from, to): (_, _, &[Id], &[Id]) = if source.me == TARGET {
+            (source, target, &[TARGET, SOURCE], &[TARGET_REPLICA])
+        } else if coordinator.ending && target.owner == Some(target.me) {
             (target, source, &TO, &FROM)
         } else {
             (source, target, &FROM, &TO)
         };
         let handed_over = target.owner == Some(target.me);
         let ends = Ends { source, target, from, to };
-        let taken_back = coordinator.ending && std::ptr::eq(from, &FROM);
+        let taken_back = coordinator.ending && from == FROM;
         let step = match self.flaw {
             Flaw::DirtyAbort if taken_back && source.flag.is_none() => {
                 if target.flag.is_some() {
@@ -240,6 +281,10 @@ impl Model for Move {
     }
 
     fn actions(&self, state: &State, happens: &mut Vec<Happens>) {
+        if self.interrupted_hand_over && !state.servers[TARGET_REPLICA].master {
+            return happens
+                .extend([false, true].map(|source_notified| Happens::FailOverAtHandOver { source_notified }));
+        }
         for (n, coordinator) in state.coordinators.iter().enumerate().take(state.leader + 1) {
             let leads = n == state.leader;
             match (&coordinator.hand, &coordinator.source) {
@@ -300,7 +345,7 @@ impl Model for Move {
         let mut state = last.clone();
         match happens {
             Happens::LookAtSource(n) => {
-                let source = Self::primary(&state, FROM)?;
+                let source = self.former_primary(&state).or(Self::primary(&state, FROM))?;
                 state.coordinators[n].source = Some((source, Self::end(&state, source)));
             }
             Happens::LookAtTarget(n) => {
@@ -308,6 +353,9 @@ impl Model for Move {
                 let target = Self::end(&state, target);
                 let (_, source) = state.coordinators[n].source.take()?;
                 let decided = self.decide(&state.coordinators[n], &source, &target)?;
+                if !self.is_authorized(&state, decided, vec![source, target]) {
+                    return None;
+                }
                 if decided.0 == Step::Done {
                     state.coordinators[n].done = true;
                     let ending = state.coordinators[n].ending;
@@ -362,6 +410,9 @@ impl Model for Move {
                 state.servers[id].up = false;
             }
             Happens::Restart(id) => state.servers[id].up = true,
+            Happens::FailOverAtHandOver { source_notified } => {
+                Self::fail_over_at_hand_over(&mut state, source_notified)
+            }
             Happens::FailOver { id, behind } => self.fail_over(&mut state, id, behind),
         }
         (state != *last).then_some(state)
@@ -377,7 +428,7 @@ impl Model for Move {
             Property::always("who serves has the newest value", |model: &Self, state: &State| {
                 // While a move is taken back, keys that had left are missed until they are home; a replica that takes
                 // over without the flags of its primary misses those that had left.
-                if model.failovers > 0 || state.coordinators[1].ending {
+                if model.failovers > 0 || model.interrupted_hand_over || state.coordinators[1].ending {
                     return true;
                 }
                 (0..KEYS).all(|key| match Self::route(state, key) {
@@ -386,7 +437,9 @@ impl Model for Move {
                 })
             }),
             Property::always("somebody serves", |model: &Self, state: &State| {
-                model.failovers > 0 || (0..KEYS).all(|key| Self::route(state, key) != Route::Nobody)
+                model.failovers > 0
+                    || model.interrupted_hand_over
+                    || (0..KEYS).all(|key| Self::route(state, key) != Route::Nobody)
             }),
             Property::always("done is done", |_, state: &State| !state.looked_wrong),
             Property::sometimes("a move comes to its end", |_, state: &State| state.coordinators[0].done),

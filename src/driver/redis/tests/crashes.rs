@@ -87,7 +87,11 @@ async fn after_each_step_the_source_fails_over() {
     bring_all(&cluster, 0, 2);
     let now = cluster.fail_over(0);
     assert!(cluster.servers[now].keys_in(600) > 0);
+    // Valkey replicates the `MIGRATING` state; Redis does not.
+    let redirects = cluster.servers[now].text(&["CLUSTER", "NODES"]).contains("[603->-");
     cluster.execute(&job).await.unwrap();
+    let warning = job.waits.warning().unwrap_or_default();
+    assert_eq!(warning.contains("slots 603-604:") && warning.contains("read as missing"), !redirects, "{warning}");
     assert_moved(&cluster, 2);
 }
 

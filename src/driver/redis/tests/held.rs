@@ -226,6 +226,8 @@ async fn a_slot_that_one_leader_held_is_taken_up_by_the_next() {
         let mut job = cluster.job(&topology, 0, 1, &[(SLOT, SLOT)]);
         job.ending = ending;
         cluster.execute(&job).await.unwrap();
+        let warning = job.waits.warning().expect("the new leader does not know which keys were in doubt");
+        assert!(warning.contains(&format!("slots {SLOT}:")) && warning.contains("may reappear"), "{warning}");
         cluster.assert_owned(SLOT, 1);
         assert_eq!((cluster.servers[0].keys_in(SLOT), cluster.servers[1].keys_in(SLOT)), (0, ALL));
         cluster.execute(&cluster.job(&topology, 1, 0, &[(SLOT, SLOT)])).await.unwrap();

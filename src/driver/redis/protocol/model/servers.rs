@@ -1,6 +1,6 @@
 //! What the servers of the model do with each command, and where they send clients: as `cluster.c` of Redis 7.0.
 
-use super::{ELSEWHERE, FROM, Flag, Flaw, Id, KEYS, Move, Route, Server, State, Step};
+use super::{ELSEWHERE, FROM, Flag, Flaw, Id, KEYS, Move, Route, SOURCE, Server, State, Step, TARGET, TARGET_REPLICA};
 
 impl Move {
     /// The server carries a command out, or refuses it.
@@ -139,6 +139,18 @@ impl Move {
         state.servers[id].master = false;
         let took_over = self.flaw != Flaw::TrustedReplica;
         state.servers[id + 1] = Server { up: true, master: true, owner, claim, epoch, flag: None, values, took_over };
+    }
+
+    pub(super) fn fail_over_at_hand_over(state: &mut State, source_notified: bool) {
+        let epoch = state.current_epoch + 1;
+        state.servers[TARGET] =
+            Server { up: false, owner: TARGET, claim: epoch, epoch, ..state.servers[SOURCE].clone() };
+        if source_notified {
+            Self::gossip(state, TARGET, SOURCE);
+        }
+        state.current_epoch = epoch + 1;
+        let replica = &mut state.servers[TARGET_REPLICA];
+        (replica.master, replica.took_over, replica.epoch) = (true, true, epoch + 1);
     }
 
     pub(super) fn gossip(state: &mut State, from: Id, to: Id) {

@@ -78,3 +78,18 @@ fn a_deposed_coordinator_without_a_fence_loses_what_was_acknowledged() {
     let broken = broken(Move { flaw: Flaw::NoFence, writes: 1, aborts: true, ..Move::default() });
     assert!(broken.contains(&"an acknowledged write is held"), "{broken:?}");
 }
+
+#[test]
+fn former_primary_returns_with_the_only_copy() {
+    let model = Move { interrupted_hand_over: true, crashes: 1, ..Move::default() };
+    assert_eq!(broken(model.clone()), [""; 0]);
+    model.clone().checker().spawn_bfs().join().assert_any_discovery("a move comes to its end");
+    // After an abort, the former primary can still win the slot, but the keys must survive.
+    assert!(!broken(Move { aborts: true, ..model }).contains(&"an acknowledged write is held"));
+}
+
+#[test]
+fn claim_without_ownership_check_loses_keys() {
+    let broken = broken(Move { flaw: Flaw::NoOwnershipCheck, interrupted_hand_over: true, ..Move::default() });
+    assert!(broken.contains(&"an acknowledged write is held"), "{broken:?}");
+}

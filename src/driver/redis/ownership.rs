@@ -1,0 +1,164 @@
+//! The ownership invariant for moves, rollbacks and repairs.
+//!
+//! A node deletes its keys in a slot as soon as it learns that another node claims the slot with a higher config epoch.
+//! The driver therefore never takes a slot from a node that holds keys in it, or that cannot be checked and might,
+//! unless the operator has acknowledged the loss of that node. Every claim passes [`authorize_claim`] first.
+//!
+//! The invariant is about nodes, not shards: after a failover, a former primary can own slots that its replacement
+//! has never received.
+
+use std::collections::BTreeSet;
+
+use futures::future::join_all;
+
+use super::links::Links;
+use super::protocol::End;
+use super::sight::{Fault, Sight, members};
+use crate::domain::{ActionKind, LOST_NODE_ACK, Node, NodeId, NodeState, Slot, advised};
+use crate::driver::Job;
+use crate::nodes_text::Flag;
+
+/// The reason why claiming a slot could delete keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum UnsafeClaim<N> {
+    /// This node owns the slot and holds keys in it, or still accepts new keys.
+    NotMigrated(N),
+    /// Another node reports this node as the owner, and it was not probed.
+    Unchecked(N),
+}
+
+/// Checks that `claimant` can take a slot without deleting keys. `states` holds the state of the slot on every probed
+/// node. `is_exempt` selects the nodes that need no probe.
+pub(super) fn check_claim<N: Clone + Eq>(
+    claimant: &N,
+    states: &[End<N>],
+    is_exempt: impl Fn(&N) -> bool,
+) -> Result<(), UnsafeClaim<N>> {
+    for state in states {
+        let Some(owner) = state.owner.as_ref().filter(|owner| *owner != claimant) else { continue };
+        if *owner == state.me {
+            if state.keys > 0 || state.flag != Some(Flag::Migrating(claimant.clone())) {
+                return Err(UnsafeClaim::NotMigrated(owner.clone()));
+            }
+        } else if states.iter().all(|probed| probed.me != *owner) && !is_exempt(owner) {
+            return Err(UnsafeClaim::Unchecked(owner.clone()));
+        }
+    }
+    Ok(())
+}
+
+/// Applies [`check_claim`] to `slots`, after probing every further node that `claimant` or `others` report as an owner.
+///
+/// # Errors
+/// Returns a transient error that names the node whose keys are at risk.
+pub(super) async fn authorize_claim(
+    links: &Links,
+    job: &Job,
+    claimant: &Sight,
+    others: &[&Sight],
+    slots: &[Slot],
+) -> Result<(), Fault> {
+    let mut probes = [&[claimant], others].concat();
+    let owners = probe_reported_owners(links, job, &probes, slots).await;
+    probes.extend(&owners);
+    for &slot in slots {
+        let states: Vec<_> = probes.iter().map(|probe| probe.end(slot)).collect();
+        let is_exempt = |node: &NodeId| is_loss_acknowledged(job, node) || is_superseded(&probes, node, slot);
+        check_claim(&claimant.id, &states, is_exempt).map_err(|error| describe(job, claimant, slot, &error))?;
+    }
+    Ok(())
+}
+
+/// Probes the nodes that `probes` report as owners of `slots` but do not include. Omits unreachable and lost nodes.
+pub(super) async fn probe_reported_owners(links: &Links, job: &Job, probes: &[&Sight], slots: &[Slot]) -> Vec<Sight> {
+    let mut owners = BTreeSet::new();
+    for &slot in slots {
+        for owner in probes.iter().filter_map(|probe| probe.view.owner(slot)) {
+            if probes.iter().all(|probe| probe.id != owner.id) && !is_superseded(probes, &owner.id, slot) {
+                owners.insert(&owner.id);
+            }
+        }
+    }
+    let mut pending = Vec::new();
+    for id in owners {
+        if let Some(node) = find_node(job, id).filter(|_| !is_declared_lost(job, id)) {
+            pending.push(probe_node(links, job, node, slots));
+        }
+    }
+    join_all(pending).await.into_iter().flatten().collect()
+}
+
+async fn probe_node(links: &Links, job: &Job, node: &Node, slots: &[Slot]) -> Option<Sight> {
+    let link = links.shared(&job.cluster, node).await.ok()?;
+    Sight::take(&link, node, slots).await.ok().filter(|probe| probe.id == node.id)
+}
+
+/// Returns whether `node` has already lost the slot to a probed node with a higher config epoch. A node that imports
+/// a slot ignores gossip about it, so it keeps reporting a failed primary as the owner.
+fn is_superseded(probes: &[&Sight], node: &NodeId, slot: Slot) -> bool {
+    let epoch = probes.iter().filter_map(|probe| probe.view.node(node)).map(|entry| entry.config_epoch).max();
+    probes.iter().any(|probe| probe.owns(slot) && Some(probe.config_epoch()) > epoch)
+}
+
+/// Returns whether the operator has drained `node` as lost.
+fn is_declared_lost(job: &Job, node: &NodeId) -> bool {
+    let replaced = match &job.action.kind {
+        ActionKind::AssignSlots { from, .. } => from.as_ref(),
+        _ => None,
+    };
+    job.topology.shards.iter().any(|shard| {
+        let is_lost = |member: &Node| member.state == NodeState::Lost || replaced == Some(&shard.id);
+        members(shard).any(|member| member.id == *node && is_lost(member))
+    })
+}
+
+fn is_loss_acknowledged(job: &Job, node: &NodeId) -> bool {
+    is_declared_lost(job, node) || job.acks.contains(&format!("{LOST_NODE_ACK}{node}"))
+}
+
+fn find_node<'a>(job: &'a Job, id: &NodeId) -> Option<&'a Node> {
+    job.topology.shards.iter().flat_map(members).find(|node| node.id == *id)
+}
+
+fn describe(job: &Job, claimant: &Sight, slot: Slot, error: &UnsafeClaim<NodeId>) -> Fault {
+    let (UnsafeClaim::NotMigrated(id) | UnsafeClaim::Unchecked(id)) = error;
+    let owner = find_node(job, id).map_or_else(|| id.to_string(), ToString::to_string);
+    let prefix = format!("cannot assign slot {slot} to {}: its owner {owner}", claimant.node);
+    Fault::Passing(match error {
+        UnsafeClaim::NotMigrated(_) => format!("{prefix} has not migrated its keys"),
+        UnsafeClaim::Unchecked(_) => advised(
+            &format!("{prefix} is unreachable and may hold the only copy of its keys"),
+            &format!(
+                "start {owner} with its data, then rollout resume; if that data is gone, accept the loss with \
+                 rollout resume --ack {LOST_NODE_ACK}{id}"
+            ),
+        ),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn state(me: char, owner: char, migrating_to: Option<char>, keys: u64) -> End<char> {
+        End { me, owner: Some(owner), flag: migrating_to.map(Flag::Migrating), keys }
+    }
+
+    #[test]
+    fn owner_must_be_empty_and_redirect_new_keys() {
+        let check = |owner| check_claim(&'t', &[state('t', 's', None, 3), owner], |_| true);
+        assert_eq!(check(state('s', 's', Some('t'), 0)), Ok(()));
+        for owner in [state('s', 's', Some('t'), 1), state('s', 's', None, 0), state('s', 's', Some('x'), 0)] {
+            assert_eq!(check(owner), Err(UnsafeClaim::NotMigrated('s')));
+        }
+    }
+
+    #[test]
+    fn reported_owner_must_be_probed_or_exempt() {
+        let mut states = vec![state('t', 's', None, 0), state('s', 'x', None, 0)];
+        assert_eq!(check_claim(&'t', &states, |_| false), Err(UnsafeClaim::Unchecked('x')));
+        assert_eq!(check_claim(&'t', &states, |node| *node == 'x'), Ok(()));
+        states.push(state('x', 's', None, 0));
+        assert_eq!(check_claim(&'t', &states, |_| false), Ok(()));
+    }
+}
