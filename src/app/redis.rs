@@ -9,7 +9,7 @@ use serde::Deserialize;
 use tracing::warn;
 
 use super::config::{ConfigError, is_world_readable};
-use crate::driver::redis::{Access, Credentials, Failpoints, Networks, Secret, Settings, Tls};
+use crate::driver::redis::{Access, Credentials, Failpoints, MethodSetting, Networks, Secret, Settings, Tls};
 
 /// What the table itself is called.
 const MAIN: &str = "[redis]";
@@ -30,6 +30,8 @@ pub struct RedisTable {
     allow_networks: Vec<String>,
     big_key_bytes: Option<u64>,
     busy_us: Option<u64>,
+    #[serde(default)]
+    migration_method: MethodSetting,
     #[serde(default)]
     fence_with_acl: bool,
     observe_interval_ms: Option<u64>,
@@ -109,6 +111,7 @@ impl RedisTable {
             elsewhere: self.access.iter().map(AccessTable::load).collect::<Result<_, _>>()?,
             networks: Networks { allowed, own },
             big_key_bytes: self.big_key_bytes.unwrap_or(defaults.big_key_bytes),
+            migration_method: self.migration_method,
             busy: self.busy_us.map_or(defaults.busy, Duration::from_micros),
             fence_with_acl: self.fence_with_acl,
             failpoints: failpoints(),

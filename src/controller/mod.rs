@@ -15,6 +15,7 @@ mod local;
 mod measure;
 mod members;
 mod memory;
+mod migration;
 mod observe;
 mod seen;
 mod tokens;

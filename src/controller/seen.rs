@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::future::join;
 use tokio::time::{self, sleep};
 
-use super::{Caller, Change, Choice, Cluster, ControlError, Controller, Op, Propose, Receipt, draft};
+use super::{Caller, Change, Choice, Cluster, ControlError, Controller, Op, Propose, Receipt, draft, migration};
 use crate::domain::{
     Action, ActionKind, ClusterName, DriverKind, Goal, Instant, LoadMetric, NodeId, NodeState, PlanId, Rejection,
     Rollout, ShardId, Slot, SlotSet, Statistics, Topology, Version,
@@ -111,7 +111,8 @@ impl Controller {
             // What is refused anyway is refused for its own reason.
             if self.remembered(caller)?.is_none() && self.try_out(caller, op.clone()).is_ok() {
                 let body = &record.plan.body;
-                let seen = look(&eyes, &now, &body.moved_slots(), false).await;
+                let mut seen = look(&eyes, &now, &body.moved_slots(), false).await;
+                migration::probe_plan(eyes.nodes(), &now, body, &mut seen.facts).await;
                 let shards: Vec<_> = now.shards.values().map(|shard| shard.value.clone()).collect();
                 let mut failed = plan::obstacles(body, &shards, &seen.facts);
                 failed.extend(plan::unacknowledged(body, &shards, &seen.facts, &record.acknowledged()));
@@ -154,8 +155,13 @@ impl Controller {
         }
         let after = before.with_changes(&changes).ok()?;
         let first = draft::draft(&after, &changes, propose, caller, self.now(), &*self.inner.random, None);
-        let moved = first.ok().and_then(|draft| draft.plan).map(|plan| plan.body.moved_slots());
+        let first = first.ok().and_then(|draft| draft.plan);
+        let moved = first.as_ref().map(|plan| plan.body.moved_slots());
         let mut seen = look(&eyes, &after, &moved.unwrap_or_default(), propose.repair).await;
+        if let Some(plan) = &first {
+            migration::probe_plan(eyes.nodes(), &after, &plan.body, &mut seen.facts).await;
+        }
+        migration::probe_repairs(eyes.nodes(), &after, &seen.repairs, &mut seen.facts).await;
         // A server that comes with the plan is met before that is stored; for a dry run it is not.
         let is_new = |fact: &DriftFact| fact.node.as_ref().is_some_and(|node| !before.nodes.contains_key(node));
         seen.facts.drift.retain(|fact| fact.kind != DriftKind::MissingNode.as_str() || !is_new(fact));
@@ -180,7 +186,10 @@ async fn look(eyes: &Eyes, cluster: &Cluster, slots: &SlotSet, repairs: bool) ->
     .await;
     let drift = drift.iter().map(drift_fact).collect();
     let (big_key_bytes, fenced) = (eyes.nodes().big_key_bytes(), eyes.nodes().are_fenced());
-    Seen { facts: Facts { nodes, drift, sample: sample_facts(sample), big_key_bytes, fenced }, repairs }
+    Seen {
+        facts: Facts { nodes, drift, sample: sample_facts(sample), big_key_bytes, fenced, ..Facts::default() },
+        repairs,
+    }
 }
 
 /// What the nodes say and where that differs from the table, as soon as none of it may be news on its way, or when it stays.
@@ -306,6 +315,7 @@ fn node_facts(cluster: &Cluster, id: &NodeId, node: &Surveyed, runs: impl Fn(&No
         user: facts.user.clone(),
         denied: facts.denied.clone(),
         acl_hidden: facts.acl_hidden,
+        unknown: facts.unknown.clone(),
     }
 }
 

@@ -1,10 +1,12 @@
 //! For tests of what looks at nodes: a driver whose nodes are asked, and never commanded.
 
+use std::collections::BTreeSet;
+
 use futures::future::BoxFuture;
 
 use super::nodes::{Candidate, Depth, Discovery, Forgotten, NodesError, Sample, Survey};
 use super::{Driver, DriverError, Job, Mandate, Nodes};
-use crate::domain::{Address, DriverKind, NodeId, SlotSet, Topology};
+use crate::domain::{Address, DriverKind, NodeId, Route, RouteMethods, ShardId, SlotSet, Topology};
 
 /// What such nodes say. Whatever else is wanted of them ends the test.
 pub trait Looked: Send + Sync {
@@ -51,6 +53,19 @@ impl<T: Looked> Nodes for T {
 
     fn sample<'a>(&'a self, _: &'a Topology, slots: &'a SlotSet) -> BoxFuture<'a, Sample> {
         Looked::sample(self, slots)
+    }
+
+    fn select_methods<'a>(&'a self, _: &'a Topology, _: &'a BTreeSet<Route>) -> BoxFuture<'a, RouteMethods> {
+        Box::pin(std::future::ready(RouteMethods::new()))
+    }
+
+    fn check_repair<'a>(
+        &'a self,
+        _: &'a Topology,
+        _: &'a BTreeSet<ShardId>,
+        _: &'a BTreeSet<Route>,
+    ) -> BoxFuture<'a, Vec<String>> {
+        Box::pin(std::future::ready(Vec::new()))
     }
 
     fn inspect<'a>(

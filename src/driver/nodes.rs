@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::Lease;
-use crate::domain::{Address, ClusterName, NodeId, SlotSet, Topology};
+use crate::domain::{Address, ClusterName, NodeId, Route, RouteMethods, ShardId, SlotSet, Topology};
 use crate::nodes_text::{Adopted, View};
 
 /// Real nodes, as far as they can be asked. Every call has a bound on its time and on what it reads.
@@ -28,6 +28,18 @@ pub trait Nodes: Send + Sync {
 
     /// What keys the slots hold at the primaries of their shards, as far as a sample tells.
     fn sample<'a>(&'a self, topology: &'a Topology, slots: &'a SlotSet) -> BoxFuture<'a, Sample>;
+
+    /// Probes the primaries of each route and selects its migration method. Changes nothing.
+    fn select_methods<'a>(&'a self, topology: &'a Topology, routes: &'a BTreeSet<Route>)
+    -> BoxFuture<'a, RouteMethods>;
+
+    /// Returns the reasons why a repair that inspects `shards` and moves keys along `routes` cannot run.
+    fn check_repair<'a>(
+        &'a self,
+        topology: &'a Topology,
+        shards: &'a BTreeSet<ShardId>,
+        routes: &'a BTreeSet<Route>,
+    ) -> BoxFuture<'a, Vec<String>>;
 
     /// A server that is to join the cluster: it must be empty, in cluster mode, and know nobody else but those that join
     /// `together` with it. Changes nothing.
@@ -209,13 +221,17 @@ pub struct Facts {
     pub denied: Vec<String>,
     /// Whether this user may not ask what he may do.
     pub acl_hidden: bool,
+    /// The settings and `INFO` fields that could not be read.
+    pub unknown: Vec<&'static str>,
 }
 
 /// What a crash of a server can lose of what it acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Durability {
-    /// Nothing is written to disk.
+    /// The persistence settings could not be read.
     #[default]
+    Unknown,
+    /// Nothing is written to disk.
     None,
     /// Everything since the last snapshot.
     Snapshots,
@@ -232,6 +248,7 @@ impl Durability {
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
+            Self::Unknown => "persistence settings unknown",
             Self::None => "no persistence",
             Self::Snapshots => "snapshots only",
             Self::System => "appendfsync no",

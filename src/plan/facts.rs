@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::domain::{NodeId, Slot};
+use crate::domain::{NodeId, RouteMethods, Slot, SlotSet};
 
 /// What was seen of a cluster's nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -17,6 +17,12 @@ pub struct Facts {
     pub big_key_bytes: u64,
     /// Whether the nodes refuse what a controller sends that leads no more.
     pub fenced: bool,
+    /// The migration method for each route of the plan, in both directions.
+    pub methods: RouteMethods,
+    /// The reasons why the plan's repairs cannot run.
+    pub repair_errors: Vec<String>,
+    /// Slots whose most recent move was abandoned and rolled back to the source.
+    pub aborted_slots: SlotSet,
 }
 
 /// What was seen of one node.
@@ -61,6 +67,8 @@ pub struct NodeFacts {
     pub denied: Vec<String>,
     /// Whether this user may not ask what he may do.
     pub acl_hidden: bool,
+    /// The settings and `INFO` fields that could not be read.
+    pub unknown: Vec<&'static str>,
 }
 
 /// One disagreement.

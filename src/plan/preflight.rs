@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::facts::{DriftFact, Facts, NodeFacts};
-use super::payload;
+use super::migration;
 use super::review::{Finding, listed};
 use crate::domain::{
-    ActionKind, CheckLevel, MIGRATE_BYTES_PER_MS, NodeId, PlanBody, Shard, ShardId, Slot, bearable_bytes,
+    ASSUMED_NODE_TIMEOUT_MS, ActionKind, CheckLevel, MIGRATE_BYTES_PER_MS, NodeId, PlanBody, ServerVersion, Shard,
+    ShardId, Slot, bearable_bytes,
 };
 
 /// A replica that is farther behind would lose that much in a failover.
@@ -43,6 +44,7 @@ pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
     found.extend(left_behind(body, facts));
     found.extend(out_of_step(body, shards, facts));
     found.extend(versions(&ends));
+    found.extend(migration::findings(body, facts));
     found.extend(replica_lag(&ends, facts));
     found.extend(big_keys(&ends, body, facts));
     found.extend(memory(&ends, body, facts));
@@ -271,11 +273,10 @@ fn number(version: &str) -> Option<(u32, u32)> {
 
 /// Servers that are known to refuse each other's keys.
 fn unreadable(ends: &Ends<'_>) -> Option<String> {
-    let told = |node: &NodeFacts| Some((node.server.clone(), number(&node.version)?));
+    let rdb = |node: &NodeFacts| ServerVersion::parse(&node.server, &node.version)?.rdb_version();
     let pairs = ends.sources.values().flat_map(|source| ends.targets.values().map(move |target| (source, target)));
     let refuses = |(source, target): &(&&NodeFacts, &&NodeFacts)| {
-        let (Some(from), Some(to)) = (told(source), told(target)) else { return false };
-        payload::reads((&to.0, to.1), (&from.0, from.1)) == Some(false)
+        rdb(source).zip(rdb(target)).is_some_and(|(from, to)| !to.can_read(from))
     };
     let (source, target) = pairs.into_iter().find(refuses)?;
     Some(format!(
@@ -328,7 +329,7 @@ fn replica_lag(ends: &Ends<'_>, facts: &Facts) -> Option<Finding> {
 
 /// Keys that are large by the settings, or block their nodes for half of the time after which the others take these for dead.
 fn big_keys(ends: &Ends<'_>, body: &PlanBody, facts: &Facts) -> Option<Finding> {
-    let timeout_ms = ends.all().values().filter_map(|node| node.node_timeout_ms).min();
+    let timeout_ms = ends.all().values().map(|node| node.node_timeout_ms.unwrap_or(ASSUMED_NODE_TIMEOUT_MS)).min();
     let bearable = timeout_ms.map_or(u64::MAX, bearable_bytes);
     let limit = facts.big_key_bytes.min(bearable);
     let big: Vec<_> = facts.sample.largest.iter().filter(|(.., bytes)| *bytes > limit).collect();
@@ -336,6 +337,10 @@ fn big_keys(ends: &Ends<'_>, body: &PlanBody, facts: &Facts) -> Option<Finding> 
         let (measured, most) = (facts.sample.measured.0, mebibytes(limit));
         if measured > 0 {
             return Some(Finding::ok("big-key", format!("none of {measured} keys sampled is above {most}")));
+        }
+        if facts.sample.keys.values().any(|keys| *keys > 0) {
+            let text = format!("key sizes are unknown, so keys above {most} may block both nodes: allow MEMORY USAGE");
+            return Some(Finding::ack("big-key", text));
         }
         // Whoever meets one later is told to acknowledge this check, which has to be there for it.
         let sends = |kind: &ActionKind| matches!(kind, ActionKind::MoveSlots { .. } | ActionKind::RepairSlot { .. });
@@ -364,6 +369,10 @@ fn memory(ends: &Ends<'_>, body: &PlanBody, facts: &Facts) -> Option<Finding> {
     let (mut over, mut evicted, mut close, mut bounded) = (Vec::new(), Vec::new(), Vec::new(), false);
     for (id, slots) in entering {
         let Some(node) = ends.targets.get(id) else { continue };
+        if node.unknown.iter().any(|name| matches!(*name, "used_memory" | "maxmemory")) {
+            close.push(format!("the free memory of {} is unknown", node.address));
+            continue;
+        }
         let (most, of) = match node.max_bytes {
             0 => (node.host_bytes, " that its host has (no maxmemory is set)"),
             most => (most, ""),
@@ -398,7 +407,7 @@ fn replica_migration(ends: &Ends<'_>, body: &PlanBody, facts: &Facts) -> Option<
     let repairs = body.actions.iter().any(|action| matches!(action.kind, ActionKind::RepairSlot { .. }));
     // A repair takes from whoever has what is not his.
     let emptied = body.shards.iter().filter(|change| (change.before > 0 || repairs) && change.after == 0);
-    let migrates = |node: &&NodeFacts| node.replica_migration == Some(true);
+    let migrates = |node: &&NodeFacts| node.replica_migration != Some(false);
     let primary = |id: &ShardId| facts.nodes.get(&ends.shards.get(id)?.primary).filter(|node| node.silent.is_none());
     let nodes = emptied.filter_map(|change| primary(&change.id)).filter(migrates);
     let names: Vec<&str> = nodes.map(|node| node.address.as_str()).collect();

@@ -67,11 +67,11 @@ pub(super) fn of_obstacle(obstacle: &Obstacle<NodeId>, node: impl Fn(&NodeId) ->
         }
         Obstacle::Unowned { .. } => "rollout abort, then plan create --repair".to_owned(),
         Obstacle::OpenElsewhere { at, flag: Flag::Migrating(_) } => format!(
-            "let the tool that moves it come to its end; where it has died half-way, redis-cli --cluster fix {} once nothing else is in flight",
+            "let the tool that moves it come to its end; where it has died half-way, redis-cli --cluster fix {} once nothing else is in flight (only on servers with one database)",
             node(at)
         ),
         Obstacle::OpenElsewhere { at, .. } => format!(
-            "end the tool that moves it, and where it holds no key of the slot close it: redis-cli {} CLUSTER SETSLOT <slot> STABLE",
+            "end the tool that moves it, and where it holds no key of the slot in any database close it: redis-cli {} CLUSTER SETSLOT <slot> STABLE",
             dialled(&node(at))
         ),
         Obstacle::Stray { .. } => "rollout abort: that takes the slot home with them".to_owned(),

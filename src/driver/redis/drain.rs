@@ -148,7 +148,7 @@ impl Drain<'_> {
     ) -> Result<(), Fault> {
         let largest = batches.iter().flat_map(|batch| &batch.keys).map(|key| key.bytes).max();
         let node_timeout_ms = match largest {
-            Some(bytes) if bytes > BYTES_MAX => node_timeout_ms(link).await?,
+            Some(bytes) if bytes > BYTES_MAX => node_timeout_ms(link).await?.unwrap_or(NODE_TIMEOUT_MS),
             _ => NODE_TIMEOUT_MS,
         };
         while !batches.is_empty() {
@@ -325,13 +325,13 @@ fn migrate_ms(bytes: u64, node_timeout_ms: u64) -> u64 {
     (MIGRATE_MS + bytes.saturating_sub(BYTES_MAX) / MIGRATE_BYTES_PER_MS).min(node_timeout_ms / 2).max(1)
 }
 
-async fn node_timeout_ms(link: &Link) -> Result<u64, Fault> {
-    Ok(setting(link, "cluster-node-timeout").await?.and_then(|text| text.parse().ok()).unwrap_or(NODE_TIMEOUT_MS))
+async fn node_timeout_ms(link: &Link) -> Result<Option<u64>, Fault> {
+    Ok(setting(link, "cluster-node-timeout").await?.and_then(|text| text.parse().ok()))
 }
 
 /// How large a key may be whose move keeps both servers silent for no more than half of the time after which the others take them for dead.
 pub(super) async fn bearable_bytes(link: &Link) -> Result<u64, Fault> {
-    Ok(domain::bearable_bytes(node_timeout_ms(link).await?))
+    Ok(domain::bearable_bytes(node_timeout_ms(link).await?.unwrap_or(domain::ASSUMED_NODE_TIMEOUT_MS)))
 }
 
 async fn writes_log_first(link: &Link) -> Result<bool, Fault> {

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use super::fence::{TermUser, admit};
 use super::hold::Holds;
 use super::link::{Link, LinkError, printed};
+use super::method::CapabilityCache;
 use super::pace::Pace;
 use super::settings::{Credentials, Settings};
 use crate::domain::{ClusterName, Host, Node, NodeId};
@@ -24,6 +25,7 @@ pub struct Links {
     settings: Settings,
     term: Mutex<Term>,
     pub(super) holds: Holds,
+    pub(super) capabilities: CapabilityCache,
     /// What was learned of the servers that keys are moved from.
     paces: Mutex<BTreeMap<NodeId, Pace>>,
     /// Since when servers do not answer as they should, and when they were last asked, by address.
@@ -70,6 +72,7 @@ impl Links {
             settings,
             term: Mutex::new(Term::new()),
             holds: Holds::default(),
+            capabilities: CapabilityCache::default(),
             paces: Mutex::default(),
             silent: Mutex::default(),
         }

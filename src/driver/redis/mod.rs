@@ -18,6 +18,7 @@ mod hold;
 mod keys;
 mod link;
 mod links;
+mod method;
 mod nodes;
 mod pace;
 mod portion;
@@ -53,7 +54,7 @@ pub use self::failpoints::Failpoints;
 pub use self::link::{Link, LinkError, Refusal, Reply};
 pub use self::links::{Links, Own};
 pub use self::nodes::Servers;
-pub use self::settings::{Credentials, Network, Networks, Secret, Settings, Tls};
+pub use self::settings::{Credentials, MethodSetting, Network, Networks, Secret, Settings, Tls};
 pub use self::sight::{Fault, Sight, member_ids, members, primaries, primary};
 
 /// Moves slots with their data between Redis or Valkey servers.

@@ -184,7 +184,7 @@ async fn replication(links: &Links, job: &Job, node: &Node) -> Result<Replicatio
     Ok(Replication {
         link_up: field(info, "master_link_status") == Some("up"),
         in_progress: field(info, "master_sync_in_progress") == Some("1"),
-        offset: offset.and_then(|text| text.parse().ok()).unwrap_or(0),
+        offset: offset.and_then(|text| text.parse().ok()).ok_or_else(|| link.unexpected("replication offset"))?,
         link_lost_ms: link_lost_ms(info),
         streams: streams.map(str::to_owned).collect(),
     })

@@ -60,6 +60,19 @@ impl fmt::Debug for Tls {
     }
 }
 
+/// The migration methods that the driver may use.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum MethodSetting {
+    /// Atomic migration where it is safe, otherwise key by key.
+    #[default]
+    Auto,
+    /// Refuse moves for which atomic migration is unsafe or unavailable. Open slots are still finished key by key.
+    Atomic,
+    /// Never start an atomic migration.
+    Classic,
+}
+
 /// Settings of the driver.
 #[derive(Clone, Debug)]
 pub struct Settings {
@@ -71,6 +84,8 @@ pub struct Settings {
     pub elsewhere: Vec<Access>,
     /// Which addresses may be dialled.
     pub networks: Networks,
+    /// The permitted migration methods.
+    pub migration_method: MethodSetting,
     /// Larger keys are moved only when the warning `big-key` was acknowledged: their move blocks both servers.
     pub big_key_bytes: u64,
     /// How long a server may be kept from its clients at a time: what is sent to it in one go is cut to that.
@@ -95,6 +110,7 @@ impl Default for Settings {
             tls: None,
             elsewhere: Vec::new(),
             networks: Networks::default(),
+            migration_method: MethodSetting::Auto,
             big_key_bytes: 64 << 20,
             busy: Duration::from_micros(500),
             fence_with_acl: false,

@@ -10,6 +10,7 @@ use tokio::time::{Instant, timeout};
 use super::advice;
 use super::link::{Link, LinkError, Reply};
 use super::links::Links;
+use super::method;
 use super::protocol::End;
 use super::value::{bytes, command, field, list, number, text};
 use crate::domain::{
@@ -157,21 +158,8 @@ impl Sight {
         if !self.is_valkey {
             return Ok(());
         }
-        let asked = link.ask(&command(&["CONFIG", "GET", "cluster-databases"]), LOOK_TIMEOUT).await?;
-        let count = asked.ok().and_then(|answer| text(list(&answer)?.get(1)?)?.parse::<u32>().ok());
-        match count {
-            Some(count @ 2..) => {
-                let why = format!(
-                    "{} has {count} databases (cluster-databases), and only whole slots go with all of them",
-                    self.node
-                );
-                Err(Fault::Lasting(advised(
-                    &why,
-                    "close there what was opened by hand (CLUSTER SETSLOT … STABLE), then rollout resume",
-                )))
-            }
-            _ => Ok(()),
-        }
+        method::check_single_database(link.at(), method::count_databases(link).await?)
+            .map_err(|reason| Fault::Lasting(advised(&reason, method::MULTI_DATABASE_HINT)))
     }
 
     /// What it says of one of the slots.
@@ -187,7 +175,7 @@ impl Sight {
 
     /// Whether it calls slots empty that it neither owns nor imports, whatever keys it has of them: Redis from 8.4 on.
     pub(super) fn counts_only_its_own(&self) -> bool {
-        self.version >= vec![8, 4]
+        self.version.is_empty() || self.version >= vec![8, 4]
     }
 
     /// Whether it has not taken over from anybody since it was started, as far as it tells.

@@ -365,7 +365,7 @@ pub(super) fn to_close(job: &Job, at: &Node, slot: Slot) -> String {
     }
     // With keys there, those would be out of reach.
     format!(
-        "end the tool that moves slot {slot}; where it has died, and the node that imports the slot has no key of it (CLUSTER COUNTKEYSINSLOT {slot}): redis-cli -h {} -p {} CLUSTER SETSLOT {slot} STABLE",
+        "end the tool that moves slot {slot}; where it has died, and the node that imports the slot has no key of it in any database (CLUSTER COUNTKEYSINSLOT {slot}): redis-cli -h {} -p {} CLUSTER SETSLOT {slot} STABLE",
         at.host.as_str(),
         at.port
     )

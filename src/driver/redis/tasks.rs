@@ -18,11 +18,12 @@ use self::turn::Claim;
 use super::advice;
 use super::atomic::{self, Asked, Dialect, FAILURES_MAX, Failures, Next, Task, Whereabouts};
 use super::links::Links;
+use super::method;
 use super::pace::Bucket;
 use super::sight::{Fault, Sight, has_gone_over, member_ids, primary};
 use super::soon::{self, until_ms};
 use super::value::command;
-use crate::domain::{Node, NodeId, Slot, SlotSet, TopologyShard};
+use crate::domain::{MigrationMethod, Node, NodeId, Slot, SlotSet, TopologyShard};
 use crate::driver::{DriverError, Job};
 
 /// How long an end may be away, or a hand-over unheard of, before it is told.
@@ -278,6 +279,13 @@ impl Whole<'_> {
         course.cleared = true;
         if self.job.is_ending() && look.at.left == *slots {
             return Err(given_up(look, slots, turn::ENDED.to_owned()));
+        }
+        // Checked before every task, because settings and primaries change during a rollout.
+        let choice = method::select_for_action(self.links, &self.job.cluster, &look.source.node, &look.target.node);
+        let choice = choice.await.map_err(Fault::from)?.map_err(|reason| given_up(look, slots, reason))?;
+        if choice.method == MigrationMethod::Classic {
+            tracing::debug!(action = %self.job.action.id, reason = choice.reason, "migrating key by key");
+            return Err(Ended::Ran(Ran::Classic));
         }
         if !self.turn(look, slots, course).await? {
             return Ok(Again::Now);

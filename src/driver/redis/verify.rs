@@ -62,7 +62,11 @@ pub(super) async fn closed(links: &Links, topology: &Topology, slots: &SlotSet) 
         let numbers: Vec<Slot> = open.iter().map(|open| open.slot).collect();
         let counted = primary(links, None, shard, &sight.id, &numbers).await?;
         let imported = |open: &&Open| matches!(open.flag, Flag::Importing(_)) && counted.end(open.slot).keys > 0;
-        let advice = if open.iter().any(imported) || has_given_keys(links, topology, &open).await {
+        // The key counts cover only database 0, and so does `redis-cli --cluster fix`.
+        let link = links.shared_at(None, &sight.node.host, sight.node.port).await?;
+        let advice = if sight.has_one_database(&link).await.is_err() {
+            super::method::MULTI_DATABASE_HINT.to_owned()
+        } else if open.iter().any(imported) || has_given_keys(links, topology, &open).await {
             format!("redis-cli --cluster fix {}, and afterwards plan create --repair", sight.node)
         } else {
             let Node { host, port, .. } = &sight.node;

@@ -85,7 +85,7 @@ impl App {
         let receipt = match op {
             // Beside the state, the nodes are asked.
             Op::Start { cluster, plan } => self.controller.start(caller, &cluster, &plan).await,
-            op => self.controller.submit(caller, op).await,
+            op => self.controller.steer(caller, op).await,
         };
         let receipt = receipt.map_err(|error| self.refuse(&path.cluster, error))?;
         let (cluster, record) = self.plan(path)?;

@@ -63,9 +63,9 @@ impl<'a> Server<'a> {
         let mut replies = self.pipeline(vec![command(&["INFO", "memory"]), command(&WORDS)]).await?.into_iter();
         let mut next = || replies.next().expect("a reply to each");
         // Who may not dump them need not where there are none.
-        let has_some = next().is_ok_and(|info| {
-            text(&info).and_then(|info| field(info, "number_of_libraries")).is_some_and(|count| count != "0")
-        });
+        let info = next().ok();
+        let info = info.as_ref().and_then(text);
+        let has_some = info.is_none_or(|info| field(info, "number_of_libraries").is_some_and(|count| count != "0"));
         if !has_some {
             return Ok(None);
         }
@@ -191,7 +191,7 @@ impl<'a> Server<'a> {
         let mut facts = facts::of(info, &settings);
         facts.serves = serves(next());
         let user = next();
-        facts.acl_hidden = user.as_ref().is_err_and(Refusal::denies);
+        facts.acl_hidden = user.is_err();
         facts.user = user.ok().and_then(|value| text(&value).map(str::to_owned));
         if let Some(user) = facts.user.clone() {
             (facts.denied, facts.acl_hidden) = self.denied(&user).await?;
@@ -209,7 +209,9 @@ impl<'a> Server<'a> {
             dry
         });
         let replies = self.pipeline(questions.collect()).await?;
-        let is_hidden = replies.iter().any(|reply| reply.as_ref().is_err_and(Refusal::denies));
+        // Every call fails if the server has no ACL DRYRUN.
+        let is_hidden = replies.iter().all(Result::is_err)
+            || replies.iter().any(|reply| reply.as_ref().is_err_and(Refusal::denies));
         let denied = facts::NEEDED.iter().zip(replies).filter(|(_, reply)| match reply {
             Ok(value) => bytes(value).is_some_and(|said| said != b"OK"),
             Err(_) => false,
@@ -269,7 +271,7 @@ fn shown(words: &[&str]) -> String {
 }
 
 /// An error of a connection in the words of this room.
-fn told(error: &LinkError) -> NodesError {
+pub(super) fn told(error: &LinkError) -> NodesError {
     match error {
         other if other.passes() || *other == LinkError::SteppedDown => NodesError::Unavailable(error.to_string()),
         LinkError::Denied { .. } => NodesError::Denied(error.to_string()),

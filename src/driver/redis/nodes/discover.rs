@@ -4,7 +4,7 @@ use futures::StreamExt as _;
 use futures::stream;
 
 use super::{Servers, TOGETHER, agreement};
-use crate::domain::{Address, NodeId};
+use crate::domain::{Address, NodeId, ServerVersion};
 use crate::driver::nodes::{Discovery, Durability, Facts, NodesError};
 use crate::nodes_text::{self, Health, NodesTextError, Role, View};
 
@@ -107,6 +107,12 @@ fn remarks(told: &[Told]) -> Vec<String> {
     if let Some(user) = told.iter().find(|told| !told.facts.denied.is_empty()) {
         let missing = user.facts.denied.join(", ");
         notes.push(format!("the user lacks commands of a move ({missing}): {denied}"));
+    }
+    let affected = names(&|node| {
+        ServerVersion::parse(&node.facts.server, &node.facts.version).is_some_and(ServerVersion::has_slot_loss_bug)
+    });
+    if !affected.is_empty() {
+        notes.push(format!("{affected}: {}", ServerVersion::SLOT_LOSS_WARNING));
     }
     let mut versions: Vec<String> = told.iter().map(|t| format!("{} {}", t.facts.server, t.facts.version)).collect();
     versions.sort();

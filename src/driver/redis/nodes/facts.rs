@@ -44,7 +44,7 @@ pub(super) fn command_of(words: &str) -> String {
     words.split(' ').take(most).collect::<Vec<_>>().join(" ")
 }
 
-/// What the answers say; a field that is not there counts as nothing.
+/// Parses the replies. Missing values are listed in [`Facts::unknown`].
 pub(super) fn of(info: &str, settings: &BTreeMap<&'static str, String>) -> Facts {
     let number = |name: &str| field(info, name).and_then(|text| text.parse().ok());
     let flag = |name: &str| field(info, name) == Some("1");
@@ -76,7 +76,20 @@ pub(super) fn of(info: &str, settings: &BTreeMap<&'static str, String>) -> Facts
         user: None,
         denied: Vec::new(),
         acl_hidden: false,
+        unknown: unknown(info, settings),
     }
+}
+
+/// The name under which [`Facts::unknown`] lists the key count.
+pub(super) const KEYSPACE: &str = "keyspace";
+
+fn unknown(info: &str, settings: &BTreeMap<&'static str, String>) -> Vec<&'static str> {
+    let numbers = ["used_memory", "maxmemory", "master_repl_offset"].into_iter();
+    numbers
+        .filter(|name| field(info, name).is_none_or(|value| value.parse::<u64>().is_err()))
+        .chain((!info.contains("# Keyspace")).then_some(KEYSPACE))
+        .chain(SETTINGS.into_iter().filter(|name| !settings.contains_key(name)))
+        .collect()
 }
 
 /// When a replica lost its primary: see [`Facts::link_lost_ms`].
@@ -96,10 +109,10 @@ fn keys(info: &str) -> u64 {
     databases.sum()
 }
 
-/// Where the setting cannot be read, the default of the servers counts.
 fn durability(appends: bool, settings: &BTreeMap<&'static str, String>) -> Durability {
     let set = |name: &str| settings.get(name).map(String::as_str);
     match (appends, set("appendfsync"), set("save")) {
+        (true, None, _) | (false, _, None) => Durability::Unknown,
         (true, Some("always"), _) => Durability::Always,
         (true, Some("no"), _) => Durability::System,
         (true, ..) => Durability::EverySecond,
@@ -133,6 +146,7 @@ mod tests {
             offset: 77,
             durability: Durability::Always,
             node_timeout_ms: Some(15000),
+            unknown: vec!["save", "cluster-allow-replica-migration"],
             ..Facts::default()
         };
         assert_eq!(facts, expected);
@@ -154,10 +168,10 @@ mod tests {
             (true, vec![("appendfsync", "always")], Durability::Always),
             (true, vec![("appendfsync", "everysec")], Durability::EverySecond),
             (true, vec![("appendfsync", "no")], Durability::System),
-            (true, vec![], Durability::EverySecond),
+            (true, vec![], Durability::Unknown),
             (false, vec![("appendfsync", "always"), ("save", "3600 1")], Durability::Snapshots),
             (false, vec![("save", "")], Durability::None),
-            (false, vec![], Durability::Snapshots),
+            (false, vec![], Durability::Unknown),
         ] {
             assert_eq!(durability(appends, &settings(&pairs)), expected, "{appends} {pairs:?}");
         }

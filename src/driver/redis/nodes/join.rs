@@ -8,6 +8,9 @@ use futures::StreamExt as _;
 use futures::stream;
 use tokio::time::{Instant, sleep};
 
+use super::super::method;
+use super::ask::told;
+use super::facts::KEYSPACE;
 use super::members::{check_last_copy, is_itself, members, not_given_up};
 use super::{Servers, TOGETHER, nodes_of};
 use crate::domain::{Address, NodeId, Topology};
@@ -102,6 +105,9 @@ fn fit(
         }
         return refused(format!("it has {}: empty it, then CLUSTER RESET HARD there", has.join(", ")));
     }
+    if facts.unknown.contains(&KEYSPACE) {
+        return refused("INFO does not report whether it holds keys".to_owned());
+    }
     // A replica of a member holds its primary's keys: an attempt that did not come to its end left it so.
     if me.role == Role::Master && facts.keys > 0 {
         return refused(format!("it holds {} keys: FLUSHALL it first", facts.keys));
@@ -132,6 +138,28 @@ fn remarks(address: &Address, facts: &Facts) -> Vec<String> {
     notes
 }
 
+/// Refuses a server that cannot work with the cluster's nodes. Runs before `CLUSTER MEET`, which is hard to undo.
+async fn check_compatible(
+    servers: &Servers,
+    topology: &Topology,
+    candidate: &Address,
+    replica_of: Option<&NodeId>,
+) -> Result<(), NodesError> {
+    let survey = servers.survey_of(topology, Depth::Whole).await;
+    let mut by_version = BTreeMap::new();
+    for (id, Answer { facts, .. }) in members(topology, &survey) {
+        by_version.insert((&facts.server, &facts.version), survey.nodes[id].address.clone());
+    }
+    let mut peers: Vec<Address> = by_version.into_values().collect();
+    if peers.is_empty() {
+        // An empty survey establishes nothing, so probe a primary and report its error.
+        peers.extend(not_given_up(topology).next().map(|shard| Address::from(&shard.primary)));
+    }
+    let primary = replica_of.and_then(|id| survey.nodes.get(id)).map(|node| &node.address);
+    let result = method::check_join(&servers.links, candidate, &peers, primary).await.map_err(|error| told(&error))?;
+    result.map_err(|reason| NodesError::Refused(format!("{candidate} cannot join: {reason}")))
+}
+
 /// Makes a server a member, and a replica where that is asked for.
 pub(super) async fn admit(
     servers: &Servers,
@@ -140,6 +168,7 @@ pub(super) async fn admit(
     candidate: &Candidate,
     replica_of: Option<&NodeId>,
 ) -> Result<(), NodesError> {
+    check_compatible(servers, topology, &candidate.address, replica_of).await?;
     if replica_of.is_none() {
         let view = servers.at(&candidate.address).view().await?;
         if let Some(Role::ReplicaOf(master)) = view.myself().map(|me| &me.role) {

@@ -23,7 +23,8 @@ use self::ask::Server;
 pub(super) use self::facts::link_lost_ms;
 use super::link::why_late;
 use super::links::Links;
-use crate::domain::{Address, ClusterId, NodeId, SlotSet, Topology};
+use super::method;
+use crate::domain::{Address, ClusterId, NodeId, Route, RouteMethods, ShardId, SlotSet, Topology};
 use crate::driver::nodes::{
     Answer, Candidate, Depth, Discovery, Forgotten, Mandate, Nodes, NodesError, Sample, Survey, Surveyed,
 };
@@ -109,6 +110,23 @@ impl Nodes for Servers {
 
     fn sample<'a>(&'a self, topology: &'a Topology, slots: &'a SlotSet) -> BoxFuture<'a, Sample> {
         Box::pin(sample::sample(self, topology, slots))
+    }
+
+    fn select_methods<'a>(
+        &'a self,
+        topology: &'a Topology,
+        routes: &'a BTreeSet<Route>,
+    ) -> BoxFuture<'a, RouteMethods> {
+        Box::pin(method::select_for_routes(&self.links, topology, routes))
+    }
+
+    fn check_repair<'a>(
+        &'a self,
+        topology: &'a Topology,
+        shards: &'a BTreeSet<ShardId>,
+        routes: &'a BTreeSet<Route>,
+    ) -> BoxFuture<'a, Vec<String>> {
+        Box::pin(method::check_repair(&self.links, topology, shards, routes))
     }
 
     fn inspect<'a>(

@@ -8,8 +8,9 @@ use tokio::time::sleep;
 use super::super::advice;
 use super::super::atomic::Dialect;
 use super::super::links::Links;
+use super::super::method::parse_dialect;
 use super::super::sight::{Fault, Sight, primary};
-use super::super::value::{command, list, text};
+use super::super::value::command;
 use super::withdraw::end_failed_exports;
 use super::{PATIENCE, PAUSE};
 use crate::domain::{Slot, TopologyShard};
@@ -114,15 +115,7 @@ impl Spoken {
         }
         let link = links.shared(&job.cluster, &at.node).await?;
         let Ok(help) = link.ask(&command(&["CLUSTER", "HELP"]), link.timeout()).await? else { return Ok(None) };
-        let told = list(&help).unwrap_or_default();
-        let knows = |word: &str| told.iter().filter_map(text).any(|line| line.split_whitespace().next() == Some(word));
-        let dialect = if knows("MIGRATESLOTS") {
-            Some(Dialect::Valkey)
-        } else if knows("MIGRATION") {
-            Some(Dialect::Redis)
-        } else {
-            None
-        };
+        let dialect = parse_dialect(&help);
         self.keep(&at.run_id, dialect);
         Ok(dialect)
     }

@@ -16,8 +16,9 @@ use super::fixture::{Cluster, driver, key_in};
 use crate::domain::{ActionKind, Slot, Topology};
 use crate::driver::drift::{DriftKind, Settled, drift, repairs};
 use crate::driver::nodes::Depth;
-use crate::driver::redis::{Failpoints, Settings};
+use crate::driver::redis::{Failpoints, MethodSetting, Settings};
 use crate::driver::{Driver as _, DriverError, Job};
+use crate::test_support::{Flavor, test_on};
 
 /// One way to the server.
 const WAY: Duration = Duration::from_millis(25);
@@ -335,4 +336,49 @@ async fn slots_that_go_home_in_a_ring_all_at_once_keep_their_keys() {
     for (home, slot) in all {
         assert_whole(&cluster, slot, home, 20);
     }
+}
+
+test_on!(aborted_slots_keep_their_keys_when_moved_again: redis8, valkey);
+/// Loses keys on the Redis releases affected by redis#12564, where preflight requires an acknowledgement instead.
+async fn aborted_slots_keep_their_keys_when_moved_again(flavor: Flavor) {
+    // More slots than one SETSLOT batch holds.
+    const LAST: u16 = SLOT + 150;
+    let classic = Settings { migration_method: MethodSetting::Classic, ..Settings::default() };
+    let cluster = Arc::new(Cluster::start_of(&flavor.binary(), (3, 0, 0), &[]));
+    apart(&cluster);
+    let topology = Arc::new(cluster.topology());
+    let [source, target] = [0, 1].map(|at: usize| &cluster.servers[at]);
+    let mut home = source.connect().unwrap();
+    cmd("SET").arg(key_in(LAST, 0)).arg("kept").exec(&mut home).unwrap();
+    // The first slot is half migrated and blocked by an oversized key.
+    cmd("SET").arg(key_in(SLOT, 0)).arg("x".repeat(200_000)).exec(&mut home).unwrap();
+    target.ask(&["CLUSTER", "SETSLOT", &SLOT.to_string(), "IMPORTING", source.id().as_str()]);
+    source.ask(&["CLUSTER", "SETSLOT", &SLOT.to_string(), "MIGRATING", target.id().as_str()]);
+    let mut there = target.connect().unwrap();
+    cmd("ASKING").exec(&mut there).unwrap();
+    cmd("SET").arg(key_in(SLOT, 1)).arg("kept").exec(&mut there).unwrap();
+    let job = Job { ending: true, ..cluster.job(&topology, 0, 1, &[(SLOT, LAST)]) };
+    let ended = driver(Settings { big_key_bytes: 100_000, ..classic.clone() }).execute(&job).await;
+    assert!(matches!(ended, Err(DriverError::Halt(_))), "{ended:?}");
+    cluster.assert_owned(LAST, 0);
+
+    // Migrate again. The source announces its slots just before the handover, and that message arrives late.
+    let (all, once) = (Arc::clone(&cluster), std::sync::Once::new());
+    let failpoints = Failpoints::new(move |place| {
+        if place == "before-own" {
+            once.call_once(|| {
+                // Taking an empty slot triggers the announcement. The slot is returned below.
+                let (source, third) = (&all.servers[0], all.servers[2].id());
+                source.ask(&["CLUSTER", "SETSLOT", "16000", "IMPORTING", third.as_str()]);
+                source.ask(&["CLUSTER", "SETSLOT", "16000", "NODE", source.id().as_str()]);
+            });
+        }
+        Box::pin(std::future::ready(()))
+    });
+    let again = cluster.job(&topology, 0, 1, &[(SLOT + 1, LAST)]);
+    driver(Settings { failpoints, ..classic }).execute(&again).await.unwrap();
+    thread::sleep(4 * WAY);
+    assert_eq!((source.keys_in(LAST), target.keys_in(LAST)), (0, 1));
+    cluster.assert_owned(LAST, 1);
+    cluster.execute(&cluster.job(&topology, 0, 2, &[(16000, 16000)])).await.unwrap();
 }

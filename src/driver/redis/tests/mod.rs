@@ -13,6 +13,7 @@ mod held;
 mod home;
 mod late;
 mod link;
+mod method;
 mod moves;
 mod never;
 mod refusals;

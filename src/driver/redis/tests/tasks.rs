@@ -136,6 +136,9 @@ fn answer(world: &mut World, me: usize, words: &[String]) -> String {
     match upper.as_slice() {
         ["CLUSTER", "NODES"] => bulk(&nodes(world, me)),
         ["ROLE"] => array(&[bulk("master"), ":0\r\n".to_owned(), array(&[])]),
+        ["INFO"] => bulk("run_id:0123456789\r\nredis_version:8.8.0\r\nconnected_slaves:0\r\n"),
+        ["COMMAND", "LIST", ..] | ["CONFIG", "GET", "MASTERAUTH"] => array(&[]),
+        ["COMMAND", "INFO", names @ ..] => array(&names.iter().map(|name| array(&[bulk(name)])).collect::<Vec<_>>()),
         ["INFO", ..] => bulk("run_id:0123456789\r\n"),
         ["CLUSTER", "COUNTKEYSINSLOT", slot] => {
             let opened = format!("target: CLUSTER SETSLOT {slot} IMPORTING {SOURCE}");

@@ -2,6 +2,7 @@
 //! before a plan, and its nodes as they come and go.
 
 mod blocked_rollouts;
+mod compatibility;
 mod drain;
 mod drift;
 mod import;

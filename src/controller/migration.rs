@@ -1,0 +1,124 @@
+//! Checks with the data nodes that the migrations of a plan, or of its rollback, can run.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Caller, Cluster, ControlError, Controller, Op, Receipt};
+use crate::domain::{
+    ActionKind, ActionState, PlanBody, Rejection, RolloutState, Route, RouteError, ShardId, Slot, SlotSet,
+};
+use crate::driver::Nodes;
+use crate::plan::{Facts, NO_ROLLBACK_CHECK};
+use crate::state::SteerVerb;
+
+impl Controller {
+    /// Submits a rollout command. A rollback is refused if the slots that have moved cannot move back.
+    ///
+    /// # Errors
+    /// [`Rejection::Conflict`] if the rollback cannot work, and any error of [`Self::submit`].
+    pub async fn steer(&self, caller: &Caller, op: Op) -> Result<Receipt, ControlError> {
+        if let Op::Steer { cluster, plan, verb: SteerVerb::RollBack, .. } = &op {
+            self.linearize().await?;
+            let cluster = self.cluster(cluster)?;
+            // Repeated and invalid requests get their usual result from the state machine.
+            let is_new = self.remembered(caller)?.is_none() && self.try_out(caller, op.clone()).is_ok();
+            if is_new && let Some(reason) = self.rollback_error(&cluster).await {
+                let hint = "let the rollout finish, or run rollout abort to keep the slots that have moved";
+                return Err(Rejection::conflict(format!("cannot roll back plan {plan}: {reason}; {hint}")).into());
+            }
+        }
+        self.submit(caller, op).await
+    }
+
+    async fn rollback_error(&self, cluster: &Cluster) -> Option<RouteError> {
+        let (inspector, record) = (self.eyes(cluster.driver)?, cluster.active_plan()?);
+        let rollout = record.rollout.as_ref()?;
+        // A running rollout can start more actions before the rollback is committed.
+        let is_running = rollout.state == RolloutState::Running;
+        let mut routes = BTreeSet::new();
+        for action in &record.plan.body.actions {
+            let may_have_moved = rollout
+                .state_of(action.id)
+                .map_or(is_running, |state| !matches!(state, ActionState::Failed | ActionState::Reverted));
+            if may_have_moved && let ActionKind::MoveSlots { from, to, .. } = &action.kind {
+                routes.insert((to.clone(), from.clone()));
+            }
+        }
+        let methods = inspector.nodes().select_methods(&cluster.topology(), &routes).await;
+        // If a node is down, the result of the review stands.
+        let one_way = record.plan.checks.iter().any(|check| check.name == NO_ROLLBACK_CHECK);
+        methods
+            .into_values()
+            .filter_map(Result::err)
+            .find(|error| one_way || matches!(error, RouteError::Unsupported(_)))
+    }
+}
+
+/// Adds the facts that the migration checks need for the moves and repairs of `body`.
+pub(super) async fn probe_plan(nodes: &dyn Nodes, cluster: &Cluster, body: &PlanBody, facts: &mut Facts) {
+    let reachable = reachable_shards(cluster, facts);
+    let mut routes = BTreeSet::new();
+    for (from, to) in body.routes() {
+        if reachable.contains(&from) && reachable.contains(&to) {
+            routes.extend([(to.clone(), from.clone()), (from, to)]);
+        }
+    }
+    facts.methods = nodes.select_methods(&cluster.topology(), &routes).await;
+    facts.aborted_slots = aborted_slots(cluster);
+    let mut repairs = BTreeMap::new();
+    for action in &body.actions {
+        if let ActionKind::RepairSlot { slot, owner } = &action.kind {
+            repairs.insert(*slot, owner.clone());
+        }
+    }
+    probe_repairs(nodes, cluster, &repairs, facts).await;
+}
+
+/// Adds the reasons why the slots in `repairs` cannot be returned to their owners.
+pub(super) async fn probe_repairs(
+    nodes: &dyn Nodes,
+    cluster: &Cluster,
+    repairs: &BTreeMap<Slot, ShardId>,
+    facts: &mut Facts,
+) {
+    if repairs.is_empty() {
+        return;
+    }
+    // Keys come from the nodes that have a repaired slot open or claim it.
+    let mut routes: BTreeSet<Route> = BTreeSet::new();
+    for drift in facts.drift.iter().filter(|drift| drift.kind != "disagreement") {
+        let mut shards = cluster.shards.values().map(|shard| &shard.value);
+        let Some(source) = shards.find(|shard| drift.node.as_ref() == Some(&shard.primary)) else { continue };
+        let owners = drift.slots.iter().filter_map(|slot| repairs.get(slot)).filter(|owner| **owner != source.id);
+        routes.extend(owners.map(|owner| (source.id.clone(), owner.clone())));
+    }
+    facts.repair_errors = nodes.check_repair(&cluster.topology(), &reachable_shards(cluster, facts), &routes).await;
+}
+
+/// Returns the shards whose primary replied to the survey. The `reachable` check reports the others.
+fn reachable_shards(cluster: &Cluster, facts: &Facts) -> BTreeSet<ShardId> {
+    let shards = cluster.shards.values().map(|shard| &shard.value);
+    shards
+        .filter(|shard| facts.nodes.get(&shard.primary).is_some_and(|node| node.silent.is_none()))
+        .map(|shard| shard.id.clone())
+        .collect()
+}
+
+/// Returns the slots whose most recent move was abandoned, according to the retained plans.
+fn aborted_slots(cluster: &Cluster) -> SlotSet {
+    let mut rollouts: Vec<_> =
+        cluster.plans.values().filter_map(|record| Some((record.rollout.as_ref()?, &record.plan.body))).collect();
+    rollouts.sort_by_key(|(rollout, _)| rollout.started_at);
+    let mut slots = SlotSet::default();
+    for (rollout, body) in rollouts {
+        for action in &body.actions {
+            let ActionKind::MoveSlots { ranges, .. } = &action.kind else { continue };
+            let moved = ranges.iter().flat_map(|range| range.slots());
+            match rollout.state_of(action.id) {
+                Some(ActionState::Failed) => moved.for_each(|slot| _ = slots.insert(slot)),
+                Some(ActionState::Done) => moved.for_each(|slot| _ = slots.remove(slot)),
+                _ => {}
+            }
+        }
+    }
+    slots
+}

@@ -1,0 +1,57 @@
+//! Migration methods, and the result of checking which one works between two shards.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{ActionKind, PlanBody, ShardId};
+
+/// The `cluster-node-timeout` assumed when it cannot be read: the shortest value that preflight accepts.
+pub const ASSUMED_NODE_TIMEOUT_MS: u64 = 2_000;
+
+/// How the keys of a slot are transferred.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum MigrationMethod {
+    /// The servers transfer complete slots (Valkey 9, Redis 8.4).
+    Atomic,
+    /// The driver transfers batches of keys with `MIGRATE`.
+    Classic,
+}
+
+/// A selected migration method.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct MethodChoice {
+    /// The method to use.
+    pub method: MigrationMethod,
+    /// Why it was selected.
+    pub reason: String,
+    /// False if the method is safe but a prerequisite could not be checked, so the rollout may block.
+    pub verified: bool,
+}
+
+/// Why no migration method was selected.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RouteError {
+    /// No permitted method works between the two servers.
+    #[error("{0}")]
+    Unsupported(String),
+    /// A server could not be probed.
+    #[error("{0}")]
+    ProbeFailed(String),
+}
+
+/// A source shard and a target shard, in that order.
+pub type Route = (ShardId, ShardId);
+
+/// The selected method for each probed route.
+pub type RouteMethods = BTreeMap<Route, Result<MethodChoice, RouteError>>;
+
+impl PlanBody {
+    /// Returns the routes along which this plan moves slots.
+    #[must_use]
+    pub fn routes(&self) -> BTreeSet<Route> {
+        let routes = self.actions.iter().filter_map(|action| match &action.kind {
+            ActionKind::MoveSlots { from, to, .. } => Some((from.clone(), to.clone())),
+            _ => None,
+        });
+        routes.collect()
+    }
+}

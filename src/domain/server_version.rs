@@ -1,0 +1,112 @@
+//! Redis and Valkey versions, their data formats and their known incompatibilities.
+
+use std::fmt;
+
+/// The product and version of a data node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ServerVersion {
+    /// True for Valkey, false for Redis.
+    pub is_valkey: bool,
+    /// Major, minor and patch number.
+    pub number: (u32, u32, u32),
+}
+
+impl ServerVersion {
+    /// Describes the bug that [`Self::has_slot_loss_bug`] detects, and its remedy.
+    pub const SLOT_LOSS_WARNING: &'static str = "Redis 7.0.13 to 7.0.15 and 7.2.0 to 7.2.3 can delete the keys of a \
+        slot that returns to a previous owner (redis#12564); upgrade to 7.2.4 or later, or restart the servers after \
+        an aborted rollout or a redis-cli reshard";
+
+    /// Parses a product name (`redis` or `valkey`) and a version such as `7.0.15`.
+    #[must_use]
+    pub fn parse(product: &str, version: &str) -> Option<Self> {
+        let mut parts = version.split(['.', '-']).map(|part| part.parse().ok());
+        let number = (parts.next()??, parts.next()??, parts.next()??);
+        matches!(product, "redis" | "valkey").then_some(Self { is_valkey: product == "valkey", number })
+    }
+
+    /// Returns the data format that this release writes, if the release is known.
+    #[must_use]
+    pub const fn rdb_version(self) -> Option<RdbVersion> {
+        Some(RdbVersion(match (self.is_valkey, self.number) {
+            (false, (4, ..)) => 8,
+            (false, (5 | 6, ..)) => 9,
+            (false, (7, 0 | 1, _)) => 10,
+            (false, (7, 2 | 3, _)) | (true, (7 | 8, ..)) => 11,
+            (false, (7, 4, _)) => 12,
+            (false, (8, 6, _)) => 13,
+            (false, (8, 8, _)) => 14,
+            (true, (9, ..)) => RdbVersion::FIRST_VALKEY,
+            _ => return None,
+        }))
+    }
+
+    /// Returns whether a delayed cluster message can make this release drop a slot and its keys.
+    #[must_use]
+    pub const fn has_slot_loss_bug(self) -> bool {
+        !self.is_valkey && matches!(self.number, (7, 0, 13..=15) | (7, 2, 0..=3))
+    }
+
+    /// Returns whether both servers can be members of one cluster. From version 8 on, Redis and Valkey extend the
+    /// cluster bus in conflicting ways, and Valkey records an invalid address for the Redis node.
+    #[must_use]
+    pub const fn shares_bus_protocol(self, other: Self) -> bool {
+        self.is_valkey == other.is_valkey || self.number.0 < 8 || other.number.0 < 8
+    }
+}
+
+impl fmt::Display for ServerVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (major, minor, patch) = self.number;
+        write!(f, "{} {major}.{minor}.{patch}", if self.is_valkey { "Valkey" } else { "Redis" })
+    }
+}
+
+/// The version of the data format used by `DUMP`, `MIGRATE` and replication.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RdbVersion(pub u16);
+
+impl RdbVersion {
+    const LAST_SHARED: u16 = 11;
+    const FIRST_VALKEY: u16 = 80;
+
+    /// Returns whether a server that writes this format accepts data in the format `source`.
+    #[must_use]
+    pub const fn can_read(self, source: Self) -> bool {
+        let same_product = (self.0 >= Self::FIRST_VALKEY) == (source.0 >= Self::FIRST_VALKEY);
+        source.0 <= self.0 && (same_product || source.0 <= Self::LAST_SHARED)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn version(text: &str) -> ServerVersion {
+        let (product, number) = text.split_once(' ').unwrap();
+        ServerVersion::parse(product, number).unwrap()
+    }
+
+    #[test]
+    fn format_compatibility_matches_recorded_migrate_results() {
+        let servers = ["redis 7.0.15", "redis 7.2.11", "redis 7.4.7", "redis 8.6.0", "redis 8.8.0", "valkey 9.1.0"];
+        let accepted = ["++++++", ".+++++", "..+++.", "...++.", "....+.", ".....+"];
+        let rdb = |server| version(server).rdb_version().unwrap();
+        for (source, row) in servers.into_iter().zip(accepted) {
+            for (target, result) in servers.into_iter().zip(row.chars()) {
+                assert_eq!(rdb(target).can_read(rdb(source)), result == '+', "{source} to {target}");
+            }
+        }
+        assert_eq!(version("redis 9.0.0").rdb_version(), None);
+    }
+
+    #[test]
+    fn slot_loss_bug_depends_on_the_patch_version() {
+        for affected in ["redis 7.0.13", "redis 7.0.15", "redis 7.2.0", "redis 7.2.3"] {
+            assert!(version(affected).has_slot_loss_bug(), "{affected}");
+        }
+        for unaffected in ["redis 7.0.12", "redis 7.2.4", "redis 8.0.0", "valkey 7.2.5"] {
+            assert!(!version(unaffected).has_slot_loss_bug(), "{unaffected}");
+        }
+    }
+}
