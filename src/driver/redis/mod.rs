@@ -20,6 +20,7 @@ mod keys;
 mod link;
 mod links;
 mod loss_check;
+mod method;
 mod nodes;
 mod ownership;
 mod pace;
@@ -59,7 +60,7 @@ pub use self::failpoints::Failpoints;
 pub use self::link::{Link, LinkError, Refusal, Reply};
 pub use self::links::{Links, Own};
 pub use self::nodes::Servers;
-pub use self::settings::{Credentials, Network, Networks, Secret, Settings, Tls};
+pub use self::settings::{Credentials, MethodSetting, Network, Networks, Secret, Settings, Tls};
 pub use self::sight::{Fault, Sight, member_ids, members, primaries, primary};
 
 /// Moves slots with their data between Redis or Valkey servers.

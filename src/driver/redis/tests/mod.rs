@@ -15,6 +15,7 @@ mod home;
 mod late;
 mod link;
 mod loss_check;
+mod method;
 mod moves;
 mod never;
 mod refusals;
