@@ -107,3 +107,7 @@ impl fmt::Display for Cause {
         f.write_str(&self.message)
     }
 }
+
+/// Prefix of the acknowledgement `lost-node:NODE_ID`, which lets a rollout take slots from that node while it is
+/// unreachable. The node's keys in those slots are lost.
+pub const LOST_NODE_ACK: &str = "lost-node:";

@@ -42,7 +42,7 @@ mod tests;
 pub use address::Address;
 pub use advice::{advised, split_advice};
 pub use blocking::{MIGRATE_BYTES_PER_MS, bearable_bytes};
-pub use cause::{Cause, CauseCode};
+pub use cause::{Cause, CauseCode, LOST_NODE_ACK};
 pub use comparison::{
     Balance, Comparison, CopyFigures, Evenness, Family, FamilyFigures, HotKeys, Millionths, MissCurve, Outcome,
     PlacedNode, Takeover, ViewFigures,

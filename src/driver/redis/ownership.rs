@@ -14,7 +14,7 @@ use futures::future::join_all;
 use super::links::Links;
 use super::protocol::End;
 use super::sight::{Fault, Sight, members};
-use crate::domain::{ActionKind, LOST_NODE_ACK, Node, NodeId, NodeState, Slot, advised};
+use crate::domain::{ActionKind, LOST_NODE_ACK, Node, NodeId, NodeState, Slot, SlotSet, advised};
 use crate::driver::Job;
 use crate::nodes_text::Flag;
 
@@ -61,10 +61,18 @@ pub(super) async fn authorize_claim(
     let mut probes = [&[claimant], others].concat();
     let owners = probe_reported_owners(links, job, &probes, slots).await;
     probes.extend(&owners);
+    let mut abandoned = SlotSet::new();
     for &slot in slots {
         let states: Vec<_> = probes.iter().map(|probe| probe.end(slot)).collect();
         let is_exempt = |node: &NodeId| is_loss_acknowledged(job, node) || is_superseded(&probes, node, slot);
         check_claim(&claimant.id, &states, is_exempt).map_err(|error| describe(job, claimant, slot, &error))?;
+        let is_planned = |node: &NodeId| is_declared_lost(job, node) || is_superseded(&probes, node, slot);
+        if check_claim(&claimant.id, &states, is_planned).is_err() {
+            abandoned.insert(slot);
+        }
+    }
+    if !abandoned.is_empty() {
+        job.report_data_loss(&abandoned, "the slots were taken from an unreachable node, as the operator acknowledged");
     }
     Ok(())
 }

@@ -40,7 +40,8 @@ fn write_as_importer(server: &Server, owner: &NodeId, command: &str) {
 /// Returns a cluster in which the former primary has the only copy of the slots, and the interrupted job. The window
 /// for a real crash is microseconds wide, so this writes the claim to `nodes.conf` itself.
 fn split_target_shard(flavor: Flavor) -> (Cluster, Job) {
-    let mut cluster = Cluster::start_of(&flavor.binary(), (3, 0, 1), &["--appendonly", "yes", "--appendfsync", "always"]);
+    let mut cluster =
+        Cluster::start_of(&flavor.binary(), (3, 0, 1), &["--appendonly", "yes", "--appendfsync", "always"]);
     let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, FORMER, &[(0, 2)]);
     let source = cluster.servers[SOURCE].id();
     write_as_importer(&cluster.servers[FORMER], &source, "SET");
@@ -115,6 +116,7 @@ async fn unreachable_owner_loses_slots_only_when_acknowledged() {
     let repair = ActionKind::RepairSlot { slot: Slot::at(0), owner: cluster.shard(SOURCE) };
     cluster.servers[FORMER].kill();
     assert_blocked(&cluster, &cluster.job_of(&job.topology, repair)).await;
-    cluster.execute(&Job { acks: Arc::new([format!("{LOST_NODE_ACK}{former}")].into()), ..job }).await.unwrap();
+    cluster.execute(&Job { acks: Arc::new([format!("{LOST_NODE_ACK}{former}")].into()), ..job.clone() }).await.unwrap();
+    assert_eq!(job.waits.pending_data_loss().unwrap().1.to_string(), "0-2");
     cluster.assert_owned(0, PROMOTED);
 }
