@@ -1,7 +1,7 @@
 //! What actions in flight wait for, by their driver's word: told to a person long before the driver gives up. And what has gone
 //! wrong for good meanwhile: told for ever.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::{Notify, watch};
@@ -25,8 +25,9 @@ struct Inner {
 struct Warned {
     all: Vec<(ActionId, String)>,
     kept: usize,
-    /// Data loss reports that are not committed yet, oldest first.
-    data_loss: VecDeque<(ActionId, SlotSet, String)>,
+    /// Data loss reports, oldest first.
+    data_loss: Vec<(ActionId, SlotSet, String)>,
+    data_loss_committed: usize,
 }
 
 impl Waits {
@@ -49,21 +50,26 @@ impl Waits {
         said.iter().next().map(|(action, why)| (*action, why.clone()))
     }
 
-    /// Queues evidence of lost keys for the executor to commit.
+    /// Queues evidence of lost keys for the executor to commit. Duplicates are ignored.
     pub fn report_data_loss(&self, action: ActionId, slots: &SlotSet, message: &str) {
-        self.warned().data_loss.push_back((action, slots.clone(), message.to_owned()));
-        self.0.news.notify_one();
+        let report = (action, slots.clone(), message.to_owned());
+        let mut state = self.warned();
+        if !state.data_loss.contains(&report) {
+            state.data_loss.push(report);
+            self.0.news.notify_one();
+        }
     }
 
     /// Returns the action, slots and message of the oldest uncommitted data loss report.
     #[must_use]
     pub fn pending_data_loss(&self) -> Option<(ActionId, SlotSet, String)> {
-        self.warned().data_loss.front().cloned()
+        let state = self.warned();
+        state.data_loss.get(state.data_loss_committed).cloned()
     }
 
     /// Removes the oldest data loss report, after it was committed.
     pub fn pop_data_loss(&self) {
-        self.warned().data_loss.pop_front();
+        self.warned().data_loss_committed += 1;
     }
 
     /// Queues a warning for the executor to commit. Duplicates are ignored.

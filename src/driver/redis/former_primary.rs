@@ -45,6 +45,9 @@ impl Recovery {
         );
         let (source, target) = (source.ok(), target.ok()?);
         // A source that has lost its last slot may have become a replica.
+        if source.is_none() && !target.has_as_replicas(from) {
+            return None;
+        }
         let probes: Vec<&Sight> = source.iter().chain([&target]).collect();
         probe_reported_owners(links, job, &probes, slots).await.into_iter().find_map(|owner| {
             let includes_owner = |shard: &TopologyShard| members(shard).any(|node| node.id == owner.id);

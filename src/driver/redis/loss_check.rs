@@ -33,9 +33,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const REMOVAL_COUNTERS: [&str; 4] = ["expired_keys", "evicted_keys", "expired_subkeys", "expired_fields"];
 
 /// Write commands that do not reduce the number of keys in the cluster. Any other write command is assumed to.
-const NON_DELETING_WRITES: &str = "append decr decrby geoadd getset hincrby hincrbyfloat hmset hset hsetnx incr incrby \
-    incrbyfloat linsert lpush lset migrate mset msetnx pfadd psetex restore restore-asking rpush sadd set setbit setex \
-    setnx setrange xadd zadd zincrby";
+const NON_DELETING_WRITES: &str = "append decr decrby function|restore geoadd getset hincrby hincrbyfloat hmset hset \
+    hsetnx incr incrby incrbyfloat linsert lpush lset migrate mset msetnx pfadd psetex restore restore-asking rpush \
+    sadd set setbit setex setnx setrange xadd zadd zincrby";
 
 /// The evidence for one action. It outlives retries of the action, but not a change of leader.
 #[derive(Debug, Default)]

@@ -14,9 +14,12 @@ use futures::future::join_all;
 use super::links::Links;
 use super::protocol::End;
 use super::sight::{Fault, Sight, members};
+use super::soon::{self, until_ms};
+use super::steps::{Set, set_slot};
+use super::value::command;
 use crate::domain::{ActionKind, LOST_NODE_ACK, Node, NodeId, NodeState, Slot, SlotSet, advised};
 use crate::driver::Job;
-use crate::nodes_text::Flag;
+use crate::nodes_text::{Flag, Role};
 
 /// The reason why claiming a slot could delete keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,6 +76,34 @@ pub(super) async fn authorize_claim(
     }
     if !abandoned.is_empty() {
         job.report_data_loss(&abandoned, "the slots were taken from an unreachable node, as the operator acknowledged");
+    }
+    Ok(())
+}
+
+/// Makes `loser` import `slots` from `winner` instead of claiming them. `DELSLOTS` keeps the keys, and an importing node
+/// ignores the gossip that would make it delete them.
+pub(super) async fn withdraw_claim(
+    links: &Links,
+    job: &Job,
+    loser: &Sight,
+    winner: &Sight,
+    slots: &[Slot],
+) -> Result<(), Fault> {
+    if loser.view.node(&winner.id).is_none_or(|entry| entry.role != Role::Master) {
+        // `SETSLOT NODE` would fail and leave the slots unassigned.
+        return Err(Fault::Passing(format!("{} does not know {} as a primary yet", loser.node, winner.node)));
+    }
+    let mut commands = Vec::new();
+    for &slot in slots {
+        commands.push(command(&["CLUSTER", "DELSLOTS", &slot.to_string()]));
+        commands.extend(
+            [Set::Node(&winner.id), Set::Stable, Set::Importing(&winner.id)].map(|state| set_slot(slot, state)),
+        );
+    }
+    let link = links.shared(&job.cluster, &loser.node).await?;
+    job.lease.held().await;
+    for reply in soon::ask(&link, loser, until_ms(loser), commands).await? {
+        reply.map_err(|error| Fault::Passing(link.answered(error).to_string()))?;
     }
     Ok(())
 }

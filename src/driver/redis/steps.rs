@@ -10,7 +10,7 @@ use super::handover;
 use super::hold::settle;
 use super::keys::{Listings, largest, list_keys, too_big};
 use super::link::{LinkError, Reply};
-use super::ownership::authorize_claim;
+use super::ownership::{authorize_claim, withdraw_claim};
 use super::pace::at_once;
 use super::protocol::{Step, Way};
 use super::sight::{Fault, Sight};
@@ -93,6 +93,9 @@ impl Mover<'_> {
                 Way::Exchanged => (&pair.target, &pair.source),
             };
             let take = |step: Step| todo.get(&(way, step)).cloned().unwrap_or_default();
+            if self.withdraw_losing_claims(source, target, &[take(Step::Migrate), take(Step::Drain)].concat()).await? {
+                return Ok(());
+            }
             // Straight after the look that allowed it.
             let own = if claimed { Vec::new() } else { self.when_newer(source, target, take(Step::Own)) };
             let own = if way == Way::Exchanged { self.when_others_are_done(source, target, own) } else { own };
@@ -124,6 +127,9 @@ impl Mover<'_> {
             self.set(target, take(Step::CloseTarget), Set::Stable, "close-target").await?;
 
             let importing = take(Step::Import);
+            // Valkey claims an importing slot as soon as it sees that the source does not own it.
+            let implicit: Vec<Slot> = importing.iter().copied().filter(|slot| !source.owns(*slot)).collect();
+            authorize_claim(self.links, self.job, target, &[source], &implicit).await?;
             // A server that imports a slot does not take news of its owner from the others: after a failover it goes on
             // calling the old primary the owner, and the cluster down.
             let stale = importing.iter().filter(|slot| target.end(**slot).owner.as_ref() != Some(&source.id));
@@ -146,6 +152,19 @@ impl Mover<'_> {
             self.drain(source, target, &[filled, take(Step::Drain)].concat(), way).await?;
         }
         Ok(())
+    }
+
+    /// Turns claims of the target that would lose against the source's into imports. Otherwise the target would delete
+    /// the migrated keys as soon as gossip arrives. Returns whether there were such claims.
+    async fn withdraw_losing_claims(&mut self, source: &Sight, target: &Sight, slots: &[Slot]) -> Result<bool, Fault> {
+        let contested: Vec<Slot> =
+            slots.iter().copied().filter(|slot| source.owns(*slot) && target.owns(*slot)).collect();
+        if contested.is_empty() || target.config_epoch() > source.config_epoch() {
+            return Ok(false);
+        }
+        self.opens(&contested);
+        withdraw_claim(self.links, self.job, target, source, &contested).await?;
+        Ok(true)
     }
 
     /// Closes slots at the source that are taken back, a few at a time: it accepts keys only of a slot that it has closed, and from

@@ -10,14 +10,14 @@ use super::super::drain::{Drain, Drained};
 use super::super::handover::hear;
 use super::super::hold::settle;
 use super::super::keys::{Listings, largest};
-use super::super::ownership::authorize_claim;
+use super::super::ownership::{authorize_claim, withdraw_claim};
 use super::super::pace::Pace;
 use super::super::sight::{Fault, Sight, member_ids};
 use super::super::value::command;
 use super::{Claim, Missing, claim, set_slot};
 use crate::domain::{Slot, SlotSet, advised};
 use crate::driver::drift::{RESHARD_STRANGER, START_STRANGER};
-use crate::nodes_text::{Flag, Role};
+use crate::nodes_text::Flag;
 
 /// All primaries at one moment.
 struct Seen {
@@ -207,12 +207,7 @@ impl Claim<'_> {
     /// no keys, and without it `SETSLOT NODE` is refused where there are some. From then on the other sends clients on to it for what it does
     /// not have itself.
     async fn let_go(&self, slot: Slot, older: &Sight, newer: &Sight) -> Missing {
-        if older.view.node(&newer.id).is_none_or(|seen| seen.role != Role::Master) {
-            // It would refuse the owner, and have a slot of nobody.
-            return Err(Fault::Passing(format!("{} does not know {} as a master", older.node, newer.node)));
-        }
-        let [node, importing] = ["NODE", "IMPORTING"].map(|what| set_slot(slot, &[what, newer.id.as_str()]));
-        self.order(older, vec![delete(slot), node, set_slot(slot, &["STABLE"]), importing]).await?;
+        withdraw_claim(self.links, self.job, older, newer, &[slot]).await?;
         settle(self.links, self.job, newer, older, &[slot]).await?;
         self.order(newer, vec![set_slot(slot, &["MIGRATING", older.id.as_str()])]).await?;
         Err(Fault::Passing(format!("{} has just let slot {slot} go to {}", older.node, newer.node)))

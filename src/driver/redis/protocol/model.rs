@@ -161,11 +161,16 @@ impl Move {
         shard.into_iter().rfind(|&id| state.servers[id].master).filter(|&id| state.servers[id].up)
     }
 
-    /// Returns the former primary of the target if it is running and still owns the slot.
+    /// Returns the former primary of the target if it still owns the slot, under the conditions of `Recovery::find`.
     fn former_primary(&self, state: &State) -> Option<Id> {
         let server = &state.servers[TARGET];
         let is_split = server.up && server.master && server.owns(TARGET) && state.servers[TARGET_REPLICA].master;
-        (is_split && self.flaw != Flaw::NoOwnershipCheck).then_some(TARGET)
+        let primaries = [SOURCE, TARGET_REPLICA].map(|id| (id, &state.servers[id]));
+        let is_reported = primaries.iter().any(|(_, primary)| primary.up && primary.owner == TARGET);
+        let is_superseded =
+            primaries.iter().any(|(id, primary)| primary.up && primary.owns(*id) && primary.epoch > server.epoch);
+        (is_split && state.servers[SOURCE].up && is_reported && !is_superseded && self.flaw != Flaw::NoOwnershipCheck)
+            .then_some(TARGET)
     }
 
     /// Applies the ownership invariant as `authorize_claim` does.
@@ -355,6 +360,11 @@ impl Model for Move {
                 let decided = self.decide(&state.coordinators[n], &source, &target)?;
                 if !self.is_authorized(&state, decided, vec![source, target]) {
                     return None;
+                }
+                if let (Step::Migrate | Step::Drain, sender, receiver) = decided
+                    && Self::withdraw_losing_claim(&mut state, sender, receiver)
+                {
+                    return Some(state);
                 }
                 if decided.0 == Step::Done {
                     state.coordinators[n].done = true;

@@ -39,6 +39,11 @@ impl Move {
                 state.servers[at].claim = state.servers[at].epoch;
             }
             Step::Release if !(owns && holds) => {
+                // The driver first sends `CLUSTER BUMPEPOCH` to a new owner whose claim would lose.
+                if state.servers[peer].owns(peer) && state.servers[peer].epoch <= state.servers[at].epoch {
+                    state.current_epoch += 1;
+                    (state.servers[peer].epoch, state.servers[peer].claim) = (state.current_epoch, state.current_epoch);
+                }
                 if matches!(state.servers[at].flag, Some(Flag::Migrating(_))) && !holds {
                     state.servers[at].flag = None;
                 }
@@ -151,6 +156,17 @@ impl Move {
         state.current_epoch = epoch + 1;
         let replica = &mut state.servers[TARGET_REPLICA];
         (replica.master, replica.took_over, replica.epoch) = (true, true, epoch + 1);
+    }
+
+    /// Models `withdraw_losing_claims`. Returns whether the receiver had such a claim.
+    pub(super) fn withdraw_losing_claim(state: &mut State, sender: Id, receiver: Id) -> bool {
+        let (owns, epoch) = (state.servers[sender].owns(sender), state.servers[sender].epoch);
+        let server = &mut state.servers[receiver];
+        let is_losing = owns && server.owns(receiver) && server.epoch <= epoch;
+        if is_losing {
+            (server.owner, server.claim, server.flag) = (sender, epoch, Some(Flag::Importing(sender)));
+        }
+        is_losing
     }
 
     pub(super) fn gossip(state: &mut State, from: Id, to: Id) {
