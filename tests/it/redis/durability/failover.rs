@@ -133,6 +133,27 @@ impl Scenario {
         }
     }
 
+    /// Waits until there is no drift, following the controller's hint for an old primary that is no longer a replica.
+    ///
+    /// With `cluster-allow-replica-migration no`, a primary that lost slots to several nodes while it was down can return
+    /// as an empty primary. The server refuses `CLUSTER REPLICATE` on a primary that has slots or keys.
+    async fn reattach_old_primaries(&self) {
+        eventually("no drift remains", || async {
+            let drift = self.stage.drift().await;
+            for entry in drift.iter().filter(|entry| entry["kind"] == "replica-elsewhere") {
+                let cluster = &self.stage.cluster;
+                let detached = cluster.index_of(entry["node"].as_str().unwrap());
+                let pair = self.shards.values().find(|pair| pair.contains(&detached)).unwrap();
+                let primary = cluster.servers[if pair[0] == detached { pair[1] } else { pair[0] }].id();
+                let reply = cluster.servers[detached].call(&["CLUSTER", "REPLICATE", &primary]);
+                self.log(&format!("CLUSTER REPLICATE on {}: {reply:?}", cluster.servers[detached].address()));
+                sleep(Duration::from_millis(500)).await;
+            }
+            drift.is_empty().then_some(())
+        })
+        .await;
+    }
+
     /// Starts a rollout and returns its URL path.
     async fn start_rollout(&self, mut request: Value) -> String {
         // Small, rate-limited actions keep the rollout from finishing before the fault.
@@ -285,8 +306,8 @@ async fn failovers_during_rollouts_keep_replicated_keys(flavor: Flavor) {
         scenario.assert_keys_intact();
         assert_eq!(rollout["state"], "succeeded", "{rollout:#}");
         assert!(writes.load(Ordering::Relaxed) > writes_before, "no write was acknowledged during the rollout");
+        scenario.reattach_old_primaries().await;
         scenario.wait_for_replicas();
-        scenario.stage.until_drift(&[]).await;
         let primaries = scenario.stage.cluster.primaries();
         let owned = primaries.iter().filter(|(index, _)| added.contains(index)).map(|(_, node)| node.slots.len());
         assert_eq!(owned.sum::<usize>(), expected_slots, "slots of the new shard");

@@ -44,7 +44,7 @@ impl Stage {
         self.member.get(&format!("{CLUSTER}/topology?consistency=linearizable")).await.expect(200)
     }
 
-    async fn drift(&self) -> Vec<Value> {
+    pub async fn drift(&self) -> Vec<Value> {
         self.member.get(&format!("{CLUSTER}/drift")).await.expect(200)["drift"].as_array().unwrap().clone()
     }
 
