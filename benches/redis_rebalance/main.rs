@@ -134,7 +134,7 @@ fn run(mover: Mover, measure: &Measure, folder: &Path) -> Run {
         }
         Mover::Slotkeeper(care) => Some(keeper::prepare(folder.path(), &cluster, new, care)),
     };
-    cluster.until_agreed();
+    cluster.wait_for_agreement();
     let spent = measure.spent.then(|| Spent::begin(&cluster));
     let watch = Watch::start(&cluster, measure.keys, name_of);
     let begun = Instant::now();
@@ -153,11 +153,11 @@ fn run(mover: Mover, measure: &Measure, folder: &Path) -> Run {
         eprintln!("{}, {:.2} s:\n{}", mover.name(), took.as_secs_f64(), spent.tell(&cluster));
     }
     let latencies = watch.stop();
-    cluster.until_agreed();
+    cluster.wait_for_agreement();
     cluster.assert_clean();
     let slots = cluster.primaries().into_iter().find(|(index, _)| *index == new).expect("it runs").1.slots.len();
-    let keys = cluster.servers[new].ask(&["DBSIZE"]).number();
-    let total: i64 = cluster.servers.iter().map(|server| server.ask(&["DBSIZE"]).number()).sum();
+    let keys = cluster.servers[new].query(&["DBSIZE"]).number();
+    let total: i64 = cluster.servers.iter().map(|server| server.query(&["DBSIZE"]).number()).sum();
     assert_eq!((slots, total), (4096, i64::from(measure.keys)), "slots moved, keys in all");
     Run { slots, keys, took, latencies }
 }
@@ -213,7 +213,7 @@ fn main() {
     if !has("--bench") {
         return;
     }
-    server::demand_redis();
+    server::require_redis();
     let keys =
         after("--keys").map_or(if has("--large") { 1_000_000 } else { 200_000 }, |n| n.parse().expect("a number"));
     let rounds = after("--rounds").map_or(1, |n| n.parse().expect("a number"));

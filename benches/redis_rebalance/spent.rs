@@ -16,17 +16,19 @@ impl Spent {
     /// Begins to count.
     pub fn begin(cluster: &Cluster) -> Self {
         for server in &cluster.servers {
-            server.ask(&["CONFIG", "RESETSTAT"]);
+            server.query(&["CONFIG", "RESETSTAT"]);
         }
-        Self { before: cluster.servers.iter().map(|server| processor(&server.ask(&["INFO", "cpu"]).text())).collect() }
+        Self {
+            before: cluster.servers.iter().map(|server| processor(&server.query(&["INFO", "cpu"]).text())).collect(),
+        }
     }
 
     /// A line for each server: its processor's time, and milliseconds and calls of its commands.
     pub fn tell(&self, cluster: &Cluster) -> String {
         let mut text = String::new();
         for (server, before) in cluster.servers.iter().zip(&self.before) {
-            let took = processor(&server.ask(&["INFO", "cpu"]).text()) - before;
-            let told = server.ask(&["INFO", "commandstats"]).text();
+            let took = processor(&server.query(&["INFO", "cpu"]).text()) - before;
+            let told = server.query(&["INFO", "commandstats"]).text();
             let mut commands: Vec<(u64, u64, &str)> = told.lines().filter_map(command).collect();
             commands.sort_unstable_by(|a, b| b.cmp(a));
             let _ = write!(text, "  {}: {took:.2} s", server.address());

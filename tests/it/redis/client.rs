@@ -1,5 +1,4 @@
-//! A client of the cluster that follows MOVED and ASK and waits out CLUSTERDOWN and TRYAGAIN, and tells for each command
-//! whether it was answered or whether nobody knows.
+//! A cluster client that follows `MOVED` and `ASK`, retries transient errors, and reports unknown outcomes.
 
 use std::collections::HashMap;
 use std::io;
@@ -8,22 +7,21 @@ use std::time::{Duration, Instant};
 
 use super::resp::{Access, Connection, Reply};
 
-/// How long a command may go without any server taking it.
-const GIVE_UP: Duration = Duration::from_secs(90);
+/// How long to retry a command that no server accepts.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// After so many redirections a client takes a breath.
-const REDIRECTIONS: u32 = 5;
+/// The client backs off after this many redirects.
+const REDIRECTS_PER_BACKOFF: u32 = 5;
 
-/// What became of a command.
 #[derive(Debug)]
 pub enum Outcome {
-    /// Carried out, with this answer.
+    /// The server replied.
     Done(Reply),
-    /// Sent, and no answer came: it was carried out, will be, or will not.
+    /// The command was sent but no reply arrived. It may have run, or may still run.
     Unknown,
 }
 
-/// Where the slot of a key is: CRC16 (XMODEM) of the tag, as the specification of Redis Cluster says.
+/// Computes a key's slot as in the Redis Cluster specification, independently of the code under test.
 pub fn slot_of(key: &[u8]) -> u16 {
     let tag = key.iter().position(|byte| *byte == b'{').and_then(|open| {
         let rest = &key[open + 1..];
@@ -32,22 +30,20 @@ pub fn slot_of(key: &[u8]) -> u16 {
     crc16::State::<crc16::XMODEM>::calculate(tag.unwrap_or(key)) % 16384
 }
 
-/// A client.
 pub struct Client {
     seeds: Vec<SocketAddr>,
     access: Access,
     owners: Vec<Option<SocketAddr>>,
-    /// Who carried out the last command.
+    /// The server that executed the last command.
     last: Option<SocketAddr>,
     connections: HashMap<SocketAddr, Connection>,
-    turn: usize,
+    seed_index: usize,
     timeout: Duration,
-    /// The longest time a command took until it was answered.
-    pub longest: Duration,
+    /// The longest call so far, including retries.
+    pub max_latency: Duration,
 }
 
 impl Client {
-    /// A client that knows these servers.
     pub fn new(seeds: Vec<SocketAddr>, access: &Access) -> Self {
         Self {
             seeds,
@@ -55,66 +51,69 @@ impl Client {
             owners: vec![None; 16384],
             last: None,
             connections: HashMap::new(),
-            turn: 0,
+            seed_index: 0,
             timeout: Duration::from_secs(10),
-            longest: Duration::ZERO,
+            max_latency: Duration::ZERO,
         }
     }
 
-    /// One command about one key, sent until a server takes it. Panics when none does.
+    /// Sends a single-key command, retrying until a server accepts it. Panics on timeout.
     pub fn call<A: AsRef<[u8]>>(&mut self, key: &[u8], command: &[A]) -> Outcome {
-        let begun = Instant::now();
-        let outcome = self.insist(slot_of(key), command, begun + GIVE_UP);
-        self.longest = self.longest.max(begun.elapsed());
+        let started = Instant::now();
+        let outcome = self.send_with_retries(slot_of(key), command, started + RETRY_TIMEOUT);
+        self.max_latency = self.max_latency.max(started.elapsed());
         outcome
     }
 
-    /// The same for what may be asked again.
+    /// Like [`Self::call`], but also retries after an unknown outcome. The command must be idempotent.
     pub fn read<A: AsRef<[u8]>>(&mut self, key: &[u8], command: &[A]) -> Reply {
-        let deadline = Instant::now() + GIVE_UP;
+        let deadline = Instant::now() + RETRY_TIMEOUT;
         loop {
             match self.call(key, command) {
                 Outcome::Done(reply) => return reply,
-                Outcome::Unknown => assert!(Instant::now() < deadline, "no answer to a read of {key:?}"),
+                Outcome::Unknown => assert!(Instant::now() < deadline, "no reply to a read of {key:?}"),
             }
         }
     }
 
-    /// Whether a replica has what was written last. Where there is none that is soon told.
-    pub fn is_copied(&mut self) -> bool {
-        // `WAIT` is about what came over the same connection.
+    /// Returns whether a replica acknowledges the last write within 30 ms.
+    pub fn is_replicated(&mut self) -> bool {
+        // `WAIT` covers only writes made on the same connection.
         self.last.is_some_and(|server| matches!(self.send(server, &["WAIT", "1", "30"], false), Ok(Reply::Number(1..))))
     }
 
-    fn insist<A: AsRef<[u8]>>(&mut self, slot: u16, command: &[A], deadline: Instant) -> Outcome {
-        let (mut asking, mut redirected) = (None, 0);
+    fn send_with_retries<A: AsRef<[u8]>>(&mut self, slot: u16, command: &[A], deadline: Instant) -> Outcome {
+        let (mut asking, mut redirects) = (None, 0);
         let mut last = String::new();
         loop {
-            assert!(Instant::now() < deadline, "slot {slot}: no server took a command in {GIVE_UP:?}: {last}");
-            let address = asking.or(self.owners[usize::from(slot)]).unwrap_or_else(|| self.any());
+            assert!(
+                Instant::now() < deadline,
+                "slot {slot}: no server accepted the command within {RETRY_TIMEOUT:?}: {last}"
+            );
+            let address = asking.or(self.owners[usize::from(slot)]).unwrap_or_else(|| self.next_seed());
             let reply = match self.send(address, command, asking.is_some()) {
                 Ok(reply) => reply,
-                Err(Trouble::NotSent(why)) => {
-                    last = format!("{address}: {why}");
+                Err(SendError::NotSent(reason)) => {
+                    last = format!("{address}: {reason}");
                     self.owners[usize::from(slot)] = None;
                     asking = None;
                     pause();
                     continue;
                 }
-                Err(Trouble::Unanswered) => return Outcome::Unknown,
+                Err(SendError::NoReply) => return Outcome::Unknown,
             };
-            let Reply::Error(why) = &reply else {
+            let Reply::Error(reason) = &reply else {
                 if asking.is_none() {
                     self.owners[usize::from(slot)] = Some(address);
                 }
                 self.last = Some(address);
                 return Outcome::Done(reply);
             };
-            last = format!("{address}: {why}");
+            last = format!("{address}: {reason}");
             asking = None;
-            let words: Vec<&str> = why.split(' ').collect();
-            redirected += 1;
-            if redirected % REDIRECTIONS == 0 {
+            let words: Vec<&str> = reason.split(' ').collect();
+            redirects += 1;
+            if redirects % REDIRECTS_PER_BACKOFF == 0 {
                 pause();
             }
             match words[0] {
@@ -129,34 +128,34 @@ impl Client {
         }
     }
 
-    fn send<A: AsRef<[u8]>>(&mut self, address: SocketAddr, command: &[A], asking: bool) -> Result<Reply, Trouble> {
+    fn send<A: AsRef<[u8]>>(&mut self, address: SocketAddr, command: &[A], asking: bool) -> Result<Reply, SendError> {
         if !self.connections.contains_key(&address) {
-            let opened = Connection::open(address, &self.access, self.timeout).map_err(Trouble::NotSent)?;
+            let opened = Connection::open(address, &self.access, self.timeout).map_err(SendError::NotSent)?;
             self.connections.insert(address, opened);
         }
         let connection = self.connections.get_mut(&address).expect("just opened");
-        let answer = (|| {
+        let result = (|| {
             if asking {
-                // ASKING counts for the next command only; nothing goes astray when it is lost.
+                // `ASKING` applies only to the next command.
                 connection.call(&["ASKING"])?;
             }
             connection.call(command)
         })();
-        answer.map_err(|_| {
+        result.map_err(|_| {
             self.connections.remove(&address);
-            Trouble::Unanswered
+            SendError::NoReply
         })
     }
 
-    fn any(&mut self) -> SocketAddr {
-        self.turn += 1;
-        self.seeds[self.turn % self.seeds.len()]
+    fn next_seed(&mut self) -> SocketAddr {
+        self.seed_index += 1;
+        self.seeds[self.seed_index % self.seeds.len()]
     }
 }
 
-enum Trouble {
+enum SendError {
     NotSent(io::Error),
-    Unanswered,
+    NoReply,
 }
 
 fn pause() {

@@ -1,5 +1,5 @@
-//! A connection that speaks RESP2 and hides nothing: what was sent, what was answered, and when neither is known. Own
-//! code, since what is proved is about answers that never came, and a driver's own library must not vouch for itself.
+//! A minimal RESP2 connection without retries. It is independent of the driver's Redis library and lets tests
+//! distinguish commands that were never sent from those that got no reply.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -11,7 +11,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-/// How servers let somebody in.
+/// Credentials and transport for connecting to the servers.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
     pub user: Option<String>,
@@ -19,24 +19,23 @@ pub struct Access {
     pub tls: bool,
 }
 
-/// What a server answers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     Simple(String),
     Error(String),
     Number(i64),
     Bulk(Vec<u8>),
-    Nothing,
+    Nil,
     Array(Vec<Reply>),
 }
 
 impl Reply {
-    /// Bytes as text; an error for any other answer.
+    /// Returns a string reply as text. Panics on any other reply.
     pub fn text(self) -> String {
         match self {
             Self::Bulk(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
             Self::Simple(text) => text,
-            other => panic!("not a text: {other:?}"),
+            other => panic!("not a string: {other:?}"),
         }
     }
 
@@ -57,7 +56,7 @@ impl Reply {
     pub fn bytes(self) -> Vec<u8> {
         match self {
             Self::Bulk(bytes) => bytes,
-            other => panic!("not a string of bytes: {other:?}"),
+            other => panic!("not a bulk string: {other:?}"),
         }
     }
 }
@@ -65,12 +64,11 @@ impl Reply {
 trait Stream: Read + Write + Send {}
 impl<T: Read + Write + Send> Stream for T {}
 
-/// One connection.
 pub struct Connection {
     stream: BufReader<Box<dyn Stream>>,
 }
 
-/// A file of the certificates that the tests use.
+/// Returns the path of a file in `tests/fixtures/tls`.
 pub fn certificate(name: &str) -> std::path::PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/tls").join(name)
 }
@@ -82,7 +80,7 @@ fn client_config() -> ClientConfig {
 }
 
 impl Connection {
-    /// Connects and authenticates. An answer has to come within `timeout`.
+    /// Connects and authenticates. `timeout` also applies to each later read and write.
     pub fn open(address: SocketAddr, access: &Access, timeout: Duration) -> io::Result<Self> {
         let stream = TcpStream::connect_timeout(&address, timeout)?;
         stream.set_nodelay(true)?;
@@ -104,20 +102,20 @@ impl Connection {
         if let Some(auth) = auth {
             match connection.call(&auth)? {
                 Reply::Simple(_) => {}
-                // A server that is starting: like one that does not listen yet.
-                answer => return Err(io::Error::new(io::ErrorKind::ConnectionRefused, format!("{answer:?}"))),
+                // Treat a server that is still starting like one that is not listening yet.
+                reply => return Err(io::Error::new(io::ErrorKind::ConnectionRefused, format!("{reply:?}"))),
             }
         }
         Ok(connection)
     }
 
-    /// One command and its answer.
+    /// Sends one command and reads its reply.
     pub fn call<A: AsRef<[u8]>>(&mut self, command: &[A]) -> io::Result<Reply> {
         self.send(&[command])?;
         self.receive()
     }
 
-    /// Several commands at once; as many answers are to be received.
+    /// Pipelines commands. Call [`Self::receive`] once for each.
     pub fn send<A: AsRef<[u8]>>(&mut self, commands: &[&[A]]) -> io::Result<()> {
         let mut bytes = Vec::new();
         for command in commands {
@@ -133,7 +131,7 @@ impl Connection {
         self.stream.get_mut().flush()
     }
 
-    /// The next answer.
+    /// Reads the next reply.
     pub fn receive(&mut self) -> io::Result<Reply> {
         let line = self.line()?;
         let (kind, rest) = line.split_at_checked(1).ok_or_else(|| malformed("an empty line"))?;
@@ -142,7 +140,7 @@ impl Connection {
             "+" => Reply::Simple(rest.to_owned()),
             "-" => Reply::Error(rest.to_owned()),
             ":" => Reply::Number(number()?),
-            "$" | "*" if number()? < 0 => Reply::Nothing,
+            "$" | "*" if number()? < 0 => Reply::Nil,
             "$" => {
                 let mut bytes = vec![0; usize::try_from(number()?).expect("checked above") + 2];
                 self.stream.read_exact(&mut bytes)?;

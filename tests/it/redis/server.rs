@@ -1,5 +1,4 @@
-//! One redis-server process on loopback: started, killed with -9, stopped, started again at the same port over the same
-//! files, and ended by its process id when it goes out of scope.
+//! A Redis or Valkey process on loopback that can be killed, paused and restarted. It is killed on drop.
 
 use std::fs::File;
 use std::io;
@@ -11,21 +10,20 @@ use std::time::{Duration, Instant};
 use super::free_port;
 use super::resp::{Access, Connection, Reply, certificate};
 
-/// How long anything may take before a test fails.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// How long [`until`] waits before it fails the test.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What differs from server to server.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The server: a program that is found by its name, or a path.
+    /// A path, or a program name to find on `PATH`.
     pub binary: PathBuf,
-    /// `appendonly yes` with `appendfsync always`: what was acknowledged is on disk.
+    /// Enables `appendonly yes` and `appendfsync always`.
     pub durable: bool,
-    /// After how long of silence a node is taken for failing.
+    /// The `cluster-node-timeout` setting.
     pub node_timeout_ms: u32,
     pub access: Access,
-    /// More arguments of redis-server.
-    pub more: Vec<String>,
+    /// Additional server arguments.
+    pub extra_args: Vec<String>,
 }
 
 impl Default for Options {
@@ -35,51 +33,49 @@ impl Default for Options {
             durable: true,
             node_timeout_ms: 3000,
             access: Access::default(),
-            more: Vec::new(),
+            extra_args: Vec::new(),
         }
     }
 }
 
-/// Fails with a word on what to install, unless redis-server and redis-cli are there.
-pub fn demand_redis() {
+/// Panics with installation instructions if `redis-server` or `redis-cli` is missing.
+pub fn require_redis() {
     for binary in ["redis-server", "redis-cli"] {
-        let there = Command::new(binary).arg("--version").output().is_ok_and(|output| output.status.success());
-        assert!(
-            there,
-            "{binary} is not installed, and these tests are about it: `make deps` installs it \
-             (Debian: apt-get install redis-server)"
-        );
+        let installed = Command::new(binary).arg("--version").output().is_ok_and(|output| output.status.success());
+        assert!(installed, "{binary} is not installed; run `make deps` or `apt-get install redis-server`");
     }
 }
 
-/// Asks again and again until there is an answer.
-pub fn until<T>(what: &str, mut ask: impl FnMut() -> Result<T, String>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+/// Polls until `poll` succeeds. Panics with the last error after [`TIMEOUT`].
+pub fn until<T>(condition: &str, mut poll: impl FnMut() -> Result<T, String>) -> T {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        match ask() {
-            Ok(answer) => return answer,
-            Err(why) => assert!(Instant::now() < deadline, "not within {PATIENCE:?}: {what}; the last try: {why}"),
+        match poll() {
+            Ok(value) => return value,
+            Err(reason) => assert!(
+                Instant::now() < deadline,
+                "timed out after {TIMEOUT:?} waiting until {condition}; last error: {reason}"
+            ),
         }
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// A server.
 pub struct Server {
     child: Option<Child>,
     pub port: u16,
     pub bus_port: u16,
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     options: Options,
 }
 
 impl Server {
-    /// Starts an empty server in cluster mode with a folder of its own in this one, and waits until it answers.
-    pub fn start(folder: &Path, options: &Options) -> Self {
+    /// Starts an empty server in cluster mode, in a new subdirectory of `dir`, and waits until it is ready.
+    pub fn start(dir: &Path, options: &Options) -> Self {
         let (port, bus_port) = (free_port(), free_port());
-        let folder = folder.join(format!("redis-{port}"));
-        std::fs::create_dir_all(&folder).unwrap();
-        let mut server = Self { child: None, port, bus_port, folder, options: options.clone() };
+        let dir = dir.join(format!("redis-{port}"));
+        std::fs::create_dir_all(&dir).unwrap();
+        let mut server = Self { child: None, port, bus_port, dir, options: options.clone() };
         server.restart();
         server
     }
@@ -92,18 +88,18 @@ impl Server {
         self.child.is_some()
     }
 
-    /// Starts the process again, over the same files and at the same port, and waits until it answers.
+    /// Starts the stopped server with the same files and ports, and waits until it is ready.
     pub fn restart(&mut self) {
         self.launch();
-        assert!(self.answers(), "{} does not start again; its log:\n{}", self.address(), self.log_text());
+        assert!(self.wait_until_ready(), "{} failed to start; log:\n{}", self.address(), self.log_text());
     }
 
     fn launch(&mut self) {
-        assert!(self.child.is_none(), "it runs already");
-        let log = File::options().create(true).append(true).open(self.folder.join("redis.log")).unwrap();
+        assert!(self.child.is_none(), "the server is already running");
+        let log = File::options().create(true).append(true).open(self.dir.join("redis.log")).unwrap();
         let child = Command::new(&self.options.binary)
             .args(self.arguments())
-            .current_dir(&self.folder)
+            .current_dir(&self.dir)
             .stdin(Stdio::null())
             .stdout(log.try_clone().unwrap())
             .stderr(log)
@@ -113,12 +109,12 @@ impl Server {
     }
 
     fn arguments(&self) -> Vec<String> {
-        let Options { durable, node_timeout_ms, access, more, .. } = &self.options;
+        let Options { durable, node_timeout_ms, access, extra_args, .. } = &self.options;
         let (plain, tls) = if access.tls { (0, self.port) } else { (self.port, 0) };
         let mut arguments = format!(
             "--port {plain} --tls-port {tls} --cluster-port {} --bind 127.0.0.1 --cluster-enabled yes \
-             --cluster-node-timeout {node_timeout_ms} --cluster-allow-replica-migration no --repl-diskless-sync-delay 0 \
-             --daemonize no",
+             --cluster-node-timeout {node_timeout_ms} --cluster-allow-replica-migration no \
+             --repl-diskless-sync-delay 0 --daemonize no",
             self.bus_port
         );
         if *durable {
@@ -143,13 +139,13 @@ impl Server {
                 arguments.extend([flag.to_owned(), file(name)]);
             }
         }
-        arguments.extend(more.iter().cloned());
+        arguments.extend(extra_args.iter().cloned());
         arguments
     }
 
-    /// Whether the process lives and answers PING: false once it has ended.
-    fn answers(&mut self) -> bool {
-        until("an answer to PING", || {
+    /// Waits for a reply to `PING`. Returns `false` if the process exits first.
+    fn wait_until_ready(&mut self) -> bool {
+        until("the server replies to PING", || {
             if self.child.as_mut().is_none_or(|child| child.try_wait().unwrap().is_some()) {
                 self.child = None;
                 return Ok(false);
@@ -161,16 +157,16 @@ impl Server {
         })
     }
 
-    /// SIGKILL, at once.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill_9(&mut self) {
-        let mut child = self.child.take().expect("it runs");
+        let mut child = self.child.take().expect("the server is running");
         child.kill().unwrap();
         child.wait().unwrap();
     }
 
     /// Sends a signal such as `STOP` or `CONT`.
     pub fn signal(&self, name: &str) {
-        let id = self.child.as_ref().expect("it runs").id().to_string();
+        let id = self.child.as_ref().expect("the server is running").id().to_string();
         assert!(Command::new("kill").args(["-s", name, &id]).status().unwrap().success(), "kill -s {name} {id}");
     }
 
@@ -178,27 +174,27 @@ impl Server {
         Connection::open(self.address(), &self.options.access, Duration::from_secs(10))
     }
 
-    /// One command over a new connection.
+    /// Sends one command on a new connection.
     pub fn call(&self, command: &[&str]) -> io::Result<Reply> {
         self.connect()?.call(command)
     }
 
-    /// One command that must not be refused.
+    /// Like [`Self::call`], but panics on a connection error or an error reply.
     #[track_caller]
-    pub fn ask(&self, command: &[&str]) -> Reply {
+    pub fn query(&self, command: &[&str]) -> Reply {
         match self.call(command) {
-            Ok(Reply::Error(why)) => panic!("{} {command:?}: {why}", self.address()),
+            Ok(Reply::Error(reason)) => panic!("{} {command:?}: {reason}", self.address()),
             Ok(reply) => reply,
-            Err(fault) => panic!("{} {command:?}: {fault}; log:\n{}", self.address(), self.log_text()),
+            Err(error) => panic!("{} {command:?}: {error}; log:\n{}", self.address(), self.log_text()),
         }
     }
 
     pub fn id(&self) -> String {
-        self.ask(&["CLUSTER", "MYID"]).text()
+        self.query(&["CLUSTER", "MYID"]).text()
     }
 
     pub fn log_text(&self) -> String {
-        std::fs::read_to_string(self.folder.join("redis.log")).unwrap_or_default()
+        std::fs::read_to_string(self.dir.join("redis.log")).unwrap_or_default()
     }
 }
 

@@ -1,25 +1,24 @@
-//! No key is lost: real servers, three real controllers, a load that does not stop, and `kill -9` of the controller, the
-//! source or the target at every step of the protocol.
+//! Durability of classic (key-by-key) migration with three controllers, client load and crashes.
 //!
-//! `make proof` runs all of it on 200,000 keys; `make test` a part of it on fewer (`SLOTKEEPER_PROOF_KEYS`,
-//! `SLOTKEEPER_PROOF_BIG_MB`, `SLOTKEEPER_PROOF_ALL`, `SLOTKEEPER_PROOF_PART`).
+//! The test suite runs a subset of the cases on a small data set. `make proof` runs all of them on 200,000 keys by
+//! setting `SLOTKEEPER_PROOF_ALL`, `SLOTKEEPER_PROOF_KEYS`, `SLOTKEEPER_PROOF_BIG_MB` and `SLOTKEEPER_PROOF_PART`.
 
 use std::cell::Cell;
 use std::time::Duration;
 
 use serde_json::json;
 
-use super::fixture::{Party, Scene};
-use super::load::Size;
-use super::matrix::{Moment, whoever_dies};
-use super::report::{Case, part};
+use super::fixture::{CrashFixture, Victim};
+use super::load::DataSize;
+use super::matrix::{CrashPoint, run_matrix};
+use super::report::{Case, select_cases};
 use crate::harness::eventually;
 use crate::redis::cluster::Cluster;
 use crate::redis::resp::Reply;
 use crate::redis::server::Options;
 
-/// Places in the protocol, in order.
-const PLACES: [&str; 11] = [
+/// The failpoints of a migration, in order.
+const FAILPOINTS: [&str; 11] = [
     "before-import",
     "after-import",
     "before-migrate",
@@ -33,16 +32,16 @@ const PLACES: [&str; 11] = [
     "after-release",
 ];
 
-pub struct Place(pub &'static str);
+pub struct ClassicCrashPoint(pub &'static str);
 
-impl Moment for Place {
-    fn place(&self) -> &'static str {
+impl CrashPoint for ClassicCrashPoint {
+    fn failpoint(&self) -> &'static str {
         self.0
     }
 }
 
-/// Places that are reached while slots are taken back: those that had arrived, then those that were half-way.
-const HOMEWARD: [&str; 13] = [
+/// The failpoints of a rollback, which returns fully migrated slots first and partially migrated ones last.
+const ROLLBACK_FAILPOINTS: [&str; 13] = [
     "before-import",
     "after-import",
     "before-migrate",
@@ -58,148 +57,152 @@ const HOMEWARD: [&str; 13] = [
     "after-close-target",
 ];
 
-/// For how long a server stands still.
 const PAUSE: Duration = Duration::from_secs(2);
 
-fn number(name: &str, otherwise: u32) -> u32 {
-    std::env::var(name).map_or(otherwise, |text| text.parse().unwrap_or_else(|_| panic!("{name}={text}: no number")))
+fn number(name: &str, default: u32) -> u32 {
+    std::env::var(name)
+        .map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name}={text}: expected an integer")))
 }
 
-pub fn size(keys: u32, big_mb: u32) -> Size {
-    Size { keys: number("SLOTKEEPER_PROOF_KEYS", keys), big_mb: number("SLOTKEEPER_PROOF_BIG_MB", big_mb) }
+pub fn size(keys: u32, big_mb: u32) -> DataSize {
+    DataSize { keys: number("SLOTKEEPER_PROOF_KEYS", keys), big_mb: number("SLOTKEEPER_PROOF_BIG_MB", big_mb) }
 }
 
-/// A large key blocks both ends while it moves: that must not be taken for death.
-pub fn patient() -> Options {
+/// A large key blocks the source and target while it migrates. The long timeout keeps them from being marked failed.
+pub fn long_timeout_options() -> Options {
     Options { node_timeout_ms: 15_000, ..Options::default() }
 }
 
-/// Whether everything is to be proved, however long it takes.
-pub fn all() -> bool {
+/// Returns whether `make proof` requested every case.
+pub fn is_exhaustive() -> bool {
     std::env::var_os("SLOTKEEPER_PROOF_ALL").is_some()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn add_drain_and_rebalance_keep_all_keys() {
-    add_drain_and_rebalance("Redis", size(20_000, 5), &patient()).await;
+    add_drain_and_rebalance("Redis", size(20_000, 5), &long_timeout_options()).await;
 }
 
-pub async fn add_drain_and_rebalance(server: &str, size: Size, options: &Options) {
-    let case = Case::begin(format!("{server}: add, drain, rebalance; the controller killed"), size, (1, 1));
-    let mut scene = Scene::begin(size, options, None).await;
-    // The whole way round, or some slots of each.
-    let (some, drained) =
-        if all() { (json!({"kind": "balance"}), 0) } else { (json!({"kind": "budget", "max_moves": 600}), 3) };
-    let node = scene.new_server();
-    let plan = scene.start(json!({"add": [node], "goal": some, "reason": "more room"})).await;
-    scene.until_succeeded(&plan).await;
-    let id = scene.cluster.servers[drained].id();
-    let plan = scene.start(json!({"drain": [id], "goal": {"kind": "drain_only"}, "reason": "it retires"})).await;
-    scene.until_written(200).await;
-    let leader = scene.group.leader().await;
-    scene.group.members[leader].kill_9();
-    scene.group.members[leader].start();
-    scene.until_succeeded(&plan).await;
-    let owned = scene.cluster.primaries().into_iter().find(|(index, _)| *index == drained).unwrap().1.slots.len();
+pub async fn add_drain_and_rebalance(server: &str, size: DataSize, options: &Options) {
+    let case = Case::new(format!("{server}: add, drain, rebalance; the controller killed"), size, 1, 1);
+    let mut fixture = CrashFixture::new(size, options, None).await;
+    // Only the exhaustive run rebalances completely.
+    let (goal, drained) = if is_exhaustive() {
+        (json!({"kind": "balance"}), 0)
+    } else {
+        (json!({"kind": "budget", "max_moves": 600}), 3)
+    };
+    let node = fixture.new_server();
+    let plan = fixture.start(json!({"add": [node], "goal": goal, "reason": "scale out"})).await;
+    fixture.wait_for_success(&plan).await;
+    let id = fixture.cluster.servers[drained].id();
+    let plan = fixture.start(json!({"drain": [id], "goal": {"kind": "drain_only"}, "reason": "decommission"})).await;
+    fixture.wait_for_writes(200).await;
+    let leader = fixture.group.leader().await;
+    fixture.group.members[leader].kill_9();
+    fixture.group.members[leader].start();
+    fixture.wait_for_success(&plan).await;
+    let owned = fixture.cluster.primaries().into_iter().find(|(index, _)| *index == drained).unwrap().1.slots.len();
     assert_eq!(owned, 0, "the drained server is empty");
-    scene.remove(drained).await;
-    let larger = scene.cluster.servers[1].id();
-    let plan = scene.start(json!({"reweight": {larger: 2}, "goal": some, "reason": "it is larger"})).await;
-    // A server that stands still for a while, as one does behind a slow disk.
-    scene.cluster.servers[2].signal("STOP");
+    fixture.remove(drained).await;
+    let larger = fixture.cluster.servers[1].id();
+    let plan = fixture.start(json!({"reweight": {larger: 2}, "goal": goal, "reason": "larger host"})).await;
+    // Simulate a stall, such as one caused by a slow disk.
+    fixture.cluster.servers[2].signal("STOP");
     tokio::time::sleep(PAUSE).await;
-    scene.cluster.servers[2].signal("CONT");
-    scene.until_succeeded(&plan).await;
-    case.held(scene.end().await);
+    fixture.cluster.servers[2].signal("CONT");
+    fixture.wait_for_success(&plan).await;
+    case.pass(fixture.finish().await);
 }
 
-/// In the middle of a move the source dies for good, and in that of the next one the target: their replicas take over.
+/// Kills the source during one rollout and the target during the next. Neither is restarted.
 #[tokio::test(flavor = "multi_thread")]
-async fn no_key_that_a_replica_has_is_lost_when_source_and_target_fail_over() {
-    let size = Size { big_mb: 0, ..size(3000, 0) };
-    let case = Case::begin("Redis: source and target fail over".to_owned(), size, (1, 1));
+async fn source_and_target_failovers_keep_replicated_keys() {
+    let size = DataSize { big_mb: 0, ..size(3000, 0) };
+    let case = Case::new("Redis: source and target fail over".to_owned(), size, 1, 1);
     let options = Options { node_timeout_ms: 2000, ..Options::default() };
-    // Before any key has left: the source's replica does not know of open slots, and clients would miss the keys for a moment.
-    let mut scene = Scene::with_replicas(1, size, &options, Some("before-drain")).await;
-    let some = json!({"kind": "budget", "max_moves": 400});
-    // The third server has its share already, so that there is one source and one target.
-    let [source, target, other] = [0, 1, 2].map(|server| scene.cluster.servers[server].id());
-    let plan = scene.start(json!({"reweight": {source: 1, target: 3, other: 2}, "goal": some})).await;
-    let dead = scene.strike_for_good(0).await;
-    scene.until_succeeded(&plan).await;
-    scene.remove_dead(&dead).await;
-    scene.aim_at("in-drain").await;
-    let plan = scene.start(json!({"goal": some})).await;
-    let dead = scene.strike_for_good(1).await;
-    scene.until_succeeded(&plan).await;
-    scene.remove_dead(&dead).await;
-    case.held(scene.end().await);
+    // Kill the source before any key moves. Its replica does not know about open slots, so clients would otherwise
+    // miss the migrated keys briefly.
+    let mut fixture = CrashFixture::with_replicas(1, size, &options, Some("before-drain")).await;
+    let goal = json!({"kind": "budget", "max_moves": 400});
+    // These weights leave the third server unchanged, so there is one source and one target.
+    let [source, target, other] = [0, 1, 2].map(|server| fixture.cluster.servers[server].id());
+    let plan = fixture.start(json!({"reweight": {source: 1, target: 3, other: 2}, "goal": goal})).await;
+    let dead = fixture.kill_permanently(0).await;
+    fixture.wait_for_success(&plan).await;
+    fixture.remove_dead(&dead).await;
+    fixture.arm_failpoint("in-drain").await;
+    let plan = fixture.start(json!({"goal": goal})).await;
+    let dead = fixture.kill_permanently(1).await;
+    fixture.wait_for_success(&plan).await;
+    fixture.remove_dead(&dead).await;
+    case.pass(fixture.finish().await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "run by `make proof`"]
 async fn crash_matrix_classic() {
     let size = size(6000, 0);
-    let options = if size.big_mb > 0 { patient() } else { Options::default() };
-    whoever_dies("Redis", size, &options, PLACES.map(Place).into(), |_| ()).await;
+    let options = if size.big_mb > 0 { long_timeout_options() } else { Options::default() };
+    run_matrix("Redis", size, &options, FAILPOINTS.map(ClassicCrashPoint).into(), |_| ()).await;
 }
 
-/// The term whose leader alone has a user, on every server; none while another one takes over.
-fn fenced_for(cluster: &Cluster) -> Option<u64> {
+/// Returns the leader's term if every server has the ACL user of that term and of no other.
+fn fencing_term(cluster: &Cluster) -> Option<u64> {
     let terms = cluster.servers.iter().flat_map(|server| {
-        let users = server.ask(&["ACL", "USERS"]).array().into_iter().map(Reply::text);
+        let users = server.query(&["ACL", "USERS"]).array().into_iter().map(Reply::text);
         let terms = users.filter_map(|user| user.strip_prefix("slotkeeper-default-t")?.parse::<u64>().ok());
         terms.collect::<Vec<u64>>()
     });
     let terms: Vec<u64> = terms.collect();
-    let is_one = terms.len() == cluster.servers.len() && terms.iter().all(|term| *term == terms[0]);
-    is_one.then(|| terms[0])
+    let is_uniform = terms.len() == cluster.servers.len() && terms.iter().all(|term| *term == terms[0]);
+    is_uniform.then(|| terms[0])
 }
 
-/// In the middle of a move, whose keys the next leader's user sends on.
+/// The new leader must finish the migration with its own ACL user.
 #[tokio::test(flavor = "multi_thread")]
-async fn no_key_is_lost_when_the_next_leader_shuts_the_killed_one_out() {
-    let size = Size { big_mb: 0, ..size(3000, 0) };
-    let case = Case::begin("Redis, fenced: Controller killed in-drain".to_owned(), size, (1, 1));
-    let more = "--user admin on >canary ~* &* +@all".split(' ').map(str::to_owned).collect();
-    let mut scene = Scene::begin(size, &Options { more, ..Options::default() }, None).await;
-    scene.fence("admin", "canary");
-    scene.aim_at("in-drain").await;
-    let id = scene.cluster.servers[0].id();
-    let plan = scene.start(json!({"drain": [id], "goal": {"kind": "budget", "max_moves": 400}})).await;
-    let killed = Cell::new(0);
-    let note = |cluster: &Cluster| {
-        let term = fenced_for(cluster);
-        killed.set(term.unwrap_or_default());
+async fn leader_crash_with_acl_fencing_keeps_all_keys() {
+    let size = DataSize { big_mb: 0, ..size(3000, 0) };
+    let case = Case::new("Redis, fenced: Controller killed in-drain".to_owned(), size, 1, 1);
+    let extra_args = "--user admin on >canary ~* &* +@all".split(' ').map(str::to_owned).collect();
+    let mut fixture = CrashFixture::new(size, &Options { extra_args, ..Options::default() }, None).await;
+    fixture.fence("admin", "canary");
+    fixture.arm_failpoint("in-drain").await;
+    let id = fixture.cluster.servers[0].id();
+    let plan = fixture.start(json!({"drain": [id], "goal": {"kind": "budget", "max_moves": 400}})).await;
+    let killed_term = Cell::new(0);
+    let record_term = |cluster: &Cluster| {
+        let term = fencing_term(cluster);
+        killed_term.set(term.unwrap_or_default());
         term.is_some()
     };
-    scene.strike_when(Party::Controller, 0, note, |_| ()).await;
-    scene.until_succeeded(&plan).await;
-    eventually("the next leader alone has a user", || async {
-        fenced_for(&scene.cluster).filter(|term| *term > killed.get())
+    fixture.crash_when(Victim::Controller, 0, record_term, |_| ()).await;
+    fixture.wait_for_success(&plan).await;
+    eventually("only the new leader has an ACL user", || async {
+        fencing_term(&fixture.cluster).filter(|term| *term > killed_term.get())
     })
     .await;
-    case.held(scene.end().await);
+    case.pass(fixture.finish().await);
 }
 
-/// The rollout is aborted in the middle of an action that cannot be finished.
+/// Aborts the rollout during an action that cannot complete.
 #[tokio::test(flavor = "multi_thread")]
 async fn crash_during_rollback_keeps_all_keys() {
-    // Whoever acknowledges the large hash has every large key moved, and nothing would be taken back.
-    let size = Size { big_mb: 0, ..size(6000, 0) };
-    let parties = [Party::Controller, Party::Source, Party::Target];
-    let cases: Vec<(Party, &str)> = if all() {
-        HOMEWARD.into_iter().flat_map(|place| parties.map(|party| (party, place))).collect()
+    // Acknowledging the large hash would allow all large keys to migrate, leaving nothing to roll back.
+    let size = DataSize { big_mb: 0, ..size(6000, 0) };
+    let victims = [Victim::Controller, Victim::Source, Victim::Target];
+    let cases: Vec<(Victim, &str)> = if is_exhaustive() {
+        ROLLBACK_FAILPOINTS.into_iter().flat_map(|failpoint| victims.map(|victim| (victim, failpoint))).collect()
     } else {
-        // The keys that had left are on the target alone, and nobody is sent there.
-        vec![(Party::Controller, "after-close-source")]
+        // At this point the migrated keys are only on the target, and clients are no longer redirected there.
+        vec![(Victim::Controller, "after-close-source")]
     };
-    let (count, cases) = part(cases);
-    let mut scene = Scene::begin(size, &Options::default(), None).await;
-    for (number, (party, place)) in cases {
-        let case = Case::begin(format!("Redis, taken back: {party:?} killed {place}"), size, (number, count));
-        scene.strike_on_the_way_home(party, place).await;
-        case.held(scene.look_and_go_on().await);
+    let (count, cases) = select_cases(cases);
+    let mut fixture = CrashFixture::new(size, &Options::default(), None).await;
+    for (number, (victim, failpoint)) in cases {
+        let case = Case::new(format!("Redis, rollback: {victim:?} killed {failpoint}"), size, number, count);
+        fixture.crash_during_rollback(victim, failpoint).await;
+        case.pass(fixture.verify_and_continue().await);
     }
-    scene.end().await;
+    fixture.finish().await;
 }

@@ -18,11 +18,11 @@ use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::load::in_batches;
+use super::load::pipeline;
 use crate::harness::eventually;
 use crate::redis::client::{Client, Outcome, slot_of};
 use crate::redis::cluster::Cluster;
-use crate::redis::lifecycle::{CLUSTER, Stage, controller};
+use crate::redis::lifecycle::{CLUSTER, Fixture, controller};
 use crate::redis::resp::Reply;
 use crate::redis::server::{Options, Server, until};
 use crate::test_support::{Flavor, test_on};
@@ -74,7 +74,7 @@ fn generate_faults(seed: u64) -> [Fault; 4] {
 }
 
 fn is_primary(server: &Server) -> bool {
-    server.ask(&["INFO", "replication"]).text().contains("role:master")
+    server.query(&["INFO", "replication"]).text().contains("role:master")
 }
 
 fn key_name(number: u32) -> Vec<u8> {
@@ -103,7 +103,7 @@ fn start_writer(cluster: &Cluster) -> Arc<AtomicU64> {
 }
 
 struct Scenario {
-    stage: Stage,
+    fixture: Fixture,
     /// The indices of each shard's two servers, by shard id.
     shards: BTreeMap<String, [usize; 2]>,
     started: Instant,
@@ -117,31 +117,31 @@ impl Scenario {
     /// Returns the indices of the shard's current primary and replica.
     fn roles(&self, shard: &str) -> (usize, usize) {
         let [first, second] = self.shards[shard];
-        if is_primary(&self.stage.cluster.servers[first]) { (first, second) } else { (second, first) }
+        if is_primary(&self.fixture.cluster.servers[first]) { (first, second) } else { (second, first) }
     }
 
     /// Waits until every shard can survive the loss of its primary.
     fn wait_for_replicas(&self) {
-        let cluster = &self.stage.cluster;
-        cluster.until_agreed();
+        let cluster = &self.fixture.cluster;
+        cluster.wait_for_agreement();
         for shard in self.shards.keys() {
             until("the replica is in sync", || {
-                let info = cluster.servers[self.roles(shard).1].ask(&["INFO", "replication"]).text();
+                let info = cluster.servers[self.roles(shard).1].query(&["INFO", "replication"]).text();
                 if info.contains("master_link_status:up") { Ok(()) } else { Err(info) }
             });
-            cluster.until_copied(self.roles(shard).0);
+            cluster.wait_for_replication(self.roles(shard).0);
         }
     }
 
     /// Waits until there is no drift, following the controller's hint for an old primary that is no longer a replica.
     ///
-    /// With `cluster-allow-replica-migration no`, a primary that lost slots to several nodes while it was down can return
-    /// as an empty primary. The server refuses `CLUSTER REPLICATE` on a primary that has slots or keys.
+    /// With `cluster-allow-replica-migration no`, a primary that lost slots to several nodes while it was down can
+    /// return as an empty primary. The server refuses `CLUSTER REPLICATE` on a primary that has slots or keys.
     async fn reattach_old_primaries(&self) {
         eventually("no drift remains", || async {
-            let drift = self.stage.drift().await;
+            let drift = self.fixture.drift().await;
             for entry in drift.iter().filter(|entry| entry["kind"] == "replica-elsewhere") {
-                let cluster = &self.stage.cluster;
+                let cluster = &self.fixture.cluster;
                 let detached = cluster.index_of(entry["node"].as_str().unwrap());
                 let pair = self.shards.values().find(|pair| pair.contains(&detached)).unwrap();
                 let primary = cluster.servers[if pair[0] == detached { pair[1] } else { pair[0] }].id();
@@ -158,11 +158,11 @@ impl Scenario {
     async fn start_rollout(&self, mut request: Value) -> String {
         // Small, rate-limited actions keep the rollout from finishing before the fault.
         request["limits"] = json!({"slots_per_move": 16, "slots_per_second": 192});
-        let plan = self.stage.propose(request).await;
+        let plan = self.fixture.propose(request).await;
         self.wait_for_replicas();
-        self.stage.approve(&plan).await;
+        self.fixture.approve(&plan).await;
         let path = format!("{CLUSTER}/plans/{}/rollout", plan["id"].as_str().unwrap());
-        self.stage.member.post(&path, json!({})).await.expect(201);
+        self.fixture.member.post(&path, json!({})).await.expect(201);
         self.log(&format!("started {path}"));
         path
     }
@@ -170,7 +170,7 @@ impl Scenario {
     /// Waits until the fault is due and returns the primary and replica of the shard to hit.
     async fn select_victim(&self, path: &str, fault: Fault) -> (usize, usize) {
         eventually("an action to interrupt", || async {
-            let rollout = self.stage.member.get(path).await.expect(200);
+            let rollout = self.fixture.member.get(path).await.expect(200);
             assert_eq!(rollout["state"], "running", "the rollout stopped before the fault: {rollout}");
             let overdue = rollout["progress"]["actions_done"].as_u64().unwrap().checked_sub(fault.after_actions)?;
             let find =
@@ -179,9 +179,9 @@ impl Scenario {
             let action = find("begun").or_else(|| find("pending").filter(|_| overdue > 4))?;
             let (primary, replica) = self.roles(action[if fault.on_source { "from" } else { "to" }].as_str().unwrap());
             // A replica starts an election only if it knows that its primary owns slots.
-            let server = &self.stage.cluster.servers[primary];
+            let server = &self.fixture.cluster.servers[primary];
             let id = server.id();
-            self.stage.cluster.view(replica).iter().find(|node| node.id == id && !node.slots.is_empty())?;
+            self.fixture.cluster.view(replica).iter().find(|node| node.id == id && !node.slots.is_empty())?;
             self.log(&format!("{:?} of {} during {action}", fault.kind, server.address()));
             Some((primary, replica))
         })
@@ -192,7 +192,7 @@ impl Scenario {
     async fn inject(&mut self, path: &str, fault: Fault) -> bool {
         let (primary, replica) = self.select_victim(path, fault).await;
         sleep(fault.jitter).await;
-        let servers = &mut self.stage.cluster.servers;
+        let servers = &mut self.fixture.cluster.servers;
         match fault.kind {
             FaultKind::Kill | FaultKind::Restart => servers[primary].kill_9(),
             FaultKind::Pause => servers[primary].signal("STOP"),
@@ -209,13 +209,13 @@ impl Scenario {
                 }
                 if is_primary(&servers[replica]) { Ok(()) } else { Err(servers[replica].address().to_string()) }
             });
-            let progress = &self.stage.member.get(path).await.expect(200)["progress"];
+            let progress = &self.fixture.member.get(path).await.expect(200)["progress"];
             promoted_in_rollout = progress["slots_done"] != progress["slots_total"];
-            self.log(&format!("{} promoted at {progress}", self.stage.cluster.servers[replica].address()));
+            self.log(&format!("{} promoted at {progress}", self.fixture.cluster.servers[replica].address()));
         }
         if fault.kind != FaultKind::ManualFailover {
             sleep(fault.recovery_delay).await;
-            let server = &mut self.stage.cluster.servers[primary];
+            let server = &mut self.fixture.cluster.servers[primary];
             if fault.kind == FaultKind::Pause {
                 server.signal("CONT");
             } else {
@@ -230,12 +230,12 @@ impl Scenario {
     async fn finish_rollout(&self, path: &str) -> Value {
         let deadline = Instant::now() + ROLLOUT_TIMEOUT;
         loop {
-            let mut rollout = self.stage.member.get(path).await.expect(200);
+            let mut rollout = self.fixture.member.get(path).await.expect(200);
             rollout.as_object_mut().unwrap().remove("actions");
             match rollout["state"].as_str().filter(|_| Instant::now() < deadline) {
                 Some("running") => sleep(Duration::from_millis(200)).await,
                 Some("blocked") => {
-                    let response = self.stage.member.post(&format!("{path}/resume"), json!({})).await;
+                    let response = self.fixture.member.post(&format!("{path}/resume"), json!({})).await;
                     self.log(&format!("blocked: {}; resume returned {}", rollout["cause"], response.status));
                     sleep(Duration::from_secs(1)).await;
                 }
@@ -250,9 +250,9 @@ impl Scenario {
     fn assert_keys_intact(&self) {
         // A late election can still change the roles, so retry after a redirect. A missing key is never retried.
         let replies = until("the owners serve all slots", || {
-            self.stage.cluster.until_agreed();
+            self.fixture.cluster.wait_for_agreement();
             let reads = (0..KEYS).map(key_name).map(|key| (key.clone(), vec![b"GET".to_vec(), key]));
-            let replies = in_batches(&self.stage.cluster, reads.collect());
+            let replies = pipeline(&self.fixture.cluster, reads.collect());
             match replies.iter().find(|(_, reply)| matches!(reply, Reply::Error(_))) {
                 Some((_, error)) => Err(format!("{error:?}")),
                 None => Ok(replies),
@@ -267,8 +267,8 @@ impl Scenario {
 async fn failovers_during_rollouts_keep_replicated_keys(flavor: Flavor) {
     let seed = std::env::var("SLOTKEEPER_FAILOVER_SEED").map_or(1, |seed| seed.parse().expect("an integer seed"));
     let faults = generate_faults(seed);
-    let more = ["--cluster-replica-validity-factor", "0"].map(str::to_owned).into();
-    let options = Options { binary: flavor.binary(), node_timeout_ms: 2000, more, ..Options::default() };
+    let extra_args = ["--cluster-replica-validity-factor", "0"].map(str::to_owned).into();
+    let options = Options { binary: flavor.binary(), node_timeout_ms: 2000, extra_args, ..Options::default() };
     let dir = tempfile::tempdir().unwrap().keep();
     println!("SLOTKEEPER_FAILOVER_SEED={seed}; after a failure, logs and data remain in {}", dir.display());
     for fault in &faults {
@@ -277,7 +277,7 @@ async fn failovers_during_rollouts_keep_replicated_keys(flavor: Flavor) {
 
     let mut cluster = Cluster::start(&dir, 3, 1, &options);
     let writes = (0..KEYS).map(key_name).map(|key| (key.clone(), vec![b"SET".to_vec(), key.clone(), value_of(&key)]));
-    assert!(in_batches(&cluster, writes.collect()).iter().all(|(_, reply)| matches!(reply, Reply::Simple(_))));
+    assert!(pipeline(&cluster, writes.collect()).iter().all(|(_, reply)| matches!(reply, Reply::Simple(_))));
     let writes = start_writer(&cluster);
     let added = [cluster.add_server(), cluster.add_server()];
     let nodes = json!([
@@ -286,9 +286,9 @@ async fn failovers_during_rollouts_keep_replicated_keys(flavor: Flavor) {
     ]);
     let shards = (0..3).map(|index| (cluster.servers[index].id(), [index, index + 3]));
     let shards = shards.chain([(NEW_SHARD.to_owned(), added)]).collect();
-    let stage = Stage { member: controller(&dir, "").await, cluster };
-    stage.adopt(0).await;
-    let mut scenario = Scenario { stage, shards, started: Instant::now() };
+    let fixture = Fixture { member: controller(&dir, "").await, cluster };
+    fixture.import(0).await;
+    let mut scenario = Scenario { fixture, shards, started: Instant::now() };
 
     let goal = json!({"kind": "budget", "max_moves": SLOTS_PER_ROLLOUT});
     let steps = [
@@ -308,7 +308,7 @@ async fn failovers_during_rollouts_keep_replicated_keys(flavor: Flavor) {
         assert!(writes.load(Ordering::Relaxed) > writes_before, "no write was acknowledged during the rollout");
         scenario.reattach_old_primaries().await;
         scenario.wait_for_replicas();
-        let primaries = scenario.stage.cluster.primaries();
+        let primaries = scenario.fixture.cluster.primaries();
         let owned = primaries.iter().filter(|(index, _)| added.contains(index)).map(|(_, node)| node.slots.len());
         assert_eq!(owned.sum::<usize>(), expected_slots, "slots of the new shard");
     }

@@ -1,35 +1,34 @@
-//! A node that stands still every other second: what is on its way to it is tried again, and nothing else is disturbed.
+//! A target that pauses repeatedly must not lose keys, block the rollout or cause extra epochs.
 
 use std::time::Duration;
 
-use super::fixture::Scene;
-use super::load::Size;
+use super::fixture::CrashFixture;
+use super::load::DataSize;
 use crate::redis::server::Options;
 
 use serde_json::json;
 
-/// How often it stands still, and for how long.
-const TIMES: usize = 4;
+const PAUSE_COUNT: usize = 4;
 const PAUSE: Duration = Duration::from_secs(1);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_stands_still_every_other_second_loses_no_key_and_no_epoch_is_spent_on_it() {
-    // The servers themselves do not take it for dead: whether they would is theirs.
+async fn flapping_target_loses_no_keys_and_adds_no_epochs() {
+    // The long node timeout keeps the servers from marking the target as failed.
     let options = Options { node_timeout_ms: 15_000, ..Options::default() };
-    let mut scene = Scene::begin(Size { keys: 6000, big_mb: 0 }, &options, None).await;
-    let node = scene.new_server();
-    let before = scene.epoch().await;
-    let plan = scene.start(json!({"add": [node], "goal": {"kind": "budget", "max_moves": 800}})).await;
-    for _ in 0..TIMES {
-        scene.cluster.servers[3].signal("STOP");
+    let mut fixture = CrashFixture::new(DataSize { keys: 6000, big_mb: 0 }, &options, None).await;
+    let node = fixture.new_server();
+    let before = fixture.epoch().await;
+    let plan = fixture.start(json!({"add": [node], "goal": {"kind": "budget", "max_moves": 800}})).await;
+    for _ in 0..PAUSE_COUNT {
+        fixture.cluster.servers[3].signal("STOP");
         tokio::time::sleep(PAUSE).await;
-        scene.cluster.servers[3].signal("CONT");
+        fixture.cluster.servers[3].signal("CONT");
         tokio::time::sleep(PAUSE).await;
     }
-    scene.until_succeeded(&plan).await;
-    let (spent, actions) = (scene.epoch().await - before, scene.actions(&plan).await);
-    // The plan with its node, and of each action its beginning and its end.
-    assert!(spent <= 2 + 2 * actions, "{spent} epochs for {actions} actions");
-    assert_eq!(scene.resumed(), 0, "nobody had to look after it");
-    scene.end().await;
+    fixture.wait_for_success(&plan).await;
+    let (epochs, actions) = (fixture.epoch().await - before, fixture.actions(&plan).await);
+    // Two epochs for the plan and its node, plus one each for the start and the end of every action.
+    assert!(epochs <= 2 + 2 * actions, "{epochs} epochs for {actions} actions");
+    assert_eq!(fixture.resumed(), 0, "the rollout must not block");
+    fixture.finish().await;
 }

@@ -1,39 +1,37 @@
-//! The keys of the proof: every type, with and without an end, under names that break whoever takes them for text.
-//! A key is its number; all else follows from it.
+//! Test keys of every data type, with and without a TTL. Their names include binary data, quotes and unusual hash tags.
 
 use std::time::{Duration, SystemTime};
 
 use crate::redis::resp::Reply;
 
-/// What is stored under a key.
+/// A Redis data type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    Text,
+    String,
     List,
     Set,
-    Sorted,
+    SortedSet,
     Hash,
     Stream,
 }
 
-/// A key.
+/// A test key. Its name, type, TTL and values are derived from its number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Key(pub u32);
 
-/// A command, as bytes.
-pub type Words = Vec<Vec<u8>>;
+/// A command and its arguments.
+pub type Args = Vec<Vec<u8>>;
 
-fn words(parts: &[&[u8]]) -> Words {
+fn to_args(parts: &[&[u8]]) -> Args {
     parts.iter().map(|part| part.to_vec()).collect()
 }
 
 impl Key {
-    /// What is stored under it.
     pub fn kind(self) -> Kind {
-        [Kind::Text, Kind::List, Kind::Set, Kind::Sorted, Kind::Hash, Kind::Stream][self.0 as usize % 6]
+        [Kind::String, Kind::List, Kind::Set, Kind::SortedSet, Kind::Hash, Kind::Stream][self.0 as usize % 6]
     }
 
-    /// Its name. Some share a tag, and so a slot.
+    /// Some names share a hash tag and therefore a slot.
     pub fn name(self) -> Vec<u8> {
         let n = self.0;
         match n / 6 % 8 {
@@ -48,89 +46,88 @@ impl Key {
         }
     }
 
-    /// Whether it ends by itself, long after the test.
-    pub fn ends(self) -> bool {
+    /// Returns whether the key has a TTL. It expires long after the test.
+    pub fn has_ttl(self) -> bool {
         self.0 / 48 % 3 == 1
     }
 
-    /// Whether writers remove it now and then; it never ends by itself.
-    pub fn is_removed(self) -> bool {
-        self.0 / 6 % 5 == 2 && !self.ends()
+    /// Returns whether writers sometimes delete from the key. Such keys have no TTL.
+    pub fn is_deletable(self) -> bool {
+        self.0 / 6 % 5 == 2 && !self.has_ttl()
     }
 
-    /// Takes the oldest version of a list, which nobody may get twice; deletes any other key.
-    pub fn remove(self) -> Words {
+    /// Builds a command that pops the oldest version of a list, or deletes a key of any other type.
+    pub fn remove(self) -> Args {
         let command: &[u8] = if self.kind() == Kind::List { b"LPOP" } else { b"DEL" };
-        words(&[command, &self.name()])
+        to_args(&[command, &self.name()])
     }
 
-    /// Adds one version; versions of a key begin at 1 and each is sent once.
-    pub fn write(self, version: u32) -> Words {
+    /// Builds a command that adds a version. Versions start at 1, and each is sent once.
+    pub fn write(self, version: u32) -> Args {
         let (name, v) = (self.name(), version.to_string().into_bytes());
         match self.kind() {
-            Kind::Text => words(&[b"SET", &name, &[&v[..], b" ", &padding(self.0)].concat(), b"KEEPTTL"]),
-            Kind::List => words(&[b"RPUSH", &name, &v]),
-            Kind::Set => words(&[b"SADD", &name, &v]),
-            Kind::Sorted => words(&[b"ZADD", &name, &v, &v]),
-            Kind::Hash => words(&[b"HSET", &name, &v, &padding(version)]),
-            Kind::Stream => words(&[b"XADD", &name, &[&v[..], b"-1"].concat(), b"at", &v]),
+            Kind::String => to_args(&[b"SET", &name, &[&v[..], b" ", &padding(self.0)].concat(), b"KEEPTTL"]),
+            Kind::List => to_args(&[b"RPUSH", &name, &v]),
+            Kind::Set => to_args(&[b"SADD", &name, &v]),
+            Kind::SortedSet => to_args(&[b"ZADD", &name, &v, &v]),
+            Kind::Hash => to_args(&[b"HSET", &name, &v, &padding(version)]),
+            Kind::Stream => to_args(&[b"XADD", &name, &[&v[..], b"-1"].concat(), b"at", &v]),
         }
     }
 
-    /// Gives it its end.
-    pub fn end_at(self, end: SystemTime) -> Words {
-        words(&[b"PEXPIREAT", &self.name(), millis(end).to_string().as_bytes()])
+    pub fn expire_at(self, expiry: SystemTime) -> Args {
+        to_args(&[b"PEXPIREAT", &self.name(), millis(expiry).to_string().as_bytes()])
     }
 
-    /// Asks whether it has this version.
-    pub fn look_for(self, version: u32) -> Words {
+    /// Builds a command that tests whether the key contains this version.
+    pub fn lookup(self, version: u32) -> Args {
         let (name, v) = (self.name(), version.to_string().into_bytes());
         let id = [&v[..], b"-1"].concat();
         match self.kind() {
-            Kind::Text => words(&[b"GET", &name]),
-            Kind::List => words(&[b"LPOS", &name, &v]),
-            Kind::Set => words(&[b"SISMEMBER", &name, &v]),
-            Kind::Sorted => words(&[b"ZSCORE", &name, &v]),
-            Kind::Hash => words(&[b"HGET", &name, &v]),
-            Kind::Stream => words(&[b"XRANGE", &name, &id, &id]),
+            Kind::String => to_args(&[b"GET", &name]),
+            Kind::List => to_args(&[b"LPOS", &name, &v]),
+            Kind::Set => to_args(&[b"SISMEMBER", &name, &v]),
+            Kind::SortedSet => to_args(&[b"ZSCORE", &name, &v]),
+            Kind::Hash => to_args(&[b"HGET", &name, &v]),
+            Kind::Stream => to_args(&[b"XRANGE", &name, &id, &id]),
         }
     }
 
-    /// Whether the answer to [`Self::look_for`] says that it has it; for a text: the version that it has.
-    pub fn found(self, reply: &Reply) -> Found {
+    /// Interprets the reply to [`Self::lookup`].
+    pub fn parse_lookup(self, reply: &Reply) -> Lookup {
         match (self.kind(), reply) {
-            (Kind::Text, Reply::Bulk(bytes)) => Found::Latest(version_of_text(bytes)),
+            (Kind::String, Reply::Bulk(bytes)) => Lookup::Latest(version_of_text(bytes)),
             (Kind::List, Reply::Number(_))
             | (Kind::Set, Reply::Number(1))
-            | (Kind::Sorted | Kind::Hash, Reply::Bulk(_)) => Found::Yes,
-            (Kind::Stream, Reply::Array(entries)) if entries.len() == 1 => Found::Yes,
-            _ => Found::No,
+            | (Kind::SortedSet | Kind::Hash, Reply::Bulk(_)) => Lookup::Yes,
+            (Kind::Stream, Reply::Array(entries)) if entries.len() == 1 => Lookup::Yes,
+            _ => Lookup::No,
         }
     }
 
-    /// Asks for all it holds.
-    pub fn read(self) -> Words {
+    /// Builds a command that reads the entire value.
+    pub fn read(self) -> Args {
         let name = self.name();
         match self.kind() {
-            Kind::Text => words(&[b"GET", &name]),
-            Kind::List => words(&[b"LRANGE", &name, b"0", b"-1"]),
-            Kind::Set => words(&[b"SMEMBERS", &name]),
-            Kind::Sorted => words(&[b"ZRANGE", &name, b"0", b"-1"]),
-            Kind::Hash => words(&[b"HGETALL", &name]),
-            Kind::Stream => words(&[b"XRANGE", &name, b"-", b"+"]),
+            Kind::String => to_args(&[b"GET", &name]),
+            Kind::List => to_args(&[b"LRANGE", &name, b"0", b"-1"]),
+            Kind::Set => to_args(&[b"SMEMBERS", &name]),
+            Kind::SortedSet => to_args(&[b"ZRANGE", &name, b"0", b"-1"]),
+            Kind::Hash => to_args(&[b"HGETALL", &name]),
+            Kind::Stream => to_args(&[b"XRANGE", &name, b"-", b"+"]),
         }
     }
 
-    /// The versions in the answer to [`Self::read`]; a text has its last one, and a key that is not there none.
+    /// Extracts the versions from the reply to [`Self::read`]. A string holds only its latest version.
     pub fn versions(self, reply: Reply) -> Result<Vec<u32>, String> {
         let number = |bytes: Vec<u8>| String::from_utf8(bytes).ok().and_then(|text| text.parse().ok());
         let all: Option<Vec<u32>> = match (self.kind(), reply) {
-            (Kind::Text, Reply::Nothing) => Some(Vec::new()),
-            (Kind::Text, Reply::Bulk(bytes)) => {
-                let whole = bytes.ends_with(&padding(self.0));
-                whole.then(|| vec![version_of_text(&bytes)])
+            (Kind::String, Reply::Nil) => Some(Vec::new()),
+            (Kind::String, Reply::Bulk(bytes)) => {
+                let intact = bytes.ends_with(&padding(self.0));
+                intact.then(|| vec![version_of_text(&bytes)])
             }
-            (Kind::List | Kind::Set | Kind::Sorted, Reply::Array(items)) => {
+            (Kind::List | Kind::Set | Kind::SortedSet, Reply::Array(items)) => {
                 items.into_iter().map(|item| number(item.bytes())).collect()
             }
             (Kind::Hash, Reply::Array(items)) => items
@@ -150,13 +147,13 @@ impl Key {
                 .collect(),
             (_, other) => return Err(format!("{other:?}")),
         };
-        all.ok_or_else(|| "a value that nobody wrote".to_owned())
+        all.ok_or_else(|| "corrupt value".to_owned())
     }
 }
 
-/// What a reader learns.
+/// Whether a key contains a version or, for a string, which version it holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum Lookup {
     Yes,
     No,
     Latest(u32),
@@ -167,7 +164,7 @@ fn version_of_text(bytes: &[u8]) -> u32 {
     String::from_utf8(digits).unwrap().parse().unwrap_or(0)
 }
 
-/// Bytes of a value that depend on a number, among them all that need care.
+/// Returns deterministic binary filler for a value.
 fn padding(seed: u32) -> Vec<u8> {
     (0..8 + seed % 40).map(|at| u8::try_from((seed.wrapping_mul(31) + at * 7) % 256).unwrap()).collect()
 }

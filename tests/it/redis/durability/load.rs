@@ -1,4 +1,4 @@
-//! Writers and readers that go on whatever happens, and a journal of what was acknowledged.
+//! Background writers and readers, and a journal of their writes.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -7,43 +7,43 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
 
-use super::keys::{Found, Key, Kind, Words};
+use super::keys::{Args, Key, Kind, Lookup};
 use crate::redis::client::{Client, Outcome, slot_of};
 use crate::redis::cluster::Cluster;
 use crate::redis::resp::{Access, Reply};
 
-/// What is known of a key's versions.
+/// The write history of one key.
 #[derive(Clone, Debug, Default)]
 pub struct Entry {
-    /// Acknowledged.
+    /// Versions that must be present.
     pub acked: Vec<u32>,
-    /// Sent and never answered: there or not there.
+    /// Versions that may or may not be present.
     pub unknown: Vec<u32>,
     next: u32,
-    /// Odd while its writer removes something.
+    /// Incremented before and after each removal, so it is odd while one is in flight.
     removals: u32,
 }
 
 impl Entry {
-    /// Notes what its writer took away. Without an answer, and where it does not surely stay away, all that was there may be, or not.
-    fn removed(&mut self, key: Key, outcome: Outcome, stays: bool) {
+    /// Records a removal. Unless it was acknowledged and `is_final`, the affected versions become unknown.
+    fn record_removal(&mut self, key: Key, outcome: Outcome, is_final: bool) {
         match outcome {
-            Outcome::Done(Reply::Error(why)) => panic!("{key:?}: {why}"),
+            Outcome::Done(Reply::Error(reason)) => panic!("{key:?}: {reason}"),
             Outcome::Done(reply) if key.kind() == Kind::List => {
-                let version: Option<u32> = (reply != Reply::Nothing).then(|| reply.text().parse().unwrap());
+                let version: Option<u32> = (reply != Reply::Nil).then(|| reply.text().parse().unwrap());
                 let oldest = self.acked.first().copied();
-                // Versions that were never acknowledged may lie between the others.
+                // Unacknowledged versions may be interleaved with acknowledged ones.
                 if let Some(at) = self.acked.iter().position(|acked| Some(*acked) == version) {
                     assert_eq!(at, 0, "{key:?}: {version:?} before {oldest:?}");
                     self.acked.remove(at);
                 } else if let Some(at) = self.unknown.iter().position(|unknown| Some(*unknown) == version) {
                     self.unknown.remove(at);
                 } else {
-                    assert_eq!((version, oldest), (None, None), "{key:?}: taken twice, or lost");
+                    assert_eq!((version, oldest), (None, None), "{key:?}: popped twice or lost");
                 }
-                self.unknown.extend(version.filter(|_| !stays));
+                self.unknown.extend(version.filter(|_| !is_final));
             }
-            Outcome::Done(_) if stays => self.acked.clear(),
+            Outcome::Done(_) if is_final => self.acked.clear(),
             Outcome::Done(_) | Outcome::Unknown => {
                 let acked = std::mem::take(&mut self.acked);
                 self.unknown.extend(acked);
@@ -53,36 +53,35 @@ impl Entry {
     }
 }
 
-/// Everything that was acknowledged.
+/// The expected contents of the cluster.
 pub struct Journal {
     entries: Vec<Mutex<Entry>>,
-    /// When the keys that end do so.
-    pub end: SystemTime,
-    /// Names of keys that ended during the test.
-    pub brief: Vec<Vec<u8>>,
-    /// The large hash: its name, fields and bytes in each.
-    pub big: Option<Big>,
-    /// Whether writers remove keys. Not where primaries die for good: nobody knows whether a replica has heard of it.
-    pub removes: AtomicBool,
-    /// Slots that a server was giving away when it was killed: a key that is at both ends when it is back, and is removed before the
-    /// move goes on, may come back (`docs/redis-protocol.md`).
-    doubted: Mutex<BTreeSet<u16>>,
-    /// Slots that are taken back while they are half-way: keys may be missed there, and what is written would be at both ends
-    /// (`docs/redis.md`).
-    missed: RwLock<BTreeSet<u16>>,
-    /// Whether a write counts only once a replica has it: where primaries die for good.
-    pub copied: AtomicBool,
+    /// Expiry time of the keys that have a TTL.
+    pub expiry: SystemTime,
+    /// Names of the keys that expire during the test.
+    pub short_lived: Vec<Vec<u8>>,
+    pub large_hash: Option<LargeHash>,
+    /// Whether writers delete keys. Disabled in failover tests, where a deletion may not reach the replica.
+    pub allow_deletes: AtomicBool,
+    /// Slots whose source was killed during migration. After its restart, a key can be on both source and target, and
+    /// can reappear if it is deleted before the migration resumes (`docs/redis-protocol.md`).
+    in_doubt: Mutex<BTreeSet<u16>>,
+    /// Partially migrated slots that are being rolled back. Reads can miss keys there, and a write could create a
+    /// second copy (`docs/redis.md`).
+    rolling_back: RwLock<BTreeSet<u16>>,
+    /// Whether a write counts as acknowledged only once it is replicated. Enabled in failover tests.
+    pub require_replication: AtomicBool,
 }
 
-/// One key that takes long to move.
+/// A hash that is slow to migrate, with `fields` values of `bytes` bytes each.
 #[derive(Clone, Debug)]
-pub struct Big {
+pub struct LargeHash {
     pub name: Vec<u8>,
     pub fields: u32,
     pub bytes: usize,
 }
 
-impl Big {
+impl LargeHash {
     pub fn value(&self, field: u32) -> Vec<u8> {
         (0..self.bytes).map(|at| u8::try_from((at * 13 + field as usize) % 251).unwrap()).collect()
     }
@@ -97,105 +96,116 @@ impl Journal {
         self.entries[key.0 as usize].lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From now on what is removed in these slots may come back, and in no others.
-    pub fn doubt(&self, slots: BTreeSet<u16>) {
-        *self.doubted.lock().unwrap_or_else(PoisonError::into_inner) = slots;
+    /// Sets the slots in which deleted keys may reappear.
+    pub fn set_in_doubt(&self, slots: BTreeSet<u16>) {
+        *self.in_doubt.lock().unwrap_or_else(PoisonError::into_inner) = slots;
     }
 
-    fn is_doubted(&self, key: Key) -> bool {
-        self.doubted.lock().unwrap_or_else(PoisonError::into_inner).contains(&slot_of(&key.name()))
+    fn is_in_doubt(&self, key: Key) -> bool {
+        self.in_doubt.lock().unwrap_or_else(PoisonError::into_inner).contains(&slot_of(&key.name()))
     }
 
-    /// From now on nobody writes in these slots, and keys may be missed there, and in no others. Waits for what is on its way.
-    pub fn miss(&self, slots: BTreeSet<u16>) {
-        *self.missed.write().unwrap_or_else(PoisonError::into_inner) = slots;
+    /// Sets the slots that writers avoid and in which reads may miss keys. Waits for commands in flight.
+    pub fn set_rolling_back(&self, slots: BTreeSet<u16>) {
+        *self.rolling_back.write().unwrap_or_else(PoisonError::into_inner) = slots;
     }
 
-    /// To be kept until the server has answered.
-    fn missed(&self) -> RwLockReadGuard<'_, BTreeSet<u16>> {
-        self.missed.read().unwrap_or_else(PoisonError::into_inner)
+    /// Callers hold the guard until the server has replied.
+    fn rolling_back(&self) -> RwLockReadGuard<'_, BTreeSet<u16>> {
+        self.rolling_back.read().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// What to write before anything moves.
+/// The size of the initial data set.
 #[derive(Clone, Copy, Debug)]
-pub struct Size {
+pub struct DataSize {
     pub keys: u32,
     pub big_mb: u32,
 }
 
-/// Fills an untroubled cluster, each key with its first version.
-pub fn fill(cluster: &Cluster, size: Size) -> Arc<Journal> {
-    let end = SystemTime::now() + Duration::from_secs(7200);
-    let brief = (0..size.keys / 100).map(|n| format!("brief {{{n}}}").into_bytes()).collect();
-    // In slot 5461, the last one of the first server: every plan that takes some from it takes that one.
+/// Writes version 1 of every key. The cluster must be stable.
+pub fn fill(cluster: &Cluster, size: DataSize) -> Arc<Journal> {
+    let expiry = SystemTime::now() + Duration::from_secs(7200);
+    let short_lived = (0..size.keys / 100).map(|n| format!("brief {{{n}}}").into_bytes()).collect();
+    // This key is in slot 5461, the first server's last. Every plan that takes slots from that server moves it.
     let name = b"the big one {cosm}".to_vec();
-    let big = (size.big_mb > 0).then(|| Big { name, fields: size.big_mb * 10, bytes: 100_000 });
+    let large_hash = (size.big_mb > 0).then(|| LargeHash { name, fields: size.big_mb * 10, bytes: 100_000 });
     let entries = (0..size.keys).map(|_| Mutex::new(Entry { acked: vec![1], next: 2, ..Entry::default() }));
-    let (removes, copied) = (AtomicBool::new(true), AtomicBool::new(false));
-    let (doubted, missed) = (Mutex::default(), RwLock::default());
-    let journal = Journal { entries: entries.collect(), end, brief, big, removes, doubted, missed, copied };
-    let mut commands: Vec<(Vec<u8>, Words)> = Vec::new();
+    let (allow_deletes, require_replication) = (AtomicBool::new(true), AtomicBool::new(false));
+    let (in_doubt, rolling_back) = (Mutex::default(), RwLock::default());
+    let journal = Journal {
+        entries: entries.collect(),
+        expiry,
+        short_lived,
+        large_hash,
+        allow_deletes,
+        in_doubt,
+        rolling_back,
+        require_replication,
+    };
+    let mut commands: Vec<(Vec<u8>, Args)> = Vec::new();
     for key in journal.keys() {
         commands.push((key.name(), key.write(1)));
-        if key.ends() {
-            commands.push((key.name(), key.end_at(end)));
+        if key.has_ttl() {
+            commands.push((key.name(), key.expire_at(expiry)));
         }
     }
-    for (turn, name) in journal.brief.iter().enumerate() {
-        let life = (500 + turn * 97 % 2500).to_string().into_bytes();
-        commands.push((name.clone(), vec![b"SET".to_vec(), name.clone(), b"soon gone".to_vec(), b"PX".to_vec(), life]));
+    for (index, name) in journal.short_lived.iter().enumerate() {
+        let ttl = (500 + index * 97 % 2500).to_string().into_bytes();
+        commands.push((name.clone(), vec![b"SET".to_vec(), name.clone(), b"soon gone".to_vec(), b"PX".to_vec(), ttl]));
     }
-    for (name, reply) in in_batches(cluster, commands) {
+    for (name, reply) in pipeline(cluster, commands) {
         assert!(!matches!(reply, Reply::Error(_)), "{}: {reply:?}", name.escape_ascii());
     }
-    if let Some(big) = &journal.big {
+    if let Some(large_hash) = &journal.large_hash {
         let mut client = Client::new(cluster.addresses(), &cluster.options.access);
-        for field in 0..big.fields {
-            let command = [b"HSET".to_vec(), big.name.clone(), field.to_string().into_bytes(), big.value(field)];
-            let Outcome::Done(Reply::Number(1)) = client.call(&big.name, &command) else { panic!("not written") };
+        for field in 0..large_hash.fields {
+            let command =
+                [b"HSET".to_vec(), large_hash.name.clone(), field.to_string().into_bytes(), large_hash.value(field)];
+            let Outcome::Done(Reply::Number(1)) = client.call(&large_hash.name, &command) else {
+                panic!("HSET of the large hash failed")
+            };
         }
     }
     Arc::new(journal)
 }
 
-/// Commands about keys, sent in batches to the owners of their slots in a cluster where nothing moves; with the answers.
-pub fn in_batches(cluster: &Cluster, commands: Vec<(Vec<u8>, Words)>) -> Vec<(Vec<u8>, Reply)> {
+/// Pipelines `(key, command)` pairs to the slot owners and returns `(key, reply)` pairs. Does not follow redirects.
+pub fn pipeline(cluster: &Cluster, commands: Vec<(Vec<u8>, Args)>) -> Vec<(Vec<u8>, Reply)> {
     let primaries = cluster.primaries();
     let mut owner_of = vec![usize::MAX; 16384];
-    for (turn, (_, line)) in primaries.iter().enumerate() {
-        line.slots.iter().for_each(|slot| owner_of[usize::from(*slot)] = turn);
+    for (index, (_, line)) in primaries.iter().enumerate() {
+        line.slots.iter().for_each(|slot| owner_of[usize::from(*slot)] = index);
     }
-    let mut shares: Vec<Vec<(Vec<u8>, Words)>> = primaries.iter().map(|_| Vec::new()).collect();
+    let mut per_owner: Vec<Vec<(Vec<u8>, Args)>> = primaries.iter().map(|_| Vec::new()).collect();
     for (name, command) in commands {
-        shares[owner_of[usize::from(slot_of(&name))]].push((name, command));
+        per_owner[owner_of[usize::from(slot_of(&name))]].push((name, command));
     }
-    let mut answers = Vec::new();
-    for ((index, _), share) in primaries.iter().zip(shares) {
+    let mut replies = Vec::new();
+    for ((index, _), commands) in primaries.iter().zip(per_owner) {
         let mut connection = cluster.servers[*index].connect().unwrap();
-        for batch in share.chunks(1000) {
+        for batch in commands.chunks(1000) {
             let sent: Vec<&[Vec<u8>]> = batch.iter().map(|(_, command)| &command[..]).collect();
             connection.send(&sent).unwrap();
             for (name, _) in batch {
-                answers.push((name.clone(), connection.receive().unwrap()));
+                replies.push((name.clone(), connection.receive().unwrap()));
             }
         }
     }
-    answers
+    replies
 }
 
-/// What the load did.
+/// Operation counts of the workers.
 #[derive(Debug, Default)]
 pub struct Counts {
     pub acked: AtomicU64,
     pub unknown: AtomicU64,
     pub removed: AtomicU64,
     pub reads: AtomicU64,
-    /// The longest time until a command was answered, in milliseconds.
-    pub longest_ms: AtomicU64,
+    pub max_latency_ms: AtomicU64,
 }
 
-/// Writers and readers at work.
+/// The running worker threads.
 pub struct Load {
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
@@ -203,11 +213,11 @@ pub struct Load {
 }
 
 impl Load {
-    /// Starts two writers and two readers. A read that contradicts the journal ends its reader; [`Self::stop`] tells.
+    /// Starts two writers and two readers. A reader panics if a reply contradicts the journal.
     pub fn start(seeds: &[SocketAddr], access: &Access, journal: &Arc<Journal>) -> Self {
-        const EACH: u32 = 2;
+        const WRITERS: u32 = 2;
         let (stop, counts) = (Arc::new(AtomicBool::new(false)), Arc::new(Counts::default()));
-        let threads = (0..2 * EACH)
+        let threads = (0..2 * WRITERS)
             .map(|n| {
                 let worker = Worker {
                     client: Client::new(seeds.to_vec(), access),
@@ -216,24 +226,24 @@ impl Load {
                     stop: stop.clone(),
                     random: Random(u64::from(n) + 1),
                 };
-                std::thread::spawn(move || if n < EACH { worker.write(n, EACH) } else { worker.read() })
+                std::thread::spawn(move || if n < WRITERS { worker.write(n, WRITERS) } else { worker.read() })
             })
             .collect();
         Self { stop, threads, counts }
     }
 
-    /// Stops it; panics where a reader was told something that cannot be.
+    /// Stops the workers and propagates their panics.
     pub fn stop(self) -> Arc<Counts> {
         self.stop.store(true, Ordering::Relaxed);
         for thread in self.threads {
-            if let Err(fault) = thread.join() {
-                std::panic::resume_unwind(fault);
+            if let Err(panic) = thread.join() {
+                std::panic::resume_unwind(panic);
             }
         }
         self.counts
     }
 
-    /// How many writes were acknowledged so far.
+    /// Returns the number of writes acknowledged so far.
     pub fn acked(&self) -> u64 {
         self.counts.acked.load(Ordering::Relaxed)
     }
@@ -248,34 +258,37 @@ struct Worker {
 }
 
 impl Worker {
-    /// Writes versions of the keys whose number is `n` modulo `all`: no other writer has them.
-    fn write(mut self, n: u32, all: u32) {
+    /// Writes the keys whose number is `n` modulo `writers`, so that each key has a single writer.
+    fn write(mut self, n: u32, writers: u32) {
         let count = u32::try_from(self.journal.entries.len()).unwrap();
         while !self.stop.load(Ordering::Relaxed) {
-            let key = Key((self.random.below(count) / all * all + n).min(count - count % all - all + n));
-            let missed = self.journal.missed();
-            if missed.contains(&slot_of(&key.name())) {
+            let key =
+                Key((self.random.below(count) / writers * writers + n).min(count - count % writers - writers + n));
+            let rolling_back = self.journal.rolling_back();
+            if rolling_back.contains(&slot_of(&key.name())) {
                 continue;
             }
-            if key.is_removed() && self.random.below(3) == 0 && self.journal.removes.load(Ordering::Relaxed) {
+            if key.is_deletable() && self.random.below(3) == 0 && self.journal.allow_deletes.load(Ordering::Relaxed) {
                 self.journal.entry(key).removals += 1;
                 let outcome = self.client.call(&key.name(), &key.remove());
-                let stays = !self.journal.is_doubted(key);
-                self.journal.entry(key).removed(key, outcome, stays);
+                let is_final = !self.journal.is_in_doubt(key);
+                self.journal.entry(key).record_removal(key, outcome, is_final);
                 self.counts.removed.fetch_add(1, Ordering::Relaxed);
                 continue;
             }
             let version = {
                 let mut entry = self.journal.entry(key);
                 entry.next += 1;
-                // Unknown from before it is sent, since a reader may see it before the writer is answered.
+                // Record the version before sending it: a reader may see it before the writer gets the reply.
                 let version = entry.next - 1;
                 entry.unknown.push(version);
                 version
             };
             match self.client.call(&key.name(), &key.write(version)) {
-                Outcome::Done(Reply::Error(why)) => panic!("{key:?} version {version}: {why}"),
-                Outcome::Done(_) if !self.journal.copied.load(Ordering::Relaxed) || self.client.is_copied() => {
+                Outcome::Done(Reply::Error(reason)) => panic!("{key:?} version {version}: {reason}"),
+                Outcome::Done(_)
+                    if !self.journal.require_replication.load(Ordering::Relaxed) || self.client.is_replicated() =>
+                {
                     let mut entry = self.journal.entry(key);
                     entry.unknown.retain(|other| *other != version);
                     entry.acked.push(version);
@@ -283,54 +296,54 @@ impl Worker {
                 }
                 Outcome::Done(_) | Outcome::Unknown => drop(self.counts.unknown.fetch_add(1, Ordering::Relaxed)),
             }
-            self.note();
+            self.record_latency();
         }
     }
 
-    /// Reads keys at random: what was acknowledged before the read began must be there, and what was removed must not.
+    /// Reads random keys. Versions acknowledged before the read must be present, and deleted ones must not.
     fn read(mut self) {
         let count = u32::try_from(self.journal.entries.len()).unwrap();
         while !self.stop.load(Ordering::Relaxed) {
             let key = Key(self.random.below(count));
-            let missed = self.journal.missed();
+            let rolling_back = self.journal.rolling_back();
             let (last, removals) = {
                 let entry = self.journal.entry(key);
                 (entry.acked.last().copied(), entry.removals)
             };
             let Some(last) = last else {
-                let there = key.versions(self.client.read(&key.name(), &key.read())).unwrap();
+                let present = key.versions(self.client.read(&key.name(), &key.read())).unwrap();
                 let entry = self.journal.entry(key);
                 let written = |version| entry.acked.contains(version) || entry.unknown.contains(version);
-                let fine = entry.removals != removals || removals % 2 == 1 || there.iter().all(written);
-                assert!(fine, "{key:?}: removed, and there again: {there:?}");
+                let is_valid = entry.removals != removals || removals % 2 == 1 || present.iter().all(written);
+                assert!(is_valid, "{key:?}: deleted versions reappeared: {present:?}");
                 continue;
             };
-            let reply = self.client.read(&key.name(), &key.look_for(last));
-            let fine = match key.found(&reply) {
-                Found::Yes => true,
-                Found::No => missed.contains(&slot_of(&key.name())),
-                // One that nobody was told of may come late and undo a newer one.
-                Found::Latest(version) => version >= last || self.journal.entry(key).unknown.contains(&version),
+            let reply = self.client.read(&key.name(), &key.lookup(last));
+            let is_valid = match key.parse_lookup(&reply) {
+                Lookup::Yes => true,
+                Lookup::No => rolling_back.contains(&slot_of(&key.name())),
+                // An unacknowledged write can arrive late and overwrite a newer one.
+                Lookup::Latest(version) => version >= last || self.journal.entry(key).unknown.contains(&version),
             };
             let removed = removals % 2 == 1 || self.journal.entry(key).removals != removals;
             let name = key.name();
             assert!(
-                fine || removed,
-                "{key:?} \"{}\": version {last} was acknowledged, and then: {reply:?}",
+                is_valid || removed,
+                "{key:?} \"{}\": version {last} was acknowledged, but a later read returned {reply:?}",
                 name.escape_ascii()
             );
             self.counts.reads.fetch_add(1, Ordering::Relaxed);
-            self.note();
+            self.record_latency();
         }
     }
 
-    fn note(&self) {
-        let longest = u64::try_from(self.client.longest.as_millis()).unwrap();
-        self.counts.longest_ms.fetch_max(longest, Ordering::Relaxed);
+    fn record_latency(&self) {
+        let max_latency = u64::try_from(self.client.max_latency.as_millis()).unwrap();
+        self.counts.max_latency_ms.fetch_max(max_latency, Ordering::Relaxed);
     }
 }
 
-/// Numbers that look random (xorshift): a run differs from the next by its timing anyway.
+/// A linear congruential generator. Fixed seeds suffice because timing varies between runs.
 pub struct Random(pub u64);
 
 impl Random {

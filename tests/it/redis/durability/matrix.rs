@@ -1,67 +1,67 @@
-//! Every party killed at one place of the protocol after another, all on the same keys: most of what a proof takes is to write them.
+//! Kills the controller, source and target at each crash point. All cases share one cluster to save setup time.
 
 use serde_json::json;
 
-use super::fixture::{Party, Scene};
-use super::load::Size;
-use super::report::{Case, part};
+use super::fixture::{CrashFixture, Victim};
+use super::load::DataSize;
+use super::report::{Case, select_cases};
 use crate::redis::cluster::Cluster;
 use crate::redis::server::Options;
 
-/// When somebody is killed.
-pub trait Moment {
-    /// The place in the driver.
-    fn place(&self) -> &'static str;
+/// The point in a migration at which a process is killed.
+pub trait CrashPoint {
+    /// The driver failpoint at which the controller waits.
+    fn failpoint(&self) -> &'static str;
 
     fn name(&self) -> String {
-        self.place().to_owned()
+        self.failpoint().to_owned()
     }
 
-    /// Makes the servers wait in a state of their own, or lets them go on.
-    fn hold(&self, _cluster: &Cluster, _on: bool) {}
+    /// Stalls or resumes the migration inside the servers.
+    fn set_stalled(&self, _cluster: &Cluster, _on: bool) {}
 
-    /// Whether they are there.
-    fn is_ripe(&self, _cluster: &Cluster) -> bool {
+    /// Returns whether the servers have reached the required state.
+    fn is_reached(&self, _cluster: &Cluster) -> bool {
         true
     }
 }
 
-/// A server comes, gets more slots, and goes: it is the only target, and then the only source. `moved` looks at the servers after each
-/// rollout.
-pub async fn whoever_dies(
+/// For each point, adds a server, moves more slots to it and drains it, so that it is first the only target and then
+/// the only source. Calls `check` after each rollout.
+pub async fn run_matrix(
     server: &str,
-    size: Size,
+    size: DataSize,
     options: &Options,
-    moments: Vec<impl Moment>,
-    moved: impl Fn(&Cluster),
+    crash_points: Vec<impl CrashPoint>,
+    check: impl Fn(&Cluster),
 ) {
-    let (all, moments) = part(moments);
-    if moments.is_empty() {
+    let (total, crash_points) = select_cases(crash_points);
+    if crash_points.is_empty() {
         return;
     }
-    let mut scene = Scene::begin(size, options, None).await;
-    for (number, moment) in moments {
-        let node = scene.new_server();
-        let new = scene.cluster.servers.len() - 1;
-        let id = scene.cluster.servers[new].id();
-        let some = json!({"kind": "budget", "max_moves": 400});
-        for (party, request) in [
-            (Party::Controller, json!({"add": [node], "goal": some})),
-            (Party::Target, json!({"goal": some})),
-            (Party::Source, json!({"drain": [id], "goal": {"kind": "drain_only"}})),
+    let mut fixture = CrashFixture::new(size, options, None).await;
+    for (number, point) in crash_points {
+        let node = fixture.new_server();
+        let new = fixture.cluster.servers.len() - 1;
+        let id = fixture.cluster.servers[new].id();
+        let goal = json!({"kind": "budget", "max_moves": 400});
+        for (victim, request) in [
+            (Victim::Controller, json!({"add": [node], "goal": goal})),
+            (Victim::Target, json!({"goal": goal})),
+            (Victim::Source, json!({"drain": [id], "goal": {"kind": "drain_only"}})),
         ] {
-            let case = Case::begin(format!("{server}: {party:?} killed {}", moment.name()), size, (number, all));
-            scene.aim_at(moment.place()).await;
-            moment.hold(&scene.cluster, true);
-            let plan = scene.start(request).await;
-            let (ripe, go_on) =
-                (|cluster: &Cluster| moment.is_ripe(cluster), |cluster: &Cluster| moment.hold(cluster, false));
-            scene.strike_when(party, new, ripe, go_on).await;
-            scene.until_succeeded(&plan).await;
-            moved(&scene.cluster);
-            case.held(scene.look_and_go_on().await);
+            let case = Case::new(format!("{server}: {victim:?} killed {}", point.name()), size, number, total);
+            fixture.arm_failpoint(point.failpoint()).await;
+            point.set_stalled(&fixture.cluster, true);
+            let plan = fixture.start(request).await;
+            let (is_ready, resume) =
+                (|cluster: &Cluster| point.is_reached(cluster), |cluster: &Cluster| point.set_stalled(cluster, false));
+            fixture.crash_when(victim, new, is_ready, resume).await;
+            fixture.wait_for_success(&plan).await;
+            check(&fixture.cluster);
+            case.pass(fixture.verify_and_continue().await);
         }
-        scene.remove(new).await;
+        fixture.remove(new).await;
     }
-    scene.end().await;
+    fixture.finish().await;
 }

@@ -1,61 +1,58 @@
-//! The table at the end of a proof: a line for each case, also of one that fails, in the file that `SLOTKEEPER_PROOF_REPORT`
-//! names; and which cases are run of all there are.
+//! Selects crash test cases and appends one line per case to the file named by `SLOTKEEPER_PROOF_REPORT`.
 
 use std::fs::OpenOptions;
 use std::io::Write as _;
 use std::time::{Duration, Instant};
 
-use super::load::Size;
+use super::load::DataSize;
 
-/// What a case has shown.
 #[derive(Debug, Default)]
-pub struct Shown {
+pub struct CaseStats {
     /// Slots that moved.
     pub slots: u64,
-    /// How long the rollouts took.
+    /// Total duration of the rollouts.
     pub rollouts: Duration,
-    /// Writes that were acknowledged while servers and controllers died.
+    /// Acknowledged writes.
     pub acked: u64,
-    /// How often a rollout was blocked and told to go on.
+    /// Number of attempts to resume a blocked rollout.
     pub resumed: usize,
 }
 
-/// A case that is under way; told as failed when it ends by a panic.
+/// A running case. It is reported on drop, as failed unless [`Self::pass`] was called.
 pub struct Case {
     name: String,
-    size: Size,
-    begun: Instant,
-    shown: Option<Shown>,
+    size: DataSize,
+    started: Instant,
+    stats: Option<CaseStats>,
 }
 
 impl Case {
-    pub fn begin(name: String, size: Size, (number, all): (usize, usize)) -> Self {
-        println!("case {number} of {all}: {name}, {} keys …", size.keys);
-        Self { name, size, begun: Instant::now(), shown: None }
+    pub fn new(name: String, size: DataSize, number: usize, total: usize) -> Self {
+        println!("case {number} of {total}: {name}, {} keys …", size.keys);
+        Self { name, size, started: Instant::now(), stats: None }
     }
 
-    /// Nothing is lost.
-    pub fn held(mut self, shown: Shown) {
-        self.shown = Some(shown);
+    pub fn pass(mut self, stats: CaseStats) {
+        self.stats = Some(stats);
     }
 }
 
 impl Drop for Case {
     fn drop(&mut self) {
-        let (verdict, shown) = match self.shown.take() {
-            Some(shown) => ("held", shown),
-            None => ("FAILED", Shown::default()),
+        let (verdict, stats) = match self.stats.take() {
+            Some(stats) => ("passed", stats),
+            None => ("FAILED", CaseStats::default()),
         };
         let line = format!(
             "{verdict:<7} {:<58} {:>7} keys {:>3} MB  {:>5} slots in {:>5.1} s  {:>8} writes  resumed {}  {:>6.1} s",
             self.name,
             self.size.keys,
             self.size.big_mb,
-            shown.slots,
-            shown.rollouts.as_secs_f64(),
-            shown.acked,
-            shown.resumed,
-            self.begun.elapsed().as_secs_f64(),
+            stats.slots,
+            stats.rollouts.as_secs_f64(),
+            stats.acked,
+            stats.resumed,
+            self.started.elapsed().as_secs_f64(),
         );
         println!("{line}");
         if let Some(path) = std::env::var_os("SLOTKEEPER_PROOF_REPORT") {
@@ -65,11 +62,13 @@ impl Drop for Case {
     }
 }
 
-/// The cases of this run: all, or every N-th from the K-th on with `SLOTKEEPER_PROOF_PART=K/N`; each with its number.
-pub fn part<T>(cases: Vec<T>) -> (usize, Vec<(usize, T)>) {
-    let all = cases.len();
+/// Returns the total count and the numbered cases to run. `SLOTKEEPER_PROOF_PART=K/N` selects every Nth from the Kth.
+pub fn select_cases<T>(cases: Vec<T>) -> (usize, Vec<(usize, T)>) {
+    let total = cases.len();
     let text = std::env::var("SLOTKEEPER_PROOF_PART").unwrap_or_else(|_| "1/1".to_owned());
     let parts = text.split_once('/').and_then(|(k, n)| Some((k.parse::<usize>().ok()?, n.parse::<usize>().ok()?)));
-    let (k, n) = parts.filter(|(k, n)| (1..=*n).contains(k)).unwrap_or_else(|| panic!("{text}: no part such as 2/6"));
-    (all, (1..).zip(cases).filter(|(number, _)| number % n == k % n).collect())
+    let (k, n) = parts
+        .filter(|(k, n)| (1..=*n).contains(k))
+        .unwrap_or_else(|| panic!("invalid part {text}: expected K/N, such as 2/6"));
+    (total, (1..).zip(cases).filter(|(number, _)| number % n == k % n).collect())
 }

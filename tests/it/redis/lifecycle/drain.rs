@@ -1,21 +1,21 @@
-//! Draining one node of a shard that has another: a promotion, and no slot moves; as soon as the other is in sync.
+//! Draining a primary that has a replica promotes the replica instead of moving slots.
 
 use serde_json::json;
 
-use super::{CLUSTER, Stage, check, controller};
+use super::{CLUSTER, Fixture, check, controller};
 use crate::e2e::{review_and_carry_out, told};
 use crate::redis::cluster::Cluster;
 use crate::redis::server::{Options, until};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_primary_with_a_replica_is_drained_by_a_promotion_and_no_slot_moves() {
-    let folder = tempfile::tempdir().unwrap();
-    let stage = Stage::new(folder.path(), 3, 1).await;
-    let (member, servers) = (&stage.member, &stage.cluster.servers);
+async fn drain_promotes_replica_without_moving_slots() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = Fixture::new(dir.path(), 3, 1).await;
+    let (member, servers) = (&fixture.member, &fixture.cluster.servers);
     let (primary, replica) = (servers[1].id(), servers[4].id());
-    // Slot 7365, which the second has.
-    servers[1].ask(&["SET", "c", "kept"]);
-    let before = stage.topology().await;
+    // The key is in slot 7365, on the second primary.
+    servers[1].query(&["SET", "c", "kept"]);
+    let before = fixture.topology().await;
 
     let drained = told(member, &["node", "drain", &primary, "--reason", "the host retires", "--yes"]);
     assert_eq!(drained["node"]["state"], "draining", "{drained}");
@@ -25,101 +25,104 @@ async fn a_primary_with_a_replica_is_drained_by_a_promotion_and_no_slot_moves() 
     assert_eq!(actions.len(), 1, "{actions:?}");
     let promotion = (&actions[0]["kind"], &actions[0]["from"], &actions[0]["to"]);
     assert_eq!(promotion, (&json!("promote"), &json!(primary), &json!(replica)));
-    let said = member.cli_ok(&["plan", "show", plan["id"].as_str().unwrap(), "--shard", &primary, "-o", "wide"]);
-    assert!(said.contains("becomes the primary of") && said.contains("no slot moves for that"), "{said}");
+    let output = member.cli_ok(&["plan", "show", plan["id"].as_str().unwrap(), "--shard", &primary, "-o", "wide"]);
+    assert!(output.contains("becomes the primary of") && output.contains("no slot moves for that"), "{output}");
 
     review_and_carry_out(member, &plan);
-    stage.cluster.until_agreed();
-    let line = |of: &str| stage.cluster.view(0).into_iter().find(|line| line.id == of).unwrap();
+    fixture.cluster.wait_for_agreement();
+    let line = |of: &str| fixture.cluster.view(0).into_iter().find(|line| line.id == of).unwrap();
     assert_eq!(line(&primary).primary.as_deref(), Some(replica.as_str()), "the old primary follows the new one");
     assert_eq!(line(&replica).primary, None);
-    assert_eq!(line(&replica).slots.len(), 5461, "all of its slots, at once");
-    assert_eq!(servers[4].ask(&["GET", "c"]).text(), "kept");
-    let after = stage.topology().await;
-    for (shard, was) in after["shards"].as_array().unwrap().iter().zip(before["shards"].as_array().unwrap()) {
-        assert_eq!((&shard["id"], &shard["ranges"]), (&was["id"], &was["ranges"]), "no slot moved");
+    assert_eq!(line(&replica).slots.len(), 5461, "the replica takes over all slots");
+    assert_eq!(servers[4].query(&["GET", "c"]).text(), "kept");
+    let after = fixture.topology().await;
+    for (shard, previous) in after["shards"].as_array().unwrap().iter().zip(before["shards"].as_array().unwrap()) {
+        assert_eq!((&shard["id"], &shard["ranges"]), (&previous["id"], &previous["ranges"]), "no slot moved");
         let promoted = shard["id"] == json!(primary);
-        let expected = if promoted { json!(replica) } else { was["primary"]["id"].clone() };
+        let expected = if promoted { json!(replica) } else { previous["primary"]["id"].clone() };
         assert_eq!(shard["primary"]["id"], expected);
     }
-    stage.until_drift(&[]).await;
-    stage.cluster.assert_clean();
+    fixture.wait_for_drift(&[]).await;
+    fixture.cluster.assert_clean();
 
-    // Now it owns nothing and can go.
+    // The old primary now owns no slots and can be removed.
     member.cli_ok(&["node", "remove", &primary, "--reason", "it is empty", "--yes"]);
     let gone = member.get(&format!("{CLUSTER}/nodes/{primary}")).await;
     assert_eq!(gone.status, 404);
-    until("everybody has forgotten it", || {
-        let view = stage.cluster.view(0);
+    until("the node is forgotten", || {
+        let view = fixture.cluster.view(0);
         if view.iter().all(|line| line.id != primary) { Ok(()) } else { Err(format!("{view:?}")) }
     });
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_drain_waits_for_a_replica_in_step_and_is_one_plan_however_often_it_is_asked_for() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut stage = Stage::new(folder.path(), 3, 1).await;
-    let primary = stage.cluster.servers[1].id();
-    stage.cluster.servers[4].kill_9();
-    let drain = |stage: &Stage| {
-        let drained = told(&stage.member, &["node", "drain", &primary, "--yes"]);
-        told(&stage.member, &["plan", "show", drained["plan"]["id"].as_str().unwrap()])
+async fn drain_requires_synced_replica_and_is_idempotent() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::new(dir.path(), 3, 1).await;
+    let primary = fixture.cluster.servers[1].id();
+    fixture.cluster.servers[4].kill_9();
+    let drain = |fixture: &Fixture| {
+        let drained = told(&fixture.member, &["node", "drain", &primary, "--yes"]);
+        told(&fixture.member, &["plan", "show", drained["plan"]["id"].as_str().unwrap()])
     };
-    let refused = drain(&stage);
-    let why = check(&refused, "replica-out-of-step");
-    assert_eq!(why["level"], "fail", "{why}");
-    let (dead, text) = (stage.cluster.servers[4].address().to_string(), why["text"].as_str().unwrap());
+    let refused = drain(&fixture);
+    let reason = check(&refused, "replica-out-of-step");
+    assert_eq!(reason["level"], "fail", "{reason}");
+    let (dead, text) = (fixture.cluster.servers[4].address().to_string(), reason["text"].as_str().unwrap());
     assert!(text.starts_with(&dead) && text.contains("does not answer"), "{text}");
-    assert_eq!(drain(&stage)["id"], refused["id"], "it is no better");
-    let said = stage.member.cli_ok(&["node", "drain", &primary, "--yes", "-o", "wide"]);
-    assert!(said.contains("the plan cannot be approved:\n") && said.contains("  replica-out-of-step: "), "{said}");
+    assert_eq!(drain(&fixture)["id"], refused["id"], "an unchanged plan is reused");
+    let output = fixture.member.cli_ok(&["node", "drain", &primary, "--yes", "-o", "wide"]);
+    assert!(
+        output.contains("the plan cannot be approved:\n") && output.contains("  replica-out-of-step: "),
+        "{output}"
+    );
     let path = format!("{CLUSTER}/plans/{}/approvals", refused["id"].as_str().unwrap());
-    let answer = stage.member.post(&path, json!({"digest": refused["digest"]})).await.expect(409);
-    assert_eq!(answer["code"], "checks-failed", "{answer}");
+    let response = fixture.member.post(&path, json!({"digest": refused["digest"]})).await.expect(409);
+    assert_eq!(response["code"], "checks-failed", "{response}");
 
-    stage.cluster.servers[4].restart();
-    stage.cluster.until_agreed();
-    until("replication", || {
-        let told = stage.cluster.servers[4].ask(&["INFO", "replication"]).text();
-        if told.contains("master_link_status:up") { Ok(()) } else { Err(told) }
+    fixture.cluster.servers[4].restart();
+    fixture.cluster.wait_for_agreement();
+    until("the replica is in sync", || {
+        let info = fixture.cluster.servers[4].query(&["INFO", "replication"]).text();
+        if info.contains("master_link_status:up") { Ok(()) } else { Err(info) }
     });
-    let plan = drain(&stage);
+    let plan = drain(&fixture);
     assert_ne!(plan["id"], refused["id"]);
     assert!(plan["checks"].as_array().unwrap().iter().all(|check| check["level"] != "fail"), "{}", plan["checks"]);
-    assert_eq!(drain(&stage)["id"], plan["id"]);
-    review_and_carry_out(&stage.member, &plan);
+    assert_eq!(drain(&fixture)["id"], plan["id"]);
+    review_and_carry_out(&fixture.member, &plan);
 }
 
-/// The server would become the primary whatever it lacks: so the plan asks first, and is approved by the code of that check.
+/// A forced promotion loses the writes that the replica lacks, so the plan requires an acknowledgement.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_fell_behind_takes_over_from_a_lost_primary_where_the_loss_is_acknowledged() {
-    let folder = tempfile::tempdir().unwrap();
-    let more = ["--cluster-replica-no-failover", "yes"].map(str::to_owned).into();
-    let cluster = Cluster::start(folder.path(), 3, 1, &Options { more, ..Options::default() });
-    let mut stage = Stage { member: controller(folder.path(), "").await, cluster };
-    stage.adopt(0).await;
-    let servers = &mut stage.cluster.servers;
+async fn stale_replica_is_promoted_after_acknowledgement() {
+    let dir = tempfile::tempdir().unwrap();
+    let extra_args = ["--cluster-replica-no-failover", "yes"].map(str::to_owned).into();
+    let cluster = Cluster::start(dir.path(), 3, 1, &Options { extra_args, ..Options::default() });
+    let mut fixture = Fixture { member: controller(dir.path(), "").await, cluster };
+    fixture.import(0).await;
+    let servers = &mut fixture.cluster.servers;
     let (primary, replica) = (servers[1].id(), servers[4].id());
-    servers[4].ask(&["CONFIG", "SET", "masteruser", "nobody"]);
-    servers[4].ask(&["CONFIG", "SET", "masterauth", "wrong"]);
-    servers[1].ask(&["CLIENT", "KILL", "TYPE", "replica"]);
+    servers[4].query(&["CONFIG", "SET", "masteruser", "nobody"]);
+    servers[4].query(&["CONFIG", "SET", "masterauth", "wrong"]);
+    servers[1].query(&["CLIENT", "KILL", "TYPE", "replica"]);
     until("the link has been down for some seconds", || {
-        let said = servers[4].ask(&["INFO", "replication"]).text();
-        let since = said.lines().find_map(|line| line.strip_prefix("master_link_down_since_seconds:"));
+        let output = servers[4].query(&["INFO", "replication"]).text();
+        let since = output.lines().find_map(|line| line.strip_prefix("master_link_down_since_seconds:"));
         let is_long = since.and_then(|since| since.parse::<u64>().ok()).is_some_and(|since| since > 5);
-        if is_long { Ok(()) } else { Err(said) }
+        if is_long { Ok(()) } else { Err(output) }
     });
     servers[1].kill_9();
-    until("the others know that it is dead", || {
-        let said = [0, 2].map(|other: usize| servers[other].ask(&["CLUSTER", "NODES"]).text());
-        if said.iter().all(|nodes| nodes.contains("master,fail,")) { Ok(()) } else { Err(said.concat()) }
+    until("the primary is marked as failed", || {
+        let output = [0, 2].map(|other: usize| servers[other].query(&["CLUSTER", "NODES"]).text());
+        if output.iter().all(|nodes| nodes.contains("master,fail,")) { Ok(()) } else { Err(output.concat()) }
     });
 
-    let drained = told(&stage.member, &["node", "drain", &primary, "--lost", "--yes"]);
-    let plan = told(&stage.member, &["plan", "show", drained["plan"]["id"].as_str().unwrap()]);
+    let drained = told(&fixture.member, &["node", "drain", &primary, "--lost", "--yes"]);
+    let plan = told(&fixture.member, &["plan", "show", drained["plan"]["id"].as_str().unwrap()]);
     assert_eq!(check(&plan, "stale-replica")["needs_ack"], true, "{}", plan["checks"]);
-    review_and_carry_out(&stage.member, &plan);
-    let topology = stage.topology().await;
+    review_and_carry_out(&fixture.member, &plan);
+    let topology = fixture.topology().await;
     let shard = topology["shards"].as_array().unwrap().iter().find(|shard| shard["id"] == primary).unwrap();
     assert_eq!(shard["primary"]["id"], replica);
 }

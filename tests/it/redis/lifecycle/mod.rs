@@ -1,5 +1,4 @@
-//! A live cluster around its moves, end to end on real redis-server processes: adopted by a seed, watched, repaired, checked
-//! before a plan, and its nodes as they come and go.
+//! Import, drift detection, preflight, repair and node membership on real servers.
 
 mod blocked_rollouts;
 mod drain;
@@ -21,21 +20,21 @@ use crate::redis::server::Options;
 
 pub const CLUSTER: &str = "/v1/clusters/default";
 
-/// A controller of one member that adopted a cluster of real servers.
-pub struct Stage {
+/// A single controller and the cluster that it manages.
+pub struct Fixture {
     pub member: Member,
     pub cluster: Cluster,
 }
 
-impl Stage {
-    async fn new(folder: &Path, primaries: usize, replicas: usize) -> Self {
-        let cluster = Cluster::start(folder, primaries, replicas, &Options::default());
-        let stage = Self { member: controller(folder, "").await, cluster };
-        stage.adopt(0).await;
-        stage
+impl Fixture {
+    async fn new(dir: &Path, primaries: usize, replicas: usize) -> Self {
+        let cluster = Cluster::start(dir, primaries, replicas, &Options::default());
+        let fixture = Self { member: controller(dir, "").await, cluster };
+        fixture.import(0).await;
+        fixture
     }
 
-    pub async fn adopt(&self, seed: usize) -> Value {
+    pub async fn import(&self, seed: usize) -> Value {
         let seed = self.cluster.servers[seed].address().to_string();
         self.member.post(&format!("{CLUSTER}/import"), json!({"seed": seed})).await.expect(200)
     }
@@ -48,8 +47,8 @@ impl Stage {
         self.member.get(&format!("{CLUSTER}/drift")).await.expect(200)["drift"].as_array().unwrap().clone()
     }
 
-    /// Waits until the differences are of these kinds, and gives them.
-    pub async fn until_drift(&self, kinds: &[&str]) -> Vec<Value> {
+    /// Waits until the drift report lists exactly these kinds, and returns its entries.
+    pub async fn wait_for_drift(&self, kinds: &[&str]) -> Vec<Value> {
         eventually(&format!("drift {kinds:?}"), || async {
             let drift = self.drift().await;
             let found: Vec<&str> = drift.iter().map(|item| item["kind"].as_str().unwrap()).collect();
@@ -62,24 +61,24 @@ impl Stage {
         self.member.post(&format!("{CLUSTER}/plans"), request).await.expect(201)["plan"].clone()
     }
 
-    /// What `plan check` says of a plan that is true, by its file and the topology alone.
-    async fn checked(&self, folder: &Path, plan: &Value) -> String {
-        let (file, nodes) = (folder.join("plan.json"), folder.join("topology.json"));
+    /// Verifies the plan offline with `plan check`, which must succeed, and returns the output.
+    async fn verify_plan(&self, dir: &Path, plan: &Value) -> String {
+        let (file, nodes) = (dir.join("plan.json"), dir.join("topology.json"));
         std::fs::write(&file, plan.to_string()).unwrap();
         std::fs::write(&nodes, self.topology().await.to_string()).unwrap();
         self.member.cli_ok(&["plan", "check", file.to_str().unwrap(), "--nodes", nodes.to_str().unwrap()])
     }
 
-    /// Approves with every acknowledgement, starts, and waits for the end.
-    async fn carry_out(&self, plan: &Value) {
+    /// Approves the plan with all acknowledgements, starts it and waits until it succeeds.
+    async fn execute(&self, plan: &Value) {
         self.approve(plan).await;
         let path = format!("{CLUSTER}/plans/{}/rollout", plan["id"].as_str().unwrap());
         self.member.post(&path, json!({})).await.expect(201);
-        self.until_succeeded(&path).await;
+        self.wait_for_success(&path).await;
     }
 
-    /// Waits for the end of the rollout at this path.
-    async fn until_succeeded(&self, path: &str) {
+    /// Waits until the rollout at `path` succeeds. Panics if it blocks.
+    async fn wait_for_success(&self, path: &str) {
         eventually("the rollout has succeeded", || async {
             let rollout = self.member.get(path).await.expect(200);
             assert_ne!(rollout["state"], "blocked", "{rollout}");
@@ -99,16 +98,16 @@ impl Stage {
     }
 }
 
-/// A controller without tokens, with this text in its configuration.
-pub async fn controller(folder: &Path, text: &str) -> Member {
-    let config = folder.join("controller.toml");
+/// Starts a controller without authentication, with `text` as its configuration file.
+pub async fn controller(dir: &Path, text: &str) -> Member {
+    let config = dir.join("controller.toml");
     std::fs::write(&config, text).unwrap();
-    let member = Member::serve(&folder.join("member"), &["--config", config.to_str().unwrap()], Vec::new());
+    let member = Member::serve(&dir.join("member"), &["--config", config.to_str().unwrap()], Vec::new());
     member.ready().await;
     member
 }
 
-/// The check with this name.
+/// Returns the plan's check with this name.
 fn check<'a>(plan: &'a Value, name: &str) -> &'a Value {
     let mut checks = plan["checks"].as_array().unwrap().iter();
     checks.find(|check| check["name"] == name).unwrap_or_else(|| panic!("no check {name} in {}", plan["checks"]))

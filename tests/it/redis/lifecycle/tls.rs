@@ -1,8 +1,8 @@
-//! A cluster whose servers speak TLS only and know one user only: adopted, watched, and its slots moved (`MIGRATE … AUTH2`).
+//! Import, observation and migration (`MIGRATE ... AUTH2`) on servers that require TLS and an ACL user.
 
 use serde_json::{Value, json};
 
-use super::{CLUSTER, Stage, controller};
+use super::{CLUSTER, Fixture, controller};
 use crate::redis::cluster::Cluster;
 use crate::redis::resp::{Access, certificate};
 use crate::redis::server::Options;
@@ -10,25 +10,25 @@ use crate::redis::server::Options;
 const KEYS: i64 = 200;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn over_tls_and_with_a_user_a_cluster_is_adopted_and_its_slots_move() {
-    let folder = tempfile::tempdir().unwrap();
+async fn import_and_migration_work_with_tls_and_acl_user() {
+    let dir = tempfile::tempdir().unwrap();
     let access = Access { user: Some("mover".to_owned()), password: Some("canary-9".to_owned()), tls: true };
-    // Nobody else is let in, not even by a server that sends keys.
-    let more = "--user mover on >canary-9 ~* &* +@all --user default off";
-    let more = more.split(' ').map(str::to_owned).collect();
-    let options = Options { access, durable: false, more, ..Options::default() };
-    let cluster = Cluster::start(folder.path(), 3, 0, &options);
+    // With the default user disabled, `MIGRATE` must authenticate too.
+    let extra_args = "--user mover on >canary-9 ~* &* +@all --user default off";
+    let extra_args = extra_args.split(' ').map(str::to_owned).collect();
+    let options = Options { access, durable: false, extra_args, ..Options::default() };
+    let cluster = Cluster::start(dir.path(), 3, 0, &options);
     for number in 0..KEYS {
         // Slot 0, which the first server owns.
-        cluster.servers[0].ask(&["SET", &format!("{{06S}}:{number}"), "kept"]);
+        cluster.servers[0].query(&["SET", &format!("{{06S}}:{number}"), "kept"]);
     }
-    let file = folder.path().join("password");
+    let file = dir.path().join("password");
     std::fs::write(&file, "canary-9\n").unwrap();
     std::fs::set_permissions(&file, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
-    let who = format!("username = \"mover\"\npassword_file = {:?}\n", file.display());
+    let credentials = format!("username = \"mover\"\npassword_file = {:?}\n", file.display());
     let seed = json!({"seed": cluster.servers[1].address().to_string()});
 
-    let unencrypted = controller(folder.path(), &format!("[redis]\n{who}")).await;
+    let unencrypted = controller(dir.path(), &format!("[redis]\n{credentials}")).await;
     let refused = unencrypted.post(&format!("{CLUSTER}/import"), seed.clone()).await.expect(409);
     assert_eq!(refused["code"], "node-unreachable", "{refused}");
     assert!(refused["detail"].as_str().unwrap().contains("it speaks TLS: set tls in [redis]"), "{refused}");
@@ -37,33 +37,36 @@ async fn over_tls_and_with_a_user_a_cluster_is_adopted_and_its_slots_move() {
     drop(unencrypted);
 
     let ca = certificate("ca.pem");
-    // Told for these servers alone: others are reached without any of it.
-    let here =
-        format!("[[redis.access]]\nservers = [\"127.0.0.0/8\"]\n{who}[redis.access.tls]\nca = {:?}\n", ca.display());
-    let member = controller(folder.path(), &format!("[redis]\nobserve_interval_ms = 1000\n{here}")).await;
-    let mut stage = Stage { member, cluster };
-    stage.adopt(1).await;
-    assert_eq!(stage.until_drift(&[]).await, Vec::<Value>::new());
-    let added = stage.cluster.add_server();
-    let address = stage.cluster.servers[added].address().to_string();
-    stage.member.cli_ok(&["node", "add", &address, "--no-propose"]);
-    let drained = stage.cluster.servers[0].id();
-    let plan = stage.propose(json!({"drain": [drained], "reason": "it retires"})).await;
+    // Configure the credentials and TLS for this network only.
+    let scoped_access = format!(
+        "[[redis.access]]\nservers = [\"127.0.0.0/8\"]\n{credentials}[redis.access.tls]\nca = {:?}\n",
+        ca.display()
+    );
+    let member = controller(dir.path(), &format!("[redis]\nobserve_interval_ms = 1000\n{scoped_access}")).await;
+    let mut fixture = Fixture { member, cluster };
+    fixture.import(1).await;
+    assert_eq!(fixture.wait_for_drift(&[]).await, Vec::<Value>::new());
+    let added = fixture.cluster.add_server();
+    let address = fixture.cluster.servers[added].address().to_string();
+    fixture.member.cli_ok(&["node", "add", &address, "--no-propose"]);
+    let drained = fixture.cluster.servers[0].id();
+    let plan = fixture.propose(json!({"drain": [drained], "reason": "decommission"})).await;
     assert_eq!(super::check(&plan, "acl-permissions")["level"], "ok", "{plan}");
-    stage.carry_out(&plan).await;
-    stage.cluster.assert_clean();
-    let held: Vec<i64> = stage.cluster.servers.iter().map(|server| server.ask(&["DBSIZE"]).number()).collect();
-    assert_eq!((held[0], held.iter().sum::<i64>()), (0, KEYS), "{held:?}");
-    assert_eq!(stage.until_drift(&[]).await, Vec::<Value>::new());
-    let removed = stage.member.cli_ok(&["node", "remove", &drained, "--reason", "the host goes", "--yes"]);
+    fixture.execute(&plan).await;
+    fixture.cluster.assert_clean();
+    let key_counts: Vec<i64> =
+        fixture.cluster.servers.iter().map(|server| server.query(&["DBSIZE"]).number()).collect();
+    assert_eq!((key_counts[0], key_counts.iter().sum::<i64>()), (0, KEYS), "{key_counts:?}");
+    assert_eq!(fixture.wait_for_drift(&[]).await, Vec::<Value>::new());
+    let removed = fixture.member.cli_ok(&["node", "remove", &drained, "--reason", "decommission the host", "--yes"]);
     assert!(removed.contains("is removed"), "{removed}");
-    let (mut told, mut after) = (String::new(), 0);
+    let (mut audit_log, mut after) = (String::new(), 0);
     loop {
-        let page = stage.member.get(&format!("/v1/audit?after={after}&limit=100")).await.expect(200);
+        let page = fixture.member.get(&format!("/v1/audit?after={after}&limit=100")).await.expect(200);
         let Some(last) = page["items"].as_array().unwrap().last() else { break };
         after = last["seq"].as_u64().unwrap();
-        told += &page.to_string();
+        audit_log += &page.to_string();
     }
-    assert!(told.contains("node.remove") && told.contains("the host goes"), "{}", told.len());
-    assert!(!(told + &stage.member.log_text()).contains("canary-9"));
+    assert!(audit_log.contains("node.remove") && audit_log.contains("decommission the host"), "{}", audit_log.len());
+    assert!(!(audit_log + &fixture.member.log_text()).contains("canary-9"));
 }
