@@ -37,7 +37,7 @@ async fn foreign_claim_blocks_rollout_but_not_abort() {
     let result = fixture.member.cli(&["cluster", "check"]);
     let output = String::from_utf8_lossy(&result.stdout).into_owned();
     assert_eq!(result.status.code(), Some(3), "{output}");
-    assert!(output.contains(&claimant) && output.contains(&format!("do: {fix_command}")), "{output}");
+    assert!(output.contains(&claimant) && output.contains(&format!("hint: {fix_command}")), "{output}");
     let blocked = eventually("blocked", || async {
         let rollout = fixture.member.get(&path).await.expect(200);
         (rollout["state"] == "blocked").then_some(rollout)
@@ -47,7 +47,7 @@ async fn foreign_claim_blocks_rollout_but_not_abort() {
     assert!(cause.contains(&format!("slot {slot}: ")) && cause.contains(&format!("{claimant} owns it")), "{blocked}");
     assert!(blocked["advice"].as_str().unwrap().starts_with(&fix_command), "{blocked}");
     let shown = fixture.member.cli_ok(&["rollout", "show"]);
-    assert!(shown.contains(&format!("\n      do: {fix_command}")), "{shown}");
+    assert!(shown.contains(&format!("\n      hint: {fix_command}")), "{shown}");
 
     fixture.member.post(&format!("{path}/abort"), json!({})).await.expect(200);
     let ended = eventually("aborted", || async {

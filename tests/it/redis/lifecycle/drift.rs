@@ -74,12 +74,12 @@ async fn open_and_uncovered_slots_are_reported_and_repaired() {
     let shown = fixture.member.cli_ok(&["plan", "show", plan["id"].as_str().unwrap()]);
     assert!(
         shown.contains("\"repair 4 slots\"")
-            && shown.contains("close slot 866 at")
+            && shown.contains("repair slot 866 at")
             && shown.contains("close slots 16000-16002 at"),
         "{shown}"
     );
     let output = fixture.verify_plan(dir.path(), &plan).await;
-    assert!(output.contains("repair: 4 slots are closed at their owners"), "{output}");
+    assert!(output.contains("repair: 4 slots are restored to their table owners"), "{output}");
     fixture.execute(&plan).await;
     assert_eq!(fixture.wait_for_drift(&[]).await, Vec::<serde_json::Value>::new());
     assert_eq!(servers[0].query(&["GET", "hello"]).text(), "world");

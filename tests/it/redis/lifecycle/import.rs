@@ -25,7 +25,7 @@ async fn import_discovers_cluster_from_a_replica() {
     let file = dir.path().join("zones.csv");
     std::fs::write(&file, zones).unwrap();
     let output = fixture.member.cli_ok(&["cluster", "import", "--seed", &seed, "--zones", file.to_str().unwrap()]);
-    assert!(output.contains("6 nodes in 3 shards, 0 slots without an owner"), "{output}");
+    assert!(output.contains("6 nodes in 3 shards, 0 slots unassigned"), "{output}");
     assert!(output.contains("zones are told of what is no node: 10.9.9.9"), "{output}");
     assert!(output.contains("the driver is redis now, and was flip"), "{output}");
     assert!(output.contains("3 masters run redis 7."), "{output}");
@@ -50,7 +50,7 @@ async fn import_discovers_cluster_from_a_replica() {
     assert_eq!(again.status.code(), Some(3));
     assert!(String::from_utf8_lossy(&again.stderr).contains("3 shards already"));
     let clean = fixture.member.cli_ok(&["cluster", "check"]);
-    assert!(clean.contains("6 of 6 nodes answer"), "{clean}");
+    assert!(clean.contains("6 of 6 nodes reachable"), "{clean}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

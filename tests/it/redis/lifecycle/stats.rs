@@ -57,7 +57,7 @@ async fn stats_report_keys_and_bytes_per_slot() {
     let refused = fixture.member.cli(&["cluster", "stats", "--over", "1"]);
     assert_eq!(refused.status.code(), Some(3));
     let reason = String::from_utf8_lossy(&refused.stderr);
-    assert!(reason.contains("do not count the load of slots 0-16383"), "{reason}");
+    assert!(reason.contains("no CPU statistics for slots 0-16383"), "{reason}");
     // If one server rejects the controller, the command must fail instead of printing partial statistics.
     let mut connection = fixture.cluster.servers[2].connect().unwrap();
     let lockout: [&[&[u8]]; 2] =

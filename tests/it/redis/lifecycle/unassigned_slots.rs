@@ -61,7 +61,7 @@ async fn repair_keeps_keys_of_externally_assigned_slots() {
     let output = check(&plan, "repair")["text"].as_str().unwrap().to_owned();
     assert!(output.contains("10 that the table gives to nobody"), "{output}");
     let output = fixture.verify_plan(dir.path(), &plan).await;
-    assert!(output.contains("which gave 10 of them to nobody"), "{output}");
+    assert!(output.contains("(10 previously unassigned)"), "{output}");
     assert_eq!(owner(&fixture.topology().await, 0), None, "the slot stays unassigned until the repair runs");
     fixture.execute(&plan).await;
     let topology = fixture.topology().await;
