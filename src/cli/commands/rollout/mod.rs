@@ -18,7 +18,7 @@ use crate::cli::shared::prompt::{confirm, require_interactive};
 use crate::cli::term::format::duration;
 use crate::cli::term::output::escape;
 use crate::client::{ClientError, PlanHandle, Steer};
-use crate::domain::{PlanId, RolloutState, split_advice};
+use crate::domain::{PlanId, RolloutState};
 use crate::wire::{ActionStatus, RolloutAction, RolloutAnswer, RolloutView, SteerRequest, Text, ThrottleRequest};
 
 /// Maximum number of actions listed without `--full`.
@@ -193,6 +193,8 @@ fn steer_error(error: ClientError, verb: Steer, plan: &PlanId, settings: &Settin
             let acks: String = problem.missing.iter().flat_map(|name| [" --ack ", name]).collect();
             Some(format!("rollout rollback {plan}{acks}"))
         }
+        // The operator must read the data loss reports before acknowledging them.
+        ("acknowledgement-missing", Steer::Resume, _) => Some(format!("rollout show {plan}")),
         // Pausing and resuming retries failed actions without waiting for the rollout to block.
         ("rollout-state", Steer::Resume, Some("running")) => {
             let resume = format!("slotkeeper{} rollout resume {plan}", settings.global_flags());
@@ -202,7 +204,7 @@ fn steer_error(error: ClientError, verb: Steer, plan: &PlanId, settings: &Settin
             Some(format!("rollout abort {plan}    # stops the rollback"))
         }
         // A finished rollout can only be undone by a new plan.
-        ("rollout-state", Steer::RollBack, Some("aborted" | "succeeded")) => {
+        ("rollout-state", Steer::RollBack, Some("aborted" | "succeeded" | "completed_with_data_loss")) => {
             Some(format!("plan create --revert {plan}"))
         }
         _ => None,
@@ -226,12 +228,12 @@ fn show(rollout: &RolloutView, full: bool, settings: &Settings) -> Result<(), Cl
 
 fn render(rollout: &RolloutView, full: bool, settings: &Settings) -> String {
     let mut text = format!("Rollout of {} in cluster {}: {}\n", rollout.plan, settings.cluster, line(rollout));
-    text += &hints::line(rollout.advice.as_deref(), settings);
+    text += &hints::line(rollout.hint(), settings);
     let _ = writeln!(text, "started by {} {}", rollout.started_by.name, rollout.started_at);
     if let Some(ended) = rollout.ended_at {
         let _ = writeln!(text, "ended {ended}");
     }
-    text.extend(rollout.warnings.iter().map(|warning| format_warning(warning, settings)));
+    text.extend(format_warnings(rollout, settings));
     let rate = |rate: Option<u32>| rate.map_or_else(|| "no limit".to_owned(), |rate| format!("{rate} slots/s"));
     if rollout.slots_per_second.is_some() {
         let _ = writeln!(
@@ -252,7 +254,7 @@ fn render(rollout: &RolloutView, full: bool, settings: &Settings) -> String {
         let failed_at = action.since.filter(|_| is_failed(action.state));
         let when = failed_at.map(|at| format!(" (at {at})")).unwrap_or_default();
         let _ = writeln!(text, "  {}{when}", watch::action_line(action));
-        if action.advice != rollout.advice {
+        if action.hint() != rollout.hint() {
             text += &hints::line(action_hint(action, rollout.state), settings);
         }
     }
@@ -266,12 +268,22 @@ fn render(rollout: &RolloutView, full: bool, settings: &Settings) -> String {
 /// Returns an action's hint, unless the action failed and an abort or rollback means that it will not be retried.
 fn action_hint(action: &RolloutAction, state: RolloutState) -> Option<&str> {
     let is_over = is_failed(action.state) && matches!(state, RolloutState::Aborting | RolloutState::RollingBack);
-    action.advice.as_deref().filter(|_| !is_over)
+    action.hint().filter(|_| !is_over)
 }
 
-fn format_warning(warning: &str, settings: &Settings) -> String {
-    let (message, advice) = split_advice(warning);
-    format!("warning: {}\n", escape(message)) + &hints::line(advice, settings)
+/// Formats each data loss report and each warning, with its hint.
+fn format_warnings(rollout: &RolloutView, settings: &Settings) -> Vec<String> {
+    let losses = rollout.data_loss.iter().map(|report| {
+        let slots: Vec<String> = report.slots.iter().map(ToString::to_string).collect();
+        (format!("data loss in slots {}", slots.join(",")), &report.evidence)
+    });
+    let warnings = rollout.warnings.iter().map(|warning| ("warning".to_owned(), warning));
+    losses
+        .chain(warnings)
+        .map(|(label, cause)| {
+            format!("{label}: {}\n", escape(&cause.to_string())) + &hints::line(cause.hint.as_deref(), settings)
+        })
+        .collect()
 }
 
 /// Formats state, progress and cause on one line.
@@ -297,8 +309,8 @@ fn line(rollout: &RolloutView) -> String {
     if let Some(ms) = rollout.eta_ms.filter(|_| !rollout.state.is_final()) {
         let _ = write!(text, ", ETA {}", duration(ms.div_ceil(1000)));
     }
-    if let Some(cause) = &rollout.cause {
-        let _ = write!(text, ": {}", escape(cause));
+    if let Some(detail) = hints::reason_and_cause(rollout.reason.as_deref(), rollout.cause.as_ref()) {
+        let _ = write!(text, ": {detail}");
     }
     text
 }
@@ -307,9 +319,10 @@ fn line(rollout: &RolloutView) -> String {
 fn outcome(state: RolloutState) -> Option<Result<(), CliError>> {
     match state {
         RolloutState::Succeeded => Some(Ok(())),
-        RolloutState::Aborted | RolloutState::RolledBack | RolloutState::Blocked => {
-            Some(Err(CliError::Exit(Exit::RolloutStopped, String::new())))
-        }
+        RolloutState::Aborted
+        | RolloutState::RolledBack
+        | RolloutState::Blocked
+        | RolloutState::CompletedWithDataLoss => Some(Err(CliError::Exit(Exit::RolloutStopped, String::new()))),
         RolloutState::Running | RolloutState::Paused | RolloutState::Aborting | RolloutState::RollingBack => None,
     }
 }
@@ -326,12 +339,30 @@ mod tests {
     use crate::cli::settings::GlobalArgs;
 
     #[test]
+    fn data_loss_is_shown_and_fails_the_watch() {
+        let settings = Settings::resolve_offline(&GlobalArgs::default()).unwrap();
+        let rollout: RolloutView = serde_json::from_value(json!({
+            "plan": "p-1", "state": "completed_with_data_loss", "started_by": {"name": "ops", "role": "operator"},
+            "started_at": "2026-03-02T14:05:00Z", "progress": crate::wire::ProgressBody::default(), "actions": [],
+            "data_loss": [{"slots": [[0, 3]], "acknowledged": true,
+                           "evidence": {"code": "data-loss", "action": "a-1", "message": "7 keys are missing"}}],
+        }))
+        .unwrap();
+        let text = render(&rollout, false, &settings);
+        assert!(text.contains(": completed with data loss, "), "{text}");
+        assert!(text.ends_with("data loss in slots 0-3: action a-1: 7 keys are missing\n"), "{text}");
+        assert!(matches!(outcome(rollout.state), Some(Err(CliError::Exit(Exit::RolloutStopped, _)))));
+    }
+
+    #[test]
     fn warnings_are_shown_for_a_successful_rollout() {
         let settings = Settings::resolve_offline(&GlobalArgs::default()).unwrap();
         let rollout: RolloutView = serde_json::from_value(json!({
             "plan": "p-1", "state": "succeeded", "started_by": {"name": "ops", "role": "operator"},
             "started_at": "2026-03-02T14:05:00Z", "ended_at": "2026-03-02T14:06:00Z",
-            "warnings": ["action a-1: slot 5: a key is lost", "action a-2: slot 6: a key may come; do: rollout abort"],
+            "warnings": [{"code": "action-warning", "action": "a-1", "message": "slot 5: a key is lost"},
+                         {"code": "action-warning", "action": "a-2", "message": "slot 6: a key may come",
+                          "hint": "rollout abort"}],
             "progress": {"actions_total": 2, "actions_done": 2, "actions_in_flight": 0, "actions_failed": 0,
                          "slots_total": 2, "slots_done": 2, "slots_in_flight": 0},
             "actions": [],
@@ -354,8 +385,9 @@ mod tests {
                 "progress": {"actions_total": 2, "actions_done": 0, "actions_in_flight": 1, "actions_failed": 1,
                              "slots_total": 0, "slots_done": 0, "slots_in_flight": 0},
                 "actions": [{"id": "a-1", "kind": "set_replica_of", "node": "n", "shard": "s", "state": "failed",
-                             "since": "2026-03-02T14:06:00Z", "attempts": 1, "error": "h:1 is unreachable",
-                             "advice": "start it, then rollout resume to retry"}],
+                             "since": "2026-03-02T14:06:00Z", "attempts": 1,
+                             "error": {"code": "action-failed", "message": "h:1 is unreachable",
+                                       "hint": "start it, then rollout resume to retry"}}],
             }))
             .unwrap();
             render(&rollout, false, &settings)

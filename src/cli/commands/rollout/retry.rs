@@ -20,8 +20,8 @@ pub fn already_started(
         return Ok(None);
     }
     let is_started = |response: &RolloutAnswer| {
-        use RolloutState::{Blocked, Paused, Running, Succeeded};
-        matches!(response.rollout.state, Running | Paused | Blocked | Succeeded)
+        use RolloutState::{Blocked, CompletedWithDataLoss, Paused, Running, Succeeded};
+        matches!(response.rollout.state, Running | Paused | Blocked | Succeeded | CompletedWithDataLoss)
     };
     Ok(Some(fetch(api, plan)?).filter(is_started).inspect(|response| note_unchanged(response, settings)))
 }

@@ -43,9 +43,9 @@ async fn foreign_claim_blocks_rollout_but_not_abort() {
         (rollout["state"] == "blocked").then_some(rollout)
     })
     .await;
-    let cause = blocked["cause"].as_str().unwrap();
+    let cause = blocked["cause"]["message"].as_str().unwrap();
     assert!(cause.contains(&format!("slot {slot}: ")) && cause.contains(&format!("{claimant} owns it")), "{blocked}");
-    assert!(blocked["advice"].as_str().unwrap().starts_with(&fix_command), "{blocked}");
+    assert!(blocked["cause"]["hint"].as_str().unwrap().starts_with(&fix_command), "{blocked}");
     let shown = fixture.member.cli_ok(&["rollout", "show"]);
     assert!(shown.contains(&format!("\n      hint: {fix_command}")), "{shown}");
 
@@ -56,9 +56,9 @@ async fn foreign_claim_blocks_rollout_but_not_abort() {
     })
     .await;
     // A finished rollout must not suggest commands that apply only to an active one.
-    let hint = |object: &Value| object["advice"].as_str().unwrap_or_default().to_owned();
-    let mut all = ended["actions"].as_array().unwrap().iter().map(hint).chain([hint(&ended)]);
-    assert!(all.all(|hint| !hint.contains("rollout ")), "{ended}");
+    let errors = ended["actions"].as_array().unwrap().iter().map(|action| &action["error"]);
+    let mut hints = errors.chain([&ended["cause"]]).filter_map(|cause| cause["hint"].as_str());
+    assert!(hints.all(|hint| !hint.contains("rollout ")), "{ended}");
     assert_eq!(fixture.cluster.open_slots(), Vec::<String>::new());
     // The abort does not override the foreign claim. That requires a reviewed repair plan.
     fixture.wait_for_drift(&["foreign-claim"]).await;
@@ -85,11 +85,11 @@ async fn running_rollout_reports_unreachable_source() {
     let address = fixture.cluster.servers[0].address().to_string();
     let waiting = eventually("the cause names the source", || async {
         let rollout = fixture.member.get(&path).await.expect(200);
-        rollout["cause"].as_str().is_some_and(|cause| cause.contains(&address)).then_some(rollout)
+        rollout["cause"]["message"].as_str().is_some_and(|cause| cause.contains(&address)).then_some(rollout)
     })
     .await;
     assert_eq!(waiting["state"], "running", "{waiting}");
-    assert!(waiting["advice"].as_str().unwrap().starts_with("start it"), "{waiting}");
+    assert!(waiting["cause"]["hint"].as_str().unwrap().starts_with("start it"), "{waiting}");
     fixture.cluster.servers[0].restart();
     eventually("the rollout succeeds", || async {
         let rollout = fixture.member.get(&path).await.expect(200);
