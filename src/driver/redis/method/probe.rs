@@ -173,13 +173,16 @@ pub(super) async fn probe_writes(link: &Link, server: &mut Capabilities) -> Resu
     let mut reply = query(link, &["MIGRATE", "127.0.0.1", "0", "", "0", "1", "KEYS"]).await?;
     if reply.as_ref().is_err_and(|error| error.denies() || error.text().contains("unknown command")) {
         server.disabled_commands.insert("migrate");
-        // A script that declares flags without `no-writes` also counts as a write.
+    }
+    let rejects_writes = |code: &str| matches!(code, "NOREPLICAS" | "MISCONF");
+    if reply.as_ref().is_err_and(|error| !rejects_writes(error.code())) {
+        // Redis 8 redirects that command to the owner of slot 0. A script without `no-writes` also counts as a write.
         reply = query(link, &["EVAL", "#!lua flags=allow-oom\nreturn 0", "0"]).await?;
     }
     server.write_error = match reply {
-        Err(error) if matches!(error.code(), "NOREPLICAS" | "MISCONF") => Some(error.to_string()),
+        Err(error) if rejects_writes(error.code()) => Some(error.to_string()),
         Err(error) if server.requires_replicas != Some(false) && error.code() != "READONLY" => {
-            Some(format!("assumed, because the write probe failed with {}", error.code()))
+            Some(format!("assumed, because the EVAL probe failed with {}", error.code()))
         }
         _ => None,
     };

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::{CLUSTER, Stage, check, controller};
 use crate::harness::{Member, eventually};
+use crate::redis::client::slot_of;
 use crate::redis::cluster::Cluster;
 use crate::redis::server::{Options, Server};
 use crate::test_support::{Flavor, test_on};
@@ -24,6 +25,12 @@ async fn two_primaries(dir: &Path, options: &Options, config: &str) -> Stage {
 /// Proposes to move all slots of server 0 to the other servers.
 async fn propose_drain(stage: &Stage) -> Value {
     stage.propose(json!({"reweight": {(stage.cluster.servers[0].id()): 0}})).await
+}
+
+/// Proposes to move 512 slots from server 0 to the other servers.
+async fn propose_move(stage: &Stage) -> Value {
+    let goal = json!({"kind": "budget", "max_moves": 512});
+    stage.propose(json!({"reweight": {(stage.cluster.servers[0].id()): 0}, "goal": goal})).await
 }
 
 fn rollout_path(plan: &Value) -> String {
@@ -57,7 +64,7 @@ test_on!(plan_shows_method_and_needs_a_writable_target: redis7, redis8, valkey);
 async fn plan_shows_method_and_needs_a_writable_target(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
     let stage = two_primaries(dir.path(), &options(flavor, &[]), "").await;
-    let plan = propose_drain(&stage).await;
+    let plan = propose_move(&stage).await;
     assert_check(&plan, "migration-method", "ok", if flavor == Flavor::Redis7 { "classic" } else { "atomic:" });
     for check in plan["checks"].as_array().unwrap() {
         assert!(
@@ -158,7 +165,10 @@ async fn moving_aborted_slots_needs_an_ack_on_affected_versions() {
         checks.find(|check| check["name"] == "slot-loss-bug").map(|check| check["needs_ack"] == true)
     };
     assert_eq!(stage.adopt(0).await["notes"].to_string().contains("redis#12564"), affected);
-    let plan = propose_drain(&stage).await;
+    let plan = propose_move(&stage).await;
+    let last_slot = &plan["actions"].as_array().unwrap().last().unwrap()["ranges"][0][0];
+    let key =
+        (0..1_000_000).map(|number| number.to_string()).find(|key| *last_slot == slot_of(key.as_bytes())).unwrap();
     assert_eq!(needs_ack(&plan), affected.then_some(false));
 
     stage.approve(&plan).await;
@@ -166,7 +176,7 @@ async fn moving_aborted_slots_needs_an_ack_on_affected_versions() {
     stage.member.post(&path, json!({})).await.expect(201);
     // An oversized key that appears after preflight makes its action fail.
     eventually("the first action starts", || async { hold.exists().then_some(()) }).await;
-    source.ask(&["SETRANGE", "b", "20000000", "x"]);
+    source.ask(&["SETRANGE", &key, "20000000", "x"]);
     std::fs::remove_file(&hold).unwrap();
     wait_for_state(&stage, &path, "blocked").await;
     stage.member.post(&format!("{path}/abort"), json!({})).await.expect(200);
