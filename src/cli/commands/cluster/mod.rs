@@ -212,12 +212,14 @@ fn rollout(cluster: &ClusterView) -> Option<String> {
 
 /// Explains why the cluster's rollout is stalled. Returns an empty string if it is not.
 fn cause(cluster: &ClusterView, settings: &Settings) -> String {
-    let stalled = cluster.rollout.as_ref().and_then(|rollout| Some((rollout, rollout.cause.as_ref()?)));
-    let Some((rollout, cause)) = stalled else { return String::new() };
+    let Some(rollout) = &cluster.rollout else { return String::new() };
+    let Some(detail) = hints::reason_and_cause(rollout.reason.as_deref(), rollout.cause.as_ref()) else {
+        return String::new();
+    };
     let settings = settings.for_cluster(&cluster.name);
     let state = rollout.state.as_str().replace('_', " ");
-    let mut text = format!("{}: {state}: {}\n", cluster.name, escape(cause));
-    text += &hints::line(rollout.advice.as_deref(), &settings);
+    let mut text = format!("{}: {state}: {detail}\n", cluster.name);
+    text += &hints::line(rollout.cause.as_ref().and_then(|cause| cause.hint.as_deref()), &settings);
     text.extend(["      slotkeeper", &settings.global_flags(), " rollout show\n"]);
     text
 }

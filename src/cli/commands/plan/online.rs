@@ -199,7 +199,7 @@ fn review_error(error: ClientError, plan: &PlanHandle, settings: &Settings) -> C
         // `plan show` prints the approval command with the digest and required acknowledgements.
         ("plan-state", Some("proposed")) => Some(format!("plan show {}", plan.id())),
         // A plan keeps the policy that it was created under, so it must be refreshed.
-        ("approval-refused", _) if problem.detail.ends_with("is its author") => Some(format!(
+        ("self-approval", _) => Some(format!(
             "cluster configure --author-may-approve true && slotkeeper{} plan refresh {}    # only if no other \
              approver is available: requires an admin and applies to all later plans",
             settings.global_flags(),
