@@ -1,6 +1,7 @@
 //! Import, drift detection, preflight, repair and node membership on real servers.
 
 mod blocked_rollouts;
+mod compatibility;
 mod drain;
 mod drift;
 mod import;
