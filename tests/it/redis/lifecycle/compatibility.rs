@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::{CLUSTER, Stage, check, controller};
+use super::{CLUSTER, Fixture, check, controller};
 use crate::harness::{Member, eventually};
 use crate::redis::client::slot_of;
 use crate::redis::cluster::Cluster;
@@ -12,33 +12,33 @@ use crate::redis::server::{Options, Server};
 use crate::test_support::{Flavor, test_on};
 
 fn options(flavor: Flavor, arguments: &[&str]) -> Options {
-    let more = arguments.iter().map(ToString::to_string).collect();
-    Options { binary: flavor.binary(), durable: false, more, ..Options::default() }
+    let extra_args = arguments.iter().map(ToString::to_string).collect();
+    Options { binary: flavor.binary(), durable: false, extra_args, ..Options::default() }
 }
 
-async fn two_primaries(dir: &Path, options: &Options, config: &str) -> Stage {
-    let stage = Stage { cluster: Cluster::start(dir, 2, 0, options), member: controller(dir, config).await };
-    stage.adopt(0).await;
-    stage
+async fn two_primaries(dir: &Path, options: &Options, config: &str) -> Fixture {
+    let fixture = Fixture { cluster: Cluster::start(dir, 2, 0, options), member: controller(dir, config).await };
+    fixture.import(0).await;
+    fixture
 }
 
 /// Proposes to move all slots of server 0 to the other servers.
-async fn propose_drain(stage: &Stage) -> Value {
-    stage.propose(json!({"reweight": {(stage.cluster.servers[0].id()): 0}})).await
+async fn propose_drain(fixture: &Fixture) -> Value {
+    fixture.propose(json!({"reweight": {(fixture.cluster.servers[0].id()): 0}})).await
 }
 
 /// Proposes to move 512 slots from server 0 to the other servers.
-async fn propose_move(stage: &Stage) -> Value {
+async fn propose_move(fixture: &Fixture) -> Value {
     let goal = json!({"kind": "budget", "max_moves": 512});
-    stage.propose(json!({"reweight": {(stage.cluster.servers[0].id()): 0}, "goal": goal})).await
+    fixture.propose(json!({"reweight": {(fixture.cluster.servers[0].id()): 0}, "goal": goal})).await
 }
 
 fn rollout_path(plan: &Value) -> String {
     format!("{CLUSTER}/plans/{}/rollout", plan["id"].as_str().unwrap())
 }
 
-async fn wait_for_state(stage: &Stage, path: &str, state: &str) {
-    eventually(state, || async { (stage.member.get(path).await.expect(200)["state"] == state).then_some(()) }).await;
+async fn wait_for_state(fixture: &Fixture, path: &str, state: &str) {
+    eventually(state, || async { (fixture.member.get(path).await.expect(200)["state"] == state).then_some(()) }).await;
 }
 
 #[track_caller]
@@ -48,23 +48,23 @@ fn assert_check(plan: &Value, name: &str, level: &str, text: &str) {
 }
 
 #[track_caller]
-fn assert_refused(stage: &Stage, arguments: &[&str], text: &str) {
-    let output = stage.member.cli(arguments);
+fn assert_refused(fixture: &Fixture, arguments: &[&str], text: &str) {
+    let output = fixture.member.cli(arguments);
     let message = String::from_utf8_lossy(&output.stderr).split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(output.status.code() == Some(3) && message.contains(text), "{output:?}");
 }
 
 #[track_caller]
-fn assert_cannot_join(stage: &Stage, server: &Server, flags: &[&str], text: &str) {
-    assert_refused(stage, &[&["node", "add", &server.address().to_string()], flags].concat(), text);
-    assert_eq!(server.ask(&["CLUSTER", "NODES"]).text().lines().count(), 1, "the server was introduced");
+fn assert_cannot_join(fixture: &Fixture, server: &Server, flags: &[&str], text: &str) {
+    assert_refused(fixture, &[&["node", "add", &server.address().to_string()], flags].concat(), text);
+    assert_eq!(server.query(&["CLUSTER", "NODES"]).text().lines().count(), 1, "the server was introduced");
 }
 
 test_on!(plan_shows_method_and_needs_a_writable_target: redis7, redis8, valkey);
 async fn plan_shows_method_and_needs_a_writable_target(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
-    let stage = two_primaries(dir.path(), &options(flavor, &[]), "").await;
-    let plan = propose_move(&stage).await;
+    let fixture = two_primaries(dir.path(), &options(flavor, &[]), "").await;
+    let plan = propose_move(&fixture).await;
     assert_check(&plan, "migration-method", "ok", if flavor == Flavor::Redis7 { "classic" } else { "atomic:" });
     for check in plan["checks"].as_array().unwrap() {
         assert!(
@@ -72,18 +72,18 @@ async fn plan_shows_method_and_needs_a_writable_target(flavor: Flavor) {
             "{check}"
         );
     }
-    stage.approve(&plan).await;
-    stage.cluster.servers[1].ask(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
-    assert_refused(&stage, &["plan", "start", plan["id"].as_str().unwrap(), "--yes"], "NOREPLICAS");
+    fixture.approve(&plan).await;
+    fixture.cluster.servers[1].query(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
+    assert_refused(&fixture, &["plan", "start", plan["id"].as_str().unwrap(), "--yes"], "NOREPLICAS");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn disabled_commands_are_reported_at_review() {
     let dir = tempfile::tempdir().unwrap();
     let disabled = ["MIGRATE", "CONFIG", "ACL", "MEMORY"].map(|name| ["--rename-command", name, ""]).concat();
-    let stage = two_primaries(dir.path(), &options(Flavor::Redis7, &disabled), "").await;
-    stage.cluster.servers[0].ask(&["SET", "b", "value"]);
-    let plan = propose_drain(&stage).await;
+    let fixture = two_primaries(dir.path(), &options(Flavor::Redis7, &disabled), "").await;
+    fixture.cluster.servers[0].query(&["SET", "b", "value"]);
+    let plan = propose_drain(&fixture).await;
     assert_check(&plan, "migration-method", "fail", "MIGRATE is disabled");
     assert_check(&plan, "unknown-facts", "warn", "cluster-node-timeout");
     assert_check(&plan, "durability", "warn", "unknown");
@@ -94,57 +94,57 @@ async fn disabled_commands_are_reported_at_review() {
 #[tokio::test(flavor = "multi_thread")]
 async fn atomic_setting_fails_review_without_server_support() {
     let dir = tempfile::tempdir().unwrap();
-    let stage =
+    let fixture =
         two_primaries(dir.path(), &options(Flavor::Redis7, &[]), "[redis]\nmigration_method = \"atomic\"").await;
-    assert_check(&propose_drain(&stage).await, "migration-method", "fail", "migration_method");
+    assert_check(&propose_drain(&fixture).await, "migration-method", "fail", "migration_method");
 }
 
 test_on!(repair_with_several_databases_fails_review: valkey);
 async fn repair_with_several_databases_fails_review(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
     let arguments = ["--cluster-databases", "4", "--rename-command", "CONFIG", ""];
-    let stage = two_primaries(dir.path(), &options(flavor, &arguments), "").await;
-    let servers = &stage.cluster.servers;
-    servers[1].ask(&["CLUSTER", "SETSLOT", "5", "IMPORTING", &servers[0].id()]);
-    assert_check(&stage.propose(json!({"repair": true})).await, "migration-method", "fail", "4 databases");
-    servers[1].ask(&["CLUSTER", "SETSLOT", "5", "STABLE"]);
+    let fixture = two_primaries(dir.path(), &options(flavor, &arguments), "").await;
+    let servers = &fixture.cluster.servers;
+    servers[1].query(&["CLUSTER", "SETSLOT", "5", "IMPORTING", &servers[0].id()]);
+    assert_check(&fixture.propose(json!({"repair": true})).await, "migration-method", "fail", "4 databases");
+    servers[1].query(&["CLUSTER", "SETSLOT", "5", "STABLE"]);
 }
 
 test_on!(incompatible_server_is_refused_before_meet: redis8, valkey);
 async fn incompatible_server_is_refused_before_meet(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
-    let stage = two_primaries(dir.path(), &options(flavor, &[]), "").await;
-    let as_replica = ["--replica-of", &stage.cluster.servers[0].id()];
+    let fixture = two_primaries(dir.path(), &options(flavor, &[]), "").await;
+    let as_replica = ["--replica-of", &fixture.cluster.servers[0].id()];
     let older = Server::start(dir.path(), &options(Flavor::Redis7, &[]));
-    assert_cannot_join(&stage, &older, &[], "data format");
-    assert_cannot_join(&stage, &older, &as_replica, "data format");
+    assert_cannot_join(&fixture, &older, &[], "data format");
+    assert_cannot_join(&fixture, &older, &as_replica, "data format");
     let wrong_password = Server::start(dir.path(), &options(flavor, &["--masterauth", "wrong"]));
-    assert_cannot_join(&stage, &wrong_password, &as_replica, "replication credentials");
+    assert_cannot_join(&fixture, &wrong_password, &as_replica, "replication credentials");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires Valkey 9"]
 async fn redis8_cannot_join_valkey() {
     let dir = tempfile::tempdir().unwrap();
-    let stage = two_primaries(dir.path(), &options(Flavor::Valkey, &[]), "").await;
-    assert_cannot_join(&stage, &Server::start(dir.path(), &options(Flavor::Redis8, &[])), &[], "cluster bus");
+    let fixture = two_primaries(dir.path(), &options(Flavor::Valkey, &[]), "").await;
+    assert_cannot_join(&fixture, &Server::start(dir.path(), &options(Flavor::Redis8, &[])), &[], "cluster bus");
 }
 
 test_on!(rollback_to_older_servers_is_refused: redis8, valkey);
 async fn rollback_to_older_servers_is_refused(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
-    let mut stage = two_primaries(dir.path(), &options(Flavor::Redis7, &[]), "").await;
-    stage.cluster.servers.push(Server::start(dir.path(), &options(flavor, &[])));
-    stage.member.cli_ok(&["node", "add", &stage.cluster.servers[2].address().to_string(), "--no-propose"]);
-    let plan = stage.propose(json!({"limits": {"slots_per_second": 64}})).await;
+    let mut fixture = two_primaries(dir.path(), &options(Flavor::Redis7, &[]), "").await;
+    fixture.cluster.servers.push(Server::start(dir.path(), &options(flavor, &[])));
+    fixture.member.cli_ok(&["node", "add", &fixture.cluster.servers[2].address().to_string(), "--no-propose"]);
+    let plan = fixture.propose(json!({"limits": {"slots_per_second": 64}})).await;
     assert_check(&plan, "no-rollback", "warn", "data format");
-    stage.approve(&plan).await;
+    fixture.approve(&plan).await;
     let path = rollout_path(&plan);
-    stage.member.post(&path, json!({})).await.expect(201);
-    assert_refused(&stage, &["rollout", "rollback", plan["id"].as_str().unwrap(), "--yes"], "cannot roll back");
-    assert_eq!(stage.member.get(&path).await.expect(200)["state"], "running");
-    stage.member.post(&format!("{path}/abort"), json!({})).await.expect(200);
-    wait_for_state(&stage, &path, "aborted").await;
+    fixture.member.post(&path, json!({})).await.expect(201);
+    assert_refused(&fixture, &["rollout", "rollback", plan["id"].as_str().unwrap(), "--yes"], "cannot roll back");
+    assert_eq!(fixture.member.get(&path).await.expect(200)["state"], "running");
+    fixture.member.post(&format!("{path}/abort"), json!({})).await.expect(200);
+    wait_for_state(&fixture, &path, "aborted").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -153,10 +153,10 @@ async fn moving_aborted_slots_needs_an_ack_on_affected_versions() {
     let cluster = Cluster::start(dir.path(), 2, 0, &options(Flavor::Redis7, &[]));
     let hold = dir.path().join("hold");
     let env = vec![("SLOTKEEPER_FAILPOINT".to_owned(), format!("before-import:hold={}", hold.display()))];
-    let stage = Stage { cluster, member: Member::serve(&dir.path().join("member"), &[], env) };
-    stage.member.ready().await;
-    let source = &stage.cluster.servers[0];
-    let info = source.ask(&["INFO", "server"]).text();
+    let fixture = Fixture { cluster, member: Member::serve(&dir.path().join("member"), &[], env) };
+    fixture.member.ready().await;
+    let source = &fixture.cluster.servers[0];
+    let info = source.query(&["INFO", "server"]).text();
     let affected = ["7.0.13", "7.0.14", "7.0.15", "7.2.0", "7.2.1", "7.2.2", "7.2.3"]
         .iter()
         .any(|version| info.contains(&format!("redis_version:{version}\r")));
@@ -164,22 +164,22 @@ async fn moving_aborted_slots_needs_an_ack_on_affected_versions() {
         let mut checks = plan["checks"].as_array().unwrap().iter();
         checks.find(|check| check["name"] == "slot-loss-bug").map(|check| check["needs_ack"] == true)
     };
-    assert_eq!(stage.adopt(0).await["notes"].to_string().contains("redis#12564"), affected);
-    let plan = propose_move(&stage).await;
+    assert_eq!(fixture.import(0).await["notes"].to_string().contains("redis#12564"), affected);
+    let plan = propose_move(&fixture).await;
     let last_slot = &plan["actions"].as_array().unwrap().last().unwrap()["ranges"][0][0];
     let key =
         (0..1_000_000).map(|number| number.to_string()).find(|key| *last_slot == slot_of(key.as_bytes())).unwrap();
     assert_eq!(needs_ack(&plan), affected.then_some(false));
 
-    stage.approve(&plan).await;
+    fixture.approve(&plan).await;
     let path = rollout_path(&plan);
-    stage.member.post(&path, json!({})).await.expect(201);
+    fixture.member.post(&path, json!({})).await.expect(201);
     // An oversized key that appears after preflight makes its action fail.
     eventually("the first action starts", || async { hold.exists().then_some(()) }).await;
-    source.ask(&["SETRANGE", &key, "20000000", "x"]);
+    source.query(&["SETRANGE", &key, "20000000", "x"]);
     std::fs::remove_file(&hold).unwrap();
-    wait_for_state(&stage, &path, "blocked").await;
-    stage.member.post(&format!("{path}/abort"), json!({})).await.expect(200);
-    wait_for_state(&stage, &path, "aborted").await;
-    assert_eq!(needs_ack(&stage.propose(json!({})).await), affected.then_some(true));
+    wait_for_state(&fixture, &path, "blocked").await;
+    fixture.member.post(&format!("{path}/abort"), json!({})).await.expect(200);
+    wait_for_state(&fixture, &path, "aborted").await;
+    assert_eq!(needs_ack(&fixture.propose(json!({})).await), affected.then_some(true));
 }
