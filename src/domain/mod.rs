@@ -14,6 +14,7 @@ mod goal;
 mod ids;
 mod instant;
 mod invalid;
+mod migration;
 mod node;
 mod placement;
 mod plan;
@@ -22,6 +23,7 @@ mod policy;
 mod principal;
 mod rejection;
 mod rollout;
+mod server_version;
 mod shard;
 mod shared_map;
 mod slot;
@@ -41,7 +43,7 @@ mod tests;
 pub use address::Address;
 pub use advice::{advised, split_advice};
 pub use blocking::{MIGRATE_BYTES_PER_MS, bearable_bytes};
-pub use cause::{Cause, CauseCode};
+pub use cause::{Cause, CauseCode, LOST_NODE_ACK};
 pub use comparison::{
     Balance, Comparison, CopyFigures, Evenness, Family, FamilyFigures, HotKeys, Millionths, MissCurve, Outcome,
     PlacedNode, Takeover, ViewFigures,
@@ -57,6 +59,7 @@ pub use ids::{
 };
 pub use instant::Instant;
 pub use invalid::Invalid;
+pub use migration::{ASSUMED_NODE_TIMEOUT_MS, MethodChoice, MigrationMethod, Route, RouteError, RouteMethods};
 pub use node::{Host, Node, NodeState};
 pub use placement::{PlacedHost, PlacedShard, Placement, PlacementGoal, Spread};
 pub use plan::{
@@ -68,6 +71,7 @@ pub use policy::{DriverKind, Limits, Policy};
 pub use principal::{Permission, Principal, Role};
 pub use rejection::Rejection;
 pub use rollout::{ActionProgress, ActionState, Rollout, RolloutActions, RolloutState, RolloutVerb};
+pub use server_version::{RdbVersion, ServerVersion};
 pub use shard::{Shard, ShardState, Weight};
 pub use shared_map::SharedMap;
 pub use slot::{SLOT_COUNT, Slot, hash_tag};
