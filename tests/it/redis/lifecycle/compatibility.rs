@@ -44,7 +44,7 @@ async fn wait_for_state(fixture: &Fixture, path: &str, state: &str) {
 #[track_caller]
 fn assert_check(plan: &Value, name: &str, level: &str, text: &str) {
     let check = check(plan, name);
-    assert!(check["level"] == level && check["text"].as_str().unwrap().contains(text), "{check}");
+    assert!(check["level"] == level && check["message"].as_str().unwrap().contains(text), "{check}");
 }
 
 #[track_caller]
