@@ -89,7 +89,7 @@ fn build_scenario(request: &ComparisonRequest) -> Result<Scenario, ApiError> {
         [] => default.families.clone(),
         some => some.iter().map(|&family| family.into()).collect(),
     };
-    let terms = Options {
+    let options = Options {
         families,
         tuning: tuning(request)?,
         copies: request.copies.unwrap_or(default.copies),
@@ -99,7 +99,7 @@ fn build_scenario(request: &ComparisonRequest) -> Result<Scenario, ApiError> {
         slots_per_second: request.slots_per_second.unwrap_or(default.slots_per_second),
         arity: request.arity.unwrap_or(default.arity),
     };
-    Scenario::new(before, after, terms, None).map_err(|invalid| field_error(request, &invalid))
+    Scenario::new(before, after, options, None).map_err(|invalid| field_error(request, &invalid))
 }
 
 /// Validates the tuning parameters against the API's limits.
