@@ -9,6 +9,7 @@ mod comparison;
 mod data_loss;
 mod digest;
 mod driver_kind;
+pub(crate) mod double_option;
 mod epoch;
 mod goal;
 mod ids;
@@ -16,6 +17,7 @@ mod instant;
 mod invalid;
 mod key_size;
 mod limits;
+mod migration;
 mod node;
 mod placement;
 mod plan;
@@ -26,6 +28,7 @@ mod policy;
 mod principal;
 mod rejection;
 mod rollout;
+mod server_version;
 mod shard;
 mod shared_map;
 mod slot;
@@ -44,7 +47,7 @@ mod tests;
 
 pub use address::Address;
 pub use advice::{advised, split_advice};
-pub use cause::{Cause, CauseCode};
+pub use cause::{Cause, CauseCode, LOST_NODE_ACK};
 pub use comparison::{
     Balance, Comparison, Evenness, Family, FamilyMetrics, HotKeys, Millionths, MissCurve, Outcome, PlacedNode,
     ReplicaMetrics, Takeover, ViewMetrics,
@@ -62,6 +65,7 @@ pub use instant::Instant;
 pub use invalid::Invalid;
 pub use key_size::{MIGRATE_BYTES_PER_MS, max_safe_key_bytes};
 pub use limits::Limits;
+pub use migration::{ASSUMED_NODE_TIMEOUT_MS, MethodChoice, MigrationMethod, Route, RouteError, RouteMethods};
 pub use node::{Host, Node, NodeState};
 pub use placement::{PlacedHost, PlacedShard, Placement, PlacementGoal, Spread};
 pub use plan::{
@@ -74,6 +78,7 @@ pub use policy::Policy;
 pub use principal::{Permission, Principal, Role};
 pub use rejection::Rejection;
 pub use rollout::{ActionProgress, ActionState, Rollout, RolloutActions, RolloutState, RolloutVerb};
+pub use server_version::{RdbVersion, ServerVersion};
 pub use shard::{Shard, ShardState, Weight};
 pub use shared_map::SharedMap;
 pub use slot::{SLOT_COUNT, Slot, hash_tag};

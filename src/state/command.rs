@@ -1,7 +1,5 @@
 //! Commands of the state machine. Each carries its time, principal and generated ids, so applying it is deterministic.
 
-mod clearable;
-
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -10,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::domain::{
     ActionId, Cause, ClusterId, ClusterName, DataLossReport, Digest, DriverKind, Host, Instant, MemberId, Node, NodeId,
     Permission, Plan, PlanId, Policy, Principal, PrincipalName, Role, Shard, ShardId, SlotRange, SlotTable, TokenId,
-    Version, Weight, Zone,
+    Version, Weight, Zone, double_option,
 };
 
 /// The command version that this build writes. The behavior of a released version must never change.
@@ -379,7 +377,7 @@ pub enum Change {
         /// New port.
         port: Option<u16>,
         /// New zone; `Some(None)` clears it.
-        #[serde(default, skip_serializing_if = "Option::is_none", with = "clearable")]
+        #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "double_option::deserialize")]
         zone: Option<Option<Zone>>,
     },
     /// Mark a node as draining. Draining the last active node also drains its shard.
@@ -410,10 +408,10 @@ pub enum Change {
         /// New weight.
         weight: Option<Weight>,
         /// New lower bound; `Some(None)` clears it.
-        #[serde(default, skip_serializing_if = "Option::is_none", with = "clearable")]
+        #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "double_option::deserialize")]
         min_slots: Option<Option<u16>>,
         /// New upper bound; `Some(None)` clears it.
-        #[serde(default, skip_serializing_if = "Option::is_none", with = "clearable")]
+        #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "double_option::deserialize")]
         max_slots: Option<Option<u16>>,
         /// Replaces all pinned slots.
         pinned: Option<Vec<SlotRange>>,

@@ -13,7 +13,7 @@ use crate::cli::shared::args::ReasonArgs;
 use crate::cli::shared::prompt::confirm;
 use crate::cli::term::table::{left, render, right};
 use crate::domain::MemberId;
-use crate::wire::{MemberAdd, MemberAdded, MemberPatch, MemberStanding, MemberView};
+use crate::wire::{MemberAdd, MemberAdded, MemberPatch, MemberRole, MemberView};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A member counts as reachable if its last contact is more recent than this.
@@ -141,7 +141,7 @@ fn remove(args: &RemoveArgs, api: &Api, settings: &Settings) -> Result<(), CliEr
 
 /// Returns a warning if the voters that remain after a removal would have no quorum.
 fn quorum_warning(members: &[MemberView], leaving: MemberId) -> Option<String> {
-    let voters = members.iter().filter(|member| member.standing == MemberStanding::Voter);
+    let voters = members.iter().filter(|member| member.role == MemberRole::Voter);
     let remaining: Vec<&MemberView> = voters.filter(|member| member.id != leaving).collect();
     let is_reachable =
         |member: &&&MemberView| member.leader || member.last_contact_ms.is_some_and(|ms| ms < MAX_CONTACT_AGE_MS);
@@ -168,7 +168,7 @@ fn show(members: &[MemberView], settings: &Settings) -> Result<(), CliError> {
         vec![
             member.id.to_string(),
             member.peer_address.clone(),
-            if member.leader { "leader" } else { member.standing.as_str() }.to_owned(),
+            if member.leader { "leader" } else { member.role.as_str() }.to_owned(),
             number(member.lag),
             member.last_contact_ms.map_or_else(|| "-".to_owned(), |ms| format!("{ms} ms ago")),
         ]
@@ -243,8 +243,8 @@ fn promote_when_ready(args: &AddArgs, added: &MemberAdded, api: &Api, settings: 
         let member = members.iter().find(|member| member.id == id);
         let (ready, status) = match member {
             None => return Err(CliError::conflict(format!("member {id} was removed before it could be promoted"))),
-            Some(MemberView { standing: MemberStanding::Voter, .. }) => break,
-            Some(MemberView { standing: MemberStanding::Invited, .. }) => (false, "has not joined yet".to_owned()),
+            Some(MemberView { role: MemberRole::Voter, .. }) => break,
+            Some(MemberView { role: MemberRole::Invited, .. }) => (false, "has not joined yet".to_owned()),
             Some(MemberView { lag: Some(lag), last_contact_ms: Some(ms), .. }) if *ms < MAX_CONTACT_AGE_MS => {
                 (*lag <= MAX_PROMOTION_LAG, format!("is a learner, {lag} entries behind"))
             }

@@ -11,8 +11,8 @@ use crate::wire::plan::CheckView;
 
 /// Describes the proposed plan and its failing checks, or why no plan is needed. Empty if no plan was requested.
 #[must_use]
-pub fn summary(plan: Option<&PlanRef>, empty_because: Option<&str>, settings: &Settings) -> String {
-    match (plan, empty_because) {
+pub fn summary(plan: Option<&PlanRef>, no_plan_reason: Option<&str>, settings: &Settings) -> String {
+    match (plan, no_plan_reason) {
         (Some(plan), _) => format!(
             "Plan {} is proposed: {}.\n{}Next: slotkeeper{} plan show {}\n",
             plan.id,
@@ -46,7 +46,7 @@ fn failing(checks: &[CheckView], format: Format) -> String {
     };
     let max_width = if format == Format::Wide { usize::MAX } else { WIDTH - 4 };
     for check in failing {
-        let message = escape(&format!("{}: {}", check.name, check.text));
+        let message = escape(&format!("{}: {}", check.name, check.message));
         let _ = writeln!(text, "  {}", wrap(&message, max_width).join("\n    "));
     }
     text
@@ -60,7 +60,7 @@ mod tests {
     fn summary_lists_only_failing_checks() {
         let check = |name: &str, level, text: &str| {
             let (code, name, text) = ("X1".to_owned(), name.to_owned(), text.to_owned());
-            CheckView { code, name, level, text, needs_ack: false }
+            CheckView { code, name, level, message: text, needs_ack: false }
         };
         let passing = [check("reachable", CheckLevel::Ok, "all"), check("durability", CheckLevel::Warn, "lossy")];
         assert_eq!(failing(&passing, Format::Table), "");

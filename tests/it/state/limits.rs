@@ -98,7 +98,7 @@ fn long_text_is_rejected_or_truncated_at_char_boundary() {
     let rejection = fixture.submit(&format!("configure main reason={reason}")).outcome.unwrap_err();
     assert_eq!(rejection.to_string(), "reason: is longer than 1024 bytes");
     let rejection = fixture.submit(&format!("configure main key={}", "k".repeat(129))).outcome.unwrap_err();
-    assert_eq!(rejection.code(), "invalid");
+    assert_eq!(rejection.code(), "invalid-argument");
     fixture.ok("plan main p-1 a>b:0");
     fixture.ok("start main p-1");
     fixture.ok(&format!("block main p-1 {}", "ü".repeat(2000)));

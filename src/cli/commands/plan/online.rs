@@ -19,7 +19,7 @@ use crate::client::{ClientError, PlanHandle};
 use crate::domain::{Address, Digest, PlanId, PlanState, Slot};
 use crate::wire::plan::GoalView;
 use crate::wire::{
-    ApprovalRequest, EndRequest, NodeSpec, PlanAnswer, PlanItem, PlanRequest, ReasonRequest, StatisticsView, Text,
+    ApprovalRequest, EndRequest, NodeSpec, PlanItem, PlanRequest, PlanResponse, ReasonRequest, StatisticsView, Text,
     Timestamp,
 };
 
@@ -105,14 +105,14 @@ fn reweight(values: &[String], api: &Api) -> Result<BTreeMap<crate::domain::Shar
     Ok(weights)
 }
 
-fn show_response(response: &PlanAnswer, full: bool, stored: bool, settings: &Settings) -> Result<(), CliError> {
+fn show_response(response: &PlanResponse, full: bool, stored: bool, settings: &Settings) -> Result<(), CliError> {
     if !settings.output.is_human_readable() {
         return settings.output.json(response);
     }
     if let Some(plan) = &response.plan {
         return show(plan, &ShowOptions { cluster: &settings.cluster, full, stored, file: None }, settings);
     }
-    let message = response.empty_because.as_deref().unwrap_or("no slots need to move");
+    let message = response.no_plan_reason.as_deref().unwrap_or("no slots need to move");
     settings.output.text(&format!("No plan is needed: {}.", escape(message)))
 }
 
@@ -165,7 +165,7 @@ pub fn show_one(args: &ShowArgs, settings: &Settings) -> Result<(), CliError> {
         if !settings.output.is_human_readable() {
             return settings.output.json(&response);
         }
-        return super::explain::show(&response.because, settings.output);
+        return super::explain::show(&response.explanation, settings.output);
     }
     let plan = api.call(handle.show())?;
     if args.curve && settings.output.is_human_readable() {
@@ -197,7 +197,7 @@ fn review_error(error: ClientError, plan: &PlanHandle, settings: &Settings) -> C
             plan.id()
         )),
         // `plan show` prints the approval command with the digest and required acknowledgements.
-        ("plan-state", Some("proposed")) => Some(format!("plan show {}", plan.id())),
+        ("invalid-plan-state", Some("proposed")) => Some(format!("plan show {}", plan.id())),
         // A plan keeps the policy that it was created under, so it must be refreshed.
         ("self-approval", _) => Some(format!(
             "cluster configure --author-may-approve true && slotkeeper{} plan refresh {}    # only if no other \
@@ -218,7 +218,7 @@ fn revert_error(
     settings: &Settings,
 ) -> CliError {
     api::with_next_command(error, settings, |problem| {
-        let is_rolled_back = problem.code == "plan-state" && problem.state.as_deref() == Some("rolled_back");
+        let is_rolled_back = problem.code == "invalid-plan-state" && problem.state.as_deref() == Some("rolled_back");
         let plan = plan.filter(|&plan| is_rolled_back && has_changes(plan))?;
         Some(format!("rollout show {plan}    # lists the remaining staged changes and how to revert them"))
     })
@@ -239,7 +239,7 @@ pub fn end(args: &EndArgs, withdraw: bool, settings: &Settings) -> Result<(), Cl
 }
 
 /// Prints a plan's state after a review, and the next command.
-fn show_state(response: &PlanAnswer, reverting: bool, settings: &Settings) -> Result<(), CliError> {
+fn show_state(response: &PlanResponse, reverting: bool, settings: &Settings) -> Result<(), CliError> {
     if !settings.output.is_human_readable() {
         return settings.output.json(response);
     }
@@ -324,7 +324,7 @@ mod tests {
         let settings = Settings::resolve_offline(&GlobalArgs::default()).unwrap();
         let error_for = |state: &str, has_changes: bool| {
             let problem = serde_json::from_value(json!({
-                "type": "urn:slotkeeper:problem:plan-state", "title": "t", "status": 409, "code": "plan-state",
+                "type": "urn:slotkeeper:problem:invalid-plan-state", "title": "t", "status": 409, "code": "invalid-plan-state",
                 "detail": "no", "request_id": "r", "plan": "p-1", "state": state,
             }));
             let error = ClientError::Problem(Box::new(problem.unwrap()));

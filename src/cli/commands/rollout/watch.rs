@@ -133,8 +133,9 @@ impl<'a> View<'a> {
                 self.print(self.output.shorten_ids(&warning).trim_end())?;
             }
         }
-        let eta_ms = rollout.eta_ms.or(self.estimator.eta_ms(rollout, Instant::now()));
-        let timed = RolloutView { eta_ms, ..rollout.clone() };
+        let measured = self.estimator.eta_ms(rollout, Instant::now()).map(|ms| ms.div_ceil(1000));
+        let eta_seconds = rollout.eta_seconds.or(measured.zip(measured));
+        let timed = RolloutView { eta_seconds, ..rollout.clone() };
         if let Some(bar) = &self.bar {
             bar.set_length(u64::from(rollout.progress.slots_total));
             bar.set_position(u64::from(rollout.progress.slots_done));
@@ -208,7 +209,7 @@ impl EtaEstimator {
     fn eta_ms(&mut self, rollout: &RolloutView, now: Instant) -> Option<u64> {
         let progress = &rollout.progress;
         let left = match rollout.state {
-            _ if rollout.eta_ms.is_some() || rollout.waits_until.is_some() => 0,
+            _ if rollout.eta_seconds.is_some() || rollout.next_window_at.is_some() => 0,
             // A cause means that a running rollout is stalled. A rollback always has a cause.
             RolloutState::Running if rollout.cause.is_some() => 0,
             RolloutState::Running => progress.slots_total.saturating_sub(progress.slots_done),
@@ -258,7 +259,7 @@ fn message(rollout: &RolloutView) -> String {
 /// Compares only the displayed fields.
 fn displays_same(a: &RolloutView, b: &RolloutView) -> bool {
     a.state == b.state
-        && a.waits_until == b.waits_until
+        && a.next_window_at == b.next_window_at
         && a.progress == b.progress
         && a.cause == b.cause
         && a.reason == b.reason
@@ -328,7 +329,7 @@ mod tests {
         assert_eq!(after(120, &rollout("rolling_back", 1600)), None);
         // 432 of 1728 slots remain to be rolled back.
         assert_eq!(after(180, &rollout("rolling_back", 304)), Some(20_000));
-        assert_eq!(after(181, &RolloutView { eta_ms: Some(7), ..rollout("rolling_back", 304) }), None);
+        assert_eq!(after(181, &RolloutView { eta_seconds: Some((7, 7)), ..rollout("rolling_back", 304) }), None);
     }
 
     #[test]

@@ -33,7 +33,7 @@ pub(super) fn lines(plan: &PlanView, names: &ShortIds) -> String {
             load.metric.as_str(),
             percent(load.before_ppm),
             percent(load.reached_ppm),
-            percent(load.asked_ppm)
+            percent(load.requested_ppm)
         );
         if let Some(message) = &load.unreached {
             let message = format!("NOT REACHED: {}", names.shorten(&escape(message)));
@@ -93,7 +93,7 @@ pub(super) fn loads(load: &LoadView, changes: &[ShardChangeView], names: &ShortI
             let deviation = |amount| shares.deviation(&shard.shard, amount);
             let (before, after) = (amount(shard.before), amount(shard.after));
             let name = names.show(shard.shard.as_str()).to_owned();
-            [name, before, deviation(shard.before), after, deviation(shard.after), amount(shard.lo), amount(shard.hi)]
+            [name, before, deviation(shard.before), after, deviation(shard.after), amount(shard.min), amount(shard.max)]
         })
         .collect();
     let head = ["LOAD", "BEFORE", "DEV", "AFTER", "DEV", "MIN", "MAX"];
@@ -117,7 +117,7 @@ pub(super) fn loads(load: &LoadView, changes: &[ShardChangeView], names: &ShortI
     let mut text = line(head) + "\n";
     for (row, shard) in rows.iter().zip(&load.shards) {
         let hot = load.hot.iter().filter(|hot| hot.shard == shard.shard).count();
-        let note = if !(shard.lo..=shard.hi).contains(&shard.after) {
+        let note = if !(shard.min..=shard.max).contains(&shard.after) {
             "   outside"
         } else if hot > 0 {
             "   hot slot"
@@ -145,7 +145,7 @@ impl<'a> Shares<'a> {
         let weights: BTreeMap<&ShardId, i128> =
             active.map(|change| (&change.id, i128::from(change.weight.get()))).filter(|(_, w)| *w > 0).collect();
         let excluded = load.shards.iter().filter(|shard| !weights.contains_key(&shard.shard));
-        let kept: i128 = excluded.map(|shard| i128::from(shard.lo)).sum();
+        let kept: i128 = excluded.map(|shard| i128::from(shard.min)).sum();
         Self { total_weight: weights.values().sum(), load: i128::from(load.total) - kept, weights }
     }
 

@@ -1,0 +1,149 @@
+//! Validation that runs before authentication: framing, size limits, `Host`, `Origin` and `Accept`.
+
+use axum::extract::Request;
+use axum::http::header::{ACCEPT, HOST, ORIGIN, TRANSFER_ENCODING};
+use axum::http::uri::Authority;
+use axum::http::{HeaderMap, HeaderValue, StatusCode, Version};
+
+use crate::server::App;
+use crate::server::conn::context::Context;
+use crate::server::error::ApiError;
+
+const URI_MAX_BYTES: usize = 8 * 1024;
+/// Limit on the total size of all header names and values.
+const HEADERS_MAX_BYTES: usize = 16 * 1024;
+const HEADERS_MAX: usize = 100;
+
+/// Rejects requests that violate HTTP rules or the server's limits.
+pub fn check_request(app: &App, request: &Request) -> Result<(), ApiError> {
+    let connection = request.extensions().get::<Context>().and_then(|context| context.connection.as_ref());
+    if connection.is_some_and(|connection| connection.framing().is_ambiguous(request.headers())) {
+        return Err(ApiError::malformed("ambiguous body length: send one Content-Length or Transfer-Encoding").close());
+    }
+    if !has_supported_transfer_encoding(request.headers()) {
+        return Err(ApiError::malformed("unsupported Transfer-Encoding: expected chunked").close());
+    }
+    let uri = request.uri();
+    let uri_bytes = uri.path_and_query().map_or(0, |part| part.as_str().len());
+    if uri_bytes > URI_MAX_BYTES {
+        let detail = format!("URI too long: {uri_bytes} bytes (limit {URI_MAX_BYTES})");
+        return Err(ApiError::new(StatusCode::URI_TOO_LONG, "uri-too-long", detail));
+    }
+    let headers = request.headers();
+    let header_bytes: usize = headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum();
+    if header_bytes > HEADERS_MAX_BYTES || headers.len() > HEADERS_MAX {
+        let detail = format!(
+            "headers too large: {} headers (limit {HEADERS_MAX}), {header_bytes} bytes (limit {HEADERS_MAX_BYTES})",
+            headers.len()
+        );
+        return Err(ApiError::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "headers-too-large", detail));
+    }
+    check_host(request, app.config.insecure_dev)?;
+    if uri.path().starts_with("/v1/") && !accepts_json(headers) {
+        let detail = "the Accept header must allow application/json";
+        return Err(ApiError::new(StatusCode::NOT_ACCEPTABLE, "not-acceptable", detail).field("Accept"));
+    }
+    Ok(())
+}
+
+/// Returns whether `Transfer-Encoding` is absent or exactly `chunked`.
+fn has_supported_transfer_encoding(headers: &HeaderMap) -> bool {
+    headers
+        .get_all(TRANSFER_ENCODING)
+        .iter()
+        .all(|value| value.as_bytes().trim_ascii().eq_ignore_ascii_case(b"chunked"))
+}
+
+/// Validates `Host`. With `loopback_only`, also rejects other hosts and origins, which protects an unauthenticated
+/// server from DNS rebinding and cross-site requests.
+fn check_host(request: &Request, loopback_only: bool) -> Result<(), ApiError> {
+    let mut hosts = request.headers().get_all(HOST).iter();
+    let (host, another) = (hosts.next(), hosts.next());
+    if another.is_some() {
+        return Err(ApiError::malformed("duplicate Host header").close());
+    }
+    if !loopback_only && host.is_some_and(is_plain_host) {
+        return Ok(());
+    }
+    let parsed = host.map(|host| host.to_str().ok().and_then(|text| text.parse::<Authority>().ok()));
+    let authority = match parsed {
+        Some(None) => return Err(ApiError::malformed("invalid Host header").close()),
+        Some(Some(authority)) => Some(authority),
+        None => request.uri().authority().cloned(),
+    };
+    if authority.is_none() && request.version() >= Version::HTTP_11 {
+        return Err(ApiError::malformed("missing Host header").close());
+    }
+    if loopback_only {
+        let origin = request.headers().get(ORIGIN).map(|origin| {
+            let text = origin.to_str().unwrap_or_default();
+            text.split_once("://").and_then(|(_, rest)| rest.parse::<Authority>().ok())
+        });
+        let foreign = |authority: &Authority| !is_loopback(authority.host());
+        if authority.as_ref().is_some_and(foreign) || origin.is_some_and(|o| o.as_ref().is_none_or(foreign)) {
+            let detail = "development mode accepts only loopback hosts and origins";
+            return Err(ApiError::new(StatusCode::FORBIDDEN, "host-refused", detail));
+        }
+    }
+    Ok(())
+}
+
+/// Fast check for the common case: a host name or IPv4 address with an optional port.
+fn is_plain_host(host: &HeaderValue) -> bool {
+    let mut parts = host.as_bytes().splitn(2, |&b| b == b':');
+    let is_name = parts.next().is_some_and(|name| {
+        !name.is_empty() && name.iter().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.'))
+    });
+    is_name && parts.next().is_none_or(|port| (1..=5).contains(&port.len()) && port.iter().all(u8::is_ascii_digit))
+}
+
+fn is_loopback(host: &str) -> bool {
+    let bare = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host);
+    bare.eq_ignore_ascii_case("localhost") || bare.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
+}
+
+/// Returns whether `Accept` allows JSON with a quality above 0.
+fn accepts_json(headers: &HeaderMap) -> bool {
+    let mut ranges = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).peekable();
+    if ranges.peek().is_none() {
+        return true;
+    }
+    ranges.flat_map(|value| value.split(',')).any(|range| {
+        let mut parts = range.split(';').map(str::trim);
+        let media = parts.next().unwrap_or_default();
+        let excluded = parts.any(|p| p.strip_prefix("q=").is_some_and(|q| q.parse::<f32>().is_ok_and(|q| q <= 0.0)));
+        let offered = ["*/*", "application/*", "application/json", "application/problem+json", ""];
+        offered.iter().any(|offered| offered.eq_ignore_ascii_case(media)) && !excluded
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn accept_header_must_allow_json() {
+        let accepts = |accept: &str| {
+            let mut headers = HeaderMap::new();
+            headers.insert(ACCEPT, accept.parse().unwrap());
+            accepts_json(&headers)
+        };
+        for yes in ["*/*", "application/json", "text/html, application/*;q=0.5", "Application/JSON;q=0.1"] {
+            assert!(accepts(yes), "{yes}");
+        }
+        for no in ["text/html", "application/json;q=0", "application/xml, text/*"] {
+            assert!(!accepts(no), "{no}");
+        }
+        assert!(accepts_json(&HeaderMap::new()));
+    }
+
+    #[test]
+    fn loopback_names_and_addresses_are_recognized() {
+        for yes in ["localhost", "LOCALHOST", "127.0.0.1", "127.9.9.9", "[::1]"] {
+            assert!(is_loopback(yes), "{yes}");
+        }
+        for no in ["example.org", "localhost.example.org", "10.0.0.1", "[::2]", ""] {
+            assert!(!is_loopback(no), "{no}");
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! Plan metrics: costs, tolerance curve and loads. The digest does not cover them; the verifier recomputes them.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::domain::{
+    Cost, Costs, CurvePoint, HotSlot, Invalid, LoadMetric, LoadReport, Objective, PlanMetrics, ShardId, ShardLoad,
+    Slot, Tolerance,
+};
+use crate::wire::schema;
+
+/// The cost of the plan compared with the alternative objective.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct CostsView {
+    /// Objective used to select the slots.
+    #[schema(schema_with = schema::objective)]
+    pub objective: Objective,
+    /// Cost of this plan.
+    pub chosen: CostView,
+    /// Cost under the other objective, with the same number of moves.
+    pub other: CostView,
+}
+
+/// The cost of a slot selection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct CostView {
+    /// Number of contiguous slot ranges after the plan.
+    pub ranges: u32,
+    /// Bytes in the moved slots.
+    pub bytes: u64,
+}
+
+/// The minimum number of moves at a given tolerance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct CurvePointView {
+    /// Allowed deviation from a shard's weighted share, in parts per million (10000 is 1%).
+    pub tolerance_ppm: u32,
+    /// Moves needed to bring every shard within the tolerance. For load plans, this is a lower bound.
+    pub moves: u32,
+}
+
+/// The result of load balancing. Deviations are in parts per million of a shard's weighted share.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct LoadView {
+    /// Balanced metric.
+    #[schema(schema_with = schema::load_metric)]
+    pub metric: LoadMetric,
+    /// Total load of all slots.
+    pub total: u64,
+    /// Requested tolerance.
+    pub requested_ppm: u32,
+    /// Largest deviation before the plan, rounded up.
+    pub before_ppm: u32,
+    /// Largest deviation after the plan.
+    pub reached_ppm: u32,
+    /// Lower bound on the largest deviation, over all slot assignments.
+    pub floor_ppm: u32,
+    /// Explains why `reached_ppm` exceeds `requested_ppm` and suggests a remedy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unreached: Option<String>,
+    /// Slots whose load exceeds the maximum of every shard, hottest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub hot: Vec<HotSlotView>,
+    /// Number of branch-and-bound cases used to prove the lower bound. 0 if the bound follows directly from `shards`.
+    #[serde(default)]
+    pub cases: u32,
+    /// Loads sorted by shard ID. The lower bound is `max(Σ shed, Σ fill - unassigned)`, or higher if `cases` is not 0.
+    pub shards: Vec<ShardLoadView>,
+}
+
+/// A slot whose load exceeds the maximum of every shard.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct HotSlotView {
+    /// Slot number.
+    #[schema(value_type = u16, maximum = 16383)]
+    pub slot: Slot,
+    /// Load of the slot.
+    pub load: u64,
+    /// Owner after the plan.
+    #[schema(value_type = String)]
+    pub shard: ShardId,
+}
+
+/// One shard's load.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ShardLoadView {
+    /// Shard ID.
+    #[schema(value_type = String)]
+    pub shard: ShardId,
+    /// Load before the plan.
+    pub before: u64,
+    /// Load after the plan.
+    pub after: u64,
+    /// Minimum allowed load.
+    pub min: u64,
+    /// Maximum allowed load.
+    pub max: u64,
+    /// This shard's contribution to the lower bound on outgoing moves, including follow-up moves they force.
+    pub shed: u32,
+    /// This shard's contribution to the lower bound on incoming moves, including follow-up moves they force.
+    pub fill: u32,
+}
+
+impl From<Costs> for CostsView {
+    fn from(costs: Costs) -> Self {
+        let cost = |cost: Cost| CostView { ranges: cost.ranges, bytes: cost.bytes };
+        Self { objective: costs.objective, chosen: cost(costs.chosen), other: cost(costs.other) }
+    }
+}
+
+impl From<CostsView> for Costs {
+    fn from(costs: CostsView) -> Self {
+        let cost = |cost: CostView| Cost { ranges: cost.ranges, bytes: cost.bytes };
+        Self { objective: costs.objective, chosen: cost(costs.chosen), other: cost(costs.other) }
+    }
+}
+
+impl From<CurvePoint> for CurvePointView {
+    fn from(point: CurvePoint) -> Self {
+        Self { tolerance_ppm: point.tolerance.0, moves: point.moves }
+    }
+}
+
+impl From<&LoadReport> for LoadView {
+    fn from(load: &LoadReport) -> Self {
+        let hot = |hot: &HotSlot| HotSlotView { slot: hot.slot, load: hot.load, shard: hot.shard.clone() };
+        let shard = |load: &ShardLoad| ShardLoadView {
+            shard: load.shard.clone(),
+            before: load.before,
+            after: load.after,
+            min: load.lo,
+            max: load.hi,
+            shed: load.shed,
+            fill: load.fill,
+        };
+        Self {
+            metric: load.metric,
+            total: load.total,
+            requested_ppm: load.asked.0,
+            before_ppm: load.before.0,
+            reached_ppm: load.reached.0,
+            floor_ppm: load.floor.0,
+            unreached: load.unreached.clone(),
+            hot: load.hot.iter().map(hot).collect(),
+            cases: load.cases,
+            shards: load.shards.iter().map(shard).collect(),
+        }
+    }
+}
+
+impl From<&LoadView> for LoadReport {
+    fn from(load: &LoadView) -> Self {
+        let hot = |hot: &HotSlotView| HotSlot { slot: hot.slot, load: hot.load, shard: hot.shard.clone() };
+        let shard = |load: &ShardLoadView| ShardLoad {
+            shard: load.shard.clone(),
+            before: load.before,
+            after: load.after,
+            lo: load.min,
+            hi: load.max,
+            shed: load.shed,
+            fill: load.fill,
+        };
+        Self {
+            metric: load.metric,
+            total: load.total,
+            asked: Tolerance(load.requested_ppm),
+            before: Tolerance(load.before_ppm),
+            reached: Tolerance(load.reached_ppm),
+            floor: Tolerance(load.floor_ppm),
+            unreached: load.unreached.clone(),
+            hot: load.hot.iter().map(hot).collect(),
+            cases: load.cases,
+            shards: load.shards.iter().map(shard).collect(),
+        }
+    }
+}
+
+/// Validates the metrics of a plan document and converts them to domain types.
+pub(super) fn parse_metrics(
+    costs: Option<CostsView>,
+    curve: &[CurvePointView],
+    load: Option<&LoadView>,
+) -> Result<PlanMetrics, Invalid> {
+    if let Some(load) = load
+        && !load.shards.is_sorted_by(|a, b| a.shard < b.shard)
+    {
+        return Err(Invalid::new("load.shards", "a shard is listed twice or out of order"));
+    }
+    let point = |point: &CurvePointView| CurvePoint { tolerance: Tolerance(point.tolerance_ppm), moves: point.moves };
+    Ok(PlanMetrics {
+        costs: costs.map(Costs::from),
+        curve: curve.iter().map(point).collect(),
+        load: load.map(LoadReport::from),
+    })
+}
