@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use memchr::memmem;
@@ -30,6 +31,9 @@ impl Group {
         let list: Vec<String> =
             ports.iter().enumerate().map(|(n, (_, peer))| format!("{}=127.0.0.1:{peer}", n + 1)).collect();
         let (list, token_file) = (list.join(","), folder.join("token"));
+        let secret_file = folder.join("peer.secret");
+        std::fs::write(&secret_file, "peer secret for benchmarks").expect("write the peer secret");
+        std::fs::set_permissions(&secret_file, std::fs::Permissions::from_mode(0o600)).expect("chmod the peer secret");
         let start = |(n, (client, peer)): (usize, &(u16, u16))| {
             let (listen, peer, id) = (format!("127.0.0.1:{client}"), format!("127.0.0.1:{peer}"), (n + 1).to_string());
             let dir = folder.join(format!("m{id}"));
@@ -37,6 +41,7 @@ impl Group {
             args.extend(["--admin-token-file", token_file.to_str().expect("UTF-8")]);
             if members > 1 {
                 args.extend(["--peer-listen", &peer, "--member-id", &id, "--initial-members", &list]);
+                args.extend(["--peer-secret-file", secret_file.to_str().expect("UTF-8")]);
             }
             args.extend(flags);
             let args = args.into_iter().map(str::to_owned).collect();

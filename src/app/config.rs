@@ -84,6 +84,13 @@ pub enum ConfigError {
     /// The settings contradict each other or are incomplete.
     #[error("{0}")]
     Inconsistent(String),
+    /// A peer listener is configured without peer authentication.
+    #[error(
+        "--peer-listen requires --peer-secret-file: without it, any client that reaches the peer port has admin \
+         rights.\nCreate a secret once, copy it to every member, and pass --peer-secret-file peer.secret:\n  \
+         (umask 077; head -c 32 /dev/urandom | base64 > peer.secret)"
+    )]
+    MissingPeerSecret,
 }
 
 /// The configuration file: the flags' names with underscores.
@@ -157,6 +164,10 @@ impl Config {
             }
         }
         let peer_secret = args.peer_secret_file.or(file.peer_secret_file).map(|path| peer_secret(&path)).transpose()?;
+        // Peers submit commands that are already authorized, so an open peer port grants admin rights.
+        if peer_listen.is_some() && peer_secret.is_none() && !insecure_dev {
+            return Err(ConfigError::MissingPeerSecret);
+        }
         let admin_token_file = args.admin_token_file.or(file.admin_token_file);
         let secrets = [
             ("--admin-token-file", admin_token_file.as_deref()),
@@ -333,6 +344,7 @@ mod tests {
         let grouped = |args: &mut ServeArgs| {
             args.initial_members = Some(members.into());
             args.member_id = Some(2);
+            args.insecure_dev = true;
             args.peer_listen = Some("127.0.0.1:1002".parse().unwrap());
         };
         assert_eq!(serve(grouped).unwrap().initial_members.len(), 3);

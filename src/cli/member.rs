@@ -217,7 +217,8 @@ fn how_to_start(added: &MemberAdded, args: &AddArgs, endpoint: &str) -> String {
     let plaintext = if loopback { "" } else { " --allow-plaintext" };
     format!(
         "Member {} may join until {}; on its machine, {hint}run\n  slotkeeper serve --data-dir DIR --listen HOST:PORT \
-         --peer-listen {}{plaintext} \\\n    --join {endpoint} --join-token-file {file}\n(and --peer-secret-file FILE where the other members have one)",
+         --peer-listen {}{plaintext} \\\n    --join {endpoint} --join-token-file {file} --peer-secret-file FILE\n\
+         FILE is a copy of the other members' peer secret (mode 0600).",
         added.member_id, added.expires_at, args.peer_address
     )
 }

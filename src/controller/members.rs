@@ -132,7 +132,8 @@ impl Controller {
         if let [alone] = members.as_slice()
             && alone.address.ends_with(":0")
         {
-            let why = "this group's one member has no address for others: start it again with --peer-listen HOST:PORT";
+            let why = "cannot add a member: the only member has no peer listener; restart it with \
+                       --peer-listen HOST:PORT and --peer-secret-file FILE";
             return Err(Rejection::conflict(why).into());
         }
         let above = members.iter().map(|member| member.id).max().unwrap_or_default();

@@ -3,6 +3,7 @@
 
 use std::fs::File;
 use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
@@ -116,6 +117,7 @@ impl Member {
         let log = File::options().create(true).append(true).open(&self.log).unwrap();
         let child = Command::new(BINARY)
             .args(&self.args)
+            .envs(self.peer_secret_file().map(|path| ("SLOTKEEPER_PEER_SECRET_FILE", path)))
             .envs(self.env.iter().cloned())
             .stdin(Stdio::null())
             .stdout(log.try_clone().unwrap())
@@ -123,6 +125,16 @@ impl Member {
             .spawn()
             .unwrap();
         self.child = Some(child);
+    }
+
+    /// Writes the peer secret that all test members share, if this member has a peer listener.
+    fn peer_secret_file(&self) -> Option<PathBuf> {
+        self.args.iter().any(|arg| arg == "--peer-listen").then(|| {
+            let path = self.log.with_extension("peer-secret");
+            std::fs::write(&path, "peer secret for tests").unwrap();
+            std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
+            path
+        })
     }
 
     /// SIGKILL, at once.

@@ -16,6 +16,7 @@ mod joining;
 mod membership;
 mod moving;
 mod on_call;
+mod peer_auth;
 mod placement;
 mod removal;
 mod slice;
