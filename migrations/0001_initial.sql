@@ -1,23 +1,24 @@
--- The store of one member. Every `crc` is the CRC-32C of the row's key and its text, checked when the store is opened:
--- SQLite has no checksum on the pages of its main file.
+-- Storage of one member. SQLite does not checksum database pages, so each `crc` holds the CRC-32C of the row's key and
+-- text. Checksums are verified at startup.
 
--- Vote, commit index, purge point, identity: one JSON value each.
+-- Vote, commit index, purge point and identity, each as a JSON value.
 CREATE TABLE raft_meta (
     key   TEXT PRIMARY KEY,
     value TEXT NOT NULL,
     crc   INTEGER NOT NULL
 ) STRICT, WITHOUT ROWID;
 
--- The log, without gaps, from the entry after the purge point.
+-- The Raft log. Entries after the purge point are contiguous.
 CREATE TABLE raft_log (
     idx   INTEGER PRIMARY KEY,
     entry TEXT NOT NULL,
     crc   INTEGER NOT NULL
 ) STRICT;
 
--- The retained end of the audit chain, without gaps.
+-- The most recent records of the audit chain, without gaps.
 CREATE TABLE raft_audit (
     seq    INTEGER PRIMARY KEY,
     record TEXT NOT NULL,
     crc    INTEGER NOT NULL
 ) STRICT;
+

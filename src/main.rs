@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
-use slotkeeper::raft::{Made, OpenError};
+use slotkeeper::raft::{OpenError, RestoreReport};
 use slotkeeper::wire::SnapshotSummary;
 use slotkeeper::{app, cli};
 
@@ -79,7 +79,7 @@ fn inspect(file: &Path) -> Result<SnapshotSummary, cli::Refusal> {
     })
 }
 
-fn made(outcome: Result<Made, OpenError>) -> Result<(Vec<String>, serde_json::Value), cli::Refusal> {
+fn made(outcome: Result<RestoreReport, OpenError>) -> Result<(Vec<String>, serde_json::Value), cli::Refusal> {
     let made = outcome.map_err(|error| (error.exit_code(), error.to_string()))?;
     let members: Vec<String> = made.members.iter().map(|(id, address)| format!("{id}={address}")).collect();
     let mut lines = vec![

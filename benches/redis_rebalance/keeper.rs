@@ -23,7 +23,7 @@ pub fn prepare(folder: &Path, cluster: &Cluster, new: usize, care: Care) -> Prep
     let listen = std::net::TcpListener::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()).expect("a port");
     let log = std::fs::File::create(folder.join("controller.log")).expect("a file");
     let config = folder.join("slotkeeper.toml");
-    std::fs::write(&config, format!("[redis]\nbusy_us = {}\n", care.busy_us)).expect("a file");
+    std::fs::write(&config, format!("[redis]\nmax_block_time = \"{}us\"\n", care.block_time_us)).expect("a file");
     let child = Command::new(BINARY)
         .args(["serve", "--insecure-dev", "--listen", &listen.to_string(), "--data-dir"])
         .arg(folder.join("controller"))

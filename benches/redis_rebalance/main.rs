@@ -3,7 +3,7 @@
 //!
 //! `cargo bench --bench redis_rebalance`, with `-- --large` for a million keys instead of 200,000, `--durable` for servers
 //! with `appendfsync always`, `--rounds N` (the medians are shown), `--only redis-cli|slotkeeper`, `--care 500/2`
-//! (`busy_us` and moves at a time, besides the others), `--spent` (what the time went into, on stderr).
+//! (`max_block_time` in µs and moves at a time, besides the others), `--spent` (what the time went into, on stderr).
 
 #[path = "../../tests/it/live/client.rs"]
 #[expect(dead_code, reason = "the tests use the rest")]
@@ -34,12 +34,12 @@ use self::spent::Spent;
 /// How much the servers' clients are spared.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Care {
-    busy_us: u32,
+    block_time_us: u32,
     moves_per_target: u32,
 }
 
 /// The defaults.
-const DEFAULT: Care = Care { busy_us: 500, moves_per_target: 2 };
+const DEFAULT: Care = Care { block_time_us: 500, moves_per_target: 2 };
 
 /// Who moves the slots.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -54,10 +54,10 @@ impl Mover {
             Self::RedisCli { pipeline: 10 } => "redis-cli, pipeline 10 (its default)".to_owned(),
             Self::RedisCli { pipeline } => format!("redis-cli, pipeline {pipeline}"),
             Self::Slotkeeper(care) => {
-                let busy = if care.busy_us == DEFAULT.busy_us {
+                let busy = if care.block_time_us == DEFAULT.block_time_us {
                     String::new()
                 } else {
-                    format!(", busy_us = {}", care.busy_us)
+                    format!(", max_block_time = {}us", care.block_time_us)
                 };
                 let moves = match care.moves_per_target {
                     moves if moves == DEFAULT.moves_per_target => String::new(),
@@ -220,19 +220,19 @@ fn main() {
         let only = after("--only").map_or("", String::as_str);
         only.is_empty() || mover.name().starts_with(only)
     };
-    // `--care 500/2`: these too, `busy_us` and moves at a time.
+    // `--care 500/2`: these too, `max_block_time` in µs and moves at a time.
     let care = |text: &String| {
         let (busy, moves) = text.split_once('/').expect("microseconds/moves");
         let number = |text: &str| text.parse().expect("a number");
-        Mover::Slotkeeper(Care { busy_us: number(busy), moves_per_target: number(moves) })
+        Mover::Slotkeeper(Care { block_time_us: number(busy), moves_per_target: number(moves) })
     };
     let more = arguments.iter().zip(arguments.iter().skip(1)).filter(|(name, _)| *name == "--care");
     let movers = [
         Mover::RedisCli { pipeline: 10 },
         Mover::RedisCli { pipeline: 100 },
         Mover::Slotkeeper(DEFAULT),
-        Mover::Slotkeeper(Care { busy_us: 1000, moves_per_target: 4 }),
-        Mover::Slotkeeper(Care { busy_us: 300, moves_per_target: 1 }),
+        Mover::Slotkeeper(Care { block_time_us: 1000, moves_per_target: 4 }),
+        Mover::Slotkeeper(Care { block_time_us: 300, moves_per_target: 1 }),
     ];
     let mut results: Vec<(Mover, Vec<Run>)> =
         movers.into_iter().filter(wanted).chain(more.map(|(_, text)| care(text))).map(|m| (m, Vec::new())).collect();

@@ -1,4 +1,4 @@
-//! What `serve` runs with: flags and environment over the configuration file, checked as a whole.
+//! Merges flags, environment variables and the configuration file into a validated [`Config`].
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,72 +14,71 @@ use crate::raft;
 use super::args::{DevArgs, LogFormat, ServeArgs};
 use super::redis::RedisTable;
 
-/// Where the HTTP interface listens unless told otherwise.
 const DEFAULT_LISTEN: &str = "127.0.0.1:7373";
 
-/// A controller's configuration, consistent by construction.
+/// Validated controller configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// The member's own folder.
+    /// The member's data directory.
     pub data_dir: PathBuf,
     /// Address of the HTTP interface.
     pub listen: SocketAddr,
-    /// Address for other members; none for a member alone.
+    /// Listen address for peer traffic. `None` opens no peer port.
     pub peer_listen: Option<SocketAddr>,
-    /// This member's number; none for a member alone.
+    /// This member's ID, if configured.
     pub member_id: Option<MemberId>,
-    /// First members of the group; empty for a member alone.
+    /// Peer addresses of the initial members. Empty for a standalone or joining member.
     pub initial_members: BTreeMap<MemberId, String>,
-    /// Where the others reach this member; none for a member alone.
+    /// Advertised peer address. `None` without a peer listener.
     pub peer_address: Option<String>,
-    /// What every member of the group proves to know.
+    /// Shared secret that authenticates peers.
     pub peer_secret: Option<Secret>,
     /// How to join a group.
     pub join: Option<JoinConfig>,
     /// Short raft timeouts.
     pub fast_lan: bool,
-    /// No tokens.
+    /// Treat requests without a token as admin.
     pub insecure_dev: bool,
-    /// Where the first admin token goes; printed when absent.
+    /// File for the first admin token. `None` prints it to stderr.
     pub admin_token_file: Option<PathBuf>,
     /// Format of the log.
     pub log_format: LogFormat,
-    /// A server whose cluster the first one becomes.
+    /// Redis node whose cluster `dev` imports as `default`.
     pub seed: Option<Address>,
-    /// How Redis and Valkey servers are reached.
+    /// Connection settings for Redis and Valkey.
     pub redis: RedisTable,
 }
 
 /// How to join a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinConfig {
-    /// Members of it.
+    /// API endpoints of existing members.
     pub endpoints: Vec<String>,
     /// File with the token.
     pub token_file: PathBuf,
 }
 
-/// A shorter one could be found by trying.
+/// Minimum length in bytes, to resist guessing.
 const PEER_SECRET_MIN: usize = 16;
 
-/// A configuration that cannot be: the process exits with 2.
+/// Invalid configuration. The process exits with code 2.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
     #[error("configuration file {path}: {source}")]
     Unreadable {
-        /// Which file.
+        /// Path of the file.
         path: String,
-        /// Why.
+        /// The I/O error.
         source: std::io::Error,
     },
-    /// The file is not TOML of the known keys.
-    #[error("configuration file {path}: {why}")]
+    /// The file has invalid TOML or an unknown key.
+    #[error("configuration file {path}: {reason}")]
     Malformed {
-        /// Which file.
+        /// Path of the file.
         path: String,
-        /// Where and why.
-        why: String,
+        /// The parser's message.
+        reason: String,
     },
     /// The settings contradict each other or are incomplete.
     #[error("{0}")]
@@ -93,16 +92,16 @@ pub enum ConfigError {
     MissingPeerSecret,
 }
 
-/// The configuration file: the flags' names with underscores.
+/// Keys are the flag names with underscores.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Settings {
+struct ConfigFile {
     data_dir: Option<PathBuf>,
     listen: Option<SocketAddr>,
     peer_listen: Option<SocketAddr>,
     member_id: Option<MemberId>,
     initial_members: Option<String>,
-    peer_address: Option<String>,
+    advertise_peer_address: Option<String>,
     peer_secret_file: Option<PathBuf>,
     #[serde(default)]
     join: Vec<String>,
@@ -122,11 +121,11 @@ impl Config {
     /// Resolves the arguments of `serve`.
     ///
     /// # Errors
-    /// [`ConfigError`] naming the file and key, or the settings that do not fit together.
-    pub fn of_serve(args: ServeArgs) -> Result<Self, ConfigError> {
+    /// Returns [`ConfigError`] if the file is invalid or settings are missing or in conflict.
+    pub fn from_serve_args(args: ServeArgs) -> Result<Self, ConfigError> {
         let file = args.config.as_deref().map(read).transpose()?.unwrap_or_default();
-        let inconsistent = |why: &str| ConfigError::Inconsistent(why.to_owned());
-        let data_dir = args.data_dir.or(file.data_dir).ok_or_else(|| inconsistent("--data-dir is needed"))?;
+        let inconsistent = |reason: &str| ConfigError::Inconsistent(reason.to_owned());
+        let data_dir = args.data_dir.or(file.data_dir).ok_or_else(|| inconsistent("--data-dir is required"))?;
         let listen = args.listen.or(file.listen).unwrap_or(DEFAULT_LISTEN.parse().expect("a socket address"));
         let peer_listen = args.peer_listen.or(file.peer_listen);
         let member_id = args.member_id.or(file.member_id);
@@ -135,13 +134,13 @@ impl Config {
         let insecure_dev = args.insecure_dev || file.insecure_dev;
         let allow_plaintext = args.allow_plaintext || file.allow_plaintext;
 
-        let peer_address = args.peer_address.or(file.peer_address);
+        let peer_address = args.advertise_peer_address.or(file.advertise_peer_address);
         let endpoints = if args.join.is_empty() { file.join } else { args.join };
         let join = join(endpoints, args.join_token_file.or(file.join_token_file))?;
         check_peers(peer_listen, peer_address.as_deref(), join.is_some(), !initial_members.is_empty())?;
         if initial_members.is_empty() {
             if member_id.is_some_and(|id| id != 1) {
-                return Err(inconsistent("--member-id without --initial-members: a member alone is number 1"));
+                return Err(inconsistent("--member-id must be 1 without --initial-members"));
             }
         } else {
             let id = member_id.ok_or_else(|| inconsistent("--initial-members needs --member-id"))?;
@@ -158,8 +157,8 @@ impl Config {
         for address in std::iter::once(listen).chain(peer_listen) {
             if !address.ip().is_loopback() && !allow_plaintext {
                 return Err(ConfigError::Inconsistent(format!(
-                    "{address} is reachable from outside and this member serves no TLS: put a proxy that terminates it \
-                     (for peers: a private network) in front and say --allow-plaintext"
+                    "{address} is not a loopback address and TLS is not supported: use a TLS proxy (for \
+                     peers, a private network) and pass --allow-plaintext"
                 )));
             }
         }
@@ -174,25 +173,27 @@ impl Config {
             ("--join-token-file", join.as_ref().map(|join| join.token_file.as_path())),
         ];
         if let Some(path) = &admin_token_file {
-            let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-            if let Some(folder) = folder.filter(|folder| !folder.is_dir()) {
-                // Otherwise the token would be told in the log, once there is one.
-                let why = format!("--admin-token-file {}: there is no directory {}", path.display(), folder.display());
-                return Err(ConfigError::Inconsistent(why));
+            let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+            if let Some(dir) = dir.filter(|dir| !dir.is_dir()) {
+                // Fail now: if the write fails later, the token is printed to the log.
+                let reason =
+                    format!("--admin-token-file {}: directory {} does not exist", path.display(), dir.display());
+                return Err(ConfigError::Inconsistent(reason));
             }
-            // One that is a member already has no first token to write.
-            let begins = join.is_none() && matches!(raft::has_member(&data_dir), Ok(false));
-            let folder = folder.unwrap_or(Path::new("."));
-            if begins && !is_special(path) && rustix::fs::access(folder, rustix::fs::Access::WRITE_OK).is_err() {
-                let why = format!("--admin-token-file {}: no file can be made in {}", path.display(), folder.display());
-                return Err(ConfigError::Inconsistent(why));
+            // Only a new group writes an admin token.
+            let bootstraps = join.is_none() && matches!(raft::has_member(&data_dir), Ok(false));
+            let dir = dir.unwrap_or(Path::new("."));
+            if bootstraps && !is_special(path) && rustix::fs::access(dir, rustix::fs::Access::WRITE_OK).is_err() {
+                let reason =
+                    format!("--admin-token-file {}: directory {} is not writable", path.display(), dir.display());
+                return Err(ConfigError::Inconsistent(reason));
             }
         }
         for (flag, path) in secrets {
             if let Some(path) = path.filter(|path| is_world_readable(path)) {
-                let shown = path.display();
-                let why = format!("{flag} {shown}: everyone can read the secret in it; chmod 600 it first");
-                return Err(ConfigError::Inconsistent(why));
+                let display_path = path.display();
+                let reason = format!("{flag} {display_path}: file is world-readable; run chmod 600 on it");
+                return Err(ConfigError::Inconsistent(reason));
             }
         }
         Ok(Self {
@@ -217,8 +218,8 @@ impl Config {
     ///
     /// # Errors
     /// [`ConfigError`] when the address is not on loopback.
-    pub fn of_dev(args: DevArgs) -> Result<Self, ConfigError> {
-        Self::of_serve(ServeArgs {
+    pub fn from_dev_args(args: DevArgs) -> Result<Self, ConfigError> {
+        Self::from_serve_args(ServeArgs {
             data_dir: Some(args.data_dir),
             listen: Some(args.listen),
             insecure_dev: true,
@@ -227,30 +228,28 @@ impl Config {
     }
 }
 
-/// Whether every user of this machine can read a file. What is not there yet is written with mode 0600.
+/// Whether `path` is an existing regular file that any user can read.
 pub(super) fn is_world_readable(path: &Path) -> bool {
-    std::fs::metadata(path).is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o004 != 0)
+    std::fs::metadata(path).is_ok_and(|metadata| metadata.is_file() && metadata.permissions().mode() & 0o004 != 0)
 }
 
-/// What every member of a group proves to know.
 fn peer_secret(path: &Path) -> Result<Secret, ConfigError> {
-    let fault = |why: &str| ConfigError::Inconsistent(format!("--peer-secret-file {}: {why}", path.display()));
+    let invalid = |reason: &str| ConfigError::Inconsistent(format!("--peer-secret-file {}: {reason}", path.display()));
     if is_world_readable(path) {
-        return Err(fault("everyone can read the secret in it; chmod 600 it first"));
+        return Err(invalid("file is world-readable; run chmod 600 on it"));
     }
-    let text = std::fs::read_to_string(path).map_err(|error| fault(&error.to_string()))?;
+    let text = std::fs::read_to_string(path).map_err(|error| invalid(&error.to_string()))?;
     if text.trim().len() < PEER_SECRET_MIN {
-        return Err(fault(&format!("a secret has {PEER_SECRET_MIN} characters at least")));
+        return Err(invalid(&format!("the secret must have at least {PEER_SECRET_MIN} characters")));
     }
     Ok(Secret::new(text.trim()))
 }
 
-/// A pipe or a device: what is written there is not a file that can be replaced.
+/// Whether `path` is a pipe, device or socket, which must not be replaced by a rename.
 pub(super) fn is_special(path: &Path) -> bool {
-    std::fs::metadata(path).is_ok_and(|found| !found.is_file() && !found.is_dir())
+    std::fs::metadata(path).is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir())
 }
 
-/// Where to join, and with which token.
 fn join(endpoints: Vec<String>, token_file: Option<PathBuf>) -> Result<Option<JoinConfig>, ConfigError> {
     match (endpoints.is_empty(), token_file) {
         (true, None) => Ok(None),
@@ -264,55 +263,56 @@ fn check_peers(
     peer_listen: Option<SocketAddr>,
     peer_address: Option<&str>,
     joins: bool,
-    listed: bool,
+    has_initial_members: bool,
 ) -> Result<(), ConfigError> {
-    let inconsistent = |why: &str| Err(ConfigError::Inconsistent(why.to_owned()));
-    if joins && listed {
-        return inconsistent("--join and --initial-members: a group is either made or joined");
+    let inconsistent = |reason: &str| Err(ConfigError::Inconsistent(reason.to_owned()));
+    if joins && has_initial_members {
+        return inconsistent("--join and --initial-members are mutually exclusive");
     }
     if joins && peer_listen.is_none() {
         return inconsistent("--join needs --peer-listen");
     }
-    if peer_address.is_some() && (peer_listen.is_none() || listed || joins) {
+    if peer_address.is_some() && (peer_listen.is_none() || has_initial_members || joins) {
         return inconsistent(
-            "--peer-address goes with --peer-listen of a member alone: --initial-members and `member add` name the \
-             address of others",
+            "--advertise-peer-address requires --peer-listen on a standalone member; other members get their \
+             address from --initial-members or `member add`",
         );
     }
     if let Some(address) = peer_address.filter(|address| !is_peer_address(address)) {
-        return Err(ConfigError::Inconsistent(format!("--peer-address {address:?} is not HOST:PORT")));
+        return Err(ConfigError::Inconsistent(format!("--advertise-peer-address {address:?} is not HOST:PORT")));
     }
     match peer_listen {
-        Some(address) if address.ip().is_unspecified() && peer_address.is_none() && !listed && !joins => {
-            inconsistent("--peer-listen names no address that others can reach: give --peer-address too")
+        Some(address) if address.ip().is_unspecified() && peer_address.is_none() && !has_initial_members && !joins => {
+            inconsistent("--peer-listen is a wildcard address: also pass --advertise-peer-address")
         }
         _ => Ok(()),
     }
 }
 
-fn read(path: &Path) -> Result<Settings, ConfigError> {
-    let shown = path.display().to_string();
-    let text =
-        std::fs::read_to_string(path).map_err(|source| ConfigError::Unreadable { path: shown.clone(), source })?;
-    toml::from_str(&text).map_err(|error| ConfigError::Malformed { path: shown, why: error.to_string() })
+fn read(path: &Path) -> Result<ConfigFile, ConfigError> {
+    let display_path = path.display().to_string();
+    let text = std::fs::read_to_string(path)
+        .map_err(|source| ConfigError::Unreadable { path: display_path.clone(), source })?;
+    toml::from_str(&text).map_err(|error| ConfigError::Malformed { path: display_path, reason: error.to_string() })
 }
 
-/// Reads `1=host:port,2=host:port`: distinct numbers and addresses.
+/// Parses `1=host:port,2=host:port`. IDs and addresses must be unique.
 pub(super) fn parse_members(text: &str) -> Result<BTreeMap<MemberId, String>, ConfigError> {
     let number = |text: &str| is_plain_number(text).then(|| text.parse().ok()).flatten();
-    let fault = |part: &str, why: &str| ConfigError::Inconsistent(format!("--initial-members: {part:?} {why}"));
+    let invalid = |part: &str, reason: &str| ConfigError::Inconsistent(format!("--initial-members: {part:?} {reason}"));
     let mut members = BTreeMap::new();
     for part in text.split(',') {
-        let (id, address) = part.split_once('=').ok_or_else(|| fault(part, "is not N=HOST:PORT"))?;
-        let id = number(id).filter(|id| *id > 0).ok_or_else(|| fault(part, "does not start with a number from 1"))?;
+        let (id, address) = part.split_once('=').ok_or_else(|| invalid(part, "is not N=HOST:PORT"))?;
+        let id =
+            number(id).filter(|id| *id > 0).ok_or_else(|| invalid(part, "must start with a positive member ID"))?;
         if !is_peer_address(address) {
-            return Err(fault(part, "has no HOST:PORT after the ="));
+            return Err(invalid(part, "has no HOST:PORT after the ="));
         }
         if members.values().any(|known| known == address) {
-            return Err(fault(part, "has an address that is listed already"));
+            return Err(invalid(part, "has a duplicate address"));
         }
         if members.insert(id, address.to_owned()).is_some() {
-            return Err(fault(part, "has a number that is listed already"));
+            return Err(invalid(part, "has a duplicate member ID"));
         }
     }
     Ok(members)
@@ -327,19 +327,19 @@ mod tests {
     fn serve(change: impl FnOnce(&mut ServeArgs)) -> Result<Config, String> {
         let mut args = ServeArgs { data_dir: Some("d".into()), ..ServeArgs::default() };
         change(&mut args);
-        Config::of_serve(args).map_err(|error| error.to_string())
+        Config::from_serve_args(args).map_err(|error| error.to_string())
     }
 
     #[test]
-    fn a_member_alone_needs_a_folder_only() {
+    fn standalone_member_requires_only_a_data_directory() {
         let config = serve(|_| {}).unwrap();
         assert_eq!(config.listen.to_string(), "127.0.0.1:7373");
         assert!(config.initial_members.is_empty() && !config.insecure_dev);
-        assert!(Config::of_serve(ServeArgs::default()).unwrap_err().to_string().contains("--data-dir"));
+        assert!(Config::from_serve_args(ServeArgs::default()).unwrap_err().to_string().contains("--data-dir"));
     }
 
     #[test]
-    fn what_does_not_fit_together_is_refused_by_name() {
+    fn conflicting_flags_are_rejected_by_name() {
         let members = "1=127.0.0.1:1001,2=127.0.0.1:1002,3=127.0.0.1:1003";
         let grouped = |args: &mut ServeArgs| {
             args.initial_members = Some(members.into());
@@ -348,27 +348,27 @@ mod tests {
             args.peer_listen = Some("127.0.0.1:1002".parse().unwrap());
         };
         assert_eq!(serve(grouped).unwrap().initial_members.len(), 3);
-        let refused: [(&str, Change); 13] = [
-            ("either made or joined", |a| {
+        let rejected: [(&str, Change); 13] = [
+            ("mutually exclusive", |a| {
                 a.join = vec!["http://a:1".into()];
                 a.join_token_file = Some("t".into());
             }),
             ("--join needs --join-token-file", |a| a.join = vec!["http://a:1".into()]),
-            ("goes with --peer-listen of a member alone", |a| a.peer_address = Some("a:1".into())),
+            ("requires --peer-listen on a standalone member", |a| a.advertise_peer_address = Some("a:1".into())),
             ("is not HOST:PORT", |a| {
-                (a.initial_members, a.member_id, a.peer_address) = (None, None, Some("nonsense".into()));
+                (a.initial_members, a.member_id, a.advertise_peer_address) = (None, None, Some("nonsense".into()));
             }),
             ("is not in --initial-members", |a| a.member_id = Some(4)),
             ("needs --member-id", |a| a.member_id = None),
             ("needs --peer-listen", |a| a.peer_listen = None),
-            ("number that is listed already", |a| a.initial_members = Some("2=a:1,2=b:1".into())),
-            ("address that is listed already", |a| a.initial_members = Some("1=a:1,2=a:1".into())),
+            ("duplicate member ID", |a| a.initial_members = Some("2=a:1,2=b:1".into())),
+            ("duplicate address", |a| a.initial_members = Some("1=a:1,2=a:1".into())),
             ("is not N=HOST:PORT", |a| a.initial_members = Some("1".into())),
-            ("number from 1", |a| a.initial_members = Some("0=a:1".into())),
+            ("positive member ID", |a| a.initial_members = Some("0=a:1".into())),
             ("no HOST:PORT", |a| a.initial_members = Some("1=a:99999".into())),
-            ("a member alone is number 1", |a| a.initial_members = None),
+            ("must be 1 without", |a| a.initial_members = None),
         ];
-        for (expected, change) in refused {
+        for (expected, change) in rejected {
             let error = serve(|args| {
                 grouped(args);
                 change(args);
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_reachable_from_outside_need_a_word() {
+    fn non_loopback_listener_requires_allow_plaintext() {
         let public = |a: &mut ServeArgs| a.listen = Some("0.0.0.0:7373".parse().unwrap());
         assert!(serve(public).unwrap_err().contains("--allow-plaintext"));
         assert!(
@@ -398,27 +398,29 @@ mod tests {
     }
 
     #[test]
-    fn a_token_file_that_everyone_reads_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("admin.token");
+    fn world_readable_token_file_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("admin.token");
         let with = |path: &Path| serve(|a| a.admin_token_file = Some(path.to_owned()));
-        assert!(with(&path).is_ok(), "it is written later");
-        let nowhere = with(&folder.path().join("not/there/admin.token")).unwrap_err();
-        assert!(nowhere.contains("there is no directory") && nowhere.contains("not/there"), "{nowhere}");
+        assert!(with(&path).is_ok(), "the file need not exist yet");
+        let missing = with(&dir.path().join("not/there/admin.token")).unwrap_err();
+        assert!(missing.contains("does not exist") && missing.contains("not/there"), "{missing}");
         std::fs::write(&path, "sk_first_x").unwrap();
-        for (mode, refused) in [(0o644, true), (0o604, true), (0o600, false), (0o640, false)] {
+        for (mode, rejected) in [(0o644, true), (0o604, true), (0o600, false), (0o640, false)] {
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
             match with(&path) {
-                Ok(_) => assert!(!refused, "{mode:o}"),
-                Err(why) => assert!(refused && why.contains("admin.token") && why.contains("chmod 600"), "{why}"),
+                Ok(_) => assert!(!rejected, "{mode:o}"),
+                Err(reason) => {
+                    assert!(rejected && reason.contains("admin.token") && reason.contains("chmod 600"), "{reason}")
+                }
             }
         }
     }
 
     #[test]
-    fn a_file_is_read_strictly_and_flags_win() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("c.toml");
+    fn flags_override_file_and_unknown_keys_are_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("c.toml");
         std::fs::write(&path, "listen = \"127.0.0.1:9\"\nfast_lan = true\n").unwrap();
         let config = serve(|a| a.config = Some(path.clone())).unwrap();
         assert_eq!((config.listen.port(), config.fast_lan), (9, true));

@@ -1,34 +1,33 @@
-//! File descriptors: every connection takes one, and raft and the store must never be left without.
+//! Limits client connections so that Raft and the store do not run out of file descriptors.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tracing::{info, warn};
 
-/// Kept for the store, the other members and everything else that is no client.
-const KEPT: u64 = 512;
-/// Fewer connections than this are no service; then it is clients that find no descriptor first.
+/// Descriptors reserved for the store, peers and other internal use.
+const RESERVED: u64 = 512;
+/// Lower bound on the connection limit, even if it uses reserved descriptors.
 const CONNECTIONS_MIN: u64 = 64;
 
-/// Raises the limit of this process as far as the system lets it; how many clients may be connected at one time, of the
-/// number wanted.
+/// Raises the open file limit to the hard limit. Returns the number of client connections to allow, at most `wanted`.
 pub fn connections(wanted: usize) -> usize {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current != maximum
         && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
     {
-        warn!(%error, "the limit of open files stays as it is");
+        warn!(%error, "failed to raise the open file limit");
     }
     let limit = getrlimit(Resource::Nofile).current;
-    let connections = within(limit, wanted);
+    let connections = client_limit(limit, wanted);
     if connections < wanted {
-        info!(limit, connections, "the limit of open files allows fewer connections than usual");
+        info!(limit, connections, "connection limit reduced to fit the open file limit");
     }
     connections
 }
 
-/// What is left of the limit (none: unlimited) for clients.
-fn within(limit: Option<u64>, wanted: usize) -> usize {
-    let left = limit.map_or(u64::MAX, |limit| limit.saturating_sub(KEPT).max(CONNECTIONS_MIN));
-    usize::try_from(left).map_or(wanted, |left| left.min(wanted))
+/// A `limit` of `None` means unlimited.
+fn client_limit(limit: Option<u64>, wanted: usize) -> usize {
+    let available = limit.map_or(u64::MAX, |limit| limit.saturating_sub(RESERVED).max(CONNECTIONS_MIN));
+    usize::try_from(available).map_or(wanted, |available| available.min(wanted))
 }
 
 #[cfg(test)]
@@ -36,15 +35,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_get_what_raft_does_not_need() {
-        assert_eq!(within(None, 12_000), 12_000);
-        assert_eq!(within(Some(1 << 20), 12_000), 12_000);
-        assert_eq!(within(Some(4096), 12_000), 4096 - 512);
-        assert_eq!(within(Some(256), 12_000), 64);
+    fn client_limit_excludes_reserved_descriptors() {
+        assert_eq!(client_limit(None, 12_000), 12_000);
+        assert_eq!(client_limit(Some(1 << 20), 12_000), 12_000);
+        assert_eq!(client_limit(Some(4096), 12_000), 4096 - 512);
+        assert_eq!(client_limit(Some(256), 12_000), 64);
     }
 
     #[test]
-    fn the_limit_is_raised_as_far_as_it_goes() {
+    fn soft_limit_is_raised_to_hard_limit() {
         connections(1);
         let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
         assert_eq!(current, maximum);

@@ -1,4 +1,4 @@
-//! The table `[redis]` of the configuration: how the controller reaches Redis and Valkey servers.
+//! The `[redis]` configuration section: how the controller connects to Redis and Valkey.
 
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
@@ -11,13 +11,12 @@ use tracing::warn;
 use super::config::{ConfigError, is_world_readable};
 use crate::driver::redis::{Access, Credentials, Failpoints, Networks, Secret, Settings, Tls};
 
-/// What the table itself is called.
 const MAIN: &str = "[redis]";
 
-/// Less is not more than the way there and back; with more, clients wait longer than for a slow command.
-const BUSY_US: RangeInclusive<u64> = 50..=100_000;
+/// Below this range the round trip dominates; above it, a batch delays clients longer than a slow command.
+const BLOCK_TIME_US: RangeInclusive<u64> = 50..=100_000;
 
-/// How servers are reached, as it is written in the file. Nothing is read yet.
+/// The `[redis]` section as parsed. [`Self::load`] reads the files it refers to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RedisTable {
@@ -29,13 +28,13 @@ pub struct RedisTable {
     #[serde(default)]
     allow_networks: Vec<String>,
     big_key_bytes: Option<u64>,
-    busy_us: Option<u64>,
+    max_block_time: Option<String>,
     #[serde(default)]
     fence_with_acl: bool,
     observe_interval_ms: Option<u64>,
 }
 
-/// How some servers are reached that the rest of the table is not true for.
+/// Credentials and TLS settings that replace the defaults for matching servers.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct AccessTable {
@@ -54,13 +53,13 @@ struct TlsTable {
     server_name: Option<String>,
 }
 
-/// How often the leader looks at the nodes of every cluster, unless told otherwise, and the bounds of that.
+/// Default and bounds of `observe_interval_ms`.
 const OBSERVE_MS: u64 = 1_000;
 const OBSERVE_MS_MIN: u64 = 100;
 const OBSERVE_MS_MAX: u64 = 60_000;
 
 impl RedisTable {
-    /// How often the leader looks at the nodes of every cluster.
+    /// Interval at which the leader polls the nodes of each cluster.
     ///
     /// # Errors
     /// [`ConfigError`] naming the key.
@@ -73,34 +72,30 @@ impl RedisTable {
         }
     }
 
-    /// Whether whoever may name a node can have the password sent to a server of his own.
+    /// Whether a user who can add a node could obtain the password by naming their own server.
     fn trusts_every_address(&self) -> bool {
         self.password_file.is_some() && self.tls.is_none() && self.allow_networks.is_empty()
     }
 
-    /// Reads the files that the table names. `own`: where this controller listens, which is never dialled.
+    /// Builds the driver settings and reads the referenced files. `own` lists the controller's listen addresses, which
+    /// the driver must never connect to.
     ///
     /// # Errors
     /// [`ConfigError`] naming the key.
     pub fn load(&self, own: Vec<SocketAddr>) -> Result<Settings, ConfigError> {
-        let inconsistent = |why: &str| ConfigError::Inconsistent(format!("[redis] {why}"));
-        let tables = self.access.iter().map(|access| (access.named(), &access.username));
+        let inconsistent = |reason: &str| ConfigError::Inconsistent(format!("[redis] {reason}"));
+        let tables = self.access.iter().map(|access| (access.section_name(), &access.username));
         let mut tables = std::iter::once((MAIN.to_owned(), &self.username)).chain(tables);
-        if let Some((at, _)) = tables.find(|(_, username)| self.fence_with_acl && username.is_none()) {
-            let why = format!("{at} fence_with_acl needs the username of somebody who may change users");
-            return Err(ConfigError::Inconsistent(why));
+        if let Some((section, _)) = tables.find(|(_, username)| self.fence_with_acl && username.is_none()) {
+            let reason = format!("{section} fence_with_acl needs the username of a user that can manage ACLs");
+            return Err(ConfigError::Inconsistent(reason));
         }
         let mut allowed = Vec::new();
         for network in &self.allow_networks {
-            allowed.push(network.parse().map_err(|why: String| inconsistent(&format!("allow_networks: {why}")))?);
-        }
-        if self.busy_us.is_some_and(|busy| !BUSY_US.contains(&busy)) {
-            return Err(inconsistent(&format!("busy_us is not in {} to {}", BUSY_US.start(), BUSY_US.end())));
+            allowed.push(network.parse().map_err(|reason: String| inconsistent(&format!("allow_networks: {reason}")))?);
         }
         if self.trusts_every_address() {
-            warn!(
-                "[redis] gives its password to whatever server somebody names: set allow_networks to those of your servers"
-            );
+            warn!("[redis] password is sent to any address added as a node; set allow_networks to restrict this");
         }
         let defaults = Settings::default();
         Ok(Settings {
@@ -109,7 +104,7 @@ impl RedisTable {
             elsewhere: self.access.iter().map(AccessTable::load).collect::<Result<_, _>>()?,
             networks: Networks { allowed, own },
             big_key_bytes: self.big_key_bytes.unwrap_or(defaults.big_key_bytes),
-            busy: self.busy_us.map_or(defaults.busy, Duration::from_micros),
+            busy: self.max_block_time.as_deref().map_or(Ok(defaults.busy), parse_block_time)?,
             fence_with_acl: self.fence_with_acl,
             failpoints: failpoints(),
             ..defaults
@@ -117,87 +112,97 @@ impl RedisTable {
     }
 }
 
+fn parse_block_time(text: &str) -> Result<Duration, ConfigError> {
+    let parse = |(unit, factor): (&str, u64)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(factor);
+    let micros = [("us", 1), ("ms", 1000)].into_iter().find_map(parse);
+    micros.filter(|micros| BLOCK_TIME_US.contains(micros)).map(Duration::from_micros).ok_or_else(|| {
+        ConfigError::Inconsistent(format!("[redis] invalid max_block_time {text:?}: expected \"50us\" to \"100ms\""))
+    })
+}
+
 impl AccessTable {
     fn load(&self) -> Result<Access, ConfigError> {
-        let inconsistent = |why: String| ConfigError::Inconsistent(format!("[[redis.access]] servers: {why}"));
+        let inconsistent = |reason: String| ConfigError::Inconsistent(format!("[[redis.access]] servers: {reason}"));
         if self.servers.is_empty() {
-            return Err(inconsistent("there are none".to_owned()));
+            return Err(inconsistent("must not be empty".to_owned()));
         }
-        let at = self.named();
+        let section = self.section_name();
         Ok(Access {
             servers: self.servers.iter().map(|text| text.parse().map_err(inconsistent)).collect::<Result<_, _>>()?,
-            credentials: credentials(&at, self.username.as_deref(), self.password_file.as_deref())?,
-            tls: self.tls.as_ref().map(|tls| tls.load(&at)).transpose()?,
+            credentials: credentials(&section, self.username.as_deref(), self.password_file.as_deref())?,
+            tls: self.tls.as_ref().map(|tls| tls.load(&section)).transpose()?,
         })
     }
 
-    /// How faults in it begin.
-    fn named(&self) -> String {
+    /// Prefix for errors in this section.
+    fn section_name(&self) -> String {
         format!("{}:", Access::table(&self.servers))
     }
 }
 
 impl TlsTable {
-    fn load(&self, at: &str) -> Result<Tls, ConfigError> {
+    fn load(&self, section: &str) -> Result<Tls, ConfigError> {
         let identity = match (&self.cert, &self.key) {
-            (Some(cert), Some(key)) => Some((file(at, "tls.cert", cert)?, Secret::new(&secret(at, "tls.key", key)?))),
+            (Some(cert), Some(key)) => {
+                Some((file(section, "tls.cert", cert)?, Secret::new(&secret(section, "tls.key", key)?)))
+            }
             (None, None) => None,
-            _ => return Err(ConfigError::Inconsistent(format!("{at} tls: cert and key go together"))),
+            _ => return Err(ConfigError::Inconsistent(format!("{section} tls: cert and key must be set together"))),
         };
-        Ok(Tls { ca: file(at, "tls.ca", &self.ca)?, identity, server_name: self.server_name.clone() })
+        Ok(Tls { ca: file(section, "tls.ca", &self.ca)?, identity, server_name: self.server_name.clone() })
     }
 }
 
-/// `at`: the table that it stands in, as in each of these.
 fn credentials(
-    at: &str,
+    section: &str,
     username: Option<&str>,
     password_file: Option<&Path>,
 ) -> Result<Option<Credentials>, ConfigError> {
     let Some(path) = password_file else {
         return match username {
-            Some(name) => Err(ConfigError::Inconsistent(format!("{at} username {name:?} needs password_file"))),
+            Some(name) => Err(ConfigError::Inconsistent(format!("{section} username {name:?} needs password_file"))),
             None => Ok(None),
         };
     };
-    let password = Secret::new(secret(at, "password_file", path)?.trim_end_matches(['\r', '\n']));
+    let password = Secret::new(secret(section, "password_file", path)?.trim_end_matches(['\r', '\n']));
     Ok(Some(Credentials { username: username.map(str::to_owned), password }))
 }
 
-fn file(at: &str, key: &str, path: &Path) -> Result<Vec<u8>, ConfigError> {
-    std::fs::read(path).map_err(|error| ConfigError::Inconsistent(format!("{at} {key} {}: {error}", path.display())))
+fn file(section: &str, key: &str, path: &Path) -> Result<Vec<u8>, ConfigError> {
+    std::fs::read(path)
+        .map_err(|error| ConfigError::Inconsistent(format!("{section} {key} {}: {error}", path.display())))
 }
 
-fn secret(at: &str, key: &str, path: &Path) -> Result<String, ConfigError> {
-    let fault = |why: &str| ConfigError::Inconsistent(format!("{at} {key} {}: {why}", path.display()));
+fn secret(section: &str, key: &str, path: &Path) -> Result<String, ConfigError> {
+    let invalid = |reason: &str| ConfigError::Inconsistent(format!("{section} {key} {}: {reason}", path.display()));
     if is_world_readable(path) {
-        return Err(fault("everyone can read the secret in it; chmod 600 it first"));
+        return Err(invalid("file is world-readable; run chmod 600 on it"));
     }
-    String::from_utf8(file(at, key, path)?).map_err(|_| fault("is not text"))
+    String::from_utf8(file(section, key, path)?).map_err(|_| invalid("is not valid UTF-8"))
 }
 
-/// What the tests of the whole controller do between the steps of a move: `PLACE[:N]:die` ends the process there as if
-/// it were killed, the N-th time; `PLACE[:N]:hold=FILE` makes a file and waits until it is gone. Not part of releases.
+/// Reads the crash test failpoint from `SLOTKEEPER_FAILPOINT`. The N-th time that `PLACE` is reached, `PLACE[:N]:die`
+/// kills the process, and `PLACE[:N]:hold=FILE` creates a file and waits for its removal.
 #[cfg(debug_assertions)]
 fn failpoints() -> Failpoints {
     use std::sync::atomic::{AtomicU32, Ordering};
 
     let Ok(text) = std::env::var("SLOTKEEPER_FAILPOINT") else { return Failpoints::default() };
     let parts: Vec<&str> = text.splitn(3, ':').collect();
-    let (place, turn, act) = match parts.as_slice() {
-        [place, turn, act] if turn.parse::<u32>().is_ok() => (*place, turn.parse().unwrap_or(1), *act),
-        [place, act] => (*place, 1, *act),
+    let (place, count, action) = match parts.as_slice() {
+        [place, count, action] if count.parse::<u32>().is_ok() => (*place, count.parse().unwrap_or(1), *action),
+        [place, action] => (*place, 1, *action),
         _ => panic!("SLOTKEEPER_FAILPOINT={text:?} is not PLACE[:N]:die or PLACE[:N]:hold=FILE"),
     };
-    let (place, act, left) = (place.to_owned(), act.to_owned(), AtomicU32::new(turn));
+    let (place, action, remaining) = (place.to_owned(), action.to_owned(), AtomicU32::new(count));
     Failpoints::new(move |reached| {
-        let is_it = reached == place && left.fetch_sub(1, Ordering::Relaxed) == 1;
-        let act = act.clone();
+        let triggered = reached == place && remaining.fetch_sub(1, Ordering::Relaxed) == 1;
+        let action = action.clone();
         Box::pin(async move {
-            if !is_it {
+            if !triggered {
                 return;
             }
-            match act.strip_prefix("hold=") {
+            match action.strip_prefix("hold=") {
                 Some(file) => hold(Path::new(file)).await,
                 None => {
                     rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL).ok();
@@ -209,7 +214,7 @@ fn failpoints() -> Failpoints {
 
 #[cfg(debug_assertions)]
 async fn hold(file: &Path) {
-    std::fs::write(file, "").expect("the test's folder is there");
+    std::fs::write(file, "").expect("failed to create the failpoint file");
     while file.exists() {
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     }
@@ -233,9 +238,9 @@ mod tests {
     }
 
     #[test]
-    fn the_table_is_read_strictly_and_its_files_must_be_there() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("password");
+    fn invalid_settings_and_missing_files_are_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("password");
         std::fs::write(&path, "canary\n").unwrap();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
         let file = format!("password_file = {:?}\n", path.display().to_string());
@@ -243,7 +248,8 @@ mod tests {
         assert_eq!(settings.credentials.as_ref().unwrap().password.expose(), "canary");
         assert!(!format!("{settings:?}").contains("canary"));
         assert_eq!(settings.networks.allowed.len(), 1);
-        assert_eq!(load("busy_us = 300").unwrap().busy, Duration::from_micros(300));
+        assert_eq!(load("max_block_time = '300us'").unwrap().busy, Duration::from_micros(300));
+        assert_eq!(load("max_block_time = '2ms'").unwrap().busy, Duration::from_millis(2));
         let two = format!(
             "{file}[[access]]\nservers = [\"10.2.0.0/16\"]\nusername = \"other\"\n{file}[[access]]\nservers = [\"*.eu\"]\n"
         );
@@ -253,26 +259,28 @@ mod tests {
             credentials.map(|credentials| credentials.username.clone())
         };
         assert_eq!((name("10.1.0.1"), name("10.2.0.1")), (Some(None), Some(Some("other".to_owned()))));
-        assert_eq!(name("a.eu"), None, "nothing of the first holds there");
-        assert!(load("busy_us = 49").unwrap_err().contains("busy_us is not in 50 to 100000"));
+        assert_eq!(name("a.eu"), None, "an access section does not inherit credentials");
+        for bad in ["49us", "101ms", "500", "us", "18446744073709551615ms"] {
+            assert!(load(&format!("max_block_time = '{bad}'")).unwrap_err().contains("\"50us\" to \"100ms\""));
+        }
         assert_eq!(load("").unwrap().big_key_bytes, 64 << 20);
         let every = |text: &str| toml::from_str::<RedisTable>(text).unwrap().observe_every();
         assert_eq!(every("").unwrap(), Duration::from_secs(1));
         assert_eq!(every("observe_interval_ms = 250").unwrap(), Duration::from_millis(250));
         for bad in [0, 99, 60_001] {
-            let told = every(&format!("observe_interval_ms = {bad}")).unwrap_err().to_string();
-            assert!(told.contains(&format!("observe_interval_ms {bad} is not in 100..=60000")), "{told}");
+            let message = every(&format!("observe_interval_ms = {bad}")).unwrap_err().to_string();
+            assert!(message.contains(&format!("observe_interval_ms {bad} is not in 100..=60000")), "{message}");
         }
-        for (text, why) in [
+        for (text, reason) in [
             ("username = \"mover\"\n".to_owned(), "needs password_file"),
             ("password_file = \"/nowhere/secret\"\n".to_owned(), "/nowhere/secret"),
             (format!("fence_with_acl = true\n{file}"), "needs the username"),
             ("allow_networks = [\"everywhere\"]\n".to_owned(), "allow_networks: \"everywhere\""),
             ("[tls]\nca = \"/nowhere/ca\"\n".to_owned(), "tls.ca /nowhere/ca"),
-            ("[tls]\nca = \"x\"\ncert = \"y\"\n".to_owned(), "go together"),
+            ("[tls]\nca = \"x\"\ncert = \"y\"\n".to_owned(), "set together"),
             ("pasword_file = \"x\"\n".to_owned(), "pasword_file"),
             ("[[access]]\nusername = \"mover\"\n".to_owned(), "servers"),
-            ("[[access]]\nservers = []\n".to_owned(), "[[redis.access]] servers: there are none"),
+            ("[[access]]\nservers = []\n".to_owned(), "[[redis.access]] servers: must not be empty"),
             ("[[access]]\nservers = [\"a b\"]\n".to_owned(), "\"a b\" names no servers"),
             ("[[access]]\nservers = [\"a\"]\nusername = \"mover\"\n".to_owned(), "\"mover\" needs password_file"),
             (
@@ -280,15 +288,15 @@ mod tests {
                 "needs the username",
             ),
         ] {
-            let told = load(&text).unwrap_err();
-            assert!(told.contains(why), "{told}");
+            let message = load(&text).unwrap_err();
+            assert!(message.contains(reason), "{message}");
         }
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644)).unwrap();
         assert!(load(&file).unwrap_err().contains("chmod 600"));
     }
 
     #[test]
-    fn a_password_that_anybody_could_be_given_is_warned_of() {
+    fn password_without_tls_or_allow_list_is_flagged() {
         for (text, expected) in [
             ("password_file = \"x\"", true),
             ("", false),
@@ -301,13 +309,13 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_names_the_table_that_it_is_in() {
+    fn errors_name_their_section() {
         let access = |servers: &str, rest: &str| format!("[[access]]\nservers = [{servers}]\n{rest}");
-        let (fine, both) = (access("\"a\"", ""), "\"10.2.0.0/16\", \"b\", \"c\"");
-        for (text, why) in [
+        let (valid, both) = (access("\"a\"", ""), "\"10.2.0.0/16\", \"b\", \"c\"");
+        for (text, reason) in [
             ("username = \"mover\"\n".to_owned(), "[redis] username \"mover\" needs"),
             (
-                fine.clone() + &access("\"b\"", "username = \"mover\"\n"),
+                valid.clone() + &access("\"b\"", "username = \"mover\"\n"),
                 "[[redis.access]] of b: username \"mover\" needs",
             ),
             (
@@ -316,13 +324,13 @@ mod tests {
             ),
             (access("\"b\"", "[access.tls]\nca = \"/nowhere/ca\"\n"), "[[redis.access]] of b: tls.ca /nowhere/ca"),
             (
-                format!("fence_with_acl = true\nusername = \"mover\"\n{fine}"),
+                format!("fence_with_acl = true\nusername = \"mover\"\n{valid}"),
                 "[[redis.access]] of a: fence_with_acl needs",
             ),
-            (format!("fence_with_acl = true\n{fine}"), "[redis] fence_with_acl needs"),
+            (format!("fence_with_acl = true\n{valid}"), "[redis] fence_with_acl needs"),
         ] {
-            let told = load(&text).unwrap_err();
-            assert!(told.contains(why), "{told}");
+            let message = load(&text).unwrap_err();
+            assert!(message.contains(reason), "{message}");
         }
     }
 }

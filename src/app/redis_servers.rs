@@ -1,5 +1,5 @@
-//! `dev --with-redis N`: real redis-server processes beside the controller, formed into a cluster. They end with it, also
-//! when it is killed, and find their keys again at the next start.
+//! Runs the Redis cluster of `dev --with-redis N`. The servers exit with the controller, even if it is killed, and keep
+//! their data across restarts.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -17,21 +17,17 @@ use super::args::TetherArgs;
 use crate::domain::{Address, Host};
 use crate::raft;
 
-/// The program of a server, and what to do where it is missing.
 const PROGRAM: &str = "redis-server";
 const HINT: &str = "install it (Debian: apt-get install redis-server), or start without --with-redis";
-/// Where the servers talk to each other, counted from the port of clients.
-const BUS: u16 = 10_000;
-/// How long the servers may take to start and to find each other.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// How long a cluster may take to be whole again after a start; one that needs others besides is not waited for.
-const RETURN: Duration = Duration::from_secs(8);
-/// How long they may take to end.
-const END: Duration = Duration::from_secs(5);
-/// A file that is there once the servers have been made a cluster.
+const BUS_PORT_OFFSET: u16 = 10_000;
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// Startup continues after this timeout, because the cluster may include nodes that `dev` does not manage.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(8);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Marker file created once the cluster is formed.
 const FORMED: &str = "formed";
 
-/// Servers that run.
+/// Running servers, stopped on drop.
 pub struct RedisServers {
     servers: Vec<Server>,
 }
@@ -39,56 +35,56 @@ pub struct RedisServers {
 struct Server {
     child: Child,
     port: u16,
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl RedisServers {
-    /// Starts `count` servers over what is in the folder `redis` of the data directory, or makes a new cluster of them. To be called from a thread that
-    /// lives as long as the process: the servers end with the thread that started them.
+    /// Starts `count` servers under `data_dir/redis` and forms a cluster on first use. Call this from the main thread:
+    /// the servers exit with the thread that spawned them.
     ///
     /// # Errors
-    /// When redis-server is not installed, a port is taken, a controller without servers or another number of them is there already, or a
-    /// server does not start, with its log.
+    /// Fails if redis-server is missing, a port is in use, the directory was created with a different server count, or
+    /// a server does not start.
     pub fn start(data_dir: &Path, count: u16, base: u16) -> anyhow::Result<Self> {
-        demand_program()?;
-        let folder = &data_dir.join("redis");
-        let mut ports = ports_in(folder)?;
-        let fresh = !folder.join(FORMED).exists();
-        // Its clusters are others, and none of them would be that of these servers.
+        require_program()?;
+        let dir = &data_dir.join("redis");
+        let mut ports = ports_in(dir)?;
+        let fresh = !dir.join(FORMED).exists();
+        // The existing controller state would not describe these servers.
         ensure!(
             !fresh || !raft::has_member(data_dir)?,
-            "{0} holds a controller that was started without servers: give another --data-dir, or remove {0} if it is not needed",
+            "{0} holds a controller that was started without servers: use another --data-dir or remove {0}",
             data_dir.display(),
         );
         if fresh && ports.len() != usize::from(count) {
-            // An earlier start came to nothing.
+            // No previous start allocated all ports.
             ports = free_ports(count, base)?;
         }
-        // The data directory is closed to others, also where the servers are the first to need it.
-        let made = raft::make_directory(data_dir).and_then(|()| std::fs::create_dir_all(folder));
-        made.with_context(|| folder.display().to_string())?;
+        // Create the data directory first so that it gets mode 0700.
+        let created = raft::make_directory(data_dir).and_then(|()| std::fs::create_dir_all(dir));
+        created.with_context(|| dir.display().to_string())?;
         ensure!(
             ports.len() == usize::from(count),
             "{} holds {} servers: start with --with-redis {}, or with another --data-dir",
-            folder.display(),
+            dir.display(),
             ports.len(),
             ports.len(),
         );
         let mut servers = Self { servers: Vec::new() };
         for port in ports {
-            servers.servers.push(Server::launch(&folder.join(port.to_string()), port)?);
+            servers.servers.push(Server::launch(&dir.join(port.to_string()), port)?);
         }
         let mut connections = Vec::new();
         for server in &mut servers.servers {
             connections.push(server.connect()?);
         }
         if fresh {
-            form(&servers, &mut connections)?;
-            File::create(folder.join(FORMED)).and_then(|file| file.sync_all())?;
+            form_cluster(&servers, &mut connections)?;
+            File::create(dir.join(FORMED)).and_then(|file| file.sync_all())?;
         } else {
-            match until_whole(&mut connections, None, RETURN) {
-                // Servers that were added are not started here: what is missing is for the controller to tell.
-                Err(fault) if !fault.is::<Slow>() => return Err(fault),
+            match wait_until_healthy(&mut connections, None, RESTART_TIMEOUT) {
+                // Nodes added later are not started here. The controller reports them if they are down.
+                Err(error) if !error.is::<ClusterTimeout>() => return Err(error),
                 _ => {}
             }
         }
@@ -100,7 +96,7 @@ impl RedisServers {
         self.servers.iter().map(|server| server.port)
     }
 
-    /// The first of them.
+    /// Address of the first server.
     pub fn seed(&self) -> Address {
         let host = Host::new("127.0.0.1").expect("an address");
         Address { host, port: self.servers[0].port }
@@ -108,16 +104,16 @@ impl RedisServers {
 }
 
 impl Drop for RedisServers {
-    /// In order, as SIGTERM asks; by force when that takes too long.
+    /// Sends SIGTERM, then SIGKILL after a timeout.
     fn drop(&mut self) {
         for server in &self.servers {
             if let Ok(Some(id)) = i32::try_from(server.child.id()).map(Pid::from_raw) {
                 let _ = kill_process(id, Signal::TERM);
             }
         }
-        let deadline = Instant::now() + END;
+        let deadline = Instant::now() + STOP_TIMEOUT;
         for server in &mut self.servers {
-            while server.child.try_wait().is_ok_and(|ended| ended.is_none()) && Instant::now() < deadline {
+            while server.child.try_wait().is_ok_and(|status| status.is_none()) && Instant::now() < deadline {
                 std::thread::sleep(Duration::from_millis(20));
             }
             drop(server.child.kill());
@@ -127,129 +123,133 @@ impl Drop for RedisServers {
 }
 
 impl Server {
-    fn launch(folder: &Path, port: u16) -> anyhow::Result<Self> {
-        for port in [port, port + BUS] {
+    fn launch(dir: &Path, port: u16) -> anyhow::Result<Self> {
+        for port in [port, port + BUS_PORT_OFFSET] {
             let address = (Ipv4Addr::LOCALHOST, port);
             TcpListener::bind(address).with_context(|| {
                 format!(
-                    "a server of --with-redis needs port {port}, which it had before: end what listens there, or start \
-                     over with another --data-dir and --redis-port"
+                    "--with-redis needs port {port} from its previous run: free the port, or use another \
+                     --data-dir and --redis-port"
                 )
             })?;
         }
-        std::fs::create_dir_all(folder)?;
-        let log = File::options().create(true).append(true).open(folder.join("redis.log"))?;
+        std::fs::create_dir_all(dir)?;
+        let log = File::options().create(true).append(true).open(dir.join("redis.log"))?;
         let port_text = port.to_string();
-        let child = Command::new(std::env::current_exe().context("the path of this program")?)
+        let child = Command::new(std::env::current_exe().context("cannot locate the slotkeeper executable")?)
             .args(["tether", "--parent", &std::process::id().to_string(), "--", PROGRAM, "--port", &port_text])
             .args(["--bind", "127.0.0.1", "--cluster-enabled", "yes", "--cluster-allow-replica-migration", "no"])
             .args(["--appendonly", "yes", "--appendfsync", "always", "--save", "", "--daemonize", "no"])
-            // Ctrl-C at the terminal is for the controller, which then ends them.
+            // Ctrl-C must reach only the controller, which then stops the servers.
             .process_group(0)
-            .current_dir(folder)
+            .current_dir(dir)
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
             .spawn()
-            .context("redis-server does not start")?;
-        Ok(Self { child, port, folder: folder.to_owned() })
+            .context("failed to start redis-server")?;
+        Ok(Self { child, port, dir: dir.to_owned() })
     }
 
-    /// A connection, once the server answers.
+    /// Waits until the server replies to `PING`.
     fn connect(&mut self) -> anyhow::Result<Connection> {
         let client = redis::Client::open((Ipv4Addr::LOCALHOST.to_string(), self.port))?;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + START_TIMEOUT;
         loop {
             if let Some(status) = self.child.try_wait()? {
-                bail!("the redis-server at port {} ended ({status}); its log says:\n{}", self.port, self.log_end());
+                bail!("redis-server on port {} exited ({status}); last log lines:\n{}", self.port, self.log_tail());
             }
-            let fault = match client.get_connection_with_timeout(Duration::from_secs(2)) {
+            let error = match client.get_connection_with_timeout(Duration::from_secs(2)) {
                 Ok(mut connection) => match cmd("PING").query::<Value>(&mut connection) {
                     Ok(_) => return Ok(connection),
-                    Err(fault) => fault,
+                    Err(error) => error,
                 },
-                Err(fault) => fault,
+                Err(error) => error,
             };
-            ensure!(Instant::now() < deadline, "the redis-server at port {} does not answer: {fault}", self.port);
+            ensure!(Instant::now() < deadline, "redis-server on port {} is not responding: {error}", self.port);
             std::thread::sleep(Duration::from_millis(20));
         }
     }
 
-    fn log_end(&self) -> String {
-        let text = std::fs::read_to_string(self.folder.join("redis.log")).unwrap_or_default();
+    fn log_tail(&self) -> String {
+        let text = std::fs::read_to_string(self.dir.join("redis.log")).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
         lines[lines.len().saturating_sub(5)..].join("\n")
     }
 }
 
-/// Says what to install before anything is made.
-fn demand_program() -> anyhow::Result<()> {
-    let mut asked = Command::new(PROGRAM);
-    asked.arg("--version").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    match asked.status() {
+fn require_program() -> anyhow::Result<()> {
+    let mut command = Command::new(PROGRAM);
+    command.arg("--version").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    match command.status() {
         Ok(_) => Ok(()),
-        Err(fault) => bail!("--with-redis starts {PROGRAM}, which cannot be run ({fault}): {HINT}"),
+        Err(error) => bail!("cannot run {PROGRAM} for --with-redis ({error}): {HINT}"),
     }
 }
 
-/// Servers that were made before: each has a folder named by its port.
-fn ports_in(folder: &Path) -> anyhow::Result<Vec<u16>> {
+/// Ports from previous runs. Each server's directory is named after its port.
+fn ports_in(dir: &Path) -> anyhow::Result<Vec<u16>> {
     let mut ports = Vec::new();
-    if !folder.exists() {
+    if !dir.exists() {
         return Ok(ports);
     }
-    for entry in std::fs::read_dir(folder)? {
+    for entry in std::fs::read_dir(dir)? {
         ports.extend(entry?.file_name().to_str().and_then(|name| name.parse::<u16>().ok()));
     }
     ports.sort_unstable();
     Ok(ports)
 }
 
-/// Ports that nobody has now, nor those of the bus.
+/// Finds `count` free ports from `base` upwards whose cluster bus ports are also free.
 ///
 /// # Errors
-/// When there are not so many.
+/// Fails if there are too few.
 pub fn free_ports(count: u16, base: u16) -> anyhow::Result<Vec<u16>> {
     let is_free = |port: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
-    let found: Vec<u16> =
-        (base..u16::MAX - BUS).filter(|port| is_free(*port) && is_free(port + BUS)).take(usize::from(count)).collect();
+    let ports: Vec<u16> = (base..u16::MAX - BUS_PORT_OFFSET)
+        .filter(|port| is_free(*port) && is_free(port + BUS_PORT_OFFSET))
+        .take(usize::from(count))
+        .collect();
     ensure!(
-        found.len() == usize::from(count),
-        "no {count} free ports from {base} on (each with the one 10000 above it): choose others with --redis-port"
+        ports.len() == usize::from(count),
+        "cannot find {count} free ports and bus ports (+10000) starting at {base}: change --redis-port"
     );
-    Ok(found)
+    Ok(ports)
 }
 
-/// Makes one cluster of the servers, the slots shared out evenly. Goes on where an earlier start ended.
-fn form(servers: &RedisServers, connections: &mut [Connection]) -> anyhow::Result<()> {
+/// Forms a cluster with evenly divided slots. Resumes an interrupted attempt.
+fn form_cluster(servers: &RedisServers, connections: &mut [Connection]) -> anyhow::Result<()> {
     let count = connections.len();
-    for (turn, connection) in connections.iter_mut().enumerate() {
-        let told: String = cmd("CLUSTER").arg("INFO").query(connection)?;
-        if told.contains("cluster_slots_assigned:0\r") && told.contains("cluster_known_nodes:1\r") {
-            let first = (16384 * turn).div_ceil(count);
-            let last = (16384 * (turn + 1)).div_ceil(count) - 1;
+    for (index, connection) in connections.iter_mut().enumerate() {
+        let info: String = cmd("CLUSTER").arg("INFO").query(connection)?;
+        if info.contains("cluster_slots_assigned:0\r") && info.contains("cluster_known_nodes:1\r") {
+            let first = (16384 * index).div_ceil(count);
+            let last = (16384 * (index + 1)).div_ceil(count) - 1;
             let () = cmd("CLUSTER").arg("ADDSLOTSRANGE").arg(first).arg(last).query(connection)?;
-            // Refused by a server that has one already.
-            drop(cmd("CLUSTER").arg("SET-CONFIG-EPOCH").arg(turn + 1).query::<Value>(connection));
+            // Fails harmlessly if the config epoch is already set.
+            drop(cmd("CLUSTER").arg("SET-CONFIG-EPOCH").arg(index + 1).query::<Value>(connection));
         }
     }
     for server in &servers.servers[1..] {
         let () = cmd("CLUSTER").arg("MEET").arg("127.0.0.1").arg(server.port).query(&mut connections[0])?;
     }
-    until_whole(connections, Some(count), PATIENCE)
+    wait_until_healthy(connections, Some(count), START_TIMEOUT)
 }
 
-/// Waits until every server says that the cluster serves, and that it knows so many.
-fn until_whole(connections: &mut [Connection], count: Option<usize>, within: Duration) -> anyhow::Result<()> {
-    let deadline = Instant::now() + within;
+fn wait_until_healthy(
+    connections: &mut [Connection],
+    count: Option<usize>,
+    time_limit: Duration,
+) -> anyhow::Result<()> {
+    let deadline = Instant::now() + time_limit;
     for connection in connections {
         loop {
-            let told: String = cmd("CLUSTER").arg("INFO").query(connection)?;
-            if is_whole(&told, count) {
+            let info: String = cmd("CLUSTER").arg("INFO").query(connection)?;
+            if is_healthy(&info, count) {
                 break;
             }
             if Instant::now() > deadline {
-                return Err(Slow(told).into());
+                return Err(ClusterTimeout(info).into());
             }
             std::thread::sleep(Duration::from_millis(50));
         }
@@ -257,34 +257,34 @@ fn until_whole(connections: &mut [Connection], count: Option<usize>, within: Dur
     Ok(())
 }
 
-/// Whether a server says that its cluster serves, and that it knows so many. One that was removed from its cluster has none to
-/// wait for.
-fn is_whole(told: &str, count: Option<usize>) -> bool {
-    let says = |line: &str| told.lines().any(|told| told == line);
+/// Checks `CLUSTER INFO` for a healthy cluster of `count` nodes. Without `count`, a node that was removed from its
+/// cluster also passes.
+fn is_healthy(info: &str, count: Option<usize>) -> bool {
+    let has_line = |line: &str| info.lines().any(|info| info == line);
     match count {
-        Some(count) => says("cluster_state:ok") && says(&format!("cluster_known_nodes:{count}")),
-        None => says("cluster_state:ok") || says("cluster_known_nodes:1") && says("cluster_slots_assigned:0"),
+        Some(count) => has_line("cluster_state:ok") && has_line(&format!("cluster_known_nodes:{count}")),
+        None => {
+            has_line("cluster_state:ok") || has_line("cluster_known_nodes:1") && has_line("cluster_slots_assigned:0")
+        }
     }
 }
 
-/// The servers have not found each other in time.
 #[derive(Debug, thiserror::Error)]
-#[error("the servers do not find each other: {0}")]
-struct Slow(String);
+#[error("timed out waiting for the Redis cluster to form: {0}")]
+struct ClusterTimeout(String);
 
-/// Becomes another program that gets SIGTERM when this process's parent ends, however it ends: what is asked of the system
-/// before becoming it stays.
+/// Executes a program that receives SIGTERM when the parent process exits. The parent-death signal survives `exec`.
 #[must_use]
 pub fn tether(args: &TetherArgs) -> ExitCode {
-    let fault = match set_parent_process_death_signal(Some(Signal::TERM)) {
-        // The parent may have ended before that.
+    let error = match set_parent_process_death_signal(Some(Signal::TERM)) {
+        // The parent may have exited before the signal was configured.
         Ok(()) if getppid().map(|id| id.as_raw_nonzero().get().unsigned_abs()) != Some(args.parent) => {
             return ExitCode::FAILURE;
         }
         Ok(()) => Command::new(&args.command[0]).args(&args.command[1..]).exec(),
-        Err(fault) => fault.into(),
+        Err(error) => error.into(),
     };
-    let _ = writeln!(std::io::stderr(), "{}: {fault}; {HINT}", args.command[0]);
+    let _ = writeln!(std::io::stderr(), "{}: {error}; {HINT}", args.command[0]);
     ExitCode::FAILURE
 }
 
@@ -293,19 +293,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_that_left_its_cluster_is_not_waited_for() {
-        let told = |state: &str, slots: u32, nodes: usize| {
+    fn restart_does_not_wait_for_a_removed_node() {
+        let info = |state: &str, slots: u32, nodes: usize| {
             format!("cluster_state:{state}\r\ncluster_slots_assigned:{slots}\r\ncluster_known_nodes:{nodes}\r\n")
         };
-        for (told, formed, again) in [
-            (told("ok", 16384, 3), true, true),
-            (told("ok", 16384, 4), false, true),
-            (told("fail", 16384, 3), false, false),
-            (told("fail", 0, 3), false, false),
-            (told("fail", 0, 1), false, true),
-            (told("fail", 5461, 1), false, false),
+        for (info, formed, restarted) in [
+            (info("ok", 16384, 3), true, true),
+            (info("ok", 16384, 4), false, true),
+            (info("fail", 16384, 3), false, false),
+            (info("fail", 0, 3), false, false),
+            (info("fail", 0, 1), false, true),
+            (info("fail", 5461, 1), false, false),
         ] {
-            assert_eq!((is_whole(&told, Some(3)), is_whole(&told, None)), (formed, again), "{told}");
+            assert_eq!((is_healthy(&info, Some(3)), is_healthy(&info, None)), (formed, restarted), "{info}");
         }
     }
 }

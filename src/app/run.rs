@@ -1,4 +1,4 @@
-//! From a configuration to a running controller, and to its orderly end.
+//! Controller startup and graceful shutdown.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -27,33 +27,32 @@ use crate::server::{self, ServerConfig};
 use super::args::{DevArgs, ServeArgs};
 use super::config::{Config, is_special};
 use super::descriptors;
-use super::dev_welcome::welcome;
+use super::dev_welcome::print_banner;
 use super::redis_servers::RedisServers;
+use super::runtimes::Runtimes;
 use super::telemetry;
-use super::threads::Threads;
 
-/// The configuration or the data directory cannot be used as given.
+/// Exit code for an invalid configuration or data directory.
 const EXIT_CONFIGURATION: u8 = 2;
 
-/// How long a group may take to take this member in.
-const JOIN_WITHIN: Duration = Duration::from_secs(30);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often, and how far apart, the servers of `dev` are asked for their cluster: they may not agree at once.
-const ADOPT_TRIES: u32 = 20;
-const ADOPT_PAUSE: Duration = Duration::from_millis(500);
+/// The import is retried because new nodes take a moment to agree on the topology.
+const IMPORT_ATTEMPTS: u32 = 20;
+const IMPORT_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// How long requests of peers that are under way may take to end.
-const PEERS_DRAIN: Duration = Duration::from_millis(200);
+/// Grace period for in-flight peer requests at shutdown.
+const PEER_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// `slotkeeper serve`: runs until SIGTERM or SIGINT.
 #[must_use]
 pub fn serve(args: ServeArgs) -> ExitCode {
-    match Config::of_serve(args) {
+    match Config::from_serve_args(args) {
         Ok(config) => {
             telemetry::start(config.log_format, "info,openraft=warn");
             run(config, |_, _| {})
         }
-        Err(fault) => refuse(&fault),
+        Err(error) => config_failure(&error),
     }
 }
 
@@ -62,90 +61,100 @@ pub fn serve(args: ServeArgs) -> ExitCode {
 pub fn dev(args: DevArgs) -> ExitCode {
     let data_dir = args.data_dir.display().to_string();
     let (count, base) = (args.with_redis, args.redis_port);
-    let mut config = match Config::of_dev(args) {
+    let mut config = match Config::from_dev_args(args) {
         Ok(config) => config,
-        Err(fault) => return refuse(&fault),
+        Err(error) => return config_failure(&error),
     };
     telemetry::start(config.log_format, "warn,openraft=error");
-    // Started from this thread, which lives as long as the process; and ended after the controller.
+    // The servers exit with the thread that spawned them, so start them from the main thread.
     let started = count.map(|count| RedisServers::start(&config.data_dir, count, base)).transpose();
     match started {
         Ok(servers) => {
             config.seed = servers.as_ref().map(RedisServers::seed);
             let ports: Vec<u16> = servers.iter().flat_map(RedisServers::ports).collect();
-            run(config, move |address, controller| welcome(address, &data_dir, &ports, controller))
+            run(config, move |address, controller| print_banner(address, &data_dir, &ports, controller))
         }
-        Err(fault) => fail(&fault),
+        Err(error) => fail(&error),
     }
 }
 
-fn refuse(fault: &dyn std::fmt::Display) -> ExitCode {
-    eprintln!("slotkeeper: {fault}");
+fn config_failure(error: &dyn std::fmt::Display) -> ExitCode {
+    eprintln!("slotkeeper: {error}");
     ExitCode::from(EXIT_CONFIGURATION)
 }
 
 fn run(config: Config, started: impl FnOnce(SocketAddr, &Controller)) -> ExitCode {
-    let threads = match Threads::start() {
-        Ok(threads) => threads,
-        Err(fault) => return fail(&anyhow::Error::new(fault).context("the runtime cannot start")),
+    let runtimes = match Runtimes::start() {
+        Ok(runtimes) => runtimes,
+        Err(error) => return fail(&anyhow::Error::new(error).context("failed to start the async runtime")),
     };
-    match threads.serving.block_on(carry(config, &threads, started)) {
+    match runtimes.serving.block_on(run_controller(config, &runtimes, started)) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(fault) => fail(&fault),
+        Err(error) => fail(&error),
     }
 }
 
-fn fail(fault: &anyhow::Error) -> ExitCode {
-    // Its log may be a file on the disk that is full, and a panic would give another exit code.
-    drop(writeln!(std::io::stderr(), "slotkeeper: {fault:#}"));
-    fault.downcast_ref::<OpenError>().map_or(ExitCode::FAILURE, |error| ExitCode::from(error.exit_code()))
+fn fail(error: &anyhow::Error) -> ExitCode {
+    // `eprintln!` panics if stderr is on a full disk, which would change the exit code.
+    drop(writeln!(std::io::stderr(), "slotkeeper: {error:#}"));
+    error.downcast_ref::<OpenError>().map_or(ExitCode::FAILURE, |error| ExitCode::from(error.exit_code()))
 }
 
-/// Starts everything, waits for a signal, stops everything: listeners first, the group last.
-async fn carry(config: Config, threads: &Threads, started: impl FnOnce(SocketAddr, &Controller)) -> anyhow::Result<()> {
-    // First of all, so that a signal ends it in order from the first moment on.
+/// Runs the controller until a signal arrives, then stops the listeners and finally Raft.
+async fn run_controller(
+    config: Config,
+    runtimes: &Runtimes,
+    started: impl FnOnce(SocketAddr, &Controller),
+) -> anyhow::Result<()> {
+    // Install the handlers first so that a signal during startup also exits cleanly.
     let mut signals = Signals::listen()?;
     let own = std::iter::once(config.listen).chain(config.peer_listen).collect();
-    let redis = config.redis.load(own).map_err(|fault| OpenError::Config(fault.to_string()))?;
-    let observe_every = config.redis.observe_every().map_err(|fault| OpenError::Config(fault.to_string()))?;
+    let redis = config.redis.load(own).map_err(|error| OpenError::Config(error.to_string()))?;
+    let observe_every = config.redis.observe_every().map_err(|error| OpenError::Config(error.to_string()))?;
     let links = Arc::new(Links::new(redis));
-    // Bound before the store is opened, so that a second process on the same ports touches nothing.
+    // Bind first so that a second process on the same ports fails before it opens the store.
     let listener = bind(config.listen).await?;
     let address = listener.local_addr()?;
     let peer_listener = match config.peer_listen {
-        Some(address) => Some(threads.raft.spawn(bind(address)).await??),
+        Some(address) => Some(runtimes.raft.spawn(bind(address)).await??),
         None => None,
     };
     let joined = tokio::select! {
         joined = join(&config) => joined?,
-        // Nothing runs that would have to be stopped.
-        () = signals.come() => return Ok(()),
+        // Nothing has started yet.
+        () = signals.recv() => return Ok(()),
     };
-    let (raft, peers) = threads.raft.spawn(Raft::open(raft_config(&config, joined))).await??;
+    let (raft, peers) = runtimes.raft.spawn(Raft::open(raft_config(&config, joined))).await??;
     let mut removed = raft.removed();
     let controller = Controller::new(raft.clone());
     let (stop, stopping) = watch::channel(false);
 
     let stopped = |mut stopping: watch::Receiver<bool>| async move {
-        // A sender that is gone is a stop as well.
+        // A dropped sender also means stop.
         let _ = stopping.wait_for(|stop| *stop).await;
     };
     let drivers = executor::drivers([Arc::new(Flip) as Arc<dyn Driver>, Arc::new(Manual), Arc::new(Redis::new(links))]);
     let mut tasks = vec![controller.spawn_background(stopping.clone())];
     {
-        let _on = threads.moving.enter();
+        let _guard = runtimes.executor.enter();
         controller.set_drivers(drivers.clone());
         tasks.push(executor::observe(controller.clone(), observe_every, stopping.clone()));
         tasks.push(executor::spawn(controller.clone(), drivers, stopping.clone()));
     }
-    let (part, parting) = watch::channel(false);
-    let mut peers = threads.raft.spawn(async move {
-        let limits = Limits { drain: PEERS_DRAIN, ..Limits::default() };
+    let (stop_peers, peers_stopping) = watch::channel(false);
+    let mut peers = runtimes.raft.spawn(async move {
+        let limits = Limits { drain: PEER_DRAIN_TIMEOUT, ..Limits::default() };
         match peer_listener {
             Some(listener) => {
-                listener::serve(listener, peers, limits, stopped(parting).inspect(move |()| raft.part())).await;
+                listener::serve(
+                    listener,
+                    peers,
+                    limits,
+                    stopped(peers_stopping).inspect(move |()| raft.close_streams()),
+                )
+                .await;
             }
-            None => stopped(parting).await,
+            None => stopped(peers_stopping).await,
         }
     });
     let server_config = ServerConfig { insecure_dev: config.insecure_dev, ..ServerConfig::default() };
@@ -156,55 +165,54 @@ async fn carry(config: Config, threads: &Threads, started: impl FnOnce(SocketAdd
     info!(%address, "serving");
 
     let end = tokio::select! {
-        () = signals.come() => End::Signal,
-        // None of them ends by itself but by a defect; a member that goes on without one would only look alive.
-        _ = select_all(&mut tasks) => End::Defect,
-        _ = &mut peers => End::Defect,
-        Ok(why) = removed.wait_for(Option::is_some) => End::Removed(why.clone().unwrap_or_default()),
+        () = signals.recv() => ExitReason::Signal,
+        // These tasks exit early only on a bug. A member without one of them would appear healthy but not work.
+        _ = select_all(&mut tasks) => ExitReason::TaskFailed,
+        _ = &mut peers => ExitReason::TaskFailed,
+        Ok(reason) = removed.wait_for(Option::is_some) => ExitReason::Removed(reason.clone().unwrap_or_default()),
         () = async {
-            first_start(&controller, &config).await;
+            bootstrap(&controller, &config).await;
             started(address, &controller);
             std::future::pending::<()>().await;
-        } => End::Signal,
+        } => ExitReason::Signal,
     };
     info!("stopping");
-    // Before the listeners close, so that what comes meanwhile finds the next leader through this member.
+    // Keep the listeners open during the transfer so that requests are forwarded to the new leader.
     controller.hand_over().await;
     stop.send_replace(true);
     for task in tasks.into_iter().filter(|task| !task.is_finished()) {
-        if let Err(fault) = task.await {
-            error!(%fault, "a task ended badly");
+        if let Err(error) = task.await {
+            error!(%error, "background task failed");
         }
     }
-    // What is under way needs the entries that the next leader sends.
-    part.send_replace(true);
+    // Stop the peer listener last: in-flight client requests need entries from the new leader.
+    stop_peers.send_replace(true);
     if !peers.is_finished()
-        && let Err(fault) = peers.await
+        && let Err(error) = peers.await
     {
-        error!(%fault, "the peer listener ended badly");
+        error!(%error, "peer listener failed");
     }
     controller.shutdown().await;
     match end {
-        End::Signal => Ok(()),
-        End::Defect => anyhow::bail!("a part of the controller ended by itself; the log says why"),
-        End::Removed(why) => Err(OpenError::Refused { path: config.data_dir, why }.into()),
+        ExitReason::Signal => Ok(()),
+        ExitReason::TaskFailed => anyhow::bail!("a controller task exited unexpectedly; see the log"),
+        ExitReason::Removed(reason) => Err(OpenError::Refused { path: config.data_dir, reason }.into()),
     }
 }
 
-/// Those that end it.
+/// Shutdown signals.
 struct Signals {
     terminate: Signal,
     interrupt: Signal,
 }
 
 impl Signals {
-    /// From now on a signal ends nothing by itself.
+    /// Replaces the default handlers, which terminate the process.
     fn listen() -> std::io::Result<Self> {
         Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
     }
 
-    /// Returns when one has come.
-    async fn come(&mut self) {
+    async fn recv(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}
             _ = self.interrupt.recv() => {}
@@ -212,11 +220,10 @@ impl Signals {
     }
 }
 
-/// Why a controller ends.
-enum End {
+enum ExitReason {
     Signal,
-    Defect,
-    /// The group goes on without this member.
+    TaskFailed,
+    /// This member was removed from the group.
     Removed(String),
 }
 
@@ -237,42 +244,42 @@ fn raft_config(config: &Config, join: Option<raft::Join>) -> raft::Config {
     }
 }
 
-/// Asks the group to take this member in, unless it has been taken in before.
+/// Joins the group, unless the data directory already belongs to a member.
 async fn join(config: &Config) -> anyhow::Result<Option<raft::Join>> {
     let Some(join) = &config.join else { return Ok(None) };
     if raft::has_member(&config.data_dir)? {
         return Ok(None);
     }
     let token = std::fs::read_to_string(&join.token_file)
-        .map_err(|fault| OpenError::Config(format!("join token file {}: {fault}", join.token_file.display())))?;
-    let client = Client::builder(join.endpoints.clone()).token(token.trim()).timeout(JOIN_WITHIN).build()?;
-    let answer = client.join().await.with_context(|| format!("joining through {}", join.endpoints.join(", ")))?;
-    info!(member = answer.member_id, group = answer.group_id, "joining");
-    if config.peer_address.as_ref() != Some(&answer.peer_address) {
-        warn!(address = answer.peer_address, "the others reach this member there: it must lead to --peer-listen");
+        .map_err(|error| OpenError::Config(format!("join token file {}: {error}", join.token_file.display())))?;
+    let client = Client::builder(join.endpoints.clone()).token(token.trim()).timeout(JOIN_TIMEOUT).build()?;
+    let response = client.join().await.with_context(|| format!("joining through {}", join.endpoints.join(", ")))?;
+    info!(member = response.member_id, group = response.group_id, "joining");
+    if config.peer_address.as_ref() != Some(&response.peer_address) {
+        warn!(address = response.peer_address, "advertised address must route to --peer-listen");
     }
     Ok(Some(raft::Join {
-        group_id: answer.group_id,
-        member_id: answer.member_id,
-        members: answer.members.into_iter().map(|peer| (peer.id, peer.peer_address)).collect(),
+        group_id: response.group_id,
+        member_id: response.member_id,
+        members: response.members.into_iter().map(|peer| (peer.id, peer.peer_address)).collect(),
     }))
 }
 
-/// Gives a new group its first cluster and token; returns when the group is in use.
-async fn first_start(controller: &Controller, config: &Config) {
+/// Creates the default cluster and first admin token of a new group. Returns once the group is initialized.
+async fn bootstrap(controller: &Controller, config: &Config) {
     let driver = if config.seed.is_some() { DriverKind::Redis } else { DriverKind::Flip };
     let policy = Policy { author_may_approve: config.insecure_dev, ..Policy::default_for(driver) };
     let first = FirstStart { driver, policy };
-    if let Err(fault) = controller.bootstrap(&first, |token| announce(config, token)).await {
-        error!(%fault, "the first start failed");
+    if let Err(error) = controller.bootstrap(&first, |token| publish_admin_token(config, token)).await {
+        error!(%error, "bootstrap failed");
     }
     if let Some(seed) = &config.seed {
-        adopt(controller, seed).await;
+        import_dev_cluster(controller, seed).await;
     }
 }
 
-/// Takes the servers that run beside the controller into its first cluster, unless it has some: then of an earlier start.
-async fn adopt(controller: &Controller, seed: &Address) {
+/// Imports the servers of `dev` into the `default` cluster, unless it already has nodes.
+async fn import_dev_cluster(controller: &Controller, seed: &Address) {
     let name = ClusterName::new("default").expect("a valid name");
     let mut tries = 0;
     loop {
@@ -280,75 +287,79 @@ async fn adopt(controller: &Controller, seed: &Address) {
             Ok(cluster) if !cluster.nodes.is_empty() => return,
             _ => {}
         }
-        let adopted = controller.import_seed(&Caller::system("dev"), &name, seed, &Adoption::default()).await;
-        let Err(fault) = adopted else { return };
+        let imported = controller.import_seed(&Caller::system("dev"), &name, seed, &Adoption::default()).await;
+        let Err(error) = imported else { return };
         tries += 1;
-        if tries == ADOPT_TRIES {
-            return error!(%fault, "the cluster of the Redis servers is not adopted");
+        if tries == IMPORT_ATTEMPTS {
+            return error!(%error, "failed to import the Redis cluster");
         }
-        tokio::time::sleep(ADOPT_PAUSE).await;
+        tokio::time::sleep(IMPORT_RETRY_DELAY).await;
     }
 }
 
-/// Shows the first admin token: this once, and nowhere else.
-fn announce(config: &Config, token: &str) {
+/// Writes the first admin token to the configured file or stderr. It cannot be retrieved later.
+fn publish_admin_token(config: &Config, token: &str) {
     if config.insecure_dev {
         return;
     }
     match &config.admin_token_file {
         Some(path) => match write_secret(path, token) {
-            Ok(before) => {
-                info!(path = %path.display(), "the group is new: its first admin token is written");
-                if let Some(before) = before {
-                    let before = before.display();
-                    warn!(%before, "another token was there and is kept: where it is of a group that should be here, its data directory is not");
+            Ok(backup) => {
+                info!(path = %path.display(), "new group created; wrote the first admin token");
+                if let Some(backup) = backup {
+                    let backup = backup.display();
+                    warn!(
+                        "existing token file moved to {backup}; if this is not a new deployment, check that the \
+                     data volume is mounted"
+                    );
                 }
             }
-            Err(fault) => {
-                error!(path = %path.display(), %fault, "the first admin token cannot be written there");
-                eprintln!("slotkeeper: first admin token, shown this once: {token}");
+            Err(error) => {
+                error!(path = %path.display(), %error, "failed to write the first admin token");
+                eprintln!("slotkeeper: first admin token, shown only once: {token}");
             }
         },
-        None => eprintln!("slotkeeper: first admin token, shown this once: {token}"),
+        None => eprintln!("slotkeeper: first admin token, shown only once: {token}"),
     }
 }
 
-/// Writes a secret; where the one that was there is now, which may be the only copy of another group's.
+/// Writes `secret` to `path`. An existing file may hold another group's only admin token, so it is renamed and its new
+/// path is returned.
 fn write_secret(path: &Path, secret: &str) -> std::io::Result<Option<PathBuf>> {
     use std::os::unix::fs::OpenOptionsExt;
     if is_special(path) {
-        return write_through(path, secret).map(|()| None);
+        return write_to_pipe(path, secret).map(|()| None);
     }
-    // Written beside and renamed, so that who waits for the file never reads half of it.
-    let beside = path.with_extension("new");
-    // What a broken start left there keeps its mode when it is opened again.
-    match std::fs::remove_file(&beside) {
-        Err(fault) if fault.kind() != std::io::ErrorKind::NotFound => return Err(fault),
+    // Write and rename so that readers never see a partial token.
+    let temp_path = path.with_extension("new");
+    // A leftover temporary file would keep its old permissions.
+    match std::fs::remove_file(&temp_path) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&beside)?;
+    let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp_path)?;
     writeln!(file, "{secret}")?;
     file.sync_all()?;
-    let before = if std::fs::metadata(path).is_ok_and(|old| old.len() > 0) { Some(free_name(path)) } else { None };
-    if let Some(before) = &before {
-        std::fs::rename(path, before)?;
+    let backup = if std::fs::metadata(path).is_ok_and(|old| old.len() > 0) { Some(backup_path(path)) } else { None };
+    if let Some(backup) = &backup {
+        std::fs::rename(path, backup)?;
     }
-    std::fs::rename(&beside, path)?;
-    Ok(before)
+    std::fs::rename(&temp_path, path)?;
+    Ok(backup)
 }
 
-/// Into a pipe or a device. Who reads it may come a little later.
-fn write_through(path: &Path, secret: &str) -> std::io::Result<()> {
+/// Writes to a pipe or device, waiting up to five seconds for a reader.
+fn write_to_pipe(path: &Path, secret: &str) -> std::io::Result<()> {
     use std::os::unix::fs::OpenOptionsExt;
     const TRIES: u32 = 25;
     const PAUSE: Duration = Duration::from_millis(200);
-    // A pipe without a reader would be waited for, however long.
-    let without_waiting = rustix::fs::OFlags::NONBLOCK.bits().cast_signed();
-    let open = || std::fs::OpenOptions::new().write(true).custom_flags(without_waiting).open(path);
+    // A blocking open would wait forever on a pipe without a reader.
+    let nonblocking = rustix::fs::OFlags::NONBLOCK.bits().cast_signed();
+    let open = || std::fs::OpenOptions::new().write(true).custom_flags(nonblocking).open(path);
     let mut opened = open();
     for _ in 1..TRIES {
-        let unread = rustix::io::Errno::NXIO.raw_os_error();
-        if !opened.as_ref().is_err_and(|fault| fault.raw_os_error() == Some(unread)) {
+        let no_reader = rustix::io::Errno::NXIO.raw_os_error();
+        if !opened.as_ref().is_err_and(|error| error.raw_os_error() == Some(no_reader)) {
             break;
         }
         std::thread::sleep(PAUSE);
@@ -357,14 +368,14 @@ fn write_through(path: &Path, secret: &str) -> std::io::Result<()> {
     writeln!(opened?, "{secret}")
 }
 
-/// `admin.token.1`, or the next number that is free.
-fn free_name(path: &Path) -> PathBuf {
+/// Returns the first unused name among `PATH.1`, `PATH.2`, and so on.
+fn backup_path(path: &Path) -> PathBuf {
     let mut numbered = (1..=u32::MAX).map(|number| {
         let mut name = path.as_os_str().to_owned();
         name.push(format!(".{number}"));
         PathBuf::from(name)
     });
-    numbered.find(|name| !name.exists()).expect("there are more numbers than files")
+    numbered.find(|name| !name.exists()).expect("an unused suffix exists")
 }
 
 #[cfg(test)]
@@ -374,25 +385,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_start_on_a_full_disk_does_not_end_like_a_wrong_setting() {
+    fn full_disk_and_config_error_have_different_exit_codes() {
         for (kind, code) in [(ErrorKind::StorageFull, 10), (ErrorKind::PermissionDenied, 2)] {
             let error = OpenError::Directory { path: "data".into(), source: kind.into() };
-            let ended = fail(&anyhow::Error::new(error));
-            assert_eq!(format!("{ended:?}"), format!("{:?}", ExitCode::from(code)), "{kind}");
+            let exit_code = fail(&anyhow::Error::new(error));
+            assert_eq!(format!("{exit_code:?}"), format!("{:?}", ExitCode::from(code)), "{kind}");
         }
     }
 
     #[test]
-    fn a_token_that_was_there_is_kept() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("admin.token");
+    fn existing_token_file_is_backed_up() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("admin.token");
         std::fs::write(&path, "").unwrap();
-        assert_eq!(write_secret(&path, "one").unwrap(), None, "an empty file is a place for it");
+        assert_eq!(write_secret(&path, "one").unwrap(), None, "an empty file needs no backup");
         for (secret, number) in [("two", 1), ("three", 2)] {
-            let kept = folder.path().join(format!("admin.token.{number}"));
+            let kept = dir.path().join(format!("admin.token.{number}"));
             assert_eq!(write_secret(&path, secret).unwrap(), Some(kept));
         }
-        let read = |name: &str| std::fs::read_to_string(folder.path().join(name)).unwrap();
+        let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap();
         assert_eq!([read("admin.token"), read("admin.token.1"), read("admin.token.2")], ["three\n", "one\n", "two\n"]);
     }
 }

@@ -1,4 +1,4 @@
-//! The log on stderr.
+//! Logging to stderr.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
@@ -13,49 +13,49 @@ use tracing_subscriber::{EnvFilter, Layer};
 use super::args::LogFormat;
 use crate::raft::REPEATING_TARGETS;
 
-/// How often each of openraft's warnings is told.
-const TOLD_EVERY: Duration = Duration::from_secs(30);
+/// Minimum interval between openraft warnings from the same call site.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Starts the log; `SLOTKEEPER_LOG` filters it (such as `info,slotkeeper=debug`), and then nothing is left out.
+/// Initializes logging. `SLOTKEEPER_LOG` (for example `info,slotkeeper=debug`) replaces the default filter and disables
+/// the suppression of repeated warnings.
 pub fn start(format: LogFormat, default_filter: &str) {
-    let asked = EnvFilter::try_from_env("SLOTKEEPER_LOG").ok();
-    let seldom = Seldom { all: asked.is_some(), told: Mutex::default() };
+    let env_filter = EnvFilter::try_from_env("SLOTKEEPER_LOG").ok();
+    let repeats = RepeatFilter { disabled: env_filter.is_some(), last_logged: Mutex::default() };
     let quiet = || {
         REPEATING_TARGETS.iter().fold(default_filter.to_owned(), |filter, target| format!("{filter},{target}=error"))
     };
-    let filter = asked.unwrap_or_else(|| EnvFilter::new(quiet()));
-    // Where stderr is a file on a full disk there is nobody to tell that it is, and trying to would end the thread that logs.
+    let filter = env_filter.unwrap_or_else(|| EnvFilter::new(quiet()));
+    // Reporting a failed write to stderr would panic the logging thread, for example on a full disk.
     let log = tracing_subscriber::fmt().log_internal_errors(false);
     let log = log.with_env_filter(filter).with_writer(std::io::stderr);
     let started = match format {
         LogFormat::Text => {
-            log.with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr())).finish().with(seldom).try_init()
+            log.with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr())).finish().with(repeats).try_init()
         }
-        LogFormat::Json => log.json().finish().with(seldom).try_init(),
+        LogFormat::Json => log.json().finish().with(repeats).try_init(),
     };
-    // A second start in one process (tests) keeps the first log.
+    // Tests initialize logging more than once; the first subscriber stays.
     drop(started);
 }
 
-/// Leaves out what openraft has warned of a moment ago: one that finds no majority says so with every election.
-struct Seldom {
-    all: bool,
-    /// When each place in its code spoke last.
-    told: Mutex<HashMap<Identifier, Instant>>,
+/// Suppresses repeated openraft warnings, such as one per election while there is no quorum.
+struct RepeatFilter {
+    disabled: bool,
+    last_logged: Mutex<HashMap<Identifier, Instant>>,
 }
 
-impl<S: Subscriber> Layer<S> for Seldom {
+impl<S: Subscriber> Layer<S> for RepeatFilter {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
-        let about = event.metadata();
-        if self.all || *about.level() != Level::WARN || !about.target().starts_with("openraft") {
+        let metadata = event.metadata();
+        if self.disabled || *metadata.level() != Level::WARN || !metadata.target().starts_with("openraft") {
             return true;
         }
-        let (now, mut told) = (Instant::now(), self.told.lock().unwrap_or_else(PoisonError::into_inner));
-        let last = told.get(&about.callsite());
-        let is_news = last.is_none_or(|last| now.duration_since(*last) >= TOLD_EVERY);
-        if is_news {
-            told.insert(about.callsite(), now);
+        let (now, mut last_logged) = (Instant::now(), self.last_logged.lock().unwrap_or_else(PoisonError::into_inner));
+        let last = last_logged.get(&metadata.callsite());
+        let is_due = last.is_none_or(|last| now.duration_since(*last) >= REPEAT_INTERVAL);
+        if is_due {
+            last_logged.insert(metadata.callsite(), now);
         }
-        is_news
+        is_due
     }
 }

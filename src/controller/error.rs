@@ -40,7 +40,7 @@ impl From<RaftError> for ControlError {
                 Rejection::LimitExceeded { what: "bytes of one change".to_owned(), most: COMMAND_MAX_BYTES as u64 }
                     .into()
             }
-            error @ RaftError::NotYet { .. } => Rejection::conflict(error.to_string()).into(),
+            error @ RaftError::UnsupportedLevel { .. } => Rejection::conflict(error.to_string()).into(),
             RaftError::Fatal(why) => Self::Unavailable(why),
         }
     }

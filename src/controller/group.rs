@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 
 use crate::raft::{
-    Backup, Committed, ErrandRunner, Freshness, GroupChange, GroupError, MemberStatus, Raft, RaftError, Standing,
+    Backup, Committed, Freshness, GroupChange, GroupError, LeaderCallFn, LeaderStatus, MemberStatus, Raft, RaftError,
     Status,
 };
 use crate::state::{AuditRecord, Command, State};
@@ -24,7 +24,7 @@ pub trait Group: Send + Sync {
     /// Changes who belongs to the group.
     fn change_group(&self, change: GroupChange) -> BoxFuture<'_, Result<(), GroupError>>;
     /// Sets what runs errands on this member while it leads.
-    fn run_errands(&self, runner: ErrandRunner);
+    fn run_errands(&self, runner: LeaderCallFn);
     /// Has the leader run an errand.
     fn errand(&self, errand: String, within: Duration) -> BoxFuture<'_, Result<String, RaftError>>;
     /// The members as the leader knows them.
@@ -38,7 +38,7 @@ pub trait Group: Send + Sync {
     /// What this member knows of its group.
     fn status(&self) -> Status;
     /// The part of the status that is looked at with every request.
-    fn standing(&self) -> Standing;
+    fn standing(&self) -> LeaderStatus;
     /// Audit records with `after < seq`, ascending, at most `limit`.
     fn audit(&self, after: u64, limit: usize) -> BoxFuture<'_, Result<Vec<AuditRecord>, RaftError>>;
     /// Applied index and SHA-256 (hex) of the state there.
@@ -72,12 +72,12 @@ impl Group for Raft {
         Box::pin(Self::change_group(self, change))
     }
 
-    fn run_errands(&self, runner: ErrandRunner) {
-        Self::run_errands(self, runner);
+    fn run_errands(&self, runner: LeaderCallFn) {
+        Self::set_leader_call_handler(self, runner);
     }
 
     fn errand(&self, errand: String, within: Duration) -> BoxFuture<'_, Result<String, RaftError>> {
-        Box::pin(Self::errand(self, errand, within))
+        Box::pin(Self::call_leader(self, errand, within))
     }
 
     fn members(&self) -> BoxFuture<'_, Vec<MemberStatus>> {
@@ -85,7 +85,7 @@ impl Group for Raft {
     }
 
     fn hand_over(&self) -> BoxFuture<'_, ()> {
-        Box::pin(Self::hand_over(self))
+        Box::pin(Self::resign(self))
     }
 
     fn applied(&self) -> watch::Receiver<u64> {
@@ -100,8 +100,8 @@ impl Group for Raft {
         Self::status(self)
     }
 
-    fn standing(&self) -> Standing {
-        Self::standing(self)
+    fn standing(&self) -> LeaderStatus {
+        Self::leader_status(self)
     }
 
     fn audit(&self, after: u64, limit: usize) -> BoxFuture<'_, Result<Vec<AuditRecord>, RaftError>> {

@@ -14,7 +14,7 @@ use super::{Caller, Change, Changed, Cluster, ControlError, Controller, Op, Plac
 use crate::domain::{Address, ClusterName, Node, NodeId, Principal, Rejection, Topology, split_advice};
 use crate::driver::DriverError;
 use crate::driver::nodes::{Candidate, Mandate, NodesError};
-use crate::raft::ErrandRunner;
+use crate::raft::LeaderCallFn;
 
 /// How long the leader may take: longer than nodes are given to come to know, or to forget, one.
 const ERRAND_WITHIN: Duration = Duration::from_secs(90);
@@ -164,7 +164,7 @@ impl Controller {
     pub(super) fn run_errands(&self) {
         // The group belongs to the controller, not the other way round.
         let (inner, threads) = (Arc::downgrade(&self.inner), Handle::current());
-        let runner: ErrandRunner = Arc::new(move |text: String| {
+        let runner: LeaderCallFn = Arc::new(move |text: String| {
             let (inner, threads) = (inner.clone(), threads.clone());
             Box::pin(async move {
                 let controller = Self { inner: inner.upgrade()? };

@@ -10,8 +10,8 @@ use tokio::sync::watch;
 
 use super::group::Group;
 use crate::raft::{
-    Backup, CommitTimes, Committed, ErrandRunner, Freshness, GroupChange, GroupError, MemberStatus, RaftError,
-    Standing, Status,
+    Backup, CommitLatency, Committed, Freshness, GroupChange, GroupError, LeaderCallFn, LeaderStatus, MemberStatus,
+    RaftError, Status,
 };
 use crate::state::{AuditRecord, Command, State};
 
@@ -27,7 +27,7 @@ struct Inner {
     leading: watch::Sender<Option<u64>>,
     recovered: AtomicBool,
     stale_ms: AtomicU64,
-    errands: OnceLock<ErrandRunner>,
+    errands: OnceLock<LeaderCallFn>,
 }
 
 #[derive(Default)]
@@ -152,7 +152,7 @@ impl Group for Local {
         Box::pin(std::future::ready(Err(GroupError::Refused(why))))
     }
 
-    fn run_errands(&self, runner: ErrandRunner) {
+    fn run_errands(&self, runner: LeaderCallFn) {
         drop(self.inner.errands.set(runner));
     }
 
@@ -196,10 +196,10 @@ impl Group for Local {
         self.inner.leading.subscribe()
     }
 
-    fn standing(&self) -> Standing {
+    fn standing(&self) -> LeaderStatus {
         let leads = self.inner.leading.borrow().is_some();
         let stale_ms = leads.then(|| self.inner.stale_ms.load(Ordering::Relaxed));
-        Standing {
+        LeaderStatus {
             leader: leads.then_some(1),
             role: if leads { "leader" } else { "follower" },
             stale_ms,
@@ -210,7 +210,7 @@ impl Group for Local {
 
     fn status(&self) -> Status {
         let term = *self.inner.leading.borrow();
-        let Standing { leader, role, stale_ms, silent_ms, recovered } = self.standing();
+        let LeaderStatus { leader, role, stale_ms, silent_ms, recovered } = self.standing();
         let applied = *self.inner.applied.borrow();
         Status {
             id: 1,
@@ -225,7 +225,7 @@ impl Group for Local {
             stale_ms,
             silent_ms,
             recovered,
-            commit_times: CommitTimes::default(),
+            commit_times: CommitLatency::default(),
         }
     }
 

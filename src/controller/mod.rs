@@ -45,7 +45,7 @@ pub use self::members::{Invitation, Joined, Member, Membership, Removal};
 pub use self::seen::{DriftReport, Drivers};
 pub use self::tokens::Bearer;
 pub use crate::driver::nodes::Candidate;
-pub use crate::raft::{BOUNDS_US, Backup, CommitTimes, Freshness, LEADER_SILENCE_MAX_MS, Standing, Status};
+pub use crate::raft::{BOUNDS_US, Backup, CommitLatency, Freshness, LEADER_SILENCE_MAX_MS, LeaderStatus, Status};
 pub use crate::state::{
     Approval, AuditRecord, Change, Cluster, Failover, Idempotency, Op, Place, PlanRecord, Receipt, Revised, SteerVerb,
     Token,
@@ -253,10 +253,10 @@ impl Controller {
 
     /// The part of [`Self::status`] that goes with every answer about a topology, at less cost.
     #[must_use]
-    pub fn standing(&self) -> Standing {
+    pub fn standing(&self) -> LeaderStatus {
         let standing = self.inner.group.standing();
         let heard = standing.silent_ms.is_some_and(|silent_ms| silent_ms <= LEADER_SILENCE_MAX_MS);
-        Standing { leader: standing.leader.filter(|_| heard), ..standing }
+        LeaderStatus { leader: standing.leader.filter(|_| heard), ..standing }
     }
 
     /// Applied index and state hash.

@@ -1,99 +1,84 @@
-//! The handle that the rest of the process holds.
+//! [`Raft`], the interface to this member for the rest of the process.
 
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::{BasicNode, RaftMetrics, ServerState};
-use serde::{Deserialize, Serialize};
+use openraft::{RaftMetrics, ServerState};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::acquaintance::Acquaintance;
-use super::begin::{First, begin, greet, leave};
-use super::contact::Contact;
-use super::errand::Errands;
-use super::handover::{self, Lead, led_term};
-use super::leader::{self, ReadIndex, Submitted};
-use super::machine::Replica;
-use super::membership::{self, Turn};
-use super::network::{PeerError, Peers};
-use super::proposals::Proposals;
-use super::rounds::Rounds;
-use super::rpc::Member;
-use super::store::Store;
-use super::types::{Core, Types};
-use super::{COMMAND_MAX_BYTES, Committed, FatalHook, RaftError, Standing, Status, codec};
+use super::config::RETRY_DELAY;
+use super::leader::batch::ProposalBatcher;
+use super::leader::call::{LeaderCallHandler, LeaderCallResult};
+use super::leader::membership::{
+    self, ATTEMPT_TIMEOUT, CHANGE_RETRY_DELAY, CHANGE_TIMEOUT, ChangeLock, ChangeOutcome, GroupChange, GroupError,
+    LeaderTerm, TRANSFER_TIMEOUT, apply_change, current_leader_term,
+};
+use super::leader::read_index::ReadIndexBatcher;
+use super::leader::requests::{self, ReadIndex, SubmitOutcome};
+use super::lifecycle::{Bootstrap, initialize_group, run_handshakes, watch_removal};
+use super::peer::auth::PeerAuthenticator;
+use super::peer::client::{PeerClient, PeerError};
+use super::rpc::RpcState;
+use super::state_machine::{AppliedState, Core};
+use super::status::{LeaderContact, MemberStatus, list, members, millis, successors};
+use super::store::{Store, codec};
+use super::types::{Freshness, Types};
+use super::{COMMAND_MAX_BYTES, Committed, FatalHook, LeaderCallFn, LeaderStatus, RaftError, Status};
 use crate::domain::MemberId;
 use crate::state::{Applied, AuditRecord, Command, State};
 
-/// How long a leader is sought, and how long its answer is waited for.
-const WITHIN: Duration = Duration::from_secs(2);
-pub(super) const FIND_LEADER_WITHIN: Duration = WITHIN;
-/// How long one round of asking for a read index may take: shorter, so that readers get to ask another leader.
-const ROUND_WITHIN: Duration = Duration::from_secs(1);
-/// How long to wait before looking for a leader again.
-pub(super) const RETRY: Duration = Duration::from_millis(20);
-
-/// How a read is confirmed to see everything committed before it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Freshness {
-    /// The leader asks a majority whether it still leads.
-    #[default]
-    ReadIndex,
-    /// The leader trusts that nobody else can lead before its lease is over, and saves a round trip: right as long as the
-    /// clocks of the members run alike, and none of them was started again during the lease.
-    Lease,
-}
+/// Time allowed for finding a leader and getting its response.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// Shorter than [`REQUEST_TIMEOUT`], so that a read can be retried on a new leader.
+const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A member of the group. Cheap to clone.
 #[derive(Clone)]
 pub struct Raft {
-    pub(super) inner: Arc<Inner>,
+    pub(crate) inner: Arc<Inner>,
 }
 
-/// What every clone of a handle shares.
-pub(super) struct Inner {
-    pub(super) core: Core,
-    proposals: Proposals,
-    pub(super) store: Store,
-    pub(super) replica: Arc<Replica>,
-    pub(super) peers: Peers,
-    acquaintance: Arc<Acquaintance>,
-    contact: Arc<Contact>,
-    pub(super) turn: Turn,
-    pub(super) errands: Errands,
-    parting: watch::Sender<bool>,
-    lead: Lead,
+pub(crate) struct Inner {
+    pub(crate) core: Core,
+    proposals: ProposalBatcher,
+    pub(crate) store: Store,
+    pub(crate) applied_state: Arc<AppliedState>,
+    pub(crate) peers: PeerClient,
+    auth: Arc<PeerAuthenticator>,
+    contact: Arc<LeaderContact>,
+    pub(crate) change_lock: ChangeLock,
+    pub(crate) leader_calls: LeaderCallHandler,
+    closing: watch::Sender<bool>,
+    leader_term: LeaderTerm,
     recovered: watch::Sender<bool>,
-    /// By [`Freshness`].
-    rounds: [Arc<Rounds>; 2],
+    /// Indexed by [`Freshness`].
+    read_batchers: [Arc<ReadIndexBatcher>; 2],
     stopping: AtomicBool,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
 impl Inner {
-    /// Shares with the peer listener what it needs.
-    pub(super) fn new(store: Store, member: Member) -> Self {
-        let Member { core, proposals, acquaintance, contact, peers, replica, turn, errands, parting } = member;
+    pub(crate) fn new(store: Store, rpc_state: RpcState) -> Self {
         Self {
-            lead: core.extension(),
-            core,
-            proposals,
-            turn,
-            errands,
-            parting,
+            leader_term: rpc_state.core.extension(),
+            core: rpc_state.core,
+            proposals: rpc_state.proposals,
+            change_lock: rpc_state.change_lock,
+            leader_calls: rpc_state.leader_calls,
+            closing: rpc_state.closing,
             store,
-            replica,
-            peers,
-            acquaintance,
-            contact,
+            applied_state: rpc_state.applied_state,
+            peers: rpc_state.peers,
+            auth: rpc_state.auth,
+            contact: rpc_state.contact,
             recovered: watch::Sender::new(false),
-            rounds: Default::default(),
+            read_batchers: Default::default(),
             stopping: AtomicBool::new(false),
             tasks: Mutex::default(),
         }
@@ -101,50 +86,58 @@ impl Inner {
 }
 
 impl Raft {
-    /// Commits a command: here when this member leads, otherwise forwarded to the leader. Returns when it is applied on
-    /// this member as well (or after 2 s behind a leader that answered).
+    /// Commits a command, forwarding it to the leader if necessary, and waits until it is applied locally.
     ///
     /// # Errors
-    /// [`RaftError`]; a [`Rejection`](crate::domain::Rejection) is an answer, in [`Committed::applied`].
+    /// Returns [`RaftError`] if the command was not committed or its outcome is unknown. A state machine
+    /// [`Rejection`](crate::domain::Rejection) is returned in [`Committed::applied`].
     pub async fn submit(&self, command: Command) -> Result<Committed, RaftError> {
         let bytes = codec::bytes(&command).map_err(|error| RaftError::Fatal(error.to_string()))?;
         if bytes > COMMAND_MAX_BYTES {
             return Err(RaftError::TooLarge { bytes });
         }
         let command = Arc::new(command);
-        let deadline = Instant::now() + WITHIN;
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
         loop {
             match self.submit_once(&command, deadline).await? {
-                Submitted::Committed { index, applied } => return self.committed(index, *applied).await,
-                Submitted::Unknown => return Err(RaftError::Timeout),
-                Submitted::NotYet { needs, group } => return Err(RaftError::NotYet { needs, group }),
-                Submitted::NotLeader => self.retry_until(deadline).await?,
+                SubmitOutcome::Committed { index, applied } => return self.committed(index, *applied).await,
+                SubmitOutcome::Unknown => return Err(RaftError::Timeout),
+                SubmitOutcome::UnsupportedLevel { needs, group } => {
+                    return Err(RaftError::UnsupportedLevel { needs, group });
+                }
+                SubmitOutcome::NotLeader => self.retry_until(deadline).await?,
             }
         }
     }
 
-    /// Commits a command here and nowhere else, if this member leads in this term: what a leader has decided must not
-    /// be carried to its successor, which has looked for itself.
+    /// Commits a command only if this member is the leader in `term`. It is never forwarded, because a former leader's
+    /// decisions may be outdated.
     ///
     /// # Errors
-    /// [`RaftError::NoLeader`] when it does not, or not any more; otherwise as [`Self::submit`].
+    /// Returns [`RaftError::NoLeader`] if this member is not the leader in `term`; otherwise see [`Self::submit`].
     pub async fn submit_in(&self, term: u64, command: Command) -> Result<Committed, RaftError> {
-        if self.inner.lead.term() != Some(term) {
+        if self.inner.leader_term.term() != Some(term) {
             return Err(RaftError::NoLeader);
         }
-        match leader::write(&self.inner.proposals, &self.inner.peers.levels, Some(term), Arc::new(command), WITHIN)
-            .await
+        match requests::write(
+            &self.inner.proposals,
+            &self.inner.peers.levels,
+            Some(term),
+            Arc::new(command),
+            REQUEST_TIMEOUT,
+        )
+        .await
         {
-            Submitted::Committed { index, applied } => self.committed(index, *applied).await,
-            Submitted::NotLeader => Err(RaftError::NoLeader),
-            Submitted::Unknown => Err(RaftError::Timeout),
-            Submitted::NotYet { needs, group } => Err(RaftError::NotYet { needs, group }),
+            SubmitOutcome::Committed { index, applied } => self.committed(index, *applied).await,
+            SubmitOutcome::NotLeader => Err(RaftError::NoLeader),
+            SubmitOutcome::Unknown => Err(RaftError::Timeout),
+            SubmitOutcome::UnsupportedLevel { needs, group } => Err(RaftError::UnsupportedLevel { needs, group }),
         }
     }
 
-    /// Looks at the applied state. The closure must be short: applying waits for it.
-    pub fn read<R>(&self, look: impl FnOnce(&State) -> R) -> R {
-        self.inner.replica.look(|state, _| look(state))
+    /// Reads the applied state. The closure blocks the state machine, so keep it short.
+    pub fn read<R>(&self, reader: impl FnOnce(&State) -> R) -> R {
+        self.inner.applied_state.read(|state, _| reader(state))
     }
 
     /// Returns when this member has applied everything that was committed before the call (read index).
@@ -155,12 +148,12 @@ impl Raft {
         self.catch_up(Freshness::ReadIndex).await
     }
 
-    /// The same, confirmed in the way given.
+    /// Like [`Self::linearize`], with a choice of how leadership is confirmed.
     ///
     /// # Errors
     /// [`RaftError`] when no leader confirms within 2 s.
     pub async fn catch_up(&self, freshness: Freshness) -> Result<(), RaftError> {
-        let deadline = Instant::now() + WITHIN;
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
         let mut recovered = self.inner.recovered.subscribe();
         let index = loop {
             match timeout_at(deadline, self.read_index(freshness)).await.map_err(|_| RaftError::NoLeader)?? {
@@ -175,30 +168,30 @@ impl Raft {
         timeout_at(deadline, caught_up).await.map_err(|_| RaftError::NoLeader)
     }
 
-    /// Index of the last applied entry, as it grows.
+    /// Watches the index of the last applied entry.
     #[must_use]
     pub fn applied(&self) -> watch::Receiver<u64> {
-        self.inner.replica.applied()
+        self.inner.applied_state.applied()
     }
 
-    /// The term in which this member leads, as it changes; none while it does not lead.
+    /// Watches the term in which this member is the leader; `None` while it is not.
     #[must_use]
     pub fn leading(&self) -> watch::Receiver<Option<u64>> {
-        self.inner.lead.watch()
+        self.inner.leader_term.watch()
     }
 
-    /// Whether this member has applied up to a commit index that a leader told it since it started.
+    /// Watches whether this member has caught up with a leader's commit index since startup.
     #[must_use]
     pub fn recovered(&self) -> watch::Receiver<bool> {
         self.inner.recovered.subscribe()
     }
 
-    /// What this member knows of its group.
+    /// Returns this member's view of the group.
     #[must_use]
     pub fn status(&self) -> Status {
         let metrics = self.metrics();
-        let Standing { leader, role, stale_ms, silent_ms, recovered } = self.standing_of(&metrics);
-        let identity = &self.inner.acquaintance.identity;
+        let LeaderStatus { leader, role, stale_ms, silent_ms, recovered } = self.leader_status_from(&metrics);
+        let identity = &self.inner.auth.identity;
         Status {
             id: identity.member_id,
             group_id: identity.group_id.clone(),
@@ -206,7 +199,7 @@ impl Raft {
             role,
             term: metrics.current_term,
             committed: metrics.local_committed.map_or(0, |id| id.index),
-            applied: self.inner.replica.look(|_, index| index),
+            applied: self.inner.applied_state.read(|_, index| index),
             members: members(&metrics).map(|(id, node)| (id, node.addr.clone())).collect(),
             voters: metrics.membership_config.voter_ids().collect(),
             stale_ms,
@@ -216,19 +209,19 @@ impl Raft {
         }
     }
 
-    /// The part of the status that is looked at with every request.
+    /// Returns the part of the status that is cheap enough to read on every request.
     #[must_use]
-    pub fn standing(&self) -> Standing {
-        self.standing_of(&self.inner.core.metrics().borrow_watched())
+    pub fn leader_status(&self) -> LeaderStatus {
+        self.leader_status_from(&self.inner.core.metrics().borrow_watched())
     }
 
-    fn standing_of(&self, metrics: &RaftMetrics<Types>) -> Standing {
-        // Who gave the lead away has no lease: another may have committed something since.
-        let is_given = self.inner.lead.is_given(metrics.current_term);
-        let lease_ms = if is_given { 0 } else { self.inner.core.config().election_timeout_max };
-        let leads = metrics.state == ServerState::Leader;
-        let unconfirmed = if leads { leader::unconfirmed_ms(metrics, lease_ms) } else { None };
-        Standing {
+    fn leader_status_from(&self, metrics: &RaftMetrics<Types>) -> LeaderStatus {
+        // A leadership transfer voids the lease: the new leader may already have committed entries.
+        let is_transferred = self.inner.leader_term.is_transferred(metrics.current_term);
+        let lease_ms = if is_transferred { 0 } else { self.inner.core.config().election_timeout_max };
+        let is_leader = metrics.state == ServerState::Leader;
+        let unconfirmed = if is_leader { requests::unconfirmed_ms(metrics, lease_ms) } else { None };
+        LeaderStatus {
             leader: metrics.current_leader,
             role: match metrics.state {
                 ServerState::Leader => "leader",
@@ -236,8 +229,8 @@ impl Raft {
                 ServerState::Learner => "learner",
                 ServerState::Follower | ServerState::Shutdown => "follower",
             },
-            // Until a majority has answered it, a new leader is as old as its last word of the one before.
-            stale_ms: unconfirmed.or_else(|| self.inner.contact.age(self.inner.replica.index()).map(millis)),
+            // Until a quorum acknowledges a new leader, use its last contact with the previous leader.
+            stale_ms: unconfirmed.or_else(|| self.inner.contact.age(self.inner.applied_state.index()).map(millis)),
             silent_ms: unconfirmed.or_else(|| self.inner.contact.silence().map(millis)),
             recovered: *self.inner.recovered.borrow(),
         }
@@ -251,64 +244,64 @@ impl Raft {
         self.inner.store.audit(after, limit).await.map_err(|error| RaftError::Fatal(error.to_string()))
     }
 
-    /// SHA-256 (hex) of the applied state and the index it stands at: equal on members at the same index.
+    /// Returns the applied index and the hex SHA-256 of the state. Members at the same index have the same hash.
     ///
     /// # Panics
-    /// When the state cannot be written as JSON: a defect.
+    /// Panics if the state cannot be serialized, which is a bug.
     #[must_use]
     pub fn state_hash(&self) -> (u64, String) {
-        self.inner.replica.state_hash()
+        self.inner.applied_state.state_hash()
     }
 
-    /// Hands the lead to another member; does nothing when this one does not lead.
+    /// Starts a leadership transfer. Does nothing if this member is not the leader.
     ///
     /// # Errors
     /// [`RaftError::Fatal`] when raft has stopped.
     pub async fn transfer_leader(&self, to: MemberId) -> Result<(), RaftError> {
-        handover::give(&self.inner.core, to).await.map_err(|error| RaftError::Fatal(error.to_string()))
+        membership::start_transfer(&self.inner.core, to).await.map_err(|error| RaftError::Fatal(error.to_string()))
     }
 
-    /// Ends what other members keep open to this one, so that its peer listener can close.
-    pub fn part(&self) {
-        self.inner.parting.send_replace(true);
+    /// Closes incoming replication streams so that the peer listener can shut down.
+    pub fn close_streams(&self) {
+        self.inner.closing.send_replace(true);
     }
 
-    /// Stops: writes what is pending, closes the store.
+    /// Stops Raft, flushes pending writes and closes the store.
     pub async fn shutdown(&self) {
         self.inner.stopping.store(true, Ordering::Release);
-        for task in self.inner.tasks.lock().expect("held for a moment only").drain(..) {
+        for task in self.inner.tasks.lock().expect("lock poisoned").drain(..) {
             task.abort();
         }
-        self.inner.lead.tell(None);
+        self.inner.leader_term.publish(None);
         if let Err(error) = self.inner.core.shutdown().await {
-            tracing::warn!("raft ended badly: {error}");
+            tracing::warn!("Raft shutdown failed: {error}");
         }
         self.inner.store.close().await;
     }
 
-    /// A handle, with the tasks that follow raft started.
-    pub(super) fn start(inner: Inner, first: First, on_fatal: FatalHook) -> Self {
+    /// Creates the handle and spawns its background tasks.
+    pub(crate) fn start(inner: Inner, bootstrap: Bootstrap, on_fatal: FatalHook) -> Self {
         let raft = Self { inner: Arc::new(inner) };
-        // The tasks hold what they need and not the handle: a handle dropped without shutdown does not live on in them.
+        // Tasks must not hold the handle, or dropping it would never free it.
         let (core, peers, id) = (raft.inner.core.clone(), raft.inner.peers.clone(), raft.id());
-        let mut others = first.members.clone();
-        others.extend(first.known);
+        let mut others = bootstrap.members.clone();
+        others.extend(bootstrap.known);
         others.extend(members(&raft.metrics()).map(|(id, node)| (id, node.clone())));
         others.remove(&id);
-        raft.spawn(greet(peers, core.clone(), Arc::clone(&raft.inner.replica), others));
-        raft.spawn(begin(core.clone(), first.members));
-        raft.spawn(membership::tend(core.clone(), raft.inner.turn.clone(), first.own_address.clone()));
-        let replica = Arc::clone(&raft.inner.replica);
-        raft.spawn(leave(id, replica, core.clone(), Arc::clone(&raft.inner.acquaintance)));
-        raft.spawn(follow(Arc::downgrade(&raft.inner), core.clone(), on_fatal));
+        raft.spawn(run_handshakes(peers, core.clone(), Arc::clone(&raft.inner.applied_state), others));
+        raft.spawn(initialize_group(core.clone(), bootstrap.members));
+        raft.spawn(membership::reconcile(core.clone(), raft.inner.change_lock.clone(), bootstrap.own_address.clone()));
+        let applied_state = Arc::clone(&raft.inner.applied_state);
+        raft.spawn(watch_removal(id, applied_state, core.clone(), Arc::clone(&raft.inner.auth)));
+        raft.spawn(watch_core(Arc::downgrade(&raft.inner), core.clone(), on_fatal));
         let recovered = raft.inner.recovered.clone();
         raft.spawn(async move {
             if core.wait_for_recovery(None).await.is_err() {
                 return;
             }
-            // One that is ready can be given others.
+            // Members can be added once this one is ready, so its address must be recorded first.
             let mut metrics = core.metrics();
-            while membership::moved(&metrics.borrow_watched().clone(), first.own_address.as_ref()) {
+            while membership::address_changed(&metrics.borrow_watched().clone(), bootstrap.own_address.as_ref()) {
                 if metrics.changed().await.is_err() {
                     return;
                 }
@@ -318,52 +311,58 @@ impl Raft {
         raft
     }
 
-    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.inner.tasks.lock().expect("held for a moment only").push(tokio::spawn(task));
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.inner.tasks.lock().expect("lock poisoned").push(tokio::spawn(task));
     }
 
-    async fn submit_once(&self, command: &Arc<Command>, deadline: Instant) -> Result<Submitted, RaftError> {
-        let within = deadline - Instant::now();
+    async fn submit_once(&self, command: &Arc<Command>, deadline: Instant) -> Result<SubmitOutcome, RaftError> {
+        let time_limit = deadline - Instant::now();
         match self.leader()? {
             Some((id, _)) if id == self.id() => {
-                Ok(leader::write(&self.inner.proposals, &self.inner.peers.levels, None, command.clone(), within).await)
+                Ok(requests::write(&self.inner.proposals, &self.inner.peers.levels, None, command.clone(), time_limit)
+                    .await)
             }
-            Some((id, address)) => match self.inner.peers.forward((id, &address), "submit", command, within).await {
-                Ok(answer) => Ok(answer),
-                Err(PeerError::Connect(_) | PeerError::Refused { .. }) => Ok(Submitted::NotLeader),
-                Err(PeerError::Unknown(why)) => {
-                    tracing::warn!("no answer from leader {id} to a command: {why}");
-                    Ok(Submitted::Unknown)
+            Some((id, address)) => {
+                match self.inner.peers.forward((id, &address), "submit", command, time_limit).await {
+                    Ok(response) => Ok(response),
+                    Err(PeerError::Connect(_) | PeerError::Refused { .. }) => Ok(SubmitOutcome::NotLeader),
+                    Err(PeerError::Unknown(reason)) => {
+                        tracing::warn!("failed to forward a command to leader {id}: {reason}");
+                        Ok(SubmitOutcome::Unknown)
+                    }
                 }
-            },
-            None => Ok(Submitted::NotLeader),
+            }
+            None => Ok(SubmitOutcome::NotLeader),
         }
     }
 
-    /// A read index of a round that begins after this call.
+    /// Returns a read index that was requested after this call started.
     async fn read_index(&self, freshness: Freshness) -> Result<ReadIndex, RaftError> {
         let raft = self.clone();
-        let ask = move || {
+        let fetch = move || {
             let raft = raft.clone();
             async move { raft.read_index_once(freshness).await }
         };
-        self.inner.rounds[freshness as usize].next(ask).await
+        self.inner.read_batchers[freshness as usize].next(fetch).await
     }
 
     async fn read_index_once(&self, freshness: Freshness) -> Result<ReadIndex, RaftError> {
         match self.leader()? {
-            Some((id, _)) if id == self.id() => Ok(leader::read_index(&self.inner.core, freshness, ROUND_WITHIN).await),
+            Some((id, _)) if id == self.id() => {
+                Ok(requests::read_index(&self.inner.core, freshness, READ_INDEX_TIMEOUT).await)
+            }
             Some((id, address)) => {
-                let answer = self.inner.peers.forward((id, &address), "read-index", &freshness, ROUND_WITHIN).await;
-                Ok(answer.unwrap_or(ReadIndex::NotLeader))
+                let response =
+                    self.inner.peers.forward((id, &address), "read-index", &freshness, READ_INDEX_TIMEOUT).await;
+                Ok(response.unwrap_or(ReadIndex::NotLeader))
             }
             None => Ok(ReadIndex::NotLeader),
         }
     }
 
     /// The leader and its peer address.
-    pub(super) fn leader(&self) -> Result<Option<(MemberId, String)>, RaftError> {
-        // Borrowed for a moment only: see `metrics`. A copy is a dozen allocations, and this is asked with every write.
+    pub(crate) fn leader(&self) -> Result<Option<(MemberId, String)>, RaftError> {
+        // Borrow instead of cloning the metrics, because this runs on every write.
         let metrics = self.inner.core.metrics();
         let metrics = metrics.borrow_watched();
         if let Err(error) = &metrics.running_state {
@@ -373,18 +372,17 @@ impl Raft {
         Ok(found.map(|(id, node)| (id, node.addr.clone())))
     }
 
-    pub(super) async fn retry_until(&self, deadline: Instant) -> Result<(), RaftError> {
-        if Instant::now() + RETRY >= deadline {
+    pub(crate) async fn retry_until(&self, deadline: Instant) -> Result<(), RaftError> {
+        if Instant::now() + RETRY_DELAY >= deadline {
             return Err(RaftError::NoLeader);
         }
-        sleep(RETRY).await;
+        sleep(RETRY_DELAY).await;
         Ok(())
     }
 
-    /// The answer to a command that is committed, once this member has it too: whoever is answered may look here next.
-    /// One that is behind for long does not know it yet, and asking again finds the answer.
+    /// Waits for the entry to be applied locally, so that the client can read its own write from this member.
     async fn committed(&self, index: u64, applied: Applied) -> Result<Committed, RaftError> {
-        let caught_up = timeout_at(Instant::now() + WITHIN, self.wait_applied(index)).await;
+        let caught_up = timeout_at(Instant::now() + REQUEST_TIMEOUT, self.wait_applied(index)).await;
         caught_up.map(|()| Committed { index, applied }).map_err(|_| RaftError::Timeout)
     }
 
@@ -393,36 +391,141 @@ impl Raft {
         let _ = self.applied().wait_for(|&applied| applied >= index).await;
     }
 
-    /// A copy: while the watched value is borrowed, raft waits.
-    pub(super) fn metrics(&self) -> RaftMetrics<Types> {
+    /// Returns a copy, because holding a borrow blocks the Raft core.
+    pub(crate) fn metrics(&self) -> RaftMetrics<Types> {
         self.inner.core.metrics().borrow_watched().clone()
     }
 
-    pub(super) fn id(&self) -> MemberId {
-        self.inner.acquaintance.identity.member_id
+    pub(crate) fn id(&self) -> MemberId {
+        self.inner.auth.identity.member_id
+    }
+
+    /// Registers the handler for [`Self::call_leader`]. Later calls have no effect.
+    pub fn set_leader_call_handler(&self, handler: LeaderCallFn) {
+        self.inner.leader_calls.set(handler);
+    }
+
+    /// Runs `request` on the leader. `time_limit` applies if the request is forwarded.
+    ///
+    /// # Errors
+    /// Returns [`RaftError::NoLeader`] if no leader completed it, or [`RaftError::Timeout`] if the outcome is unknown.
+    pub async fn call_leader(&self, request: String, time_limit: Duration) -> Result<String, RaftError> {
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        loop {
+            let result = match self.leader()? {
+                Some((id, _)) if id == self.id() => self.inner.leader_calls.run(request.clone()).await,
+                Some((id, address)) => {
+                    match self.inner.peers.forward((id, &address), "leader-call", &request, time_limit).await {
+                        Ok(result) => result,
+                        Err(PeerError::Connect(_) | PeerError::Refused { .. }) => LeaderCallResult::NotLeader,
+                        Err(PeerError::Unknown(reason)) => {
+                            tracing::warn!("call to leader {id} failed: {reason}");
+                            return Err(RaftError::Timeout);
+                        }
+                    }
+                }
+                None => LeaderCallResult::NotLeader,
+            };
+            match result {
+                LeaderCallResult::Done(response) => return Ok(response),
+                LeaderCallResult::NotLeader => self.retry_until(deadline).await?,
+            }
+        }
+    }
+
+    /// Applies a membership change on the leader, retrying for up to 8 s.
+    ///
+    /// # Errors
+    /// Returns [`GroupError`] if the change is rejected, pending or timed out.
+    pub async fn change_group(&self, change: GroupChange) -> Result<(), GroupError> {
+        let deadline = Instant::now() + CHANGE_TIMEOUT;
+        loop {
+            let time_limit = ATTEMPT_TIMEOUT.min(deadline - Instant::now());
+            let outcome = match self.leader()? {
+                Some((id, _)) if id == self.id() => {
+                    apply_change(&self.inner.core, &self.inner.peers, &self.inner.change_lock, &change, time_limit)
+                        .await
+                }
+                Some(to) => {
+                    // Let the leader's own timeout fire first.
+                    let wait = time_limit + Duration::from_millis(500);
+                    let result = self.inner.peers.forward((to.0, &to.1), "change-group", &change, wait).await;
+                    result.unwrap_or_else(|error| match error {
+                        PeerError::Connect(_) | PeerError::Refused { .. } => ChangeOutcome::NotLeader,
+                        PeerError::Unknown(reason) => ChangeOutcome::Retry(reason),
+                    })
+                }
+                None => ChangeOutcome::NotLeader,
+            };
+            let error = match outcome {
+                ChangeOutcome::Done => return Ok(()),
+                ChangeOutcome::NotFound => return Err(GroupError::NotFound(change.member())),
+                ChangeOutcome::Refused(reason) => return Err(GroupError::Refused(reason)),
+                ChangeOutcome::Pending(reason) => return Err(GroupError::Pending(reason)),
+                ChangeOutcome::NotLeader => RaftError::NoLeader,
+                ChangeOutcome::Retry(reason) => {
+                    tracing::info!("retrying {change:?}: {reason}");
+                    RaftError::Timeout
+                }
+            };
+            if Instant::now() + CHANGE_RETRY_DELAY >= deadline {
+                return Err(error.into());
+            }
+            sleep(CHANGE_RETRY_DELAY).await;
+        }
+    }
+
+    /// Lists members by ID with the leader's view of their progress. Falls back to the local view without a leader.
+    pub async fn group_members(&self) -> Vec<MemberStatus> {
+        let local = list(&self.metrics());
+        match self.leader() {
+            Ok(Some((id, address))) if id != self.id() => {
+                let time_limit = Duration::from_secs(1);
+                self.inner.peers.forward((id, &address), "members", &(), time_limit).await.unwrap_or(local)
+            }
+            _ => local,
+        }
+    }
+
+    /// Returns the voter set, or both sets during joint consensus.
+    #[must_use]
+    pub fn voter_sets(&self) -> Vec<BTreeSet<MemberId>> {
+        self.metrics().membership_config.membership().get_joint_config().clone()
+    }
+
+    /// If this member is the leader, transfers leadership to the most up-to-date reachable voter. Takes at most 1 s.
+    pub async fn resign(&self) {
+        let deadline = Instant::now() + TRANSFER_TIMEOUT;
+        for to in successors(&self.metrics()) {
+            let (change, left) = (GroupChange::Transfer { to, or_another: true }, deadline - Instant::now());
+            let outcome =
+                apply_change(&self.inner.core, &self.inner.peers, &self.inner.change_lock, &change, left).await;
+            tracing::info!("leadership transfer to member {to}: {outcome:?}");
+            if outcome == ChangeOutcome::Done {
+                return;
+            }
+        }
+    }
+
+    /// Yields the reason once this member learns that it was removed. The process should then shut down.
+    #[must_use]
+    pub fn removed(&self) -> watch::Receiver<Option<String>> {
+        self.inner.peers.auth.removed()
     }
 }
 
-pub(super) fn members(metrics: &RaftMetrics<Types>) -> impl Iterator<Item = (MemberId, &BasicNode)> {
-    metrics.membership_config.membership().nodes().map(|(id, node)| (*id, node))
-}
-
-pub(super) fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// Tells whether this member leads, and ends the process when raft has ended by itself.
-async fn follow(weak: std::sync::Weak<Inner>, core: Core, on_fatal: FatalHook) {
+/// Publishes leadership changes and calls `on_fatal` if the Raft core stops unexpectedly.
+async fn watch_core(weak: std::sync::Weak<Inner>, core: Core, on_fatal: FatalHook) {
     let mut metrics = core.metrics();
     loop {
         let (term, running) = {
             let now = metrics.borrow_watched();
-            (led_term(&now), now.running_state.clone())
+            (current_leader_term(&now), now.running_state.clone())
         };
         let Some(inner) = weak.upgrade() else { return };
-        inner.lead.tell(term);
+        inner.leader_term.publish(term);
         if let Err(error) = running {
-            inner.lead.tell(None);
+            inner.leader_term.publish(None);
             if !inner.stopping.load(Ordering::Acquire) {
                 on_fatal.call(&error.to_string());
             }
@@ -430,10 +533,10 @@ async fn follow(weak: std::sync::Weak<Inner>, core: Core, on_fatal: FatalHook) {
         }
         drop(inner);
         if metrics.changed().await.is_err() {
-            // A core that panicked says nothing: its end is all there is to see. Who lives on behind it only looks alive.
+            // A panic in the core only closes the channel. The process must not keep running without it.
             if let Some(inner) = weak.upgrade().filter(|inner| !inner.stopping.load(Ordering::Acquire)) {
-                inner.lead.tell(None);
-                on_fatal.call("raft has ended without a word; the lines before this one say why");
+                inner.leader_term.publish(None);
+                on_fatal.call("Raft core exited unexpectedly; see the preceding log lines");
             }
             return;
         }

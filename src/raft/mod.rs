@@ -1,37 +1,22 @@
-//! The raft group of controllers: the only room that knows openraft. Everything else sees [`Raft`].
+//! Raft replication of the controller state. Only this module uses openraft; other modules use [`Raft`].
 
-mod acquaintance;
-mod archive;
-mod backup;
-mod begin;
-mod codec;
-mod contact;
-mod errand;
+mod compaction;
+mod config;
+mod election;
+mod error;
+mod feature_level;
 mod handle;
-mod handover;
 mod identity;
 mod leader;
-mod level;
-mod machine;
-mod marker;
-mod membership;
-mod network;
+mod lifecycle;
 mod open;
-mod open_error;
-mod patience;
-mod proposals;
-mod purge;
-mod relocate;
-mod replication;
-mod restore;
-mod reversion;
-mod roster;
-mod rounds;
+mod peer;
+mod recovery;
 mod rpc;
 mod runtime;
+mod state_machine;
+mod status;
 mod store;
-mod transfer;
-mod transport;
 mod types;
 
 use std::collections::BTreeSet;
@@ -41,76 +26,72 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 
-pub use backup::Backup;
-pub use handle::{Freshness, Raft};
-pub use marker::has_member;
-pub use membership::{GroupChange, GroupError};
-pub use open::{Config, Join, Tuning};
-pub use open_error::OpenError;
-pub use restore::{Act, Made, SnapshotSummary, force_new_group, inspect, restore};
-pub use roster::MemberStatus;
+pub use config::{Config, Join, Tuning};
+pub use error::OpenError;
+pub use handle::Raft;
+pub use leader::membership::{GroupChange, GroupError};
+pub use peer::transport::{Lane, Transport, TransportError};
+pub use recovery::backup::Backup;
+pub use recovery::restore::{RestoreContext, RestoreReport, SnapshotSummary, force_new_group, inspect, restore};
 pub use runtime::{off_thread, seeded};
-pub use store::{BOUNDS_US, CommitTimes, Disk, make_directory};
-pub use transport::{Lane, Transport, TransportError};
+pub use status::MemberStatus;
+pub use store::{BOUNDS_US, CommitLatency, Disk, has_member, make_directory};
+pub use types::Freshness;
 
 use crate::domain::MemberId;
 use crate::state::Applied;
 
-/// Largest command, in bytes of its log entry.
+/// Maximum encoded size of a command.
 pub const COMMAND_MAX_BYTES: usize = 512 << 10;
 
-/// A leader that was not heard of for longer is taken for gone: more than three times the longest silence after which
-/// followers elect another. What the member remembers after that is a hint for finding its group, not a leader.
+/// After this long without contact, the leader is presumed lost. This is over three default election timeouts.
 pub const LEADER_SILENCE_MAX_MS: u64 = 2_000;
 
-/// Targets of the log under which openraft warns with every request that fails: a dozen lines a second for each member that
-/// is away. This room says once that it is, and once that it is back.
+/// Log targets at which openraft warns about every failed request. This module logs each peer outage once instead.
 pub const REPEATING_TARGETS: [&str; 3] =
     ["openraft::core::heartbeat", "openraft::replication", "openraft::engine::handler::replication_handler"];
 
-/// Runs what only a leader may do outside the group; none from a member that does not lead. See [`Raft::errand`].
-pub type ErrandRunner = Arc<dyn Fn(String) -> BoxFuture<'static, Option<String>> + Send + Sync>;
+/// Handler for [`Raft::call_leader`]. Returns `None` if this member is not the leader.
+pub type LeaderCallFn = Arc<dyn Fn(String) -> BoxFuture<'static, Option<String>> + Send + Sync>;
 
-/// A command that is committed and applied on this member too.
+/// A committed command that is applied locally.
 #[derive(Clone, Debug)]
 pub struct Committed {
-    /// Its index in the log.
+    /// The log index.
     pub index: u64,
-    /// What applying it gave, a rejection included.
+    /// The state machine's result, which may be a rejection.
     pub applied: Applied,
 }
 
-/// Why it is not known whether, or known that not, a command was committed.
+/// Why a request failed or has an unknown outcome.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum RaftError {
     /// No leader within the time limit; nothing was submitted.
-    #[error("no leader of the raft group is known")]
+    #[error("no Raft leader is known")]
     NoLeader,
-    /// The command was sent and no answer came: its outcome is unknown.
-    #[error("no answer from the leader within the time limit; the outcome is unknown")]
+    /// The command was sent and may or may not be committed.
+    #[error("timed out waiting for the leader; the outcome is unknown")]
     Timeout,
-    /// The command is larger than an entry of the log may be; nothing was submitted.
-    #[error("the command takes {bytes} bytes; at most {COMMAND_MAX_BYTES} are allowed")]
+    /// The command exceeds the size limit; nothing was submitted.
+    #[error("command too large: {bytes} bytes (limit {COMMAND_MAX_BYTES})")]
     TooLarge {
-        /// Its size.
+        /// The encoded size.
         bytes: usize,
     },
     /// A member of the group is too old for the command; nothing was submitted.
-    #[error(
-        "the command needs feature level {needs}, and the group is at {group}: a member of it runs an older version"
-    )]
-    NotYet {
+    #[error("the command requires feature level {needs}, but the group is at level {group}; upgrade all members")]
+    UnsupportedLevel {
         /// Level of the command.
         needs: u16,
-        /// Level of the group: that of its oldest member.
+        /// The lowest level of any member.
         group: u16,
     },
-    /// This member cannot go on; the process is about to end.
+    /// Raft has stopped and the process is about to exit.
     #[error("raft has stopped: {0}")]
     Fatal(String),
 }
 
-/// What a member knows of itself and its group.
+/// A member's view of itself and its group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
     /// This member.
@@ -129,52 +110,51 @@ pub struct Status {
     pub applied: u64,
     /// Every member and its peer address, ascending.
     pub members: Vec<(MemberId, String)>,
-    /// Those of them that have a vote.
+    /// The voting members.
     pub voters: BTreeSet<MemberId>,
-    /// Age of what is applied here, in milliseconds: since it was all that the leader had committed (0 on a leader that a
-    /// majority confirms); none before the first time.
+    /// Milliseconds since the applied state last matched the leader's commit index. 0 on a leader with a quorum; `None`
+    /// until this member first catches up.
     pub stale_ms: Option<u64>,
-    /// Milliseconds since a leader was last heard of (0 on a leader that a majority confirms); none before the first
-    /// time.
+    /// Milliseconds since the last leader contact. 0 on a leader with a quorum; `None` before the first contact.
     pub silent_ms: Option<u64>,
-    /// Whether this member has applied up to a commit index that a leader told it since it started.
+    /// Whether this member has caught up with a leader's commit index since startup.
     pub recovered: bool,
-    /// How long its store took to make things durable.
-    pub commit_times: CommitTimes,
+    /// Latency histogram of store commits.
+    pub commit_times: CommitLatency,
 }
 
-/// How a member stands in its group: the part of its [`Status`] that costs nothing to look at.
+/// The subset of [`Status`] that is cheap to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Standing {
-    /// As in the status.
+pub struct LeaderStatus {
+    /// See [`Status::leader`].
     pub leader: Option<MemberId>,
-    /// As in the status.
+    /// See [`Status::role`].
     pub role: &'static str,
-    /// As in the status.
+    /// See [`Status::stale_ms`].
     pub stale_ms: Option<u64>,
-    /// As in the status.
+    /// See [`Status::silent_ms`].
     pub silent_ms: Option<u64>,
-    /// As in the status.
+    /// See [`Status::recovered`].
     pub recovered: bool,
 }
 
-/// What is called, with the reason, when a member cannot go on.
+/// Callback for unrecoverable errors.
 #[derive(Clone)]
 pub struct FatalHook(Arc<dyn Fn(&str) + Send + Sync>);
 
 impl FatalHook {
-    /// A hook of one's own, for tests. It may be called from any thread and more than once.
+    /// Creates a custom hook. It may be called from any thread and more than once.
     pub fn new(hook: impl Fn(&str) + Send + Sync + 'static) -> Self {
         Self(Arc::new(hook))
     }
 
-    /// Says why and ends the process with exit code 10.
+    /// Logs the error and exits with code 10.
     #[must_use]
     pub fn exit() -> Self {
         Self::new(|reason| {
-            tracing::error!("this member cannot go on: {reason}");
-            // `eprintln!` panics where stderr cannot be written either.
-            drop(writeln!(std::io::stderr(), "slotkeeper: this member cannot go on: {reason}"));
+            tracing::error!("fatal error: {reason}");
+            // `eprintln!` would panic if stderr is not writable.
+            drop(writeln!(std::io::stderr(), "slotkeeper: fatal error: {reason}"));
             std::process::exit(10);
         })
     }

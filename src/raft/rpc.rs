@@ -1,63 +1,66 @@
-//! The peer listener: what the other members of the group may ask. The target's id is in the path and the sender's
-//! identity in headers; a request for another member, from another group or from a member that lost its store is refused.
+//! Handlers of the peer API. The path names the target member, and headers identify and authenticate the sender.
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
-use axum::body::Bytes;
+use axum::body::{Body as RequestBody, Bytes};
 use axum::extract::{DefaultBodyLimit, Path, Request, State as Shared};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::middleware::{Next, from_fn_with_state, map_response_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
+use axum::{Extension, Router};
+use futures::stream::unfold;
+use http_body_util::StreamBody;
+use hyper::body::Frame;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::raft::AppendEntriesResponse;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
+use tokio::time::timeout;
 
-use super::acquaintance::{Acquaintance, FOREIGN, OTHER_STORE, REMOVED, Stranger, Way};
-use super::contact::Contact;
-use super::errand::Errands;
-use super::handle::Freshness;
-use super::leader;
-use super::level::LEVEL_HEADER;
-use super::machine::Replica;
-use super::membership::{self, GroupChange, Turn};
-use super::network::Peers;
-use super::proposals::Proposals;
-use super::replication;
-use super::roster;
-use super::transfer;
-use super::types::Core;
+use super::config::ENTRIES_MAX_BYTES;
+use super::feature_level::{self, LEVEL_HEADER};
+use super::leader::batch::ProposalBatcher;
+use super::leader::call::LeaderCallHandler;
+use super::leader::membership::{self, ChangeLock, GroupChange};
+use super::leader::requests;
+use super::peer::append_stream::{Lines, STREAM_IDLE_TIMEOUT, STREAM_ROUTE, StreamResponse, line};
+use super::peer::auth::{FOREIGN, OTHER_STORE, Origin, PeerAuthenticator, PeerRejection, REMOVED};
+use super::peer::client::PeerClient;
+use super::peer::snapshot::{
+    CHUNK_REQUEST_MAX_BYTES, ChunkHeader, ChunkResponse, IncomingSlot, IncomingSnapshot, SNAPSHOT_MAX_BYTES,
+};
+use super::state_machine::{AppliedState, Core, ReceivedSnapshot, Snapshot, SnapshotContent};
+use super::status::{self, LeaderContact};
+use super::types::{Freshness, Types};
 use crate::domain::MemberId;
 
-/// Largest bodies.
+/// Request body limits.
 const SMALL_MAX_BYTES: usize = 64 << 10;
 const COMMAND_MAX_BYTES: usize = 1 << 20;
-pub(super) const ENTRIES_MAX_BYTES: usize = 64 << 20;
-/// How long the leader tries for another member's client.
-const FORWARDED_WITHIN: Duration = Duration::from_secs(2);
+const FORWARDED_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What the handlers need.
+/// State shared by the handlers.
 #[derive(Clone)]
-pub(super) struct Member {
-    pub(super) core: Core,
-    pub(super) proposals: Proposals,
-    pub(super) acquaintance: Arc<Acquaintance>,
-    pub(super) contact: Arc<Contact>,
-    pub(super) peers: Peers,
-    pub(super) replica: Arc<Replica>,
-    pub(super) turn: Turn,
-    pub(super) errands: Errands,
-    /// Turns true when the listener is about to close: what stays open ends then.
-    pub(super) parting: watch::Sender<bool>,
+pub(crate) struct RpcState {
+    pub(crate) core: Core,
+    pub(crate) proposals: ProposalBatcher,
+    pub(crate) auth: Arc<PeerAuthenticator>,
+    pub(crate) contact: Arc<LeaderContact>,
+    pub(crate) peers: PeerClient,
+    pub(crate) applied_state: Arc<AppliedState>,
+    pub(crate) change_lock: ChangeLock,
+    pub(crate) leader_calls: LeaderCallHandler,
+    /// Set at shutdown to close replication streams.
+    pub(crate) closing: watch::Sender<bool>,
 }
 
 /// The routes of the peer listener.
-pub(super) fn router(member: Member) -> Router {
-    let at = |verb| format!("/raft/v1/{{target}}/{verb}");
+pub(crate) fn router(member: RpcState) -> Router {
+    let at = |route| format!("/raft/v1/{{target}}/{route}");
     let limit = |bytes| DefaultBodyLimit::max(bytes);
     Router::new()
         .route(&at("append"), post(append).layer(limit(ENTRIES_MAX_BYTES)))
@@ -65,83 +68,84 @@ pub(super) fn router(member: Member) -> Router {
         .route(&at("vote"), post(vote).layer(limit(SMALL_MAX_BYTES)))
         .route(&at("pre-vote"), post(pre_vote).layer(limit(SMALL_MAX_BYTES)))
         .route(&at("transfer-leader"), post(transfer_leader).layer(limit(SMALL_MAX_BYTES)))
-        .merge(replication::routes())
-        .merge(transfer::routes())
+        .merge(stream_routes())
+        .merge(snapshot_routes())
         .route(&at("submit"), post(submit).layer(limit(COMMAND_MAX_BYTES)))
         .route(&at("read-index"), post(read_index).layer(limit(SMALL_MAX_BYTES)))
         .route(&at("identity"), post(identity).layer(limit(SMALL_MAX_BYTES)))
         .route(&at("members"), post(members).layer(limit(SMALL_MAX_BYTES)))
-        .route(&at("errand"), post(errand).layer(limit(COMMAND_MAX_BYTES)))
+        .route(&at("leader-call"), post(leader_call).layer(limit(COMMAND_MAX_BYTES)))
         .route(&at("change-group"), post(change_group).layer(limit(SMALL_MAX_BYTES)))
-        .layer(from_fn_with_state(member.clone(), within))
-        .layer(map_response_with_state(member.clone(), sign_refusal))
+        .layer(from_fn_with_state(member.clone(), authenticate))
+        .layer(map_response_with_state(member.clone(), identify_on_conflict))
         .with_state(member)
 }
 
-/// Nothing is read of who does not belong to the group.
-async fn within(Shared(member): Shared<Member>, request: Request, next: Next) -> Response {
-    match member.acquaintance.check_group(request.headers()) {
+/// Checks the group ID and peer secret on every route before the body is read.
+async fn authenticate(Shared(member): Shared<RpcState>, request: Request, next: Next) -> Response {
+    match member.auth.check_group(request.headers()) {
         Ok(()) => next.run(request).await,
-        Err(stranger) => refuse(&stranger).into_response(),
+        Err(rejection) => reject(&rejection).into_response(),
     }
 }
 
-/// Who refuses a store says who he is himself: it may be he that is the stranger. Whoever is told knows the group.
-async fn sign_refusal(Shared(member): Shared<Member>, mut response: Response) -> Response {
+/// Adds this member's identity to a store rejection, so that the peer can check which of the two is outdated. Only
+/// authenticated requests can produce this status.
+async fn identify_on_conflict(Shared(member): Shared<RpcState>, mut response: Response) -> Response {
     if response.status() == status(OTHER_STORE) {
-        response.headers_mut().extend(member.head());
+        response.headers_mut().extend(member.response_headers());
     }
     response
 }
 
-pub(super) type Reply = Result<Response, (StatusCode, String)>;
+pub(crate) type Reply = Result<Response, (StatusCode, String)>;
 
-impl Member {
-    /// Whether a request is heard, and whose it is. Nobody is refused because his number is not known here: this member may
-    /// have missed that he came, and he may be the leader that is to tell it.
-    pub(super) async fn admit(&self, target: MemberId, headers: &HeaderMap) -> Result<MemberId, (StatusCode, String)> {
+impl RpcState {
+    /// Verifies the sender and returns its ID. Unknown IDs are accepted, because the sender may be a leader that joined
+    /// while this member was down.
+    pub(crate) async fn admit(&self, target: MemberId, headers: &HeaderMap) -> Result<MemberId, (StatusCode, String)> {
         self.check_target(target)?;
-        let member = match self.acquaintance.check(headers, Way::Request).await {
-            Err(Stranger::Unmet(member)) => self.meet(member, headers).await,
+        let member = match self.auth.check(headers, Origin::Request).await {
+            Err(PeerRejection::Unverified(member)) => self.identify(member, headers).await,
             checked => checked,
         };
-        let member = member.map_err(|stranger| refuse(&stranger))?;
-        if self.has_left(member) {
+        let member = member.map_err(|rejection| reject(&rejection))?;
+        if self.was_removed(member) {
             return Err((status(REMOVED), format!("member {member} was removed from the group")));
         }
         Ok(member)
     }
 
-    /// The same for what members ask their leader, which knows every one of them.
+    /// Like [`Self::admit`], but a leader, whose membership is current, also rejects unknown IDs.
     async fn admit_member(&self, target: MemberId, headers: &HeaderMap) -> Result<(), (StatusCode, String)> {
         let member = self.admit(target, headers).await?;
-        let leads = roster::leads(&self.core.metrics().borrow_watched());
-        if leads && self.address_of(member).is_none() {
+        let is_leader = status::is_leader(&self.core.metrics().borrow_watched());
+        if is_leader && self.address_of(member).is_none() {
             return Err((status(FOREIGN), format!("member {member} does not belong to the group")));
         }
         Ok(())
     }
 
     fn check_target(&self, target: MemberId) -> Result<(), (StatusCode, String)> {
-        let own = self.acquaintance.identity.member_id;
+        let own = self.auth.identity.member_id;
         if target == own {
             return Ok(());
         }
         Err((StatusCode::MISDIRECTED_REQUEST, format!("this is member {own}, not {target}")))
     }
 
-    /// One who says that he is a later start of a member's store is heard when the member's own address says so too: a
-    /// copy that runs elsewhere does not displace the original.
-    async fn meet(&self, member: MemberId, headers: &HeaderMap) -> Result<MemberId, Stranger> {
+    /// Accepts a restarted member only if the process at its registered address has the same identity, so that a copy
+    /// cannot displace the original.
+    async fn identify(&self, member: MemberId, headers: &HeaderMap) -> Result<MemberId, PeerRejection> {
         let Some(address) = self.address_of(member) else {
-            return self.acquaintance.check(headers, Way::Answer).await;
+            return self.auth.check(headers, Origin::Response).await;
         };
-        if let Err(error) = self.peers.meet((member, &address)).await {
-            tracing::info!("member {member} is not met at {address}: {error}");
-            return Err(Stranger::Unmet(member));
+        if let Err(error) = self.peers.identify((member, &address)).await {
+            tracing::info!("cannot verify member {member} at {address}: {error}");
+            return Err(PeerRejection::Unverified(member));
         }
-        match self.acquaintance.check(headers, Way::Request).await {
-            Err(Stranger::Unmet(member)) => Err(Stranger::Copy(member)),
+        match self.auth.check(headers, Origin::Request).await {
+            Err(PeerRejection::Unverified(member)) => Err(PeerRejection::StaleStore(member)),
             checked => checked,
         }
     }
@@ -152,33 +156,31 @@ impl Member {
         metrics.membership_config.get_node(&member).map(|node| node.addr.clone())
     }
 
-    /// Whether a member was removed, for good: as long as raft counts it in, it is heard. The state is looked at last,
-    /// since who applies an entry holds it.
-    fn has_left(&self, member: MemberId) -> bool {
-        let counted = roster::counts(&self.core.metrics().borrow_watched(), member);
-        !counted && self.replica.look(|state, _| state.members.removed.contains(&member))
+    /// Whether the member's removal is committed. Checks the metrics first to avoid contending for the state lock.
+    fn was_removed(&self, member: MemberId) -> bool {
+        let is_current = status::is_member(&self.core.metrics().borrow_watched(), member);
+        !is_current && self.applied_state.read(|state, _| state.members.removed.contains(&member))
     }
 
-    pub(super) fn reply<T: Serialize, E: std::fmt::Display>(&self, answer: Result<T, E>) -> Reply {
-        let answer = answer.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
-        Ok((self.head(), axum::Json(answer)).into_response())
+    pub(crate) fn reply<T: Serialize, E: std::fmt::Display>(&self, response: Result<T, E>) -> Reply {
+        let response = response.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
+        Ok((self.response_headers(), axum::Json(response)).into_response())
     }
 
-    /// Who answers.
-    pub(super) fn head(&self) -> HeaderMap {
-        let mut headers = self.acquaintance.headers();
+    pub(crate) fn response_headers(&self) -> HeaderMap {
+        let mut headers = self.auth.headers();
         headers.insert(LEVEL_HEADER, HeaderValue::from(self.peers.levels.own()));
         headers
     }
 }
 
-fn refuse(stranger: &Stranger) -> (StatusCode, String) {
-    let code = match stranger {
-        Stranger::Outside(_) => FOREIGN,
-        Stranger::OtherStore(_) | Stranger::Copy(_) => OTHER_STORE,
-        Stranger::Unmet(_) | Stranger::Store(_) => 503,
+fn reject(rejection: &PeerRejection) -> (StatusCode, String) {
+    let code = match rejection {
+        PeerRejection::Unauthenticated(_) => FOREIGN,
+        PeerRejection::OtherStore(_) | PeerRejection::StaleStore(_) => OTHER_STORE,
+        PeerRejection::Unverified(_) | PeerRejection::Store(_) => 503,
     };
-    (status(code), stranger.to_string())
+    (status(code), rejection.to_string())
 }
 
 fn status(code: u16) -> StatusCode {
@@ -190,21 +192,26 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, (StatusCode, String)> {
 }
 
 async fn append(
-    Shared(member): Shared<Member>,
+    Shared(member): Shared<RpcState>,
     Path(target): Path<MemberId>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Reply {
-    member.reply(Ok::<_, io::Error>(replication::append(&member, target, &headers, &body).await?))
+    member.reply(Ok::<_, io::Error>(append_batch(&member, target, &headers, &body).await?))
 }
 
-async fn vote(Shared(member): Shared<Member>, Path(target): Path<MemberId>, headers: HeaderMap, body: Bytes) -> Reply {
+async fn vote(
+    Shared(member): Shared<RpcState>,
+    Path(target): Path<MemberId>,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Reply {
     member.admit(target, &headers).await?;
     member.reply(member.core.vote(parse(&body)?).await)
 }
 
 async fn pre_vote(
-    Shared(member): Shared<Member>,
+    Shared(member): Shared<RpcState>,
     Path(target): Path<MemberId>,
     headers: HeaderMap,
     body: Bytes,
@@ -214,7 +221,7 @@ async fn pre_vote(
 }
 
 async fn transfer_leader(
-    Shared(member): Shared<Member>,
+    Shared(member): Shared<RpcState>,
     Path(target): Path<MemberId>,
     headers: HeaderMap,
     body: Bytes,
@@ -224,67 +231,200 @@ async fn transfer_leader(
 }
 
 async fn submit(
-    Shared(member): Shared<Member>,
+    Shared(member): Shared<RpcState>,
     Path(target): Path<MemberId>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Reply {
     member.admit_member(target, &headers).await?;
     let command = parse(&body)?;
-    let written = leader::write(&member.proposals, &member.peers.levels, None, command, FORWARDED_WITHIN).await;
+    let written = requests::write(&member.proposals, &member.peers.levels, None, command, FORWARDED_TIMEOUT).await;
     member.reply(Ok::<_, io::Error>(written))
 }
 
 async fn read_index(
-    Shared(member): Shared<Member>,
+    Shared(member): Shared<RpcState>,
     Path(target): Path<MemberId>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Reply {
     member.admit_member(target, &headers).await?;
     let freshness: Option<Freshness> = parse(&body)?;
-    let index = leader::read_index(&member.core, freshness.unwrap_or_default(), FORWARDED_WITHIN).await;
+    let index = requests::read_index(&member.core, freshness.unwrap_or_default(), FORWARDED_TIMEOUT).await;
     member.reply(Ok::<_, io::Error>(index))
 }
 
-async fn errand(
-    Shared(member): Shared<Member>,
+async fn leader_call(
+    Shared(member): Shared<RpcState>,
     Path(target): Path<MemberId>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Reply {
     member.admit_member(target, &headers).await?;
-    let ran = member.errands.run(parse(&body)?).await;
-    member.reply(Ok::<_, io::Error>(ran))
+    let result = member.leader_calls.run(parse(&body)?).await;
+    member.reply(Ok::<_, io::Error>(result))
 }
 
-async fn members(Shared(member): Shared<Member>, Path(target): Path<MemberId>, headers: HeaderMap) -> Reply {
+async fn members(Shared(member): Shared<RpcState>, Path(target): Path<MemberId>, headers: HeaderMap) -> Reply {
     member.admit_member(target, &headers).await?;
     let metrics = member.core.metrics().borrow_watched().clone();
-    member.reply(Ok::<_, io::Error>(roster::list(&metrics)))
+    member.reply(Ok::<_, io::Error>(status::list(&metrics)))
 }
 
 async fn change_group(
-    Shared(member): Shared<Member>,
+    Shared(member): Shared<RpcState>,
     Path(target): Path<MemberId>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Reply {
     member.admit_member(target, &headers).await?;
     let change: GroupChange = parse(&body)?;
-    let changed =
-        membership::carry_out(&member.core, &member.peers, &member.turn, &change, membership::ATTEMPT_WITHIN).await;
-    member.reply(Ok::<_, io::Error>(changed))
+    let outcome = membership::apply_change(
+        &member.core,
+        &member.peers,
+        &member.change_lock,
+        &change,
+        membership::ATTEMPT_TIMEOUT,
+    )
+    .await;
+    member.reply(Ok::<_, io::Error>(outcome))
 }
 
-/// Who is at this address: asked by one who does not know yet whether to hear us, so he is not looked at either.
-async fn identity(Shared(member): Shared<Member>, Path(target): Path<MemberId>, headers: HeaderMap) -> Reply {
+/// Returns this member's identity. The caller's store is not verified, because two restarted members would otherwise
+/// call each other in a loop.
+async fn identity(Shared(member): Shared<RpcState>, Path(target): Path<MemberId>, headers: HeaderMap) -> Reply {
     member.check_target(target)?;
-    member.acquaintance.check_group(&headers).map_err(|stranger| refuse(&stranger))?;
+    member.auth.check_group(&headers).map_err(|rejection| reject(&rejection))?;
     member.reply(Ok::<_, io::Error>(()))
 }
 
-async fn hello(Shared(member): Shared<Member>, Path(target): Path<MemberId>, headers: HeaderMap) -> Reply {
+async fn hello(Shared(member): Shared<RpcState>, Path(target): Path<MemberId>, headers: HeaderMap) -> Reply {
     member.admit(target, &headers).await?;
     member.reply(Ok::<_, io::Error>(()))
+}
+
+pub(crate) fn stream_routes() -> Router<RpcState> {
+    Router::new().route(&format!("/raft/v1/{{target}}/{STREAM_ROUTE}"), post(append_stream))
+}
+
+async fn append_stream(
+    Shared(member): Shared<RpcState>,
+    Path(target): Path<MemberId>,
+    headers: HeaderMap,
+    body: RequestBody,
+) -> Reply {
+    member.admit(target, &headers).await?;
+    let (response_headers, closing) = (member.response_headers(), member.closing.subscribe());
+    let receiver = AppendReceiver { member, target, headers, batches: Lines::new(body), closing };
+    let responses = unfold(receiver, async |mut receiver| {
+        let response = receiver.next().await?;
+        Some((line(&response).map(Frame::data), receiver))
+    });
+    Ok((response_headers, RequestBody::new(StreamBody::new(responses))).into_response())
+}
+
+struct AppendReceiver {
+    member: RpcState,
+    target: MemberId,
+    headers: HeaderMap,
+    batches: Lines<RequestBody>,
+    closing: watch::Receiver<bool>,
+}
+
+impl AppendReceiver {
+    async fn next(&mut self) -> Option<StreamResponse> {
+        let batch = tokio::select! {
+            batch = timeout(STREAM_IDLE_TIMEOUT, self.batches.next()) => {
+                batch.ok()?.inspect_err(|reason| tracing::warn!("replication stream closed: {reason}")).ok()??
+            }
+            _ = self.closing.wait_for(|parts| *parts) => return None,
+        };
+        Some(match append_batch(&self.member, self.target, &self.headers, &batch).await {
+            Ok(response) => StreamResponse::Of(response),
+            Err((status, reason)) => StreamResponse::Refused { status: status.as_u16(), reason },
+        })
+    }
+}
+
+/// Authenticates the sender and appends one batch.
+pub(crate) async fn append_batch(
+    member: &RpcState,
+    target: MemberId,
+    headers: &HeaderMap,
+    batch: &[u8],
+) -> Result<AppendEntriesResponse<Types>, (StatusCode, String)> {
+    member.admit(target, headers).await?;
+    let batch = feature_level::read_entries(batch, member.peers.levels.own()).map_err(|reason| {
+        tracing::error!("rejected log entries: {reason}");
+        (StatusCode::BAD_REQUEST, reason)
+    })?;
+    let committed = batch.leader_commit.map_or(0, |id| id.index);
+    let response = member.core.append_entries(batch).await;
+    let response = response.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
+    if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+        member.contact.record(committed, member.applied_state.index());
+    }
+    Ok(response)
+}
+
+pub(crate) fn snapshot_routes() -> Router<RpcState> {
+    Router::new()
+        .route("/raft/v1/{target}/snapshot", post(snapshot).layer(DefaultBodyLimit::max(CHUNK_REQUEST_MAX_BYTES)))
+        .layer(Extension(IncomingSlot::default()))
+}
+
+async fn snapshot(
+    Shared(member): Shared<RpcState>,
+    Path(target): Path<MemberId>,
+    Extension(incoming): Extension<IncomingSlot>,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Reply {
+    member.admit(target, &headers).await?;
+    let bad = |reason: String| (StatusCode::BAD_REQUEST, reason);
+    let end =
+        body.iter().position(|&byte| byte == b'\n').ok_or_else(|| bad("chunk header: missing newline".to_owned()))?;
+    let chunk: ChunkHeader =
+        serde_json::from_slice(&body[..end]).map_err(|error| bad(format!("chunk header: {error}")))?;
+    if chunk.bytes > SNAPSHOT_MAX_BYTES {
+        return Err(bad(format!("snapshot too large: {} bytes", chunk.bytes)));
+    }
+    let bytes = body.slice(end + 1..);
+    let store = &member.auth.store;
+    let path = store.incoming_path();
+    // Hold the lock for the entire request so that a retry waits for the original.
+    let mut slot = incoming.lock_owned().await;
+    if slot.as_ref().is_none_or(|download| (&download.sha256, download.bytes) != (&chunk.sha256, chunk.bytes)) {
+        *slot = Some(
+            IncomingSnapshot::new(&path, &chunk)
+                .map_err(|error| (StatusCode::INSUFFICIENT_STORAGE, error.to_string()))?,
+        );
+    }
+    let download = slot.as_mut().expect("the slot was just filled");
+    if !chunk.install {
+        let received = download.write_chunk(store, chunk.offset, bytes).await;
+        return member.reply(received.map(ChunkResponse::Bytes));
+    }
+    if download.received < download.bytes {
+        return member.reply(Ok::<_, io::Error>(ChunkResponse::Bytes(download.received)));
+    }
+    let (snapshot_file, state) = match download.check(store, &member.auth.identity.group_id).await {
+        Ok(checked) => checked,
+        Err(reason) => {
+            *slot = None;
+            tracing::error!("a snapshot that was received is refused: {reason}");
+            return Err((StatusCode::UNPROCESSABLE_ENTITY, reason));
+        }
+    };
+    let meta = snapshot_file.header.meta.clone();
+    let content = SnapshotContent { state, received: Some(ReceivedSnapshot { snapshot_file, path }) };
+    let core = member.core.clone();
+    // Spawn so that the slot stays locked until installation ends, even if the sender disconnects.
+    let installing = tokio::spawn(async move {
+        let installed = core.install_full_snapshot(chunk.vote, Snapshot { meta, snapshot: content }).await;
+        *slot = None;
+        installed
+    });
+    let installed = installing.await.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
+    member.reply(installed.map(ChunkResponse::Installed))
 }

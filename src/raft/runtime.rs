@@ -1,11 +1,12 @@
-//! The runtime that openraft runs on: tokio, with a source of random numbers that a simulation can fix. Election
-//! timeouts are drawn from it; with them fixed, and the network and the clock simulated, a run can be repeated.
+//! The openraft runtime: tokio with extendable timeouts and seedable randomness, which makes simulations repeatable.
 
 use std::cell::Cell;
 use std::convert::Infallible;
 use std::fmt::{self, Debug};
 use std::future::Future;
 use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use openraft::{AsyncRuntime, Instant as _, OptionalSend, TokioRuntime};
@@ -14,46 +15,46 @@ use rand::{Rng as _, SeedableRng, TryRng};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::spawn_blocking;
 use tokio::task_local;
+use tokio::time::{Instant, Sleep, sleep_until};
 
-use super::patience::{TimeIsOver, Timeout};
+use crate::domain::hex;
 
 task_local! {
-    /// Seed of the next draw of this task; tasks of other processes than simulations have none.
+    /// Seed for this task's next random draw. Set only in simulations.
     static SEED: Cell<u64>;
 }
 
-/// Runs a future, and what raft spawns in it, with random numbers that follow from a seed.
+/// Runs `future`, and the Raft tasks that it spawns, with randomness derived from `seed`.
 pub async fn seeded<F: Future>(seed: u64, future: F) -> F::Output {
     SEED.scope(Cell::new(seed), future).await
 }
 
-/// Takes this task's seed and leaves the next one; none outside simulations.
+/// Returns and advances this task's seed, if it has one.
 fn take_seed() -> Option<u64> {
     SEED.try_with(|cell| {
         let seed = cell.get();
-        cell.set(mixed(seed, 0x6a09_e667_f3bc_c908));
+        cell.set(mix(seed, 0x6a09_e667_f3bc_c908));
         seed
     })
     .ok()
 }
 
-/// `SplitMix64`: a bijection, so different seeds stay different; another `gamma` is another sequence.
-fn mixed(seed: u64, gamma: u64) -> u64 {
+/// `SplitMix64`. Each `gamma` gives a different sequence.
+fn mix(seed: u64, gamma: u64) -> u64 {
     let z = seed.wrapping_add(gamma);
     let z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     z ^ (z >> 31)
 }
 
-/// 128 random bits: identities are made of them.
-pub(super) fn random_bits() -> [u8; 16] {
+pub(crate) fn random_bits() -> [u8; 16] {
     let mut bits = [0; 16];
     Runtime::thread_rng().fill_bytes(&mut bits);
     bits
 }
 
-/// Carries out work that takes long away from the threads that answer. On a runtime of one thread, as a simulation's
-/// is, it is done in place: a thread of its own would be done at a time of its own.
+/// Runs `work` on the blocking thread pool. On a current-thread runtime it runs inline, which keeps simulations
+/// deterministic.
 ///
 /// # Errors
 /// When the work panics.
@@ -64,12 +65,12 @@ pub async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'st
     spawn_blocking(work).await.map_err(io::Error::other)
 }
 
-/// Tokio, with [`Rng`] and [`Timeout`].
+/// Tokio with [`Rng`] and [`ExtendableTimeout`].
 #[derive(Debug)]
-pub(super) struct Runtime(TokioRuntime);
+pub(crate) struct Runtime(TokioRuntime);
 
 /// The thread's generator, or one from the task's seed.
-pub(super) enum Rng {
+pub(crate) enum Rng {
     Thread(ThreadRng),
     Seeded(SmallRng),
 }
@@ -110,8 +111,8 @@ impl AsyncRuntime for Runtime {
     type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
     type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
     type Instant = <TokioRuntime as AsyncRuntime>::Instant;
-    type TimeoutError = TimeIsOver;
-    type Timeout<R, T: Future<Output = R> + OptionalSend> = Timeout<T>;
+    type TimeoutError = Elapsed;
+    type Timeout<R, T: Future<Output = R> + OptionalSend> = ExtendableTimeout<T>;
     type ThreadLocalRng = Rng;
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
     type Watch = <TokioRuntime as AsyncRuntime>::Watch;
@@ -125,7 +126,7 @@ impl AsyncRuntime for Runtime {
     {
         match take_seed() {
             None => TokioRuntime::spawn(future),
-            Some(seed) => TokioRuntime::spawn(SEED.scope(Cell::new(mixed(seed, 0x9e37_79b9_7f4a_7c15)), future)),
+            Some(seed) => TokioRuntime::spawn(SEED.scope(Cell::new(mix(seed, 0x9e37_79b9_7f4a_7c15)), future)),
         }
     }
 
@@ -138,11 +139,11 @@ impl AsyncRuntime for Runtime {
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
-        Timeout::new(duration, future)
+        ExtendableTimeout::new(duration, future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {
-        Timeout::new(deadline.saturating_duration_since(Self::Instant::now()), future)
+        ExtendableTimeout::new(deadline.saturating_duration_since(Self::Instant::now()), future)
     }
 
     fn is_panic(join_error: &Self::JoinError) -> bool {
@@ -168,6 +169,55 @@ impl AsyncRuntime for Runtime {
     }
 }
 
+pub(crate) fn random_id() -> String {
+    hex(&random_bits())
+}
+
+thread_local! {
+    /// Set by the future that is being polled on this thread.
+    static REQUESTED_TIMEOUT: Cell<Option<Duration>> = const { Cell::new(None) };
+}
+
+/// Extends the enclosing openraft timeout to `time_limit`, measured from its start.
+pub(crate) fn extend_timeout(time_limit: Duration) {
+    REQUESTED_TIMEOUT.set(Some(time_limit));
+}
+
+/// A timeout that the inner future can extend. openraft cancels vote RPCs after `election_timeout_min`, so without this
+/// no election succeeds on a disk that syncs more slowly.
+pub(crate) struct ExtendableTimeout<F> {
+    future: Pin<Box<F>>,
+    started: Instant,
+    deadline: Pin<Box<Sleep>>,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("deadline elapsed")]
+pub(crate) struct Elapsed;
+
+impl<F> ExtendableTimeout<F> {
+    pub(crate) fn new(time_limit: Duration, future: F) -> Self {
+        let started = Instant::now();
+        Self { future: Box::pin(future), started, deadline: Box::pin(sleep_until(started + time_limit)) }
+    }
+}
+
+impl<F: Future> Future for ExtendableTimeout<F> {
+    type Output = Result<F::Output, Elapsed>;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let Self { future, started, deadline } = self.get_mut();
+        REQUESTED_TIMEOUT.set(None);
+        if let Poll::Ready(output) = future.as_mut().poll(context) {
+            return Poll::Ready(Ok(output));
+        }
+        if let Some(time_limit) = REQUESTED_TIMEOUT.take() {
+            deadline.as_mut().reset(*started + time_limit);
+        }
+        deadline.as_mut().poll(context).map(|()| Err(Elapsed))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -178,10 +228,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_seed_fixes_what_is_drawn_also_in_tasks_and_without_one_nothing_is() {
+    async fn seed_makes_randomness_repeatable_across_tasks() {
         let (first, second) = (seeded(7, draws()).await, seeded(7, draws()).await);
         assert_eq!(first, second);
-        assert!(!first.0.contains(&first.1), "a task draws numbers of its own");
+        assert!(!first.0.contains(&first.1), "a spawned task has its own sequence");
         assert_ne!(first, seeded(8, draws()).await);
         assert_ne!(draws().await, draws().await);
     }

@@ -1,16 +1,17 @@
-//! The types this room gives to openraft, and short names for those it gets back.
+//! The openraft type configuration and shared types.
 
 use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::runtime::Runtime;
 use crate::state::{Applied, Command};
 
-/// A command as an entry of the log; shared, because the log, the network and the state machine all hold it.
+/// A command in a log entry, shared by the log, the network and the state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(super) struct Request(pub(super) Arc<Command>);
+pub(crate) struct Request(pub(crate) Arc<Command>);
 
 impl fmt::Display for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -18,27 +19,36 @@ impl fmt::Display for Request {
     }
 }
 
-/// What applying an entry gave; none for the entries that raft writes for itself.
+/// The result of applying an entry. `None` for blank and membership entries.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(super) struct Response(pub(super) Option<Applied>);
+pub(crate) struct Response(pub(crate) Option<Applied>);
 
-// One leader per term: fencing compares terms, so two leaders in one term, which openraft's default leader id
-// allows, must be impossible.
+// Fencing compares terms, so each term must have at most one leader. openraft's default leader ID allows several.
 openraft::declare_raft_types!(
-    pub(super) Types:
+    pub(crate) Types:
         D = Request,
         R = Response,
         Node = openraft::BasicNode,
-        AsyncRuntime = super::runtime::Runtime,
+        AsyncRuntime = Runtime,
         LeaderId = openraft::impls::leader_id_std::LeaderId<Self::Term, Self::NodeId>,
 );
 
-pub(super) type Entry = openraft::alias::EntryOf<Types>;
-pub(super) type LogId = openraft::alias::LogIdOf<Types>;
-pub(super) type Vote = openraft::alias::VoteOf<Types>;
-pub(super) type StoredMembership = openraft::alias::StoredMembershipOf<Types>;
-pub(super) type SnapshotMeta = openraft::alias::SnapshotMetaOf<Types>;
-pub(super) type Snapshot = openraft::alias::SnapshotOf<Types, super::machine::SnapshotContent>;
-pub(super) type Core = openraft::Raft<Types, super::machine::Machine>;
-pub(super) type Metrics = openraft::alias::WatchReceiverOf<Types, openraft::RaftMetrics<Types>>;
+pub(crate) type Entry = openraft::alias::EntryOf<Types>;
+pub(crate) type LogId = openraft::alias::LogIdOf<Types>;
+pub(crate) type Vote = openraft::alias::VoteOf<Types>;
+pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<Types>;
+pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<Types>;
+pub(crate) type Metrics = openraft::alias::WatchReceiverOf<Types, openraft::RaftMetrics<Types>>;
+
+/// How a linearizable read confirms leadership.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Freshness {
+    /// The leader confirms its leadership with a quorum.
+    #[default]
+    ReadIndex,
+    /// The leader relies on its lease and saves a round trip. This is safe only if clock rates are similar and no
+    /// member restarts during the lease.
+    Lease,
+}

@@ -19,7 +19,7 @@ use prometheus_client::registry::{Registry, Unit};
 
 use super::process;
 use super::routes::ROUTES;
-use crate::controller::{BOUNDS_US, CommitTimes, Controller};
+use crate::controller::{BOUNDS_US, CommitLatency, Controller};
 
 /// The media type of [`Metrics::render`].
 pub const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -197,7 +197,7 @@ impl Collector for Observed {
 }
 
 /// Most of a commit is the wait for the disk.
-fn commit_times(encoder: &mut DescriptorEncoder, times: &CommitTimes) -> fmt::Result {
+fn commit_times(encoder: &mut DescriptorEncoder, times: &CommitLatency) -> fmt::Result {
     let seconds = |us: u64| us as f64 / 1e6;
     let bounds = BOUNDS_US.into_iter().map(seconds).chain([f64::INFINITY]);
     let classes: Vec<(f64, u64)> = bounds.zip(times.counts).collect();

@@ -10,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use slotkeeper::domain::{Instant, Principal, PrincipalName, Role};
-use slotkeeper::raft::{self, Act, Config, FatalHook, Raft, Tuning};
+use slotkeeper::raft::{self, Config, FatalHook, Raft, RestoreContext, Tuning};
 use slotkeeper::state::{COMMAND_VERSION, Change, Command, MemberChange, Noted, Op, Place, State, SteerVerb};
 use tempfile::TempDir;
 
@@ -237,7 +237,7 @@ async fn what_version_1_wrote_comes_to_the_same_states() {
     assert_eq!(summary.audit, Some((1, audit.len() as u64)));
     let dir = TempDir::new().unwrap();
     let by = Principal { name: PrincipalName::new("alice").unwrap(), role: Role::Admin, token: None };
-    let act = Act { by, at: Instant(1_900_000_000_000), reason: "test".into() };
+    let act = RestoreContext { by, at: Instant(1_900_000_000_000), reason: "test".into() };
     let members = BTreeMap::from([(1, "127.0.0.1:0".to_owned())]);
     raft::restore(&backup, &dir.path().join("new"), 1, &members, &act).unwrap();
     let raft = open(&dir.path().join("new")).await;

@@ -29,24 +29,6 @@ mod promises;
 #[cfg(feature = "server")]
 mod raft;
 #[cfg(feature = "server")]
-mod raft_alone;
-#[cfg(feature = "server")]
-mod raft_groups;
-#[cfg(feature = "server")]
-mod raft_handover;
-#[cfg(feature = "server")]
-mod raft_moves;
-#[cfg(feature = "server")]
-mod raft_stores;
-#[cfg(feature = "server")]
-mod raft_slow;
-#[cfg(feature = "server")]
-mod raft_snapshots;
-#[cfg(feature = "server")]
-mod raft_strangers;
-#[cfg(feature = "server")]
-mod raft_versions;
-#[cfg(feature = "server")]
 mod rollout;
 #[cfg(feature = "server")]
 mod scene;

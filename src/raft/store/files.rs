@@ -1,5 +1,7 @@
-//! The files of a data directory. Nobody but their owner reads them: the hashes of all tokens are in them. They belong to
-//! whom the directory belongs to, also when root works in it for a service that runs as somebody else.
+//! File names and permissions in the data directory.
+//!
+//! Files contain token hashes, so only their owner can read them. Files that root creates are assigned to the
+//! directory's owner, so that the service user can still open them.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, ErrorKind};
@@ -8,17 +10,21 @@ use std::path::Path;
 
 use rustix::fs::OFlags;
 
-/// Mode of a directory that is made.
-const CLOSED: u32 = 0o700;
-/// Mode of every file.
-const PRIVATE: u32 = 0o600;
-/// What the names of this program's files begin with.
-const OURS: [&str; 2] = ["slotkeeper.", "snapshot"];
+/// The database within the data directory.
+pub(crate) const DATABASE: &str = "slotkeeper.db";
+/// Held by the process that uses the directory.
+pub(super) const LOCK: &str = "slotkeeper.lock";
+/// Subdirectory in which a restore builds the new store.
+pub(crate) const STAGING_DIR: &str = "slotkeeper.restoring";
 
-/// Makes a data directory that only its owner may look into. One that is there stays as it is.
+const DIRECTORY_MODE: u32 = 0o700;
+const FILE_MODE: u32 = 0o600;
+const FILE_PREFIXES: [&str; 2] = ["slotkeeper.", "snapshot"];
+
+/// Creates a data directory with mode 0700. An existing directory is left unchanged.
 ///
 /// # Errors
-/// When it is not there and cannot be made.
+/// Fails if the directory cannot be created.
 pub fn make_directory(dir: &Path) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
@@ -26,74 +32,81 @@ pub fn make_directory(dir: &Path) -> io::Result<()> {
     if let Some(parent) = dir.parent() {
         fs::create_dir_all(parent)?;
     }
-    match DirBuilder::new().mode(CLOSED).create(dir) {
+    match DirBuilder::new().mode(DIRECTORY_MODE).create(dir) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists && dir.is_dir() => Ok(()),
-        made => made,
+        result => result,
     }
 }
 
-/// Makes a file, or empties the one that is there.
-pub(in super::super) fn create(path: &Path) -> io::Result<File> {
+/// Creates or truncates a private file.
+pub(crate) fn create(path: &Path) -> io::Result<File> {
     open(path, true)
 }
 
-/// Opens a file, which is made when it is not there.
-pub(super) fn open(path: &Path, empty: bool) -> io::Result<File> {
+/// Opens or creates a private file.
+pub(super) fn open(path: &Path, truncate: bool) -> io::Result<File> {
     let mut options = File::options();
-    let file = options.read(true).write(true).create(true).truncate(empty).mode(PRIVATE).open(path)?;
-    keep_private(path, &file)?;
+    let file = options.read(true).write(true).create(true).truncate(truncate).mode(FILE_MODE).open(path)?;
+    make_private(path, &file)?;
     Ok(file)
 }
 
-/// Gives a directory that root made inside another to the owner of that one.
-pub(super) fn hand_over(inner: &Path) -> io::Result<()> {
-    give(inner, &File::open(inner)?)
+pub(super) fn inherit_directory_owner(inner: &Path) -> io::Result<()> {
+    inherit_owner(inner, &File::open(inner)?)
 }
 
-/// Closes the files that are there already to others. To be done before the database is opened: whoever closes one of
-/// its files gives up SQLite's locks on it.
-pub(super) fn close_to_others(dir: &Path) -> io::Result<()> {
+/// Makes existing store files private. Call this before opening the database: closing any descriptor of a file releases
+/// SQLite's POSIX locks on it.
+pub(super) fn restrict_permissions(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name();
-        let ours = OURS.iter().any(|start| name.to_string_lossy().starts_with(start));
+        let ours = FILE_PREFIXES.iter().any(|start| name.to_string_lossy().starts_with(start));
         if ours && entry.file_type()?.is_file() {
             let nofollow = i32::try_from(OFlags::NOFOLLOW.bits()).expect("a flag of open(2)");
-            // One that cannot be read is told about where it is needed.
+            // An unreadable file is reported when it is loaded.
             let Ok(file) = File::options().read(true).custom_flags(nofollow).open(entry.path()) else { continue };
-            keep_private(&entry.path(), &file)?;
+            make_private(&entry.path(), &file)?;
         }
     }
     Ok(())
 }
 
-fn keep_private(path: &Path, file: &File) -> io::Result<()> {
-    give(path, file)?;
-    let found = file.metadata()?;
-    if found.mode() & 0o077 != 0 && may_change(found.uid()) {
-        // Some file systems know no modes.
-        if let Err(error) = file.set_permissions(Permissions::from_mode(PRIVATE)) {
-            tracing::warn!("{} can be read by others: {error}", path.display());
+fn make_private(path: &Path, file: &File) -> io::Result<()> {
+    inherit_owner(path, file)?;
+    let metadata = file.metadata()?;
+    if metadata.mode() & 0o077 != 0 && can_chmod(metadata.uid()) {
+        // Some file systems do not support permissions.
+        if let Err(error) = file.set_permissions(Permissions::from_mode(FILE_MODE)) {
+            tracing::warn!("failed to restrict permissions of {}: {error}", path.display());
         }
     }
     Ok(())
 }
 
-/// As root, gives what is at a path to the owner of the directory that it is in.
-fn give(path: &Path, file: &File) -> io::Result<()> {
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let (found, folder) = (file.metadata()?, fs::metadata(folder)?);
-    // A second name of a file may be one that somebody else put there.
-    if !rustix::process::geteuid().is_root() || found.uid() == folder.uid() || found.is_file() && found.nlink() > 1 {
+/// When running as root, assigns `file` to the owner of its parent directory.
+fn inherit_owner(path: &Path, file: &File) -> io::Result<()> {
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let (metadata, dir) = (file.metadata()?, fs::metadata(dir)?);
+    // Skip hard links: another user could have linked a file that they must not own.
+    if !rustix::process::geteuid().is_root()
+        || metadata.uid() == dir.uid()
+        || metadata.is_file() && metadata.nlink() > 1
+    {
         return Ok(());
     }
-    if let Err(error) = fchown(file, Some(folder.uid()), Some(folder.gid())) {
-        tracing::warn!("{} does not belong to the owner of its directory: {error}", path.display());
+    if let Err(error) = fchown(file, Some(dir.uid()), Some(dir.gid())) {
+        tracing::warn!("failed to change the owner of {}: {error}", path.display());
     }
     Ok(())
 }
 
-fn may_change(owner: u32) -> bool {
-    let me = rustix::process::geteuid();
-    me.is_root() || me.as_raw() == owner
+fn can_chmod(owner: u32) -> bool {
+    let euid = rustix::process::geteuid();
+    euid.is_root() || euid.as_raw() == owner
+}
+
+/// Makes directory entries durable.
+pub(crate) fn sync_directory(dir: &Path) -> io::Result<()> {
+    File::open(dir)?.sync_all()
 }

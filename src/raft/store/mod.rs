@@ -1,16 +1,16 @@
-//! The durable half of a member: one SQLite file for log, vote and audit, and snapshots in files beside it. The log is kept in memory as
-//! well, so that an entry can be read as soon as it is appended; it is short, because snapshots purge it: see `purge`.
+//! Persistent storage: a SQLite database for the log, vote and audit records, and separate snapshot files. The log is
+//! also cached in memory; compaction bounds its size.
 
+pub(crate) mod codec;
 mod files;
+mod load;
+pub(crate) mod marker;
+mod metrics;
 mod offline;
-mod outgoing;
-mod queue;
 mod schema;
 mod simulated;
+pub(crate) mod snapshot_format;
 mod snapshots;
-mod staging;
-mod times;
-mod verify;
 mod wal;
 mod writer;
 #[cfg(test)]
@@ -32,51 +32,47 @@ use rusqlite::Connection;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-pub(super) use files::create;
 pub use files::make_directory;
-pub(super) use offline::{Offline, begin_anew};
-use queue::{Queue, Way};
-pub(super) use schema::{DATABASE, UNFINISHED};
+pub(crate) use files::{DATABASE, create};
+pub(crate) use load::StoredData;
+use metrics::LatencyRecorder;
+pub use metrics::{BOUNDS_US, CommitLatency};
+pub use offline::has_member;
+pub(crate) use offline::{OfflineStore, Staging, reset_to_snapshot};
 pub use simulated::Disk;
-pub(super) use snapshots::sync_directory;
-pub(super) use staging::Staging;
-use times::Counting;
-pub use times::{BOUNDS_US, CommitTimes};
-pub(super) use verify::{Identity, Loaded};
-use writer::{Deferred, Job, Sweep, Writer, signed};
+use snapshot_format::SnapshotFile;
+use writer::{Deferred, Job, JobSender, Queue, Sweep, Writer, signed};
 
-use super::archive::Archive;
-use super::identity::Starts;
-use super::patience::Pause;
+use super::election::ElectionBackoff;
+use super::identity::{BootHistory, Identity};
 use super::runtime::off_thread;
 use super::types::{Entry, LogId, SnapshotMeta, Types, Vote};
-use super::{FatalHook, OpenError, codec, marker};
+use super::{FatalHook, OpenError};
 use crate::domain::MemberId;
 use crate::state::{AuditRecord, State};
 
-/// Most bytes of entries sent to a follower in one request; one entry is sent whatever its size.
+/// Size limit of a replication batch. A batch always contains at least one entry.
 const REPLICATION_MAX_BYTES: u64 = 512 << 10;
 
-/// A handle to the store. The writer behind it ends when the last handle is gone, or with [`Store::close`].
+/// A handle to the store. The writer stops on [`Store::close`] or when the last handle is dropped.
 #[derive(Clone)]
-pub(super) struct Store {
+pub(crate) struct Store {
     log: Arc<Mutex<Log>>,
     jobs: Arc<Queue>,
     dir: Arc<Path>,
-    /// The group that snapshots are marked with.
+    /// Written to snapshot headers.
     group_id: Arc<Mutex<String>>,
-    /// Where the newest snapshot of this process stands; held while the files are changed, which may take long.
+    /// Log ID of the latest snapshot saved by this process. Held during slow snapshot file operations.
     snapshots: Arc<Mutex<Option<LogId>>>,
     on_fatal: FatalHook,
-    /// After a vote that took long to write.
-    pub(super) pause: Arc<Pause>,
-    times: Arc<Counting>,
+    pub(crate) election_backoff: Arc<ElectionBackoff>,
+    times: Arc<LatencyRecorder>,
 }
 
-/// The log as it will be on the disk when the queue is written.
+/// The in-memory log, including writes that are still queued.
 #[derive(Default)]
 struct Log {
-    /// Each entry with the bytes of all up to it, those of purged ones too.
+    /// Each entry with the cumulative size of the log up to it, including purged entries.
     entries: BTreeMap<u64, (Entry, u64)>,
     purged_bytes: u64,
     purged: Option<LogId>,
@@ -94,65 +90,65 @@ impl Log {
         self.entries.range(..index).next_back().map_or(self.purged_bytes, |(_, (_, bytes))| *bytes)
     }
 
-    /// Bytes of the entries after one, up to another.
+    /// Size of the entries in `(after, upto]`.
     fn bytes_between(&self, after: u64, upto: u64) -> u64 {
         self.bytes_before(upto + 1).saturating_sub(self.bytes_before(after + 1))
     }
 }
 
 impl Store {
-    /// Opens a store, or makes one, with everything in it checked.
-    ///
-    /// # Errors
-    /// [`OpenError`] naming the place.
-    pub(super) fn open(dir: &Path, on_fatal: FatalHook) -> Result<(Self, Loaded), OpenError> {
+    /// Opens and verifies a store, creating it if necessary.
+    pub(crate) fn open(dir: &Path, on_fatal: FatalHook) -> Result<(Self, StoredData), OpenError> {
         let (writer, loaded) = Self::prepare(dir, on_fatal, schema::Sync::Full)?;
-        let watched = (writer.on_fatal.clone(), Arc::clone(&writer.times));
+        let (on_fatal, times) = (writer.on_fatal.clone(), Arc::clone(&writer.times));
         let (jobs, queue) = channel();
         std::thread::Builder::new()
             .name("store-writer".into())
             .spawn(move || writer.run(&queue))
             .map_err(|source| OpenError::Directory { path: dir.to_owned(), source })?;
-        Ok(Self::of(dir, Way::Thread(jobs), watched, loaded))
+        Ok(Self::new(dir, JobSender::Thread(jobs), on_fatal, times, loaded))
     }
 
-    /// Opens a store on a simulated disk: the same files, written by a task and synced as the disk says.
-    ///
-    /// # Errors
-    /// [`OpenError`] naming the place.
-    pub(super) fn simulated(disk: Disk, on_fatal: FatalHook) -> Result<(Self, Loaded), OpenError> {
+    /// Opens a store on a simulated disk. The writer runs as a task instead of a thread.
+    pub(crate) fn simulated(disk: Disk, on_fatal: FatalHook) -> Result<(Self, StoredData), OpenError> {
         let dir = disk.dir().to_owned();
         let (writer, loaded) = Self::prepare(&dir, on_fatal, schema::Sync::Off)?;
-        let watched = (writer.on_fatal.clone(), Arc::clone(&writer.times));
+        let (on_fatal, times) = (writer.on_fatal.clone(), Arc::clone(&writer.times));
         let (jobs, queue) = mpsc::unbounded_channel();
         tokio::spawn(disk.write(writer, queue));
-        Ok(Self::of(&dir, Way::Task(jobs), watched, loaded))
+        Ok(Self::new(&dir, JobSender::Task(jobs), on_fatal, times, loaded))
     }
 
-    fn prepare(dir: &Path, on_fatal: FatalHook, sync: schema::Sync) -> Result<(Writer, Loaded), OpenError> {
+    fn prepare(dir: &Path, on_fatal: FatalHook, sync: schema::Sync) -> Result<(Writer, StoredData), OpenError> {
         let (lock, connection, loaded) = Self::open_checked(dir, sync)?;
-        schema::empty_log(&connection, dir)?;
+        schema::truncate_wal(&connection, dir)?;
         let log_before = loaded.purged.as_ref().map(|id| signed(id.index + 1));
         let sweep = Sweep { log_before, audit_before: None };
         let dir = dir.to_owned();
-        let (deferred, times) = (Deferred::default(), Arc::<Counting>::default());
+        let (deferred, times) = (Deferred::default(), Arc::<LatencyRecorder>::default());
         Ok((Writer { connection, dir, on_fatal, sweep, deferred, times, lock }, loaded))
     }
 
-    /// Takes the directory for this process, opens the database and checks everything.
-    fn open_checked(dir: &Path, sync: schema::Sync) -> Result<(File, Connection, Loaded), OpenError> {
+    /// Locks the directory, then opens and verifies the database.
+    fn open_checked(dir: &Path, sync: schema::Sync) -> Result<(File, Connection, StoredData), OpenError> {
         let (lock, log) = (schema::lock_directory(dir)?, schema::wal_path(dir));
-        schema::refuse_unfinished(dir)?;
-        files::close_to_others(dir).map_err(|source| OpenError::Directory { path: dir.to_owned(), source })?;
-        marker::check_log(dir, &log, wal::SHORTEST_BYTES)?;
+        schema::check_no_partial_restore(dir)?;
+        files::restrict_permissions(dir).map_err(|source| OpenError::Directory { path: dir.to_owned(), source })?;
+        marker::require_wal(dir, &log, wal::MIN_BYTES)?;
         wal::check_wal(&log)?;
         let (mut connection, path) = (schema::open_database(dir, sync)?, dir.join(DATABASE));
-        let loaded = verify::load(&mut connection, dir, &path)?;
-        marker::check(dir, &path, loaded.identity.as_ref(), &loaded.starts)?;
+        let loaded = load::load(&mut connection, dir, &path)?;
+        marker::check(dir, &path, loaded.identity.as_ref(), &loaded.boots)?;
         Ok((lock, connection, loaded))
     }
 
-    fn of(dir: &Path, way: Way, watched: (FatalHook, Arc<Counting>), mut loaded: Loaded) -> (Self, Loaded) {
+    fn new(
+        dir: &Path,
+        sender: JobSender,
+        on_fatal: FatalHook,
+        times: Arc<LatencyRecorder>,
+        mut loaded: StoredData,
+    ) -> (Self, StoredData) {
         let (purged, vote, committed) = (loaded.purged, loaded.vote, loaded.committed);
         let mut log = Log { purged, vote, committed, ..Log::default() };
         for (entry, size) in std::mem::take(&mut loaded.entries).into_values() {
@@ -160,21 +156,20 @@ impl Store {
         }
         let group_id = loaded.identity.as_ref().map(|identity| identity.group_id.clone()).unwrap_or_default();
         let group_id = Arc::new(Mutex::new(group_id));
-        let (log, snapshots, pause) = (Arc::new(Mutex::new(log)), Arc::default(), Arc::default());
-        let jobs = Arc::new(Queue::new(way));
-        let (on_fatal, times) = watched;
-        (Self { log, jobs, dir: dir.into(), group_id, snapshots, on_fatal, pause, times }, loaded)
+        let (log, snapshots, election_backoff) = (Arc::new(Mutex::new(log)), Arc::default(), Arc::default());
+        let jobs = Arc::new(Queue::new(sender));
+        (Self { log, jobs, dir: dir.into(), group_id, snapshots, on_fatal, election_backoff, times }, loaded)
     }
 
-    /// Bytes of the log's entries after one, up to another.
-    pub(super) fn bytes_between(&self, after: u64, upto: u64) -> u64 {
+    /// Size of the entries in `(after, upto]`.
+    pub(crate) fn bytes_between(&self, after: u64, upto: u64) -> u64 {
         self.lock().bytes_between(after, upto)
     }
 
-    /// How many entries up to one, but no more than `most`, take no more than so many bytes.
-    pub(super) fn entries_within(&self, upto: u64, most: u64, bytes: u64) -> u64 {
+    /// Number of entries ending at `upto` that fit into `bytes`, at most `limit`.
+    pub(crate) fn entries_within(&self, upto: u64, limit: u64, bytes: u64) -> u64 {
         let log = self.lock();
-        let (mut low, mut high) = (upto.saturating_sub(most), upto);
+        let (mut low, mut high) = (upto.saturating_sub(limit), upto);
         while low < high {
             let middle = low.midpoint(high);
             if log.bytes_between(middle, upto) <= bytes { high = middle } else { low = middle + 1 }
@@ -182,54 +177,48 @@ impl Store {
         upto - low
     }
 
-    /// How long its commits took.
-    pub(super) fn commit_times(&self) -> CommitTimes {
+    pub(crate) fn commit_times(&self) -> CommitLatency {
         self.times.read()
     }
 
-    /// Makes whose store this is durable.
-    pub(super) async fn save_identity(&self, identity: &Identity) -> io::Result<()> {
+    pub(crate) async fn save_identity(&self, identity: &Identity) -> io::Result<()> {
         identity.group_id.clone_into(&mut self.group_id.lock().unwrap_or_else(PoisonError::into_inner));
-        self.save("identity", writer::text_of(identity)?).await
+        self.save("identity", writer::to_json(identity)?).await
     }
 
-    /// Makes a vote durable, or what stands for none.
-    pub(super) async fn keep_vote(&self, vote: Vote) -> io::Result<()> {
+    pub(crate) async fn persist_vote(&self, vote: Vote) -> io::Result<()> {
         self.lock().vote = Some(vote);
-        self.save("vote", writer::text_of(&vote)?).await
+        self.save("vote", writer::to_json(&vote)?).await
     }
 
-    /// Makes the starts of this store durable.
-    pub(super) async fn save_starts(&self, starts: &Starts) -> io::Result<()> {
-        self.save("starts", writer::text_of(starts)?).await
+    pub(crate) async fn save_boots(&self, boots: &BootHistory) -> io::Result<()> {
+        self.save("starts", writer::to_json(boots)?).await
     }
 
-    /// Makes durable that the group refuses this store, and why.
-    pub(super) async fn save_refusal(&self, why: &str) -> io::Result<()> {
-        self.save("refusal", writer::text_of(&why)?).await
+    /// Persists the reason why the group rejected this store.
+    pub(crate) async fn save_rejection(&self, reason: &str) -> io::Result<()> {
+        self.save("refusal", writer::to_json(&reason)?).await
     }
 
-    /// Makes the known incarnations of the other members durable.
-    pub(super) async fn save_peers(&self, peers: &BTreeMap<MemberId, String>) -> io::Result<()> {
-        self.save("peers", writer::text_of(peers)?).await
+    pub(crate) async fn save_peers(&self, peers: &BTreeMap<MemberId, String>) -> io::Result<()> {
+        self.save("peers", writer::to_json(peers)?).await
     }
 
-    /// Makes everything durable that was given to it so far.
-    pub(super) async fn flush(&self) -> io::Result<()> {
+    /// Waits until all queued writes are durable.
+    pub(crate) async fn flush(&self) -> io::Result<()> {
         self.durable(Job::Flush).await
     }
 
     /// Queues the audit record of an applied entry.
-    pub(super) fn add_audit(&self, record: Option<AuditRecord>) -> io::Result<()> {
+    pub(crate) fn add_audit(&self, record: Option<AuditRecord>) -> io::Result<()> {
         record.map_or(Ok(()), |record| self.send(Job::Audit(vec![record])))
     }
 
-    /// Makes the applied state durable as the newest snapshot, and before it every audit record queued so far. One that was
-    /// adopted meanwhile and stands further stays the newest.
-    pub(super) async fn save_snapshot(&self, meta: SnapshotMeta, state: State) -> io::Result<()> {
+    /// Flushes audit records and saves a snapshot, unless a newer one was installed meanwhile.
+    pub(crate) async fn save_snapshot(&self, meta: SnapshotMeta, state: State) -> io::Result<()> {
         self.durable(Job::Flush).await?;
         let group_id = self.group_id();
-        let saved = self.in_files(move |dir, newest| {
+        let saved = self.with_snapshot_files(move |dir, newest| {
             if *newest > meta.last_log_id {
                 return Ok(None);
             }
@@ -240,64 +229,64 @@ impl Store {
         saved.await?.map_or(Ok(()), |saved| self.send(Job::AuditFrom(saved.audit_from)))
     }
 
-    /// Makes a snapshot from another member the only one: the file that it was received in, and its audit records. A
-    /// start after a crash in between takes the records over from the file.
-    pub(super) async fn adopt_snapshot(&self, archive: Arc<Archive>, received: PathBuf) -> io::Result<()> {
-        // Entries that the snapshot contradicts were taken back before: raft refuses a store that has both.
+    /// Replaces all snapshots with one received from a peer, then imports its audit records. After a crash between
+    /// these steps, startup completes the import.
+    pub(crate) async fn adopt_snapshot(&self, snapshot_file: Arc<SnapshotFile>, received: PathBuf) -> io::Result<()> {
+        // Persist the truncation first: openraft rejects a log that conflicts with the snapshot.
         self.durable(Job::Flush).await?;
-        let stands_at = archive.head.meta.last_log_id;
-        self.in_files(move |dir, newest| {
+        let last_log_id = snapshot_file.header.meta.last_log_id;
+        self.with_snapshot_files(move |dir, newest| {
             snapshots::adopt(dir, &received)?;
-            *newest = stands_at;
+            *newest = last_log_id;
             Ok(())
         })
         .await?;
-        self.durable(|done| Job::TakeOver { archive, done }).await
+        self.durable(|done| Job::ImportAudit { snapshot_file, done }).await
     }
 
-    /// Where a snapshot that is being received is kept.
-    pub(super) fn incoming_path(&self) -> PathBuf {
+    /// Path of a partially received snapshot.
+    pub(crate) fn incoming_path(&self) -> PathBuf {
         self.dir.join(snapshots::INCOMING)
     }
 
-    /// Waits until what was written of a received snapshot is on the disk. What fails is not tried again: see `writer`.
-    pub(super) fn sync_received(&self, file: &File) -> io::Result<()> {
-        let fatal = |error: &io::Error| self.on_fatal.call(&format!("a received snapshot cannot be written: {error}"));
+    /// Syncs a received snapshot. Failure is fatal; see `writer`.
+    pub(crate) fn sync_received(&self, file: &File) -> io::Result<()> {
+        let fatal = |error: &io::Error| self.on_fatal.call(&format!("failed to write a received snapshot: {error}"));
         file.sync_all().inspect_err(fatal)
     }
 
-    /// A snapshot with the audit records that belong to it, in a file without a name.
-    pub(super) async fn archive(&self, meta: SnapshotMeta, state: State) -> io::Result<Archive> {
+    /// Writes a snapshot with its audit records to an unlinked file.
+    pub(crate) async fn export_snapshot(&self, meta: SnapshotMeta, state: State) -> io::Result<SnapshotFile> {
         self.durable(Job::Flush).await?;
         let (dir, group_id) = (Arc::clone(&self.dir), self.group_id());
-        blocking(move || outgoing::archive(&dir, &group_id, &meta, &state)).await
+        blocking(move || snapshots::export(&dir, &group_id, &meta, &state)).await
     }
 
     fn group_id(&self) -> String {
         self.group_id.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Does one thing with the snapshot files. What fails is not tried again: see `writer`.
-    async fn in_files<T: Send + 'static>(
+    /// Runs `work` with exclusive access to the snapshot files. Failure is fatal; see `writer`.
+    async fn with_snapshot_files<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Path, &mut Option<LogId>) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let (dir, snapshots) = (Arc::clone(&self.dir), Arc::clone(&self.snapshots));
         let done = blocking(move || work(&dir, &mut snapshots.lock().unwrap_or_else(PoisonError::into_inner))).await;
-        done.inspect_err(|error| self.on_fatal.call(&format!("a snapshot cannot be written: {error}")))
+        done.inspect_err(|error| self.on_fatal.call(&format!("failed to write a snapshot: {error}")))
     }
 
     /// Audit records with `after < seq`, ascending, at most `limit`.
-    pub(super) async fn audit(&self, after: u64, limit: usize) -> io::Result<Vec<AuditRecord>> {
+    pub(crate) async fn audit(&self, after: u64, limit: usize) -> io::Result<Vec<AuditRecord>> {
         self.durable(Job::Flush).await?;
         let dir = Arc::clone(&self.dir);
         blocking(move || read_audit(&dir, after, limit)).await
     }
 
-    /// Writes what is queued, closes the file and frees the directory; later writes fail.
-    pub(super) async fn close(&self) {
+    /// Flushes, closes the database and unlocks the directory. Later writes fail.
+    pub(crate) async fn close(&self) {
         if let Err(error) = self.durable(Job::Close).await {
-            tracing::warn!("the store was closed without its last writes: {error}");
+            tracing::warn!("failed to flush the store on close: {error}");
         }
     }
 
@@ -316,12 +305,12 @@ impl Store {
     }
 
     fn lock(&self) -> MutexGuard<'_, Log> {
-        self.log.lock().expect("nothing panics while it holds the log")
+        self.log.lock().expect("lock poisoned")
     }
 }
 
-/// Does something that waits for the disk away from the threads that must not.
-pub(super) async fn blocking<T: Send + 'static>(
+/// Runs blocking I/O off the async threads.
+pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     off_thread(work).await?
@@ -350,10 +339,10 @@ impl RaftLogReader<Types> for Store {
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let log = self.lock();
-        let most = log.bytes_before(start) + REPLICATION_MAX_BYTES;
+        let limit = log.bytes_before(start) + REPLICATION_MAX_BYTES;
         let entries = log.entries.range(start..end);
-        let some = entries.take_while(|(index, (_, bytes))| **index == start || *bytes <= most);
-        Ok(some.map(|(_, (entry, _))| entry.clone()).collect())
+        let batch = entries.take_while(|(index, (_, bytes))| **index == start || *bytes <= limit);
+        Ok(batch.map(|(_, (entry, _))| entry.clone()).collect())
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
@@ -375,15 +364,15 @@ impl RaftLogStorage<Types> for Store {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        let began = Instant::now();
-        self.keep_vote(*vote).await?;
-        self.pause.after(began.elapsed());
+        let started = Instant::now();
+        self.persist_vote(*vote).await?;
+        self.election_backoff.record_sync(started.elapsed());
         Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         self.lock().committed = committed;
-        self.send(Job::Committed { text: writer::text_of(&committed)? })
+        self.send(Job::Committed { text: writer::to_json(&committed)? })
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
@@ -396,16 +385,16 @@ impl RaftLogStorage<Types> for Store {
         I::IntoIter: OptionalSend,
     {
         let mut rows = Vec::new();
-        let mut kept = Vec::new();
+        let mut cached = Vec::new();
         for entry in entries {
             let text = codec::encode_entry(&entry).map_err(io::Error::other)?;
             let (index, size) = (entry.index(), text.len());
-            kept.push((entry, size));
+            cached.push((entry, size));
             rows.push((index, text));
         }
         {
             let mut log = self.lock();
-            for (entry, size) in kept {
+            for (entry, size) in cached {
                 log.push(entry, size);
             }
         }

@@ -1,59 +1,68 @@
-//! A store without a member: looked into, and made the first of another group.
+//! Operations on the store of a stopped member, used for recovery.
 
-use std::fs::File;
-use std::path::Path;
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
 
 use rusqlite::{Connection, TransactionBehavior};
 
-use super::super::OpenError;
-use super::super::archive::Span;
-use super::super::types::{LogId, Vote};
-use super::verify::{Identity, Loaded};
-use super::writer::{put_audit, put_meta, text_of};
-use super::{Store, outgoing, schema, snapshots};
+use super::Store;
+use super::files::{self, DATABASE, LOCK, STAGING_DIR, sync_directory};
+use super::load::StoredData;
+use super::marker::MARKER;
+use super::schema::{self, lock_directory};
+use super::snapshot_format::AuditSpan;
+use super::snapshots::{self, is_snapshot};
+use super::writer::{put_audit, put_meta, to_json};
+use crate::raft::OpenError;
+use crate::raft::identity::Identity;
+use crate::raft::types::{LogId, Vote};
 use crate::state::{AuditRecord, State};
 
-/// A store that nothing runs on.
-pub(in super::super) struct Offline {
+/// Present at the root of an otherwise empty file system.
+const LOST_AND_FOUND: &str = "lost+found";
+
+/// An open store without a writer.
+pub(crate) struct OfflineStore {
     connection: Connection,
     path: std::path::PathBuf,
-    pub(in super::super) loaded: Loaded,
+    pub(crate) loaded: StoredData,
     lock: File,
 }
 
-impl Offline {
-    /// Opens and checks a store, and keeps everybody else out.
-    pub(in super::super) fn open(dir: &Path) -> Result<Self, OpenError> {
+impl OfflineStore {
+    /// Locks, opens and verifies a store.
+    pub(crate) fn open(dir: &Path) -> Result<Self, OpenError> {
         let (lock, connection, loaded) = Store::open_checked(dir, schema::Sync::Full)?;
-        Ok(Self { connection, path: dir.join(schema::DATABASE), loaded, lock })
+        Ok(Self { connection, path: dir.join(files::DATABASE), loaded, lock })
     }
 
-    /// Closes the store; the directory stays closed to others until the lock is dropped.
-    pub(in super::super) fn into_lock(self) -> File {
+    /// Closes the database and returns the directory lock.
+    pub(crate) fn into_lock(self) -> File {
         self.lock
     }
 
-    /// The retained audit up to the end of a state's, with the records of entries that were applied since; those that are there
-    /// already must be the same. The store stays as it is: its own group may yet go on, and decide otherwise about these entries.
-    pub(in super::super) fn audit_until(
+    /// Returns the retained audit records up to the head of `state`, including `added`. The transaction is rolled back,
+    /// because the old group could still resume and discard those entries.
+    pub(crate) fn audit_until(
         &mut self,
         state: &State,
         added: &[AuditRecord],
-    ) -> Result<(Span, Vec<String>), OpenError> {
+    ) -> Result<(AuditSpan, Vec<String>), OpenError> {
         let path = &self.path;
-        let failed = |error: &dyn std::fmt::Display| OpenError::damaged(path, "raft_audit", error);
+        let failed = |error: &dyn std::fmt::Display| OpenError::corrupt(path, "raft_audit", error);
         let transaction = self.connection.transaction().map_err(|source| OpenError::sqlite(path, source))?;
         put_audit(&transaction, added).map_err(|error| failed(&error))?;
         let span = snapshots::span(&transaction, state).map_err(|error| failed(&error))?;
-        let lines: Result<Vec<_>, _> = outgoing::records(&transaction, &span).collect();
+        let lines: Result<Vec<_>, _> = snapshots::records(&transaction, &span).collect();
         Ok((span, lines.map_err(|error| failed(&error))?))
     }
 }
 
-/// Makes a finished snapshot file the beginning of a store: an identity, a vote, a log that starts after it. What was
-/// there of another group goes, in one transaction; a start after a crash before it finds the old group as it was.
-/// The caller keeps everybody else out of the directory.
-pub(in super::super) fn begin_anew(
+/// Resets the store to start a new group from `snapshot`. The switch is one transaction, so a crash before it leaves
+/// the old group intact. The caller must hold the directory lock.
+pub(crate) fn reset_to_snapshot(
     dir: &Path,
     snapshot: &Path,
     identity: &Identity,
@@ -61,8 +70,8 @@ pub(in super::super) fn begin_anew(
     position: &LogId,
 ) -> Result<(), OpenError> {
     let mut connection = schema::open_database(dir, schema::Sync::Full)?;
-    schema::empty_log(&connection, dir)?;
-    let path = dir.join(schema::DATABASE);
+    schema::truncate_wal(&connection, dir)?;
+    let path = dir.join(files::DATABASE);
     let failed = |source| OpenError::Directory { path: dir.to_owned(), source };
     let number = snapshots::put(dir, snapshot).map_err(failed)?;
     let write = |connection: &mut Connection| -> rusqlite::Result<()> {
@@ -70,13 +79,126 @@ pub(in super::super) fn begin_anew(
         transaction.execute("DELETE FROM raft_log", [])?;
         transaction.execute("DELETE FROM raft_meta WHERE key IN ('committed', 'peers', 'refusal')", [])?;
         let text = |value: serde_json::Result<String>| value.expect("plain JSON");
-        put_meta(&transaction, "identity", &text(text_of(identity)))?;
-        put_meta(&transaction, "vote", &text(text_of(vote)))?;
-        put_meta(&transaction, "purged", &text(text_of(position)))?;
+        put_meta(&transaction, "identity", &text(to_json(identity)))?;
+        put_meta(&transaction, "vote", &text(to_json(vote)))?;
+        put_meta(&transaction, "purged", &text(to_json(position)))?;
         transaction.commit()
     };
     write(&mut connection).map_err(|source| OpenError::sqlite(&path, source))?;
     schema::close(connection, dir)?;
-    snapshots::forget(dir, |other| other != number).map_err(failed)?;
-    snapshots::sync_directory(dir).map_err(failed)
+    snapshots::remove_where(dir, |other| other != number).map_err(failed)?;
+    files::sync_directory(dir).map_err(failed)
+}
+
+/// Builds a restored store in a subdirectory of the data directory and then moves it into place.
+///
+/// The parent directory is not used, because the data directory may be a mount point. After a crash, the subdirectory
+/// prevents startup until the next restore cleans it up.
+pub(crate) struct Staging {
+    dir: PathBuf,
+    staging_dir: PathBuf,
+    /// Whether this restore created the data directory.
+    created: bool,
+    _lock: File,
+}
+
+impl Staging {
+    /// Locks an empty directory, creating it if necessary.
+    pub(crate) fn begin(dir: &Path) -> Result<Self, OpenError> {
+        let failed = |source| OpenError::Directory { path: dir.to_owned(), source };
+        let created = !dir.exists();
+        files::make_directory(dir).map_err(failed)?;
+        require_empty(dir)?;
+        let lock = lock_directory(dir)?;
+        // Check again: a member may have used the directory before the lock was taken.
+        require_empty(dir)?;
+        let staging_dir = dir.join(files::STAGING_DIR);
+        let staging = Self { dir: dir.to_owned(), staging_dir, created, _lock: lock };
+        let result = staging.clear().and_then(|()| {
+            files::make_directory(&staging.staging_dir)?;
+            files::inherit_directory_owner(&staging.staging_dir)?;
+            sync_directory(dir)
+        });
+        match result {
+            Ok(()) => Ok(staging),
+            Err(source) => {
+                staging.abandon();
+                Err(failed(source))
+            }
+        }
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.staging_dir
+    }
+
+    /// Moves the closed store into the data directory.
+    pub(crate) fn finish(&self) -> Result<(), OpenError> {
+        let move_files = || -> io::Result<()> {
+            for entry in fs::read_dir(&self.staging_dir)? {
+                let name = entry?.file_name();
+                if name != LOCK {
+                    fs::rename(self.staging_dir.join(&name), self.dir.join(&name))?;
+                }
+            }
+            // The renames must be durable before the staging directory is removed.
+            sync_directory(&self.dir)?;
+            fs::remove_dir_all(&self.staging_dir)?;
+            sync_directory(&self.dir)?;
+            let parent = self.dir.parent().filter(|parent| self.created && !parent.as_os_str().is_empty());
+            parent.map_or(Ok(()), sync_directory)
+        };
+        move_files().map_err(|source| OpenError::Directory { path: self.dir.clone(), source })
+    }
+
+    /// Removes partial results, on a best-effort basis.
+    pub(crate) fn abandon(&self) {
+        let result = if self.created { fs::remove_dir_all(&self.dir) } else { self.clear() };
+        if let Err(error) = result {
+            tracing::warn!("failed to clean up the partial restore in {}: {error}", self.dir.display());
+        }
+    }
+
+    /// Removes a previous attempt. The staging directory goes last, because it marks the other files as disposable.
+    fn clear(&self) -> io::Result<()> {
+        if !self.staging_dir.exists() {
+            return Ok(());
+        }
+        for entry in fs::read_dir(&self.dir)? {
+            let entry = entry?;
+            if is_store_file(&entry.file_name()) {
+                fs::remove_file(entry.path())?;
+            }
+        }
+        fs::remove_dir_all(&self.staging_dir)
+    }
+}
+
+fn is_store_file(name: &OsStr) -> bool {
+    name.to_str().is_some_and(|name| name.starts_with(DATABASE) || is_snapshot(name))
+}
+
+/// Fails unless the directory is empty or contains only an interrupted restore.
+fn require_empty(dir: &Path) -> Result<(), OpenError> {
+    let failed = |source| OpenError::Directory { path: dir.to_owned(), source };
+    let unfinished = dir.join(files::STAGING_DIR).exists();
+    for entry in fs::read_dir(dir).map_err(failed)? {
+        let name = entry.map_err(failed)?.file_name();
+        let harmless = [LOCK, LOST_AND_FOUND, files::STAGING_DIR].iter().any(|known| name == *known);
+        if !(harmless || unfinished && is_store_file(&name)) {
+            return Err(OpenError::Config(format!("{} is not empty; restore into a new directory", dir.display())));
+        }
+    }
+    Ok(())
+}
+
+/// Whether `dir` contains a member's store or an interrupted restore. A database without an identity does not count.
+///
+/// # Errors
+/// Returns [`OpenError`] if an existing database cannot be opened.
+pub fn has_member(dir: &Path) -> Result<bool, OpenError> {
+    if [MARKER, STAGING_DIR].iter().any(|name| dir.join(name).exists()) {
+        return Ok(true);
+    }
+    Ok(dir.join(DATABASE).exists() && OfflineStore::open(dir)?.loaded.identity.is_some())
 }

@@ -1,4 +1,4 @@
-//! The file of a member: its lock, how it is opened, and its schema.
+//! The SQLite database: locking, opening, checkpoints and migrations.
 
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -6,23 +6,17 @@ use std::path::{Path, PathBuf};
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags};
 
-use super::super::{OpenError, marker};
-use super::files;
+use super::files::{self, DATABASE, LOCK, STAGING_DIR};
+use super::marker;
+use crate::raft::OpenError;
 
-/// The database within the data directory.
-pub(in super::super) const DATABASE: &str = "slotkeeper.db";
-/// Held by the process that uses the directory.
-pub(super) const LOCK: &str = "slotkeeper.lock";
-/// A folder in the data directory in which a store is built: see `staging`.
-pub(in super::super) const UNFINISHED: &str = "slotkeeper.restoring";
-
-/// Every migration in order; the schema's version is how many have run. A released one is never edited.
+/// The schema version is the number of migrations applied. Never edit a released migration.
 const MIGRATIONS: &[&str] = &[include_str!("../../../migrations/0001_initial.sql")];
 
-/// Pages in the write-ahead log from which on it is taken into the database.
-const LOGGED_PAGES_MAX: i64 = 1_000;
+/// WAL size in pages that triggers a checkpoint.
+const CHECKPOINT_PAGES: i64 = 1_000;
 
-/// Takes the data directory for this process; it is free again when the file is dropped.
+/// Locks the data directory until the returned file is dropped.
 pub(super) fn lock_directory(dir: &Path) -> Result<File, OpenError> {
     let failed = |source| OpenError::Directory { path: dir.to_owned(), source };
     files::make_directory(dir).map_err(failed)?;
@@ -34,78 +28,74 @@ pub(super) fn lock_directory(dir: &Path) -> Result<File, OpenError> {
     }
 }
 
-/// Refuses a directory in which a store was to be built and is not whole.
-pub(super) fn refuse_unfinished(dir: &Path) -> Result<(), OpenError> {
-    let inside = dir.join(UNFINISHED);
-    if inside.exists() {
-        let why = "`snapshot restore` was cut off before its end: give the same command again";
-        return Err(OpenError::damaged(&inside, "the restored store", &why));
+/// Fails if the directory contains an interrupted restore.
+pub(super) fn check_no_partial_restore(dir: &Path) -> Result<(), OpenError> {
+    let staging_dir = dir.join(STAGING_DIR);
+    if staging_dir.exists() {
+        let reason = "`snapshot restore` was interrupted; run the same command again";
+        return Err(OpenError::corrupt(&staging_dir, "the restored store", &reason));
     }
     Ok(())
 }
 
-/// Whether a commit has reached the disk when it returns.
+/// SQLite's `synchronous` setting.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Sync {
-    /// Yes.
     Full,
-    /// No: the disk is simulated.
+    /// For simulated disks only.
     Off,
 }
 
-/// Opens the database for its one writer and brings the schema up to date.
+/// Opens the writer's connection and applies migrations.
 pub(super) fn open_database(dir: &Path, sync: Sync) -> Result<Connection, OpenError> {
     let path = dir.join(DATABASE);
-    // Made here when it is new: SQLite would let everybody read it, and makes the files beside it as this one is.
+    // SQLite would create the file world-readable. The WAL inherits this file's mode.
     files::open(&path, false).map_err(|source| OpenError::Directory { path: path.clone(), source })?;
     let failed = |source| OpenError::sqlite(&path, source);
     let mut connection = Connection::open(&path).map_err(failed)?;
     if matches!(sync, Sync::Full) {
-        // The write-ahead log goes when it is told that nobody needs it, and not with any connection: see `close`.
+        // Keep the WAL until the marker no longer requires it; see `close`.
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).map_err(failed)?;
     }
     connection.pragma_update(None, "journal_mode", "WAL").map_err(failed)?;
-    // FULL: in WAL mode a commit has reached the disk when it returns. Nothing less keeps an acknowledged write.
+    // In WAL mode, only FULL makes each commit durable.
     let synchronous = match sync {
         Sync::Full => "FULL",
         Sync::Off => "OFF",
     };
     connection.pragma_update(None, "synchronous", synchronous).map_err(failed)?;
     connection.pragma_update(None, "temp_store", "MEMORY").map_err(failed)?;
-    // See `take_in_when_long`.
+    // See `checkpoint_if_large`.
     connection.pragma_update(None, "wal_autocheckpoint", 0).map_err(failed)?;
     migrate(&mut connection, &path)?;
     Ok(connection)
 }
 
-/// Takes the write-ahead log into the database when it is long: after each commit, as SQLite does by itself. But SQLite says
-/// nothing when that fails, and syncs again with the next commit. Where somebody reads an older state the rest waits.
-pub(super) fn take_in_when_long(connection: &Connection) -> rusqlite::Result<()> {
+/// Checkpoints a large WAL. This replaces SQLite's automatic checkpoint, which hides sync errors and retries.
+pub(super) fn checkpoint_if_large(connection: &Connection) -> rusqlite::Result<()> {
     let pages: i64 = connection.prepare_cached("PRAGMA wal_checkpoint(NOOP)")?.query_row([], |row| row.get(1))?;
-    if pages < LOGGED_PAGES_MAX {
+    if pages < CHECKPOINT_PAGES {
         return Ok(());
     }
     connection.prepare_cached("PRAGMA wal_checkpoint(PASSIVE)")?.query_row([], |_| Ok(()))
 }
 
-/// Takes everything that is in the write-ahead log into the database and notes that the log is needed no more; whether
-/// that could be done: who reads an older state of the database keeps it from being done.
-pub(super) fn settle(connection: &Connection, dir: &Path) -> Result<bool, OpenError> {
-    let look = |row: &rusqlite::Row<'_>| Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?, row.get::<_, i64>(2)?));
-    let (busy, logged, taken) = connection
-        .query_row("PRAGMA wal_checkpoint(PASSIVE)", [], look)
+/// Checkpoints the WAL and updates the marker. Returns false if a reader prevented a complete checkpoint.
+pub(super) fn checkpoint(connection: &Connection, dir: &Path) -> Result<bool, OpenError> {
+    let read = |row: &rusqlite::Row<'_>| Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?, row.get::<_, i64>(2)?));
+    let (busy, logged, checkpointed) = connection
+        .query_row("PRAGMA wal_checkpoint(PASSIVE)", [], read)
         .map_err(|source| OpenError::sqlite(&dir.join(DATABASE), source))?;
-    let all = busy == 0 && logged == taken;
-    if all {
-        marker::settled(dir)?;
+    let complete = busy == 0 && logged == checkpointed;
+    if complete {
+        marker::mark_checkpointed(dir)?;
     }
-    Ok(all)
+    Ok(complete)
 }
 
-/// The same, and empties the log before it is written again: frames left of a torn tail must not be taken for lost commits
-/// next time.
-pub(super) fn empty_log(connection: &Connection, dir: &Path) -> Result<(), OpenError> {
-    if settle(connection, dir)? {
+/// Checkpoints and truncates the WAL, so that leftover frames of a torn write are not later mistaken for lost commits.
+pub(super) fn truncate_wal(connection: &Connection, dir: &Path) -> Result<(), OpenError> {
+    if checkpoint(connection, dir)? {
         connection
             .query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(()))
             .map_err(|source| OpenError::sqlite(&dir.join(DATABASE), source))?;
@@ -113,21 +103,19 @@ pub(super) fn empty_log(connection: &Connection, dir: &Path) -> Result<(), OpenE
     Ok(())
 }
 
-/// Closes the database, and removes its write-ahead log when it is needed no more.
+/// Closes the database and removes the WAL if it is fully checkpointed.
 pub(super) fn close(connection: Connection, dir: &Path) -> Result<(), OpenError> {
     let failed = |source| OpenError::sqlite(&dir.join(DATABASE), source);
-    if settle(&connection, dir)? {
+    if checkpoint(&connection, dir)? {
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false).map_err(failed)?;
     }
     connection.close().map_err(|(_, source)| failed(source))
 }
 
-/// A second connection that only reads.
 pub(super) fn open_reader(dir: &Path) -> rusqlite::Result<Connection> {
     Connection::open_with_flags(dir.join(DATABASE), OpenFlags::SQLITE_OPEN_READ_ONLY)
 }
 
-/// The path of the write-ahead log beside the database.
 pub(super) fn wal_path(dir: &Path) -> PathBuf {
     dir.join(format!("{DATABASE}-wal"))
 }

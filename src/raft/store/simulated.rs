@@ -1,22 +1,21 @@
-//! A disk for simulations. The files are real and the code that writes them is that of every member, but it runs in a
-//! task, a sync takes as long as the simulation says, and a member that crashes before its end loses what it wrote.
+//! A simulated disk. It uses real files and the production writer, but controls sync latency and failures. A crash
+//! during a sync may lose the write.
 
-use std::fmt;
-use std::io;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
+use std::{fmt, io};
 
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::sleep;
 
-use super::super::FatalHook;
 use super::writer::{BATCH_MAX, Job, WriteError, Writer};
+use crate::raft::FatalHook;
 
-/// A disk that outlives the member that writes on it. Cheap to clone; clones are the same disk.
+/// A simulated disk that survives member restarts. Clones share the same disk.
 #[derive(Clone)]
 pub struct Disk {
     dir: Arc<Path>,
@@ -31,24 +30,24 @@ struct Inner {
 }
 
 impl Disk {
-    /// A disk that keeps its files in a directory. What it does by chance follows from the seed.
+    /// Creates a disk in `dir` whose random behavior derives from `seed`.
     #[must_use]
     pub fn new(dir: PathBuf, seed: u64) -> Self {
         let inner = Inner { rng: SmallRng::seed_from_u64(seed), sync_ms: 0..=2, failing: false, lying: false };
         Self { dir: dir.into(), inner: Arc::new(Mutex::new(inner)) }
     }
 
-    /// How long a sync takes from now on.
+    /// Sets the range of sync latency.
     pub fn set_sync_ms(&self, sync_ms: RangeInclusive<u64>) {
         self.lock().sync_ms = sync_ms;
     }
 
-    /// Whether syncs fail from now on.
+    /// Sets whether syncs fail.
     pub fn set_failing(&self, failing: bool) {
         self.lock().failing = failing;
     }
 
-    /// Whether the disk reports a sync before it has done it: a broken promise that a simulation has to notice.
+    /// Sets whether syncs are acknowledged early. This is a negative control that the simulation must detect.
     pub fn set_lying(&self, lying: bool) {
         self.lock().lying = lying;
     }
@@ -57,7 +56,7 @@ impl Disk {
         &self.dir
     }
 
-    /// Writes until it is told to close or every sender is gone.
+    /// Processes jobs until the store is closed or all senders are dropped.
     pub(super) async fn write(self, mut writer: Writer, mut jobs: UnboundedReceiver<Vec<Job>>) {
         let mut batch: Vec<Job> = Vec::new();
         while let Some(first) = jobs.recv().await {
@@ -67,12 +66,12 @@ impl Disk {
             {
                 batch.extend(more);
             }
-            if batch.iter().all(Job::can_wait) && batch.len() < BATCH_MAX {
+            if batch.iter().all(Job::is_deferrable) && batch.len() < BATCH_MAX {
                 continue;
             }
             let closing = batch.iter().any(|job| matches!(job, Job::Close(_)));
-            if let Err(why) = self.commit(&mut writer, &mut batch).await {
-                return fail(writer.on_fatal, batch, jobs, &why).await;
+            if let Err(reason) = self.commit(&mut writer, &mut batch).await {
+                return fail(writer.on_fatal, batch, jobs, &reason).await;
             }
             if closing {
                 writer.close();
@@ -83,7 +82,7 @@ impl Disk {
         writer.close();
     }
 
-    /// Makes a batch durable. A crash during the sync may come before or after the disk has done it.
+    /// Commits a batch randomly before or after the sync delay, so that a crash can have either outcome.
     async fn commit(&self, writer: &mut Writer, batch: &mut Vec<Job>) -> Result<(), String> {
         let (sync, early, failing, lying) = {
             let mut inner = self.lock();
@@ -92,7 +91,7 @@ impl Disk {
             (sync, inner.rng.random_bool(0.5), inner.failing, inner.lying)
         };
         if failing {
-            return Err("the disk does not sync".to_owned());
+            return Err("simulated sync failure".to_owned());
         }
         let failed = |error: WriteError| error.to_string();
         if lying {
@@ -111,7 +110,7 @@ impl Disk {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().expect("nothing panics while it holds the disk")
+        self.inner.lock().expect("lock poisoned")
     }
 }
 
@@ -127,12 +126,12 @@ fn report(batch: &mut Vec<Job>) {
     }
 }
 
-async fn fail(on_fatal: FatalHook, batch: Vec<Job>, mut jobs: UnboundedReceiver<Vec<Job>>, why: &str) {
-    let reason = format!("the store cannot be written: {why}");
-    let refuse = |job: Job| job.report(Err(io::Error::other(reason.clone())));
-    batch.into_iter().for_each(refuse);
+async fn fail(on_fatal: FatalHook, batch: Vec<Job>, mut jobs: UnboundedReceiver<Vec<Job>>, reason: &str) {
+    let reason = format!("failed to write to the store: {reason}");
+    let reject = |job: Job| job.report(Err(io::Error::other(reason.clone())));
+    batch.into_iter().for_each(reject);
     on_fatal.call(&reason);
     while let Some(jobs) = jobs.recv().await {
-        jobs.into_iter().for_each(refuse);
+        jobs.into_iter().for_each(reject);
     }
 }

@@ -1,65 +1,69 @@
-//! The snapshots of this member: files beside the database, not rows in it, so that writing one never holds up a
-//! commit. The newest is used, and when it is damaged the one before it.
+//! Snapshot files. They are stored outside the database so that writing one never blocks a commit. If the latest is
+//! corrupt, startup uses the previous one.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
 use rusqlite::{Connection, OptionalExtension};
 
-use super::super::OpenError;
-use super::super::archive::{self, Archive, Head, Span};
-use super::super::types::SnapshotMeta;
-use super::{files, schema, signed};
+use super::files::{self, sync_directory};
+use super::schema;
+use super::snapshot_format::{self, AuditSpan, Header, SnapshotFile};
+use super::writer::signed;
+use crate::raft::OpenError;
+use crate::raft::types::SnapshotMeta;
 use crate::state::{AuditRecord, State};
 
-/// Audit records kept; older ones go when the snapshots that are anchored in them are gone.
+/// Records are read in pages, because a long read blocks WAL checkpoints.
+const AUDIT_PAGE_SIZE: u64 = 1024;
+
+/// Older audit records are deleted once no snapshot refers to them.
 pub(super) const AUDIT_RETAINED: u64 = 65_536;
-/// Snapshots kept.
-const KEPT: u64 = 2;
-/// A file is given back to the disk in pieces of so many bytes: giving back a large one at once stalls the log beside it,
-/// most of all where the file system tells the disk what it no longer needs.
-const FREED_AT_ONCE_BYTES: u64 = 4 << 20;
-/// Pause between two pieces.
-const FREE_PAUSE: Duration = Duration::from_millis(2);
-/// How much a thread that writes a snapshot stands back for the others.
+const SNAPSHOTS_RETAINED: u64 = 2;
+/// Large files are truncated in steps. Freeing one at once stalls log writes, especially with online discard.
+const TRUNCATE_STEP_BYTES: u64 = 4 << 20;
+const TRUNCATE_PAUSE: Duration = Duration::from_millis(2);
+/// Niceness of the thread that writes a snapshot.
 const NICE: i32 = 10;
 const PREFIX: &str = "snapshot-";
 const SUFFIX: &str = ".jsonl";
-/// A snapshot that is being written, being received, or being deleted; nothing after a restart.
-const UNFINISHED: [&str; 3] = ["snapshot.new", INCOMING, "snapshot.old"];
+/// Snapshots being written, received or deleted. Removed at startup.
+const TEMP_FILES: [&str; 3] = ["snapshot.new", INCOMING, "snapshot.old"];
 /// A snapshot that is being received.
-pub(in super::super) const INCOMING: &str = "snapshot.part";
+pub(crate) const INCOMING: &str = "snapshot.part";
 
-/// Where a snapshot is and what it needs of the audit.
-pub(super) struct Saved {
-    /// Number of the first audit record that one of the snapshots kept needs.
+pub(super) struct SavedSnapshot {
+    /// The first audit record that a retained snapshot needs.
     pub(super) audit_from: u64,
 }
 
-/// Makes the applied state durable as the newest snapshot. The audit records up to its end must be durable already.
-pub(super) fn save(dir: &Path, group_id: &str, meta: &SnapshotMeta, state: &State) -> io::Result<Saved> {
+/// Saves `state` as the latest snapshot. Its audit records must already be durable.
+pub(super) fn save(dir: &Path, group_id: &str, meta: &SnapshotMeta, state: &State) -> io::Result<SavedSnapshot> {
     let span = span(&schema::open_reader(dir).map_err(io::Error::other)?, state).map_err(io::Error::other)?;
-    let new = dir.join(UNFINISHED[0]);
-    let head = Head::new(group_id, meta, span, 0);
-    standing_back(|| archive::write(&files::create(&new)?, true, &head, state, std::iter::empty()))?;
+    let new = dir.join(TEMP_FILES[0]);
+    let header = Header::new(group_id, meta, span, 0);
+    run_low_priority(|| snapshot_format::write(&files::create(&new)?, true, &header, state, std::iter::empty()))?;
     let number = put(dir, &new)?;
-    let oldest = number.saturating_sub(KEPT - 1);
-    forget(dir, |other| other < oldest)?;
-    let before = list(dir)?.last().and_then(|(_, path)| read_head(path));
-    Ok(Saved { audit_from: before.map_or(head.audit.first, |before| before.audit.first.min(head.audit.first)) })
+    let oldest = number.saturating_sub(SNAPSHOTS_RETAINED - 1);
+    remove_where(dir, |other| other < oldest)?;
+    let before = list(dir)?.last().and_then(|(_, path)| read_header(path));
+    Ok(SavedSnapshot {
+        audit_from: before.map_or(header.audit.first, |before| before.audit.first.min(header.audit.first)),
+    })
 }
 
-/// Makes a received file the only snapshot: those before it may need audit records that go now.
+/// Installs a received snapshot and removes the others, whose audit records may be about to be deleted.
 pub(super) fn adopt(dir: &Path, received: &Path) -> io::Result<()> {
     let number = put(dir, received)?;
-    forget(dir, |other| other != number)
+    remove_where(dir, |other| other != number)
 }
 
-/// Gives a file that is durable its name as the newest snapshot.
+/// Renames a synced file to become the latest snapshot and returns its number.
 pub(super) fn put(dir: &Path, file: &Path) -> io::Result<u64> {
     let number = list(dir)?.first().map_or(1, |(newest, _)| newest + 1);
     fs::rename(file, dir.join(format!("{PREFIX}{number:016}{SUFFIX}")))?;
@@ -67,29 +71,28 @@ pub(super) fn put(dir: &Path, file: &Path) -> io::Result<u64> {
     Ok(number)
 }
 
-pub(super) fn forget(dir: &Path, which: impl Fn(u64) -> bool) -> io::Result<()> {
-    list(dir)?.into_iter().filter(|(number, _)| which(*number)).try_for_each(|(_, path)| free(dir, &path))
+pub(super) fn remove_where(dir: &Path, matches: impl Fn(u64) -> bool) -> io::Result<()> {
+    list(dir)?.into_iter().filter(|(number, _)| matches(*number)).try_for_each(|(_, path)| remove_gradually(dir, &path))
 }
 
-/// Removes a snapshot, piece by piece. It loses its name first: what is left of it must not be taken for a snapshot.
-fn free(dir: &Path, snapshot: &Path) -> io::Result<()> {
-    let old = dir.join(UNFINISHED[2]);
+/// Renames the file first, so that a crash cannot leave a truncated file under a snapshot name.
+fn remove_gradually(dir: &Path, snapshot: &Path) -> io::Result<()> {
+    let old = dir.join(TEMP_FILES[2]);
     fs::rename(snapshot, &old)?;
     let file = File::options().write(true).open(&old)?;
-    let mut left = file.metadata()?.len();
-    while left > FREED_AT_ONCE_BYTES {
-        left -= FREED_AT_ONCE_BYTES;
-        file.set_len(left)?;
-        thread::sleep(FREE_PAUSE);
+    let mut remaining = file.metadata()?.len();
+    while remaining > TRUNCATE_STEP_BYTES {
+        remaining -= TRUNCATE_STEP_BYTES;
+        file.set_len(remaining)?;
+        thread::sleep(TRUNCATE_PAUSE);
     }
     fs::remove_file(&old)
 }
 
-/// Does long work on a thread of its own that takes the processor only when others leave it.
-fn standing_back<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+fn run_low_priority<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     thread::scope(|scope| {
         let thread = thread::Builder::new().name("snapshot".to_owned()).spawn_scoped(scope, || {
-            // Linux keeps this by thread. Where it is refused, the work is done as well.
+            // On Linux, niceness is per thread. Failure is harmless.
             _ = rustix::process::nice(NICE);
             work()
         })?;
@@ -97,12 +100,6 @@ fn standing_back<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Re
     })
 }
 
-/// Makes names in a directory durable.
-pub(in super::super) fn sync_directory(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
-}
-
-/// Whether this is the name of a snapshot.
 pub(super) fn is_snapshot(name: &str) -> bool {
     number_of(name).is_some()
 }
@@ -124,15 +121,18 @@ fn list(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     Ok(found)
 }
 
-/// What a snapshot says of itself, unchecked.
-fn read_head(path: &Path) -> Option<Head> {
+/// Reads the header without verifying the checksum.
+fn read_header(path: &Path) -> Option<Header> {
     let mut line = String::new();
     BufReader::new(File::open(path).ok()?).read_line(&mut line).ok()?;
     serde_json::from_str(&line).ok()
 }
 
-/// What the store retains of the audit chain up to the end of a state's.
-pub(super) fn span(connection: &Connection, state: &State) -> Result<Span, Box<dyn std::error::Error + Send + Sync>> {
+/// The retained audit range that ends at the head of `state`.
+pub(super) fn span(
+    connection: &Connection,
+    state: &State,
+) -> Result<AuditSpan, Box<dyn std::error::Error + Send + Sync>> {
     let end = &state.audit_head;
     let from = end.seq.saturating_sub(AUDIT_RETAINED) + 1;
     let text: Option<String> = connection
@@ -142,84 +142,116 @@ pub(super) fn span(connection: &Connection, state: &State) -> Result<Span, Box<d
     let first: Option<AuditRecord> = text.map(|text| serde_json::from_str(&text)).transpose()?;
     let (last, hash) = (end.seq, end.hash.clone());
     Ok(match first {
-        Some(record) => Span { first: record.seq, previous: record.previous, last, hash },
-        None => Span { first: last + 1, previous: hash.clone(), last, hash },
+        Some(record) => AuditSpan { first: record.seq, previous: record.previous, last, hash },
+        None => AuditSpan { first: last + 1, previous: hash.clone(), last, hash },
     })
 }
 
-/// A snapshot that was found, read and checked.
-pub(super) struct Found {
+/// A verified snapshot.
+pub(super) struct LoadedSnapshot {
     pub(super) meta: SnapshotMeta,
     pub(super) state: State,
-    pub(super) archive: Arc<Archive>,
-    /// Whether a newer one is damaged: the audit may then start later than this one says.
-    pub(super) is_substitute: bool,
+    pub(super) snapshot_file: Arc<SnapshotFile>,
+    /// A newer snapshot was corrupt, so the stored audit records may start later than this header says.
+    pub(super) is_fallback: bool,
 }
 
-/// The newest good snapshot of a group from which its log goes on without a gap; none when the log is whole. Removes
-/// what was never finished, and what is of another group: it would be counted among those that are kept.
-pub(super) fn load(dir: &Path, group_id: Option<&str>, needed: u64) -> Result<Option<Found>, OpenError> {
+/// Loads the newest valid snapshot that covers the entries before `needed`. Returns `None` if there is none and the log
+/// is complete. Removes temporary files and snapshots of other groups.
+pub(super) fn load(dir: &Path, group_id: Option<&str>, needed: u64) -> Result<Option<LoadedSnapshot>, OpenError> {
     let failed = |source| OpenError::Directory { path: dir.to_owned(), source };
-    for name in UNFINISHED {
+    for name in TEMP_FILES {
         match fs::remove_file(dir.join(name)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
             _ => {}
         }
     }
-    let found = newest_good(dir, group_id, needed)?;
+    let found = newest_valid(dir, group_id, needed)?;
     for (_, path) in list(dir).map_err(failed)? {
-        if read_head(&path).is_some_and(|head| Some(head.group_id.as_str()) != group_id) {
+        if read_header(&path).is_some_and(|header| Some(header.group_id.as_str()) != group_id) {
             fs::remove_file(path).map_err(failed)?;
         }
     }
     Ok(found)
 }
 
-fn newest_good(dir: &Path, group_id: Option<&str>, needed: u64) -> Result<Option<Found>, OpenError> {
+fn newest_valid(dir: &Path, group_id: Option<&str>, needed: u64) -> Result<Option<LoadedSnapshot>, OpenError> {
     let failed = |source| OpenError::Directory { path: dir.to_owned(), source };
-    let mut fault = None;
+    let mut corrupt = None;
     for (_, path) in list(dir).map_err(failed)? {
         let Some(group_id) = group_id else {
-            return Err(OpenError::damaged(
+            return Err(OpenError::corrupt(
                 &path,
                 "the snapshot",
-                &"it is beside a database that belongs to no member",
+                &"snapshot exists, but the database has no member identity",
             ));
         };
         let file = File::open(&path).map_err(|source| OpenError::Directory { path: path.clone(), source })?;
-        let read = Archive::open(file).and_then(|archive| Ok((archive.state()?, archive)));
+        let read = SnapshotFile::open(file).and_then(|snapshot_file| Ok((snapshot_file.state()?, snapshot_file)));
         match read {
-            // Left by the group that this member belonged to before it was made a new one, or by a new one that was not made.
-            Ok((_, archive)) if archive.head.group_id != group_id => {}
-            Ok((state, archive)) => {
-                let meta = archive.head.meta.clone();
+            // Left by a completed or interrupted `force-new-group`.
+            Ok((_, snapshot_file)) if snapshot_file.header.group_id != group_id => {}
+            Ok((state, snapshot_file)) => {
+                let meta = snapshot_file.header.meta.clone();
                 if meta.last_log_id.as_ref().map_or(0, |log| log.index + 1) >= needed {
-                    if let Some((damaged, _)) = &fault {
-                        // The next one is to stand beside this one, and not in its place.
-                        fs::remove_file(damaged).map_err(failed)?;
+                    if let Some((path, _)) = &corrupt {
+                        // Otherwise the next snapshot would evict this one and keep the corrupt one.
+                        fs::remove_file(path).map_err(failed)?;
                     }
-                    let (archive, is_substitute) = (Arc::new(archive), fault.is_some());
-                    return Ok(Some(Found { meta, state, archive, is_substitute }));
+                    let (snapshot_file, is_fallback) = (Arc::new(snapshot_file), corrupt.is_some());
+                    return Ok(Some(LoadedSnapshot { meta, state, snapshot_file, is_fallback }));
                 }
             }
-            // Not damage: an older one would be a state that the newer version has left behind.
-            Err(error @ archive::ArchiveError::Newer { .. }) => {
-                return Err(OpenError::damaged(&path, "the snapshot", &error));
+            // Do not fall back: that would discard state written by the newer version.
+            Err(error @ snapshot_format::SnapshotError::Newer { .. }) => {
+                return Err(OpenError::corrupt(&path, "the snapshot", &error));
             }
             Err(error) => {
-                tracing::error!("{} is damaged, trying the one before: {error}", path.display());
-                fault.get_or_insert((path, error));
+                tracing::error!("{} is corrupt; trying the previous snapshot: {error}", path.display());
+                corrupt.get_or_insert((path, error));
             }
         }
     }
-    match fault {
+    match corrupt {
         None if needed == 0 => Ok(None),
-        Some((path, error)) if needed > 0 => Err(OpenError::damaged(&path, "the snapshot", &error)),
+        Some((path, error)) if needed > 0 => Err(OpenError::corrupt(&path, "the snapshot", &error)),
         Some(_) => Ok(None),
-        None => Err(OpenError::damaged(
-            dir,
-            "snapshots",
-            &format!("none covers the entries before {needed}, which the log has no more"),
-        )),
+        None => {
+            Err(OpenError::corrupt(dir, "snapshots", &format!("no snapshot covers the purged entries before {needed}")))
+        }
     }
+}
+
+/// Writes a snapshot with its audit records to an unlinked file, for a peer or a backup.
+pub(super) fn export(dir: &Path, group_id: &str, meta: &SnapshotMeta, state: &State) -> io::Result<SnapshotFile> {
+    static NUMBER: AtomicU64 = AtomicU64::new(0);
+    let path = dir.join(format!("outgoing-{}.tmp", NUMBER.fetch_add(1, Ordering::Relaxed)));
+    let file = files::create(&path)?;
+    fs::remove_file(&path)?;
+    let connection = schema::open_reader(dir).map_err(io::Error::other)?;
+    let span = span(&connection, state).map_err(io::Error::other)?;
+    let count = span.last + 1 - span.first;
+    let header = Header::new(group_id, meta, span.clone(), count);
+    snapshot_format::write(&file, false, &header, state, records(&connection, &span))?;
+    SnapshotFile::open(file).map_err(io::Error::other)
+}
+
+/// Reads the stored records in `span`. Concurrently deleted records are skipped, so the caller must check the count.
+pub(super) fn records(connection: &Connection, span: &AuditSpan) -> impl Iterator<Item = io::Result<String>> {
+    let (first, last) = (span.first, span.last);
+    let pages = (first..=last).step_by(usize::try_from(AUDIT_PAGE_SIZE).expect("small"));
+    pages.flat_map(move |from| {
+        let upto = last.min(from + AUDIT_PAGE_SIZE - 1);
+        match audit_page(connection, from, upto) {
+            Ok(texts) => texts.into_iter().map(Ok).collect::<Vec<_>>(),
+            Err(error) => vec![Err(io::Error::other(error))],
+        }
+    })
+}
+
+fn audit_page(connection: &Connection, from: u64, upto: u64) -> rusqlite::Result<Vec<String>> {
+    let mut statement =
+        connection.prepare_cached("SELECT record FROM raft_audit WHERE seq BETWEEN ? AND ? ORDER BY seq")?;
+    let rows = statement.query_map([signed(from), signed(upto)], |row| row.get(0))?;
+    rows.collect()
 }

@@ -1,51 +1,50 @@
-//! A look at SQLite's write-ahead log before SQLite sees it. SQLite drops every frame after the first bad one without
-//! a word, commits that were acknowledged included: right for a tail that a crash tore, wrong for damage in the middle.
-//! The file format: <https://www.sqlite.org/fileformat2.html#walformat>.
+//! Checks SQLite's write-ahead log (WAL) before the database is opened.
+//!
+//! SQLite silently discards everything after the first invalid frame. That is correct for a torn final write, but loses
+//! acknowledged commits if the middle is corrupt. See <https://www.sqlite.org/fileformat2.html#walformat>.
 
 use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use super::super::OpenError;
+use crate::raft::OpenError;
 
 const HEADER_BYTES: usize = 32;
 const FRAME_HEADER_BYTES: usize = 24;
-/// The least that a log with one commit has: pages are of this size in every store.
-pub(super) const SHORTEST_BYTES: u64 = (HEADER_BYTES + FRAME_HEADER_BYTES + PAGE_BYTES) as u64;
+/// Minimum size of a WAL with one commit.
+pub(super) const MIN_BYTES: u64 = (HEADER_BYTES + FRAME_HEADER_BYTES + PAGE_BYTES) as u64;
 const PAGE_BYTES: usize = 4096;
-/// What a disk writes whole or not at all.
+/// The unit of atomic disk writes.
 const SECTOR_BYTES: usize = 512;
 const MAGIC_LITTLE_ENDIAN: u32 = 0x377f_0682;
 const MAGIC_BIG_ENDIAN: u32 = 0x377f_0683;
 
-/// Refuses a log whose damage cannot be a torn tail: a crash tears the last commit only, since each is synced before the next is
-/// written. So where two or more commits end in the first bad frame or behind it, one of them was once on the disk whole.
+/// Fails if two or more commits end at or after the first invalid frame. Each commit is synced before the next starts,
+/// so a crash can tear only the last one.
 pub(super) fn check_wal(path: &Path) -> Result<(), OpenError> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         Err(source) => return Err(OpenError::Directory { path: path.to_owned(), source }),
     };
-    match damage(&bytes) {
+    match find_corruption(&bytes) {
         None => Ok(()),
-        Some(Damage { frame, commits_after }) => {
-            let place = frame.map_or("the header".to_owned(), |number| format!("frame {number}"));
-            let why =
-                format!("it is damaged and {commits_after} committed transactions end there or later: not a torn tail");
-            Err(OpenError::damaged(path, &place, &why))
+        Some(Corruption { frame, commits_after }) => {
+            let location = frame.map_or("the header".to_owned(), |number| format!("frame {number}"));
+            let reason = format!("corruption affects {commits_after} committed transactions, so it is not a torn tail");
+            Err(OpenError::corrupt(path, &location, &reason))
         }
     }
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Damage {
-    /// The first bad frame, from 1; none when the header is bad.
+struct Corruption {
+    /// The first invalid frame, counted from 1. `None` if the header is invalid.
     frame: Option<usize>,
     commits_after: usize,
 }
 
-/// The first damage that is no torn tail.
-fn damage(bytes: &[u8]) -> Option<Damage> {
+fn find_corruption(bytes: &[u8]) -> Option<Corruption> {
     let header = bytes.get(..HEADER_BYTES)?;
     let mut sums = (0, 0);
     let magic = word(header, 0);
@@ -57,12 +56,12 @@ fn damage(bytes: &[u8]) -> Option<Damage> {
         && (512..=65536).contains(&page_bytes)
         && sums == (word(header, 24), word(header, 28));
     if !header_good {
-        // The header is written before the first frame, so it is torn only while no frame follows. The salts of the
-        // first frame, at the page size this store always has, say whether commits do.
+        // The header can be torn only during the first commit. Count commits using the first frame's salts and the
+        // default page size.
         let frames = &bytes[HEADER_BYTES..];
         let salts = frames.get(8..16)?;
         let commits_after = commits(frames, PAGE_BYTES, salts);
-        return (commits_after >= 2).then_some(Damage { frame: None, commits_after });
+        return (commits_after >= 2).then_some(Corruption { frame: None, commits_after });
     }
     let salts = &header[16..24];
     let frame_bytes = FRAME_HEADER_BYTES + page_bytes;
@@ -71,17 +70,17 @@ fn damage(bytes: &[u8]) -> Option<Damage> {
         checksum(&frame[FRAME_HEADER_BYTES..], big_endian, &mut sums);
         if frame[8..16] != *salts || sums != (word(frame, 16), word(frame, 20)) {
             let start = HEADER_BYTES + number * frame_bytes;
-            // A header over two sectors may be torn itself, and show the commit of an older frame.
-            let is_whole = (start + 4) / SECTOR_BYTES == (start + 15) / SECTOR_BYTES;
-            let from = if is_whole { start } else { start + frame_bytes };
+            // A frame header that spans two sectors may be torn and show an older frame's commit flag.
+            let in_one_sector = (start + 4) / SECTOR_BYTES == (start + 15) / SECTOR_BYTES;
+            let from = if in_one_sector { start } else { start + frame_bytes };
             let commits_after = commits(&bytes[from..], page_bytes, salts);
-            return (commits_after >= 2).then_some(Damage { frame: Some(number + 1), commits_after });
+            return (commits_after >= 2).then_some(Corruption { frame: Some(number + 1), commits_after });
         }
     }
     None
 }
 
-/// How many frames with these salts end a transaction.
+/// Counts the commit frames with these salts.
 fn commits(frames: &[u8], page_bytes: usize, salts: &[u8]) -> usize {
     frames
         .chunks_exact(FRAME_HEADER_BYTES + page_bytes)
@@ -101,7 +100,7 @@ fn checksum(bytes: &[u8], big_endian: bool, sums: &mut (u32, u32)) {
     }
 }
 
-/// A word of a header: these are big-endian always.
+/// Reads a header field, which is always big-endian.
 fn word(bytes: &[u8], at: usize) -> u32 {
     u32::from_be_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
 }
@@ -112,7 +111,7 @@ mod tests {
 
     use super::*;
 
-    /// A log that SQLite itself wrote: five transactions of one page each after the first.
+    /// A WAL written by SQLite: a table creation and five single-page transactions.
     fn real_log() -> Vec<u8> {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
@@ -130,32 +129,32 @@ mod tests {
     }
 
     #[test]
-    fn what_sqlite_wrote_is_good_whole_and_cut_anywhere() {
+    fn truncated_wal_is_accepted() {
         let bytes = real_log();
         assert!(bytes.len() > frame_at(6));
         for len in (0..=bytes.len()).step_by(97).chain([bytes.len()]) {
-            assert_eq!(damage(&bytes[..len]), None, "cut at {len}");
+            assert_eq!(find_corruption(&bytes[..len]), None, "cut at {len}");
         }
     }
 
     #[test]
-    fn a_flipped_bit_is_refused_but_in_the_last_commit() {
+    fn bit_flip_is_rejected_except_in_the_last_commit() {
         let bytes = real_log();
         let frames = (bytes.len() - HEADER_BYTES) / (FRAME_HEADER_BYTES + 4096);
         for number in 1..=frames {
             let mut torn = bytes.clone();
             torn[frame_at(number) + 100] ^= 1;
             let commits_after = (number..=frames).filter(|&later| word(&bytes, frame_at(later) + 4) != 0).count();
-            let expected = (commits_after >= 2).then_some(Damage { frame: Some(number), commits_after });
-            assert_eq!(damage(&torn), expected, "frame {number}");
+            let expected = (commits_after >= 2).then_some(Corruption { frame: Some(number), commits_after });
+            assert_eq!(find_corruption(&torn), expected, "frame {number}");
         }
     }
 
     #[test]
-    fn a_bad_header_with_commits_behind_it_is_refused() {
+    fn corrupt_header_followed_by_commits_is_rejected() {
         let mut bytes = real_log();
         bytes[13] ^= 1;
-        assert!(matches!(damage(&bytes), Some(Damage { frame: None, .. })));
-        assert_eq!(damage(&bytes[..frame_at(2)]), None);
+        assert!(matches!(find_corruption(&bytes), Some(Corruption { frame: None, .. })));
+        assert_eq!(find_corruption(&bytes[..frame_at(2)]), None);
     }
 }

@@ -1,82 +1,81 @@
-//! The one thread that writes. It takes everything that waits, writes it in one transaction and reports only after the
-//! commit: writers that come together share one wait for the disk. An error is never retried, because after a failed
-//! fsync nobody knows what the disk holds: the process ends.
+//! The writer thread. It commits all queued jobs in one transaction, so that they share one fsync.
+//!
+//! Errors are fatal and never retried, because the disk contents are unknown after a failed fsync.
 
 use std::fs::File;
 use std::io;
+use std::mem::take;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::mpsc::Receiver;
+use std::sync::mpsc::{Receiver, Sender};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use openraft::storage::IOFlushed;
 use rusqlite::{Connection, params};
 use serde::Serialize;
+use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::super::FatalHook;
-use super::super::archive::{Archive, ArchiveError};
-use super::super::types::{LogId, Types};
+use super::codec::checksum;
+use super::metrics::LatencyRecorder;
 use super::schema;
-use super::times::Counting;
-use super::verify::checksum;
+use super::snapshot_format::{SnapshotError, SnapshotFile};
+use crate::raft::FatalHook;
+use crate::raft::types::{LogId, Types};
 use crate::state::AuditRecord;
 
-/// About the most jobs in one transaction: bounds how long the first of them waits.
+/// Soft limit on jobs per transaction, to bound latency.
 pub(super) const BATCH_MAX: usize = 1024;
-/// Most rows of purged log, and of audit that is no longer retained, that one transaction deletes beside its work:
-/// more at once would make the commit that does it wait.
-const SWEPT_AT_ONCE: i64 = 256;
-/// After so many bytes of them it is enough, too: SQLite goes through every page of a large row.
-const SWEPT_BYTES: i64 = 4 << 20;
-/// Most audit records that wait in memory.
+/// Limit on obsolete rows deleted per table and transaction, to bound latency.
+const SWEEP_MAX_ROWS: i64 = 256;
+/// Deleting a large row visits all its pages, so bytes are limited too.
+const SWEEP_MAX_BYTES: i64 = 4 << 20;
+/// Maximum number of buffered audit records.
 const DEFERRED_MAX: usize = 512;
-/// How often the commit index is written while entries are.
-const COMMITTED_EVERY: Duration = Duration::from_millis(50);
+/// Minimum interval between commit index writes during appends.
+const COMMIT_INDEX_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) type Done = oneshot::Sender<io::Result<()>>;
 
-/// Something to write. Order of sending is order on the disk.
+/// A write operation. Jobs are written in the order sent.
 pub(super) enum Job {
     /// Log entries, encoded.
     Append { rows: Vec<(u64, String)>, flushed: IOFlushed<Types> },
-    /// A value of `raft_meta` that must be durable when `done` is told.
+    /// A `raft_meta` value. `done` is notified once it is durable.
     Meta { key: &'static str, text: String, done: Done },
-    /// The commit index. Not worth a wait for the disk: it is written with a later job that is, so that a member which
-    /// starts without its peers knows its state but for the last of it.
+    /// The commit index, written with a later job. It lets a member restore most of its state without a leader.
     Committed { text: String },
     /// Drops the log after an index.
     Truncate { after: Option<u64> },
-    /// Drops the log up to an index: at once for whoever reads it, little by little on the disk.
+    /// Purges the log up to an index. The rows are deleted incrementally.
     Purge { upto: LogId },
-    /// Audit records of applied entries. They wait as well: replay makes them again.
+    /// Audit records of applied entries. They can be deferred because replay regenerates them.
     Audit(Vec<AuditRecord>),
-    /// The audit records of a snapshot that came from elsewhere.
-    TakeOver { archive: Arc<Archive>, done: Done },
-    /// Drops audit records before a number, little by little.
+    /// Imports the audit records of a received snapshot.
+    ImportAudit { snapshot_file: Arc<SnapshotFile>, done: Done },
+    /// Incrementally deletes audit records before this sequence number.
     AuditFrom(u64),
-    /// Writes what waits.
+    /// Writes all deferred data.
     Flush(Done),
-    /// Writes what waits and ends the thread.
+    /// Flushes and stops the writer.
     Close(Done),
 }
 
 impl Job {
-    /// Whether it is not worth a wait for the disk.
-    pub(super) const fn can_wait(&self) -> bool {
+    /// Whether the job can wait for a later commit.
+    pub(super) const fn is_deferrable(&self) -> bool {
         !matches!(
             self,
-            Self::Append { .. } | Self::Meta { .. } | Self::TakeOver { .. } | Self::Flush(_) | Self::Close(_)
+            Self::Append { .. } | Self::Meta { .. } | Self::ImportAudit { .. } | Self::Flush(_) | Self::Close(_)
         )
     }
 
-    /// Tells who waits for it.
     pub(super) fn report(self, result: io::Result<()>) {
         match self {
             Self::Append { flushed, .. } => flushed.io_completed(result),
-            // A receiver that is gone has stopped waiting: nothing to tell.
-            Self::Meta { done, .. } | Self::TakeOver { done, .. } | Self::Flush(done) | Self::Close(done) => {
+            // The caller may have been cancelled.
+            Self::Meta { done, .. } | Self::ImportAudit { done, .. } | Self::Flush(done) | Self::Close(done) => {
                 drop(done.send(result));
             }
             Self::Committed { .. }
@@ -88,25 +87,25 @@ impl Job {
     }
 }
 
-/// What the thread owns: dropped in this order, the lock last.
+/// Field order matters: the lock must be dropped last.
 pub(super) struct Writer {
     pub(super) connection: Connection,
     pub(super) dir: PathBuf,
     pub(super) on_fatal: FatalHook,
     pub(super) sweep: Sweep,
     pub(super) deferred: Deferred,
-    pub(super) times: Arc<Counting>,
+    pub(super) times: Arc<LatencyRecorder>,
     pub(super) lock: File,
 }
 
-/// What a start learns again from the log and from the other members, and so may be lost. With every commit it would dirty about as
-/// many pages as the entries do: it is written before anything else than entries is, or when there is much of it.
+/// Data that can be recovered from the log or the leader. Writing it with every append would double the dirty pages, so
+/// it is written periodically and before any other kind of job.
 #[derive(Default)]
 pub(super) struct Deferred {
     audit: Vec<AuditRecord>,
     committed: Option<String>,
     /// When the commit index was last written.
-    noted: Option<Instant>,
+    written_at: Option<Instant>,
 }
 
 impl Deferred {
@@ -115,12 +114,11 @@ impl Deferred {
         Ok(self.write_committed(connection)?)
     }
 
-    /// Writes what has waited for long enough.
-    fn write_some(&mut self, connection: &Connection) -> Result<(), WriteError> {
+    fn write_due(&mut self, connection: &Connection) -> Result<(), WriteError> {
         if self.audit.len() >= DEFERRED_MAX {
             self.write_audit(connection)?;
         }
-        if self.noted.is_none_or(|noted| noted.elapsed() >= COMMITTED_EVERY) {
+        if self.written_at.is_none_or(|written_at| written_at.elapsed() >= COMMIT_INDEX_INTERVAL) {
             self.write_committed(connection)?;
         }
         Ok(())
@@ -134,7 +132,7 @@ impl Deferred {
 
     fn write_committed(&mut self, connection: &Connection) -> rusqlite::Result<()> {
         let Some(text) = self.committed.take() else { return Ok(()) };
-        self.noted = Some(Instant::now());
+        self.written_at = Some(Instant::now());
         put_meta(connection, "committed", &text)
     }
 }
@@ -149,7 +147,7 @@ pub(super) struct Sweep {
 }
 
 impl Sweep {
-    fn learn(&mut self, job: &Job) {
+    fn schedule(&mut self, job: &Job) {
         match job {
             Job::Purge { upto } => self.log_before = Some(signed(upto.index + 1)),
             Job::AuditFrom(first) => self.audit_before = Some(signed(*first)),
@@ -157,35 +155,35 @@ impl Sweep {
         }
     }
 
-    /// Deletes some of them: rows by their numbers, which have no gaps.
+    /// Deletes one bounded batch from each table.
     fn run(&mut self, connection: &Connection) -> rusqlite::Result<()> {
-        let some = |first: &str, delete: &str, end: &mut Option<i64>| -> rusqlite::Result<()> {
-            let Some(all) = *end else { return Ok(()) };
-            let (mut now, mut bytes) = (all, 0);
-            let mut first = connection.prepare_cached(first)?;
-            let mut rows = first.query([SWEPT_AT_ONCE])?;
-            while bytes < SWEPT_BYTES
+        let sweep_table = |select: &str, delete: &str, end: &mut Option<i64>| -> rusqlite::Result<()> {
+            let Some(limit) = *end else { return Ok(()) };
+            let (mut batch_end, mut bytes) = (limit, 0);
+            let mut select = connection.prepare_cached(select)?;
+            let mut rows = select.query([SWEEP_MAX_ROWS])?;
+            while bytes < SWEEP_MAX_BYTES
                 && let Some(row) = rows.next()?
             {
-                now = all.min(row.get::<_, i64>(0)? + 1);
+                batch_end = limit.min(row.get::<_, i64>(0)? + 1);
                 bytes += row.get::<_, i64>(1)?;
             }
             drop(rows);
-            connection.prepare_cached(delete)?.execute([now])?;
-            if now == all {
+            connection.prepare_cached(delete)?.execute([batch_end])?;
+            if batch_end == limit {
                 *end = None;
             }
             Ok(())
         };
-        let first = "SELECT idx, octet_length(entry) FROM raft_log ORDER BY idx LIMIT ?";
-        some(first, "DELETE FROM raft_log WHERE idx < ?", &mut self.log_before)?;
-        let first = "SELECT seq, octet_length(record) FROM raft_audit ORDER BY seq LIMIT ?";
-        some(first, "DELETE FROM raft_audit WHERE seq < ?", &mut self.audit_before)
+        let select = "SELECT idx, octet_length(entry) FROM raft_log ORDER BY idx LIMIT ?";
+        sweep_table(select, "DELETE FROM raft_log WHERE idx < ?", &mut self.log_before)?;
+        let select = "SELECT seq, octet_length(record) FROM raft_audit ORDER BY seq LIMIT ?";
+        sweep_table(select, "DELETE FROM raft_audit WHERE seq < ?", &mut self.audit_before)
     }
 }
 
 impl Writer {
-    /// Writes until it is told to close or every sender is gone, then what is still waiting.
+    /// Processes jobs until the store is closed or all senders are dropped, then flushes.
     pub(super) fn run(mut self, jobs: &Receiver<Vec<Job>>) {
         let mut batch: Vec<Job> = Vec::new();
         while let Ok(first) = jobs.recv() {
@@ -195,15 +193,15 @@ impl Writer {
             {
                 batch.extend(more);
             }
-            if batch.iter().all(Job::can_wait) && batch.len() < BATCH_MAX {
+            if batch.iter().all(Job::is_deferrable) && batch.len() < BATCH_MAX {
                 continue;
             }
-            let begun = Instant::now();
+            let started = Instant::now();
             if let Err(error) = self.commit(&mut batch) {
                 return self.fail(batch, jobs.iter().flatten(), &error);
             }
-            self.times.note(begun.elapsed());
-            // The close is told last, when the file is free for the next process.
+            self.times.record(started.elapsed());
+            // Acknowledge a close only after the directory is unlocked.
             let (closing, written): (Vec<Job>, Vec<Job>) =
                 batch.drain(..).partition(|job| matches!(job, Job::Close(_)));
             for job in written {
@@ -227,18 +225,18 @@ impl Writer {
     pub(super) fn close(self) {
         let Self { connection, dir, lock, .. } = self;
         if let Err(error) = schema::close(connection, &dir) {
-            tracing::warn!("closing the store: {error}");
+            tracing::warn!("failed to close the store: {error}");
         }
         drop(lock);
     }
 
-    /// Makes a batch durable, but for what is deferred.
+    /// Makes a batch durable, except for deferred data.
     pub(super) fn commit(&mut self, batch: &mut [Job]) -> Result<(), WriteError> {
         self.begin(batch)?;
         self.end()
     }
 
-    /// Writes a batch without making it durable. After an error the connection is of no more use.
+    /// Starts a transaction and writes a batch. The connection is unusable after an error.
     pub(super) fn begin(&mut self, batch: &mut [Job]) -> Result<(), WriteError> {
         let Self { connection, sweep, deferred, .. } = self;
         connection.prepare_cached("BEGIN IMMEDIATE")?.execute([])?;
@@ -250,26 +248,25 @@ impl Writer {
                 _ => deferred.write(connection)?,
             }
             write(connection, job)?;
-            sweep.learn(job);
+            sweep.schedule(job);
         }
-        deferred.write_some(connection)?;
+        deferred.write_due(connection)?;
         Ok(sweep.run(connection)?)
     }
 
-    /// Makes what was begun durable.
+    /// Commits the open transaction.
     pub(super) fn end(&self) -> Result<(), WriteError> {
         self.connection.prepare_cached("COMMIT")?.execute([])?;
-        Ok(schema::take_in_when_long(&self.connection)?)
+        Ok(schema::checkpoint_if_large(&self.connection)?)
     }
 
-    /// Ends the process, before anybody else does anything about it; where that is not done, tells everybody, now and
-    /// from now on.
+    /// Calls the fatal hook before any caller sees the error. If the hook returns, fails all current and future jobs.
     fn fail(self, batch: Vec<Job>, later: impl Iterator<Item = Job>, error: &WriteError) {
-        let reason = format!("the store cannot be written: {error}");
-        let refuse = |job: Job| job.report(Err(io::Error::other(reason.clone())));
+        let reason = format!("failed to write to the store: {error}");
+        let reject = |job: Job| job.report(Err(io::Error::other(reason.clone())));
         self.on_fatal.call(&reason);
-        batch.into_iter().for_each(refuse);
-        later.for_each(refuse);
+        batch.into_iter().for_each(reject);
+        later.for_each(reject);
     }
 }
 
@@ -279,10 +276,10 @@ pub(super) enum WriteError {
     Sqlite(#[from] rusqlite::Error),
     #[error("cannot encode a row: {0}")]
     Encode(#[from] serde_json::Error),
-    #[error("audit record {seq} is stored with another content: the state of this member has diverged")]
+    #[error("audit record {seq} differs from the stored record: this member's state has diverged")]
     Diverged { seq: u64 },
-    #[error("the audit of a snapshot: {0}")]
-    Archive(#[from] ArchiveError),
+    #[error("cannot read the snapshot's audit records: {0}")]
+    SnapshotFile(#[from] SnapshotError),
 }
 
 fn write(connection: &Connection, job: &Job) -> Result<(), WriteError> {
@@ -299,16 +296,15 @@ fn write(connection: &Connection, job: &Job) -> Result<(), WriteError> {
             let after = after.map_or(-1, signed);
             connection.prepare_cached("DELETE FROM raft_log WHERE idx > ?")?.execute([after])?;
         }
-        // The rows go later; who reads the log again goes by the mark.
-        Job::Purge { upto } => put_meta(connection, "purged", &text_of(upto)?)?,
-        Job::TakeOver { archive, .. } => take_over_audit(connection, archive)?,
+        // Only record the purge point. `Sweep` deletes the rows later.
+        Job::Purge { upto } => put_meta(connection, "purged", &to_json(upto)?)?,
+        Job::ImportAudit { snapshot_file, .. } => import_audit(connection, snapshot_file)?,
         Job::Audit(_) | Job::Committed { .. } | Job::AuditFrom(_) | Job::Flush(_) | Job::Close(_) => {}
     }
     Ok(())
 }
 
-/// A value as the text of a `raft_meta` row.
-pub(super) fn text_of<T: Serialize>(value: &T) -> serde_json::Result<String> {
+pub(super) fn to_json<T: Serialize>(value: &T) -> serde_json::Result<String> {
     serde_json::to_string(value)
 }
 
@@ -324,13 +320,13 @@ pub(super) fn put_audit(connection: &Connection, records: &[AuditRecord]) -> Res
     let mut insert = connection
         .prepare_cached("INSERT INTO raft_audit (seq, record, crc) VALUES (?, ?, ?) ON CONFLICT DO NOTHING")?;
     for record in records {
-        let text = text_of(record)?;
+        let text = to_json(record)?;
         let crc = checksum(&record.seq.to_le_bytes(), text.as_bytes());
         if insert.execute(params![signed(record.seq), text, crc])? == 0 {
             let stored: String = connection
                 .prepare_cached("SELECT record FROM raft_audit WHERE seq = ?")?
                 .query_row([signed(record.seq)], |row| row.get(0))?;
-            // A replayed record: the same, though a newer version may write it in other words.
+            // Compare replayed records by value, because the encoding may differ between versions.
             if stored != text && serde_json::from_str::<AuditRecord>(&stored).ok().as_ref() != Some(record) {
                 return Err(WriteError::Diverged { seq: record.seq });
             }
@@ -339,20 +335,117 @@ pub(super) fn put_audit(connection: &Connection, records: &[AuditRecord]) -> Res
     Ok(())
 }
 
-/// Puts the records of a snapshot from elsewhere in: the chain stays without gaps, so what ends before they start goes.
-pub(super) fn take_over_audit(connection: &Connection, archive: &Archive) -> Result<(), WriteError> {
-    let span = &archive.head.audit;
+/// Imports a snapshot's audit records. Existing records are deleted if keeping them would leave a gap.
+pub(super) fn import_audit(connection: &Connection, snapshot_file: &SnapshotFile) -> Result<(), WriteError> {
+    let span = &snapshot_file.header.audit;
     let last: Option<i64> = connection.query_row("SELECT max(seq) FROM raft_audit", [], |row| row.get(0))?;
     if last.is_some_and(|last| last + 1 < signed(span.first)) {
         connection.execute("DELETE FROM raft_audit", [])?;
     }
-    for record in archive.records() {
+    for record in snapshot_file.records() {
         put_audit(connection, &[record?])?;
     }
     Ok(())
 }
 
-/// An index as SQLite keeps it.
+/// Converts an index to SQLite's integer type.
 pub(super) fn signed(index: u64) -> i64 {
     i64::try_from(index).expect("a log index is far below 2^63")
+}
+
+/// Buffers deferrable jobs until an urgent job arrives or the batch is full, to avoid waking the writer. Dropping the
+/// queue sends the remaining jobs.
+pub(super) struct Queue {
+    waiting: Mutex<Vec<Job>>,
+    sender: JobSender,
+}
+
+/// Channel to the writer thread, or to the writer task in a simulation.
+pub(super) enum JobSender {
+    Thread(Sender<Vec<Job>>),
+    Task(UnboundedSender<Vec<Job>>),
+}
+
+impl Queue {
+    pub fn new(sender: JobSender) -> Self {
+        Self { waiting: Mutex::default(), sender }
+    }
+
+    /// Queues a job. Fails if the job must be sent and the writer has stopped.
+    pub fn send(&self, job: Job) -> io::Result<()> {
+        let mut waiting = self.waiting.lock().expect("lock poisoned");
+        let wake_writer = !job.is_deferrable() || waiting.len() + 1 >= BATCH_MAX;
+        waiting.push(job);
+        // Send under the lock to preserve order.
+        if wake_writer { self.sender.send(take(&mut waiting)) } else { Ok(()) }
+    }
+}
+
+impl Drop for Queue {
+    fn drop(&mut self) {
+        if let Ok(waiting) = self.waiting.get_mut() {
+            // A stopped writer has already reported its error.
+            drop(self.sender.send(take(waiting)));
+        }
+    }
+}
+
+impl JobSender {
+    fn send(&self, jobs: Vec<Job>) -> io::Result<()> {
+        let sent = match self {
+            Self::Thread(sender) => sender.send(jobs).is_ok(),
+            Self::Task(sender) => sender.send(jobs).is_ok(),
+        };
+        if sent { Ok(()) } else { Err(io::Error::other("the store is closed")) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::channel;
+
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    fn deferrable(n: u64) -> Job {
+        Job::AuditFrom(n)
+    }
+
+    fn numbers(jobs: &[Job]) -> Vec<u64> {
+        let number = |job: &Job| if let Job::AuditFrom(n) = job { *n } else { 0 };
+        jobs.iter().map(number).collect()
+    }
+
+    #[test]
+    fn urgent_job_flushes_deferred_jobs_in_order() {
+        let (sender, jobs) = channel();
+        let queue = Queue::new(JobSender::Thread(sender));
+        queue.send(deferrable(1)).unwrap();
+        queue.send(deferrable(2)).unwrap();
+        assert!(jobs.try_recv().is_err(), "nothing woke the writer");
+        queue.send(Job::Flush(oneshot::channel().0)).unwrap();
+        queue.send(deferrable(3)).unwrap();
+        assert_eq!(numbers(&jobs.recv().unwrap()), [1, 2, 0]);
+        assert!(jobs.try_recv().is_err());
+    }
+
+    #[test]
+    fn deferred_jobs_are_sent_when_full_or_dropped() {
+        let (sender, jobs) = channel();
+        let queue = Queue::new(JobSender::Thread(sender));
+        (0..1025).for_each(|n| queue.send(deferrable(n)).unwrap());
+        assert_eq!(numbers(&jobs.recv().unwrap()), (0..1024).collect::<Vec<_>>());
+        assert!(jobs.try_recv().is_err());
+        drop(queue);
+        assert_eq!(numbers(&jobs.recv().unwrap()), [1024]);
+    }
+
+    #[test]
+    fn urgent_job_fails_after_the_writer_stops() {
+        let queue = Queue::new(JobSender::Thread(channel().0));
+        queue.send(deferrable(1)).unwrap();
+        let error = queue.send(Job::Flush(oneshot::channel().0)).unwrap_err();
+        assert_eq!(error.to_string(), "the store is closed");
+    }
 }

@@ -3,7 +3,7 @@
 
 use serde_json::json;
 use slotkeeper::domain::{Instant, Principal, PrincipalName, Role};
-use slotkeeper::raft::{Act, Backup};
+use slotkeeper::raft::{Backup, RestoreContext};
 use slotkeeper::state::{AuditHead, AuditRecord, COMMAND_VERSION, Command, Noted, Op, State};
 
 use super::*;
@@ -111,7 +111,7 @@ async fn an_audit_that_begins_later_says_where_and_stays_one_chain_over_backup_a
     let (file, dir) = (folder.path().join("aged"), folder.path().join("m"));
     let mut kept = aged_backup(&file).await;
     let by = Principal { name: PrincipalName::new("alice").unwrap(), role: Role::Admin, token: None };
-    let act = Act { by, at: Instant(1_800_000_000_000), reason: "moved".into() };
+    let act = RestoreContext { by, at: Instant(1_800_000_000_000), reason: "moved".into() };
     let members = BTreeMap::from([(1, "127.0.0.1:0".to_owned())]);
     slotkeeper::raft::restore(&file, &dir, 1, &members, &act).unwrap();
     let member = Member::serve(&dir, &[], Vec::new());

@@ -109,10 +109,9 @@ async fn a_backup_is_saved_checked_and_restored_and_clients_take_the_restored_ma
     let newer = String::from_utf8(bytes).unwrap().replace("{\"slotkeeper_snapshot\":1,", "{\"slotkeeper_snapshot\":7,");
     std::fs::write(&file, newer).unwrap();
     assert!(
-        refused(&["snapshot", "status", text(&file)], 10)
-            .contains("a snapshot of format 7, written by a newer version")
+        refused(&["snapshot", "status", text(&file)], 10).contains("snapshot format 7 was written by a newer version")
     );
-    assert!(refused(&["snapshot", "status", "."], 2).contains("it is a directory"));
+    assert!(refused(&["snapshot", "status", "."], 2).contains("is a directory"));
     let said = refused(&["snapshot", "status", text(&folder.path().join("nowhere"))], 2);
     assert!(!said.contains("data directory"), "it is a file: {said}");
 }
@@ -231,13 +230,13 @@ async fn three_members_restored_alike_are_one_group_and_one_restored_otherwise_i
     };
     let asked = restore(1, None);
     assert_eq!(asked.status.code(), Some(2));
-    assert!(String::from_utf8_lossy(&asked.stderr).contains("--at is needed"), "{asked:?}");
+    assert!(String::from_utf8_lossy(&asked.stderr).contains("--at is required"), "{asked:?}");
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
     let at = now.as_secs() * 1000 + 60_000;
     for far in [now.as_secs(), now.as_secs() * 1_000_000_000, at - 25 * 3_600_000, at + 25 * 3_600_000] {
         let refused = restore(1, Some(&far.to_string()));
         let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-        assert!(refused.status.code() == Some(2) && said.contains(&format!("--at {far}: this is more than")), "{said}");
+        assert!(refused.status.code() == Some(2) && said.contains(&format!("--at {far} is more than")), "{said}");
         assert!(!dir(1).exists());
     }
     let made: Vec<Value> = (1..=3).map(|id| value(&restore(id, Some(&at.to_string())))).collect();
@@ -255,7 +254,7 @@ async fn three_members_restored_alike_are_one_group_and_one_restored_otherwise_i
     members[0].ready().await;
     members[1].ready().await;
     eventually("the stranger is refused", || async {
-        members[2].log_text().contains("refuses this member").then_some(())
+        members[2].log_text().contains("rejected this member").then_some(())
     })
     .await;
     let ready = members[2].request(Method::GET, "/readyz", None).await.unwrap();
@@ -284,12 +283,12 @@ async fn the_one_member_left_goes_on_alone_and_the_others_are_refused_when_they_
     let old_group = group.members[0].get("/v1/status").await.expect(200)["group_id"].clone();
     let last = group.leader().await;
     let dir = group.members[last].data_dir();
-    let force = ["force-new-group", "--data-dir", text(&dir), "--reason", "two disks burnt", "--others-are-lost"];
+    let force = ["force-new-group", "--data-dir", text(&dir), "--reason", "two disks burnt", "--confirm-data-loss"];
     assert!(refused(&force, 2).contains("in use by another process"));
     for member in &mut group.members {
         member.kill_9();
     }
-    assert!(refused(&force[..5], 2).contains("--others-are-lost"));
+    assert!(refused(&force[..5], 2).contains("--confirm-data-loss"));
     // Whatever stops it half-way, the old group can go on with this store: also with other entries than the last ones here.
     let store = rusqlite::Connection::open(dir.join("slotkeeper.db")).unwrap();
     let records = |sql: &str| {
@@ -323,7 +322,7 @@ async fn the_one_member_left_goes_on_alone_and_the_others_are_refused_when_they_
     let back = (last + 1) % 3;
     group.members[back].start();
     eventually("it is refused", || async {
-        group.members[back].log_text().contains("refuses this member").then_some(())
+        group.members[back].log_text().contains("rejected this member").then_some(())
     })
     .await;
     let member = &group.members[last];

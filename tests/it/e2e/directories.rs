@@ -103,7 +103,7 @@ async fn a_service_user_restores_into_its_directory_and_root_does_it_for_that_us
         // The service can use it; and root can make a new group of it, and leaves it to the service.
         let force = || {
             let mut command = Command::new(&program);
-            command.args(["force-new-group", "--others-are-lost", "--reason", "fire", "--data-dir"]).arg(&dir);
+            command.args(["force-new-group", "--confirm-data-loss", "--reason", "fire", "--data-dir"]).arg(&dir);
             command
         };
         succeeded(&run(force()));

@@ -83,7 +83,7 @@ async fn a_sync_that_fails_ends_the_process_at_once_and_nothing_acknowledged_is_
     assert!(!create(&disk.member, 20).await, "what is not on the disk is not acknowledged");
     assert_eq!(ended(&mut disk.member).await, 10);
     let log = disk.member.log_text();
-    assert!(log.contains("this member cannot go on: the store cannot be written: disk I/O error"), "{log}");
+    assert!(log.contains("fatal error: failed to write to the store: disk I/O error"), "{log}");
     let calls = std::fs::read_to_string(disk.file.with_extension("calls")).unwrap();
     assert_eq!(calls, "d", "a commit waits for its own bytes (fdatasync), and a failed sync is not tried again");
 
@@ -115,7 +115,7 @@ async fn a_sync_of_the_database_that_fails_ends_the_process_too() {
     }
     assert_eq!(ended(&mut disk.member).await, 10);
     let log = disk.member.log_text();
-    assert!(log.contains("the store cannot be written: disk I/O error"), "{log}");
+    assert!(log.contains("failed to write to the store: disk I/O error"), "{log}");
     let calls = std::fs::read_to_string(disk.file.with_extension("calls")).unwrap();
     assert_eq!(calls.len(), 1, "it is not tried again: {calls}");
 
@@ -149,7 +149,7 @@ async fn a_full_disk_ends_the_process_with_the_reason_and_it_starts_again_when_t
     assert!(!create(&disk.member, 10).await);
     assert_eq!(ended(&mut disk.member).await, 10);
     let log = disk.member.log_text();
-    assert!(log.contains("the store cannot be written: database or disk is full"), "{log}");
+    assert!(log.contains("failed to write to the store: database or disk is full"), "{log}");
     // Not 2, which supervisors take for a setting: they would not start it again.
     disk.member.start();
     assert_eq!(ended(&mut disk.member).await, 10, "{}", disk.member.log_text());

@@ -134,13 +134,14 @@ async fn one_of_three_left_alone_names_no_leader_and_goes_on_serving_the_topolog
 
     // Who is away is in the log once, and once more when it is back.
     let lines = |what: &str| alone.log_text().lines().filter(|line| line.contains(what)).count();
-    eventually("the log says who is away", || async { (lines("does not answer") == 2).then_some(()) }).await;
+    eventually("the log says who is away", || async { (lines("is unreachable") == 2).then_some(()) }).await;
     // The commands above took half a minute, and each second would have had a dozen.
     assert!(lines("openraft::") < 20, "{}", alone.log_text());
     group.members[gone].start();
     let alone = &group.members[leader];
-    eventually("the log says who is back", || async { alone.log_text().contains("answers again").then_some(()) }).await;
-    let told = alone.log_text().lines().filter(|line| line.contains("does not answer")).count();
+    eventually("the log says who is back", || async { alone.log_text().contains("is reachable again").then_some(()) })
+        .await;
+    let told = alone.log_text().lines().filter(|line| line.contains("is unreachable")).count();
     assert_eq!(told, 2, "{}", alone.log_text());
 }
 
@@ -171,7 +172,7 @@ async fn a_member_with_an_older_copy_of_its_own_store_is_refused_and_the_others_
     })
     .await;
     assert_eq!(code, 10);
-    assert!(group.members[follower].log_text().contains("refuses this member"));
+    assert!(group.members[follower].log_text().contains("rejected this member"));
     for index in [leader, other] {
         assert_eq!(group.members[index].ended(), None, "the others live");
     }

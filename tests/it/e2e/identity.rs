@@ -28,11 +28,11 @@ async fn a_copy_that_runs_elsewhere_is_refused_and_the_original_goes_on() {
     let args = ["--peer-listen", &peer, "--member-id", &id, "--initial-members", &list];
     let mut copy = Member::serve_with(folder.path(), "copy", &args);
     assert_eq!(end_of(&mut copy).await, 10, "{}", copy.log_text());
-    assert!(copy.log_text().contains("this is an old store or a copy"), "{}", copy.log_text());
+    assert!(copy.log_text().contains("outdated or copied data directory"), "{}", copy.log_text());
     // The refusal is kept: the next start does not even ask.
     copy.start();
     assert_eq!(end_of(&mut copy).await, 10);
-    assert!(copy.log_text().contains("is not to be used any more"), "{}", copy.log_text());
+    assert!(copy.log_text().contains("can no longer be used"), "{}", copy.log_text());
 
     for member in &group.members {
         create(member, &format!("by-{}", member.url.rsplit(':').next().unwrap())).await;
@@ -62,7 +62,7 @@ async fn a_store_put_back_behind_what_it_acknowledged_is_refused_by_a_leader_tha
     copy_dir(&old, &dir);
     group.members[follower].start();
     assert_eq!(end_of(&mut group.members[follower]).await, 10, "{}", group.members[follower].log_text());
-    assert!(group.members[follower].log_text().contains("refuses this member"));
+    assert!(group.members[follower].log_text().contains("rejected this member"));
     for index in [leader, (leader + 2) % 3] {
         assert_eq!(group.members[index].ended(), None, "the others live");
         create(&group.members[index], &format!("after-{index}")).await;
@@ -76,7 +76,7 @@ fn has_told(network: &Network, from: usize, to: usize, index: u64) -> bool {
     let between = |one: &&Recorded| one.from == from && one.to == to;
     network.recorded().iter().filter(between).any(|one| {
         let head = String::from_utf8_lossy(&one.bytes).to_ascii_lowercase();
-        let reach = head.lines().find_map(|line| line.strip_prefix("x-slotkeeper-reach: ")?.split_once('/'));
+        let reach = head.lines().find_map(|line| line.strip_prefix("x-slotkeeper-watermark: ")?.split_once('/'));
         reach.is_some_and(|(_, durable)| durable.parse::<u64>().unwrap() >= index)
     })
 }
@@ -110,7 +110,7 @@ async fn a_store_put_back_while_the_leader_changes_is_refused_by_whoever_heard_h
     group.members[leader].start();
     group.members[follower].start();
     assert_eq!(end_of(&mut group.members[follower]).await, 10, "{}", group.members[follower].log_text());
-    assert!(group.members[follower].log_text().contains("this is an old store or a copy"));
+    assert!(group.members[follower].log_text().contains("outdated or copied data directory"));
     for index in [leader, other] {
         create(&group.members[index], &format!("after-{index}")).await;
         assert_eq!(group.members[index].ended(), None, "the others live");
@@ -189,10 +189,10 @@ async fn a_member_alone_that_lost_its_write_ahead_log_is_refused_also_when_the_d
             assert_eq!(end_of(&mut member).await, 10, "{left:?}: {}", member.log_text());
             let text = member.log_text();
             let last = text.lines().last().unwrap_or_default();
-            assert!(last.contains("slotkeeper.db-wal, the write-ahead log: it is "), "{left:?}: {last}");
+            assert!(last.contains("slotkeeper.db-wal, the write-ahead log: file is "), "{left:?}: {last}");
         }
         let dir = member.data_dir();
-        let force = ["force-new-group", "--data-dir", dir.to_str().unwrap(), "--others-are-lost", "--reason", "x"];
+        let force = ["force-new-group", "--data-dir", dir.to_str().unwrap(), "--confirm-data-loss", "--reason", "x"];
         let forced = std::process::Command::new(crate::harness::BINARY).args(force).output().unwrap();
         assert_eq!(forced.status.code(), Some(10), "{forced:?}");
         std::fs::write(&database, &whole.0).unwrap();
@@ -209,7 +209,7 @@ async fn a_member_alone_that_lost_its_write_ahead_log_is_refused_also_when_the_d
     member.ready().await;
     member.kill_9();
     let dir = member.data_dir();
-    let force = ["force-new-group", "--data-dir", dir.to_str().unwrap(), "--others-are-lost", "--reason", "x"];
+    let force = ["force-new-group", "--data-dir", dir.to_str().unwrap(), "--confirm-data-loss", "--reason", "x"];
     let forced = std::process::Command::new(crate::harness::BINARY).args(force).output().unwrap();
     assert!(forced.status.success(), "{forced:?}");
     member.start();

@@ -219,10 +219,10 @@ async fn a_removal_that_would_leave_no_majority_is_refused() {
         let output = group.members[leader].cli(&["member", "remove", &number(other), "--yes"]);
         assert!(!output.status.success(), "two voters of which one is dead");
         let why = String::from_utf8_lossy(&output.stderr).into_owned();
-        why.contains("needs 2 of them").then_some((output.status.code(), why))
+        why.contains("would remain, 2 needed").then_some((output.status.code(), why))
     })
     .await;
-    assert!(refused.0 == Some(3) && refused.1.contains("1 answer now"), "{refused:?}");
+    assert!(refused.0 == Some(3) && refused.1.contains("1 reachable"), "{refused:?}");
     let promoted = group.members[leader].cli(&["member", "promote", "9"]);
     assert_eq!(promoted.status.code(), Some(5), "{promoted:?}");
     let dead_leader = group.members[leader].cli(&["member", "transfer", &number(dead)]);
@@ -250,7 +250,7 @@ async fn a_rolling_restart_fails_no_request_after_retry() {
         load.go_on(5).await;
         if before == index {
             let text = group.members[index].log_text();
-            assert!(text.contains("the lead goes to member"), "{text}");
+            assert!(text.contains("leadership transfer to member"), "{text}");
         }
         group.members[index].start();
         group.members[index].ready().await;

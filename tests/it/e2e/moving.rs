@@ -17,7 +17,10 @@ async fn a_member_that_was_started_at_another_address_is_heard_once_the_group_is
     // Nobody is there yet, and nothing changes.
     let refused = group.members[other].cli(&update);
     let why = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(refused.status.code() == Some(3) && why.contains(&format!("does not answer at {address}")), "{why}");
+    assert!(
+        refused.status.code() == Some(3) && why.contains(&format!("cannot verify member {id} at {address}")),
+        "{why}"
+    );
     assert!(group.members[moved].terminate().success());
     group.members[moved].set_argument("--peer-listen", &address);
     group.members[moved].start();

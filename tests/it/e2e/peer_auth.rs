@@ -12,7 +12,7 @@ const PEER_ROUTES: &[&str] = &[
     "append",
     "change-group",
     "entries",
-    "errand",
+    "leader-call",
     "hello",
     "identity",
     "members",

@@ -82,7 +82,7 @@ async fn after_a_restart_it_tells_of_the_members_that_there_are_now() {
     member.start();
     let said = until("it tells what to try", || {
         let said = member.log_text().split_off(before);
-        if said.contains("Ctrl-C ends it") { Ok(said) } else { Err(said) }
+        if said.contains("Press Ctrl-C to stop") { Ok(said) } else { Err(said) }
     });
     let members = format!("`default`: 127.0.0.1:{}, 127.0.0.1:{}.\n", ports[1], ports[2]);
     assert!(said.contains(&members) && said.contains(&format!("redis-cli -c -p {} ", ports[1])), "{said}");
@@ -140,7 +140,7 @@ fn without_redis_server_it_says_so_and_leaves_nothing_behind() {
         .unwrap();
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1), "{said}");
-    assert!(said.contains("starts redis-server, which cannot be run") && said.contains("install it"), "{said}");
+    assert!(said.contains("cannot run redis-server") && said.contains("install it"), "{said}");
     assert!(!dir.exists(), "nothing is made");
 }
 

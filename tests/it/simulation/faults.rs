@@ -15,7 +15,7 @@ use super::oracle::Oracle;
 
 const DAY_MS: i64 = 24 * 3600 * 1000;
 /// What a member says that ends because its disk fails. No other fault ends one; who was removed ends in order.
-const DISK_FAILS: &str = "the store cannot be written: the disk does not sync";
+const DISK_FAILS: &str = "failed to write to the store: simulated sync failure";
 
 /// What is wrong now, and until when.
 pub struct Faults {

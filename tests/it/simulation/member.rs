@@ -196,7 +196,7 @@ fn config(seat: &Arc<Seat>) -> Config {
 async fn live(seat: Arc<Seat>, seed: u64) -> turmoil::Result {
     let opened = Raft::open_simulated(config(&seat), seat.disk.clone(), Arc::new(Wire::default())).await;
     let (raft, peers) = match opened {
-        Err(OpenError::Refused { why, .. }) if is(&seat.leaving) => {
+        Err(OpenError::Refused { reason: why, .. }) if is(&seat.leaving) => {
             leave(&seat, &why);
             return Ok(());
         }

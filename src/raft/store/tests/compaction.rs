@@ -1,4 +1,4 @@
-//! Compaction must not hold up commits. Counted, not timed: what the one writer is given.
+//! Compaction must not delay commits. These tests count the writer's work instead of timing it.
 
 use super::*;
 
@@ -10,7 +10,7 @@ fn rows_below(dir: &Path, table: &str, key: &str, bound: i64) -> i64 {
 }
 
 #[tokio::test]
-async fn compaction_gives_the_writer_little_at_a_time() {
+async fn compaction_deletes_a_bounded_number_of_rows_per_commit() {
     let dir = TempDir::new().unwrap();
     let (mut store, mut machine) = reopen(dir.path()).await;
     store.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
@@ -23,11 +23,11 @@ async fn compaction_gives_the_writer_little_at_a_time() {
 
     let before = commits();
     machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
-    assert_eq!(commits(), before, "a snapshot goes past the writer");
+    assert_eq!(commits(), before, "a snapshot must not write to the database");
     append(&mut store, 1500..1501).await;
-    assert_ne!(commits(), before, "a commit would have been seen");
+    assert_ne!(commits(), before, "data_version must detect commits");
 
-    // What is deleted after it goes with the commits that follow, so many rows with each.
+    // Each later commit deletes some of the purged rows.
     store.purge(log_id(1199)).await.unwrap();
     store.send(Job::AuditFrom(1001)).unwrap();
     let (mut log, mut audit) = (1200, 1000);
@@ -44,7 +44,7 @@ async fn compaction_gives_the_writer_little_at_a_time() {
 }
 
 #[tokio::test]
-async fn rows_still_to_be_deleted_are_no_part_of_the_log() {
+async fn purged_rows_are_ignored_before_deletion() {
     let dir = TempDir::new().unwrap();
     let (mut store, mut machine) = reopen(dir.path()).await;
     store.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
@@ -58,7 +58,7 @@ async fn rows_still_to_be_deleted_are_no_part_of_the_log() {
     assert_eq!(store.lock().entries.keys().copied().collect::<Vec<_>>(), (1401..1501).collect::<Vec<_>>());
 }
 
-/// An entry of a little more than so many bytes.
+/// An entry slightly larger than `bytes`.
 fn large(index: u64, bytes: usize) -> Entry {
     let Entry { log_id, payload } = entry(index);
     let EntryPayload::Normal(Request(command)) = payload else { unreachable!("it is a command") };
@@ -67,7 +67,7 @@ fn large(index: u64, bytes: usize) -> Entry {
 }
 
 #[tokio::test]
-async fn few_rows_go_at_a_time_where_they_are_large() {
+async fn compaction_deletes_a_bounded_number_of_bytes_per_commit() {
     let dir = TempDir::new().unwrap();
     let (mut store, _) = reopen(dir.path()).await;
     store.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
@@ -85,7 +85,7 @@ async fn few_rows_go_at_a_time_where_they_are_large() {
 }
 
 #[tokio::test]
-async fn the_bytes_of_a_part_of_the_log_are_those_of_its_rows() {
+async fn log_size_accounting_matches_stored_rows() {
     let dir = TempDir::new().unwrap();
     let (mut store, mut machine) = reopen(dir.path()).await;
     store.save_vote(&Vote::new_committed(1, 1)).await.unwrap();

@@ -1,7 +1,5 @@
-//! Crashes: after every single write, and in the middle of one. What a process that was killed leaves is the database as
-//! the last checkpoint left it and the write-ahead log up to any byte; whatever that byte is, every operation that was
-//! reported durable before it must be there, and nothing half. So it is within a checkpoint, and between the steps in
-//! which a snapshot is saved or received.
+//! Simulates crashes during writes, checkpoints and snapshot changes. Recovery must keep every acknowledged operation
+//! and must not expose a partial one.
 
 use openraft::StorageHelper;
 
@@ -10,7 +8,7 @@ use super::receiving::received;
 use super::*;
 use crate::state::AuditHead;
 
-/// What is in a store.
+/// The expected contents of a store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Model {
     vote: Option<Vote>,
@@ -23,11 +21,11 @@ struct Model {
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Vote(u64),
-    /// So many entries of a term.
+    /// Term and number of entries.
     Append(u64, u64),
-    /// Everything after an index goes.
+    /// Removes the entries after this index.
     Truncate(u64),
-    /// A snapshot of what is applied up to an index, and a purge up to another.
+    /// Snapshot index and purge index.
     Compact(u64, u64),
 }
 
@@ -53,7 +51,7 @@ impl Model {
         self.entries.last_key_value().map_or(self.purged.map_or(0, |purged| purged + 1), |(last, _)| last + 1)
     }
 
-    fn of(loaded: &Loaded, store: &Store) -> Self {
+    fn of(loaded: &StoredData, store: &Store) -> Self {
         let log = store.lock();
         let term = |entry: &Entry| entry.log_id.committed_leader_id().term;
         Self {
@@ -95,20 +93,20 @@ fn workload() -> Vec<Step> {
     ]
 }
 
-/// The directory after each operation, and what must be in it.
-struct Moment {
-    left: TempDir,
-    /// Size of the write-ahead log then.
+/// A copy of the directory after one operation, and its expected contents.
+struct CrashPoint {
+    image: TempDir,
+    /// WAL size after the operation.
     wal: u64,
-    /// Its size when the snapshots of this moment were there.
+    /// WAL size when the snapshot files were complete.
     snapshots_at: u64,
     model: Model,
 }
 
-async fn live_through() -> Vec<Moment> {
+async fn run_workload() -> Vec<CrashPoint> {
     let dir = TempDir::new().unwrap();
     let (mut store, mut machine) = reopen(dir.path()).await;
-    let (mut model, mut applied, mut moments) = (Model::default(), 0, Vec::new());
+    let (mut model, mut applied, mut points) = (Model::default(), 0, Vec::new());
     let size = || fs::metadata(schema::wal_path(dir.path())).unwrap().len();
     for step in workload() {
         let mut snapshots_at = size();
@@ -131,33 +129,33 @@ async fn live_through() -> Vec<Moment> {
                 store.purge(entry_of(model.entries[&purge], purge).log_id).await.unwrap();
             }
         }
-        // What rides along is made to: the next vote or append would carry it.
+        // Force deferred jobs to disk.
         store.durable(Job::Flush).await.unwrap();
         model = model.after(step);
         let wal = size();
-        moments.push(Moment { left: crash(dir.path()), wal, snapshots_at, model: model.clone() });
+        points.push(CrashPoint { image: crash(dir.path()), wal, snapshots_at, model: model.clone() });
     }
-    assert!(moments.windows(2).all(|pair| pair[0].wal < pair[1].wal), "every operation writes, and no checkpoint ran");
-    moments
+    assert!(points.windows(2).all(|pair| pair[0].wal < pair[1].wal), "every operation writes, and no checkpoint ran");
+    points
 }
 
 #[tokio::test]
-async fn after_every_single_write_the_store_is_exactly_what_was_reported() {
-    for moment in live_through().await {
-        let (store, loaded) = Store::open(moment.left.path(), no_fatal()).unwrap();
-        assert_eq!(Model::of(&loaded, &store), moment.model);
+async fn crash_after_each_write_recovers_the_exact_state() {
+    for point in run_workload().await {
+        let (store, loaded) = Store::open(point.image.path(), no_fatal()).unwrap();
+        assert_eq!(Model::of(&loaded, &store), point.model);
         store.close().await;
     }
 }
 
-/// What a crash leaves when the write-ahead log has come so far.
+/// Copies the directory and replaces its WAL with `log`.
 fn crash_with_log(dir: &Path, log: &[u8]) -> TempDir {
-    let left = crash(dir);
-    fs::write(schema::wal_path(left.path()), log).unwrap();
-    left
+    let image = crash(dir);
+    fs::write(schema::wal_path(image.path()), log).unwrap();
+    image
 }
 
-/// Every end of a frame in a write-ahead log, and two places inside each.
+/// Offsets of every WAL frame boundary and of two points inside each frame.
 fn cuts(log: &[u8]) -> Vec<usize> {
     const HEADER: usize = 32;
     const FRAME: usize = 24 + 4096;
@@ -165,47 +163,46 @@ fn cuts(log: &[u8]) -> Vec<usize> {
     frames.flat_map(|frame| [frame, frame + 24, frame + 2000]).filter(|&cut| cut <= log.len()).collect()
 }
 
-/// What is found in the directory of a moment whose write-ahead log is cut.
-async fn found_after_cut(at_rest: &Moment, whole: &[u8], cut: usize) -> Model {
-    let left = crash_with_log(at_rest.left.path(), &whole[..cut]);
-    let (store, loaded) = Store::open(left.path(), no_fatal()).unwrap_or_else(|error| panic!("cut at {cut}: {error}"));
+async fn recover_truncated(point: &CrashPoint, complete: &[u8], cut: usize) -> Model {
+    let image = crash_with_log(point.image.path(), &complete[..cut]);
+    let (store, loaded) = Store::open(image.path(), no_fatal()).unwrap_or_else(|error| panic!("cut at {cut}: {error}"));
     let model = Model::of(&loaded, &store);
     store.close().await;
     model
 }
 
 #[tokio::test]
-async fn a_write_ahead_log_cut_at_any_frame_or_inside_one_keeps_what_was_reported_before() {
-    let moments = live_through().await;
-    let whole = fs::read(schema::wal_path(moments.last().unwrap().left.path())).unwrap();
+async fn wal_truncated_anywhere_keeps_acknowledged_writes() {
+    let points = run_workload().await;
+    let complete = fs::read(schema::wal_path(points.last().unwrap().image.path())).unwrap();
     let (mut reported_only, mut more) = (0, 0);
-    for cut in cuts(&whole) {
-        let reported = moments.iter().take_while(|moment| moment.wal <= cut as u64).count();
-        let before = reported.checked_sub(1).map_or_else(Model::default, |last| moments[last].model.clone());
-        // Where the snapshots of the operation under way may be there, both with and without them it must open.
-        let with = moments.get(reported).filter(|next| next.snapshots_at <= cut as u64);
-        let without = reported.checked_sub(1).map(|last| &moments[last]);
+    for cut in cuts(&complete) {
+        let reported = points.iter().take_while(|point| point.wal <= cut as u64).count();
+        let before = reported.checked_sub(1).map_or_else(Model::default, |last| points[last].model.clone());
+        // Recovery must work with and without the snapshot of the in-flight operation.
+        let with = points.get(reported).filter(|next| next.snapshots_at <= cut as u64);
+        let without = reported.checked_sub(1).map(|last| &points[last]);
         for rest in with.into_iter().chain(without) {
-            let found = found_after_cut(rest, &whole, cut).await;
-            // The operation that was being written may be there whole; nothing else may.
-            let under_way = moments.get(reported).is_some_and(|next| found == next.model);
-            assert!(found == before || under_way, "cut at {cut}: {found:?}\nreported: {before:?}");
-            reported_only += u32::from(found == before);
-            more += u32::from(under_way);
+            let recovered = recover_truncated(rest, &complete, cut).await;
+            // The in-flight operation is either complete or absent.
+            let in_flight = points.get(reported).is_some_and(|next| recovered == next.model);
+            assert!(recovered == before || in_flight, "cut at {cut}: {recovered:?}\nreported: {before:?}");
+            reported_only += u32::from(recovered == before);
+            more += u32::from(in_flight);
         }
     }
     assert!(reported_only > 100, "{reported_only} {more}");
 }
 
-/// What `filled` leaves, with a log that goes on up to an index.
+/// The contents of `filled`, with the log extended to `last`.
 fn filled_up_to(last: u64) -> Model {
     let entries = (4..=last).map(|index| (index, 1)).collect();
     Model { vote: Some(Vote::new_committed(1, 1)), purged: Some(3), entries }
 }
 
-/// What is in a directory that a crash left, and where its snapshot stands. The audit must lead there without a gap.
-async fn found(left: &TempDir) -> (Model, u64) {
-    let (store, loaded) = Store::open(left.path(), no_fatal()).unwrap();
+/// Opens a crash image and verifies its audit chain. Returns the contents and the snapshot index.
+async fn recover(image: &TempDir) -> (Model, u64) {
+    let (store, loaded) = Store::open(image.path(), no_fatal()).unwrap();
     let model = Model::of(&loaded, &store);
     let (meta, state) = loaded.snapshot.unwrap();
     let records = store.audit(0, usize::MAX).await.unwrap();
@@ -217,7 +214,7 @@ async fn found(left: &TempDir) -> (Model, u64) {
 }
 
 #[tokio::test]
-async fn a_crash_while_the_log_is_taken_into_the_database_or_begun_anew_loses_nothing() {
+async fn crash_during_checkpoint_or_wal_restart_loses_nothing() {
     let dir = filled().await;
     let (mut store, _) = reopen(dir.path()).await;
     append(&mut store, 21..60).await;
@@ -225,30 +222,30 @@ async fn a_crash_while_the_log_is_taken_into_the_database_or_begun_anew_loses_no
     let log = || fs::read(schema::wal_path(dir.path())).unwrap();
     let (before, old_log) = (database(), log());
     let other = schema::open_database(dir.path(), schema::Sync::Full).unwrap();
-    assert!(schema::settle(&other, dir.path()).unwrap(), "all of it is taken");
+    assert!(schema::checkpoint(&other, dir.path()).unwrap(), "the checkpoint must complete");
     drop(other);
     let after = database();
     assert!(before != after && old_log == log());
     // Page by page, and in the middle of each.
     for cut in (0..=after.len()).step_by(2048) {
-        let left = crash(dir.path());
+        let image = crash(dir.path());
         let partly = [&after[..cut], before.get(cut..).unwrap_or_default()].concat();
-        fs::write(left.path().join(DATABASE), partly).unwrap();
-        assert_eq!(found(&left).await, (filled_up_to(59), 14), "cut at {cut}");
+        fs::write(image.path().join(DATABASE), partly).unwrap();
+        assert_eq!(recover(&image).await, (filled_up_to(59), 14), "cut at {cut}");
     }
 
-    // The next write goes over the beginning of the log.
+    // The next write overwrites the start of the WAL.
     let vote = Vote::new_committed(2, 1);
     store.save_vote(&vote).await.unwrap();
     let new_log = log();
-    assert!(new_log.len() == old_log.len() && new_log[..32] != old_log[..32], "it is begun anew");
+    assert!(new_log.len() == old_log.len() && new_log[..32] != old_log[..32], "the WAL must restart");
     for cut in cuts(&new_log) {
-        let left = crash_with_log(dir.path(), &[&new_log[..cut], &old_log[cut..]].concat());
+        let image = crash_with_log(dir.path(), &[&new_log[..cut], &old_log[cut..]].concat());
         let mut expected = filled_up_to(59);
         if new_log[cut..] == old_log[cut..] {
             expected.vote = Some(vote);
         }
-        assert_eq!(found(&left).await, (expected, 14), "cut at {cut}");
+        assert_eq!(recover(&image).await, (expected, 14), "cut at {cut}");
     }
     store.close().await;
 }
@@ -258,13 +255,13 @@ fn halve(path: &Path) {
     file.set_len(file.metadata().unwrap().len() / 2).unwrap();
 }
 
-/// What a crash leaves after each step in which the snapshots of a directory change, the first step first: a new one is
-/// written under the name `unfinished`, gets its own, and the old ones go.
-fn crashes_within(change: impl Fn(&Path) -> io::Result<()>, dir: &Path, unfinished: &str) -> Vec<TempDir> {
-    let whole = crash(dir);
-    change(whole.path()).unwrap();
+/// Returns a crash image for each step of `change`: writing the file `unfinished`, renaming it, and deleting the old
+/// snapshots.
+fn crash_images(change: impl Fn(&Path) -> io::Result<()>, dir: &Path, unfinished: &str) -> Vec<TempDir> {
+    let complete = crash(dir);
+    change(complete.path()).unwrap();
 
-    // An old one gets this name before it goes. Where a directory has it, the change ends there.
+    // A directory with this name makes `change` fail just before it deletes an old snapshot.
     let now = crash(dir);
     let old = now.path().join("snapshot.old");
     fs::create_dir(&old).unwrap();
@@ -276,54 +273,54 @@ fn crashes_within(change: impl Fn(&Path) -> io::Result<()>, dir: &Path, unfinish
     let half = crash(written.path());
     halve(&half.path().join(unfinished));
 
-    let mut left = vec![half, written, crash(now.path())];
+    let mut image = vec![half, written, crash(now.path())];
     for path in snapshot_files(now.path()).into_iter().rev() {
-        if !whole.path().join(path.file_name().unwrap()).exists() {
+        if !complete.path().join(path.file_name().unwrap()).exists() {
             fs::rename(path, &old).unwrap();
             halve(&old);
-            left.push(crash(now.path()));
+            image.push(crash(now.path()));
             fs::remove_file(&old).unwrap();
-            left.push(crash(now.path()));
+            image.push(crash(now.path()));
         }
     }
-    left
+    image
 }
 
-/// Where the snapshot stands in each of these directories; the rest must be what `filled` left.
-async fn snapshots_found(all: Vec<TempDir>) -> Vec<u64> {
-    let mut stand_at = Vec::new();
-    for left in all {
-        let (model, snapshot) = found(&left).await;
+/// Returns the snapshot index of each image and checks that the log is unchanged.
+async fn recover_snapshot_indexes(all: Vec<TempDir>) -> Vec<u64> {
+    let mut indexes = Vec::new();
+    for image in all {
+        let (model, snapshot) = recover(&image).await;
         assert_eq!(model, filled_up_to(20));
-        stand_at.push(snapshot);
+        indexes.push(snapshot);
     }
-    stand_at
+    indexes
 }
 
 #[tokio::test]
-async fn a_crash_after_any_step_of_saving_a_snapshot_loses_nothing() {
+async fn crash_while_saving_a_snapshot_loses_nothing() {
     let dir = filled().await;
     let (store, mut machine) = reopen(dir.path()).await;
     apply(&mut machine, 15..21).await;
     let (meta, state) = machine.snapshot();
     store.close().await;
     let save = |dir: &Path| snapshots::save(dir, "group", &meta, &state).map(drop);
-    let left = crashes_within(save, dir.path(), "snapshot.new");
-    assert_eq!(snapshots_found(left).await, [14, 14, 20, 20, 20]);
+    let image = crash_images(save, dir.path(), "snapshot.new");
+    assert_eq!(recover_snapshot_indexes(image).await, [14, 14, 20, 20, 20]);
 }
 
 #[tokio::test]
-async fn a_crash_after_any_step_of_receiving_a_snapshot_loses_nothing() {
-    // The audit that comes with it overlaps that of the store, which ends with record 21, or begins after a gap.
+async fn crash_while_receiving_a_snapshot_loses_nothing() {
+    // The received audit records either overlap the stored ones, which end at 21, or follow a gap.
     for audit_from in [1, 30] {
         let dir = filled().await;
         let (mut store, mut machine) = reopen(dir.path()).await;
         let (meta, content) = received(&store, 40, audit_from).await;
         let adopt = |dir: &Path| snapshots::adopt(dir, &dir.join("snapshot.part"));
-        let left = crashes_within(adopt, dir.path(), "snapshot.part");
-        assert_eq!(snapshots_found(left).await, [14, 14, 40, 40, 40, 40, 40]);
+        let image = crash_images(adopt, dir.path(), "snapshot.part");
+        assert_eq!(recover_snapshot_indexes(image).await, [14, 14, 40, 40, 40, 40, 40]);
 
-        // Then the store takes the audit over, and its log up to there goes.
+        // Next, crash while importing the audit records and purging the log.
         machine.install_snapshot(&meta, content).await.unwrap();
         store.purge(log_id(40)).await.unwrap();
         store.flush().await.unwrap();
@@ -331,7 +328,7 @@ async fn a_crash_after_any_step_of_receiving_a_snapshot_loses_nothing() {
         let before = filled_up_to(20);
         let purged = Model { purged: Some(40), entries: BTreeMap::new(), ..before };
         for cut in cuts(&log) {
-            let (model, snapshot) = found(&crash_with_log(dir.path(), &log[..cut])).await;
+            let (model, snapshot) = recover(&crash_with_log(dir.path(), &log[..cut])).await;
             let expected = if cut == log.len() { &purged } else { &before };
             assert_eq!((&model, snapshot), (expected, 40), "cut at {cut}");
         }
@@ -339,44 +336,44 @@ async fn a_crash_after_any_step_of_receiving_a_snapshot_loses_nothing() {
     }
 }
 
-/// raft takes back entries that the group never had, and then installs a snapshot of what it had instead.
+/// openraft truncates conflicting entries and then installs the leader's snapshot.
 #[tokio::test]
-async fn a_crash_while_a_snapshot_takes_the_place_of_other_entries_leaves_a_store_that_raft_takes() {
+async fn crash_while_snapshot_replaces_conflicting_log_is_recoverable() {
     let dir = TempDir::new().unwrap();
     let (mut store, _) = Store::open(dir.path(), FatalHook::new(|_| ())).unwrap();
     store.save_identity(&identity()).await.unwrap();
     store.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
     store.blocking_append((0..21).map(|index| entry_of(0, index))).await.unwrap();
-    let mut machine = Machine::new(Arc::new(Replica::new(None)), store.clone(), None, no_fatal());
+    let mut machine = StateMachine::new(Arc::new(AppliedState::new(None)), store.clone(), None, no_fatal());
     machine.apply(futures::stream::iter((0..3).map(|index| Ok((entry_of(0, index), None))))).await.unwrap();
     machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
 
     let (meta, content) = received(&store, 10, 1).await;
     store.truncate_after(Some(entry_of(0, 2).log_id)).await.unwrap();
-    // The old snapshot gets this name before it goes: there it ends, when the new one has its own.
+    // Make the installation fail right after the new snapshot is renamed.
     let old = dir.path().join("snapshot.old");
     fs::create_dir(&old).unwrap();
     machine.install_snapshot(&meta, content).await.unwrap_err();
     fs::remove_dir(&old).unwrap();
-    let left = crash(dir.path());
-    let (mut store, mut machine) = reopen(left.path()).await;
+    let image = crash(dir.path());
+    let (mut store, mut machine) = reopen(image.path()).await;
     StorageHelper::<Types, _, _>::new(&mut store, &mut machine).with_id(1).get_initial_state().await.unwrap();
     assert_eq!(store.get_log_state().await.unwrap().last_log_id, Some(log_id(10)));
     store.close().await;
 }
 
 #[tokio::test]
-async fn a_crash_between_the_first_entry_and_the_first_vote_of_a_group_leaves_a_good_store() {
+async fn crash_between_first_entry_and_first_vote_is_recoverable() {
     let dir = TempDir::new().unwrap();
-    // One that joins writes no entry by itself.
+    // A joining member appends no entries of its own.
     let join = Join { group_id: "group".to_owned(), member_id: 1, members: BTreeMap::new() };
     let config = Config { join: Some(join), on_fatal: no_fatal(), ..Config::new(dir.path(), "m1:1") };
     let (raft, _) = Raft::open(config).await.unwrap();
     raft.shutdown().await;
     let (mut store, _) = Store::open(dir.path(), no_fatal()).unwrap();
     append(&mut store, 0..1).await;
-    let left = crash(dir.path());
-    let (after, _) = Store::open(left.path(), no_fatal()).unwrap();
+    let image = crash(dir.path());
+    let (after, _) = Store::open(image.path(), no_fatal()).unwrap();
     after.close().await;
     store.close().await;
 }

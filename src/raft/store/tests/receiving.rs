@@ -1,36 +1,36 @@
-//! Snapshots from other members beside this member's own.
+//! Snapshot transfers that run concurrently with local snapshots.
 
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use super::super::super::machine::{Received, SnapshotContent};
 use super::*;
+use crate::raft::state_machine::{ReceivedSnapshot, SnapshotContent};
 
-/// A second store, which keeps its audit from a record on, with a snapshot of it as the first one has received it.
+/// Builds a snapshot in a second store and places it in `store` as if it had been received.
 pub(super) async fn received(store: &Store, upto: u64, audit_from: u64) -> (SnapshotMeta, SnapshotContent) {
     let dir = TempDir::new().unwrap();
     let (other, mut machine) = reopen(dir.path()).await;
     apply(&mut machine, 0..upto + 1).await;
     other.send(Job::AuditFrom(audit_from)).unwrap();
     let (meta, state) = machine.snapshot();
-    let archive = other.archive(meta.clone(), state.clone()).await.unwrap();
+    let snapshot_file = other.export_snapshot(meta.clone(), state.clone()).await.unwrap();
     let path = store.incoming_path();
-    fs::write(&path, archive.read_at(0, usize::MAX).unwrap()).unwrap();
-    let archive = Arc::new(Archive::open(File::open(&path).unwrap()).unwrap());
-    (meta, SnapshotContent { state, received: Some(Received { archive, path }) })
+    fs::write(&path, snapshot_file.read_at(0, usize::MAX).unwrap()).unwrap();
+    let snapshot_file = Arc::new(SnapshotFile::open(File::open(&path).unwrap()).unwrap());
+    (meta, SnapshotContent { state, received: Some(ReceivedSnapshot { snapshot_file, path }) })
 }
 
 #[tokio::test]
-async fn an_older_snapshot_that_was_begun_before_one_was_received_is_not_the_newest() {
+async fn older_local_snapshot_does_not_replace_a_received_one() {
     let dir = TempDir::new().unwrap();
     let (store, mut machine) = reopen(dir.path()).await;
     apply(&mut machine, 0..3).await;
-    let mut begun = machine.get_snapshot_builder().await;
+    let mut builder = machine.get_snapshot_builder().await;
     let (meta, content) = received(&store, 20, 1).await;
     machine.install_snapshot(&meta, content).await.unwrap();
     let before = snapshot_files(dir.path());
     assert_eq!(before.len(), 1);
-    begun.build_snapshot().await.unwrap();
+    builder.build_snapshot().await.unwrap();
     assert_eq!(snapshot_files(dir.path()), before);
     store.close().await;
     let (_, machine) = reopen(dir.path()).await;
@@ -38,22 +38,22 @@ async fn an_older_snapshot_that_was_begun_before_one_was_received_is_not_the_new
 }
 
 #[tokio::test]
-async fn a_snapshot_for_another_member_does_not_wait_until_one_is_written() {
+async fn export_does_not_wait_for_a_snapshot_write() {
     let dir = TempDir::new().unwrap();
     let (store, mut machine) = reopen(dir.path()).await;
     apply(&mut machine, 0..3).await;
     let files = Arc::clone(&store.snapshots);
-    let ((begins, begun), (ends, ended)) = (channel(), channel());
+    let ((locked_tx, locked_rx), (release_tx, release_rx)) = (channel(), channel());
     let writing = std::thread::spawn(move || {
         let _files = files.lock().unwrap();
-        begins.send(()).unwrap();
-        // In vain where the thread of raft waits for the files: it would be the one to tell.
-        ended.recv_timeout(Duration::from_secs(10)).is_ok()
+        locked_tx.send(()).unwrap();
+        // Times out if the export blocks on the lock.
+        release_rx.recv_timeout(Duration::from_secs(10)).is_ok()
     });
-    begun.recv().unwrap();
+    locked_rx.recv().unwrap();
     let (meta, state) = machine.snapshot();
-    store.archive(meta, state).await.unwrap();
-    let _ = ends.send(());
-    assert!(writing.join().unwrap(), "it waited until the other was written");
+    store.export_snapshot(meta, state).await.unwrap();
+    let _ = release_tx.send(());
+    assert!(writing.join().unwrap(), "the export blocked on the snapshot lock");
     store.close().await;
 }

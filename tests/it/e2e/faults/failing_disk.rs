@@ -57,7 +57,7 @@ async fn whatever_one_disk_does_the_clients_see_one_history() {
     for (fault, why) in [("eio", "disk I/O error"), ("full", "database or disk is full")] {
         trial.note(format!("the disk of {}: {fault}", struck + 1));
         std::fs::write(&disk, fault).unwrap();
-        gives_up(&mut trial, struck, &format!("the store cannot be written: {why}")).await;
+        gives_up(&mut trial, struck, &format!("failed to write to the store: {why}")).await;
         registers.go_on(&trial, 10).await;
         std::fs::write(&disk, "").unwrap();
         trial.restart(struck);

@@ -1,0 +1,44 @@
+//! The controller's three tokio runtimes.
+//!
+//! Raft and the peer listener have their own thread, so heartbeats never queue behind client requests. A second Raft
+//! thread cost 20% more CPU per write in cross-thread wakeups. The executor and drivers run at lower priority so that
+//! they yield to the API and to Redis servers on the same host.
+
+use std::io;
+use std::num::NonZero;
+use std::thread::available_parallelism;
+
+use tokio::runtime::{Builder, Runtime};
+
+/// Gives executor threads about a third of the normal CPU weight.
+const EXECUTOR_NICE: i32 = 5;
+
+/// Dropping this cancels all tasks.
+pub(super) struct Runtimes {
+    /// The HTTP API and background tasks.
+    pub serving: Runtime,
+    /// Raft and its peer listener.
+    pub raft: Runtime,
+    /// The executor and the drivers.
+    pub executor: Runtime,
+}
+
+impl Runtimes {
+    pub fn start() -> io::Result<Self> {
+        let cores = available_parallelism().map_or(1, NonZero::get);
+        let runtime = |name: &str, threads: usize| {
+            let mut builder = Builder::new_multi_thread();
+            builder.worker_threads(threads).thread_name(name).enable_all();
+            builder
+        };
+        let lower_priority = || {
+            // On Linux, niceness is per thread. Failure is harmless.
+            _ = rustix::process::nice(EXECUTOR_NICE);
+        };
+        Ok(Self {
+            serving: runtime("serving", (cores - 1).max(1)).build()?,
+            raft: runtime("raft", 1).build()?,
+            executor: runtime("executor", (cores / 2).max(1)).on_thread_start(lower_priority).build()?,
+        })
+    }
+}

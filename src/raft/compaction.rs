@@ -1,0 +1,175 @@
+//! Log compaction.
+//!
+//! Every member retains a tail of the log for lagging followers, and all entries after the previous snapshot in case
+//! the latest one is corrupt. The leader also retains entries for followers that are catching up; otherwise a slow
+//! snapshot transfer would be followed by another, forever. Retention is bounded in both entries and bytes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{Instant as _, RaftMetrics};
+use tokio::time::sleep;
+
+use super::config::Tuning;
+use super::peer::outgoing::OutgoingSnapshots;
+use super::state_machine::Core;
+use super::store::Store;
+use super::types::{LogId, Types};
+use crate::domain::MemberId;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Entries are retained only for followers that responded within this time.
+const ACTIVE_WINDOW: Duration = Duration::from_secs(5);
+/// Limits on retention for followers, as multiples of the normal retention.
+const MAX_RETENTION_FACTOR: u64 = 20;
+const MAX_RETENTION_BYTES_FACTOR: u64 = 8;
+/// A purge waits for this many entries or an eighth of the retained tail, whichever is less.
+const BATCH_MAX: u64 = 256;
+
+/// Purges the log periodically, and triggers a snapshot when the log exceeds its byte limit.
+pub(crate) async fn run(core: Core, outgoing: Arc<OutgoingSnapshots>, store: Store, tuning: Tuning) {
+    let Tuning { entries_kept, log_bytes, .. } = tuning;
+    let (mut requested, mut snapshots) = (0, Snapshots::default());
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let (log, applied) = {
+            let metrics = core.metrics();
+            let now = metrics.borrow_watched();
+            if now.running_state.is_err() {
+                return;
+            }
+            let snapshot = index(now.snapshot.as_ref());
+            let retained = store.entries_within(snapshot, entries_kept, log_bytes);
+            let log = LogPositions {
+                snapshot,
+                previous: snapshots.previous(snapshot),
+                purged: index(now.purged.as_ref()),
+                retained,
+            };
+            (log, index(now.last_applied.as_ref()))
+        };
+        // The trigger is ignored while a snapshot is being built.
+        if store.bytes_between(log.snapshot, applied) > log_bytes && core.trigger().snapshot().await.is_err() {
+            return;
+        }
+        let batch = (log.retained / 8).clamp(1, BATCH_MAX);
+        if log.local_purge_limit() < log.purged.max(requested) + batch {
+            continue;
+        }
+        let others = followers(&core.metrics().borrow_watched(), &outgoing);
+        let max_lag = entries_kept.saturating_mul(MAX_RETENTION_FACTOR);
+        let max_lag = store.entries_within(log.snapshot, max_lag, log_bytes.saturating_mul(MAX_RETENTION_BYTES_FACTOR));
+        let upto = log.purge_limit(&others, max_lag);
+        if upto < log.purged.max(requested) + batch {
+            continue;
+        }
+        for (id, matched) in others.iter().filter(|(_, matched)| (log.purged..upto).contains(matched)) {
+            let behind = log.snapshot - matched;
+            tracing::warn!(
+                "member {id} is {behind} entries behind and needs a snapshot; its disk or network cannot keep \
+                 up with the write rate"
+            );
+        }
+        requested = upto;
+        outgoing.mark_purged(upto);
+        if core.trigger().purge_log(upto).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// The matched index of each active follower, counting a snapshot in transit as received.
+fn followers(metrics: &RaftMetrics<Types>, outgoing: &OutgoingSnapshots) -> BTreeMap<MemberId, u64> {
+    let is_active = |id: &MemberId| {
+        let last = metrics.heartbeat.as_ref().and_then(|times| times.get(id)?.as_ref());
+        last.is_some_and(|last| last.elapsed() < ACTIVE_WINDOW)
+    };
+    let all = metrics.replication.iter().flatten();
+    let others = all.filter(|(id, _)| **id != metrics.id && is_active(id));
+    others.map(|(&id, matching)| (id, index(matching.as_ref()).max(outgoing.sent_upto(id)))).collect()
+}
+
+fn index(id: Option<&LogId>) -> u64 {
+    id.map_or(0, |id| id.index)
+}
+
+/// Indexes of the two latest snapshots.
+#[derive(Default)]
+struct Snapshots {
+    newest: Option<u64>,
+    previous: u64,
+}
+
+impl Snapshots {
+    /// Records `newest` and returns the previous snapshot's index. After startup this is 0 until a new snapshot is
+    /// taken.
+    fn previous(&mut self, newest: u64) -> u64 {
+        if let Some(previous) = self.newest.replace(newest).filter(|previous| *previous != newest) {
+            self.previous = previous;
+        }
+        self.previous
+    }
+}
+
+struct LogPositions {
+    snapshot: u64,
+    /// Index of the previous snapshot.
+    previous: u64,
+    purged: u64,
+    retained: u64,
+}
+
+impl LogPositions {
+    /// The last index that this member no longer needs.
+    fn local_purge_limit(&self) -> u64 {
+        self.snapshot.saturating_sub(self.retained).min(self.previous)
+    }
+
+    /// The last index that can be purged. Ignores followers that already need a snapshot or lag by more than `max_lag`.
+    fn purge_limit(&self, others: &BTreeMap<MemberId, u64>, max_lag: u64) -> u64 {
+        let can_catch_up = |matched: &u64| *matched >= self.purged && self.snapshot.saturating_sub(*matched) <= max_lag;
+        let slowest = others.values().copied().filter(can_catch_up).min();
+        self.local_purge_limit().min(slowest.unwrap_or(u64::MAX))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entries_are_retained_for_lagging_followers() {
+        let log = LogPositions { snapshot: 1000, previous: 950, purged: 300, retained: 100 };
+        let upto = |others: &[(MemberId, u64)]| log.purge_limit(&others.iter().copied().collect(), 2000);
+        assert_eq!(upto(&[]), 900);
+        assert_eq!(upto(&[(2, 950), (3, 1200)]), 900, "both are within the retained tail");
+        assert_eq!(upto(&[(2, 950), (3, 700)]), 700);
+        assert_eq!(upto(&[(2, 400), (3, 700)]), 400);
+        assert_eq!(upto(&[(2, 300)]), 300);
+        assert_eq!(upto(&[(2, 299), (3, 0)]), 900, "both already need a snapshot");
+    }
+
+    #[test]
+    fn retention_for_followers_is_bounded() {
+        let log = LogPositions { snapshot: 5000, previous: 4900, purged: 0, retained: 100 };
+        let upto = |others: &[(MemberId, u64)]| log.purge_limit(&others.iter().copied().collect(), 2000);
+        assert_eq!(upto(&[(2, 3000)]), 3000);
+        assert_eq!(upto(&[(2, 2999)]), 4900);
+        assert_eq!(upto(&[(2, 2999), (3, 4000)]), 4000);
+    }
+
+    #[test]
+    fn entries_after_the_previous_snapshot_are_retained() {
+        let mut snapshots = Snapshots::default();
+        let upto = [0, 0, 210, 210, 425, 425, 640].map(|snapshot| {
+            let log = LogPositions { snapshot, previous: snapshots.previous(snapshot), purged: 0, retained: 20 };
+            log.purge_limit(&BTreeMap::new(), 400)
+        });
+        assert_eq!(upto, [0, 0, 0, 0, 210, 210, 425]);
+        // The previous snapshot is unknown after a restart.
+        let mut snapshots = Snapshots::default();
+        assert_eq!([640, 640, 850].map(|snapshot| snapshots.previous(snapshot)), [0, 0, 640]);
+    }
+}

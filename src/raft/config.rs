@@ -1,0 +1,118 @@
+//! Member configuration and shared limits.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use super::FatalHook;
+use crate::domain::MemberId;
+use crate::state::COMMAND_VERSION;
+
+/// Maximum size of an `AppendEntries` request.
+pub(crate) const ENTRIES_MAX_BYTES: usize = 64 << 20;
+
+/// Initial delay before retrying a request to a peer.
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(20);
+
+/// Configuration of a Raft member.
+#[derive(Clone)]
+pub struct Config {
+    /// The data directory. Only one process can use it at a time.
+    pub data_dir: PathBuf,
+    /// Defaults to the ID of `peer_address` in `initial_members`, or to 1 if that is empty.
+    pub member_id: Option<MemberId>,
+    /// Peer addresses (`host:port`) of a new group, identical on each member. Empty for a single member.
+    pub initial_members: BTreeMap<MemberId, String>,
+    /// The advertised `host:port` of this member's peer listener.
+    pub peer_address: String,
+    /// Shared secret that authenticates peers. Without it, any client of the peer routes has admin rights.
+    pub peer_secret: Option<String>,
+    /// The group to join. Ignored if the store already has an identity.
+    pub join: Option<Join>,
+    /// The advertised feature level. Only tests set a value other than [`COMMAND_VERSION`].
+    pub level: u16,
+    /// Timing and snapshots.
+    pub tuning: Tuning,
+    /// Called on an unrecoverable error, such as a failed store write or a violated invariant.
+    pub on_fatal: FatalHook,
+}
+
+/// The group's response to a join request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Join {
+    /// The group ID.
+    pub group_id: String,
+    /// The ID assigned to this member.
+    pub member_id: MemberId,
+    /// The members with their peer addresses.
+    pub members: BTreeMap<MemberId, String>,
+}
+
+/// Timing and snapshots; see `docs/decisions` for how the values were found.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Tuning {
+    /// Heartbeat interval. A follower's fsync must fit into 3/4 of it.
+    pub heartbeat_ms: u64,
+    /// Minimum election timeout.
+    pub election_min_ms: u64,
+    /// Maximum election timeout.
+    pub election_max_ms: u64,
+    /// Entries between snapshots.
+    pub snapshot_every: u64,
+    /// Entries retained before the latest snapshot, for lagging followers.
+    pub entries_kept: u64,
+    /// Byte limit that applies in addition to both `snapshot_every` and `entries_kept`.
+    pub log_bytes: u64,
+}
+
+impl Default for Tuning {
+    fn default() -> Self {
+        Self {
+            heartbeat_ms: 100,
+            election_min_ms: 300,
+            election_max_ms: 600,
+            snapshot_every: 10_000,
+            entries_kept: 10_000,
+            log_bytes: 64 << 20,
+        }
+    }
+}
+
+impl Tuning {
+    /// Halves the timeouts, for a low-latency network and fast disks.
+    #[must_use]
+    pub fn fast_lan() -> Self {
+        Self { heartbeat_ms: 50, election_min_ms: 150, election_max_ms: 300, ..Self::default() }
+    }
+}
+
+impl Config {
+    /// Configures a single-member group. A fatal error exits the process with code 10.
+    #[must_use]
+    pub fn new(data_dir: &Path, peer_address: &str) -> Self {
+        Self {
+            data_dir: data_dir.to_owned(),
+            member_id: None,
+            initial_members: BTreeMap::new(),
+            join: None,
+            peer_address: peer_address.to_owned(),
+            peer_secret: None,
+            level: COMMAND_VERSION,
+            tuning: Tuning::default(),
+            on_fatal: FatalHook::exit(),
+        }
+    }
+}
+
+impl fmt::Debug for Config {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Config")
+            .field("data_dir", &self.data_dir)
+            .field("member_id", &self.member_id)
+            .field("initial_members", &self.initial_members)
+            .field("peer_address", &self.peer_address)
+            .field("tuning", &self.tuning)
+            .finish_non_exhaustive()
+    }
+}

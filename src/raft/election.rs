@@ -1,0 +1,97 @@
+//! Leader election on slow disks.
+//!
+//! A voter replies only after syncing its vote. Vote RPCs therefore extend their timeout (see `runtime`), and
+//! [`ElectionBackoff`] delays the next election by a random time so that equally slow members do not keep splitting the
+//! vote.
+
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use openraft::AsyncRuntime;
+use rand::RngExt;
+use tokio::time::{Instant, sleep_until};
+
+use super::runtime::Runtime;
+
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+
+/// The time before which this member does not request votes. On a fast disk it passes well before the election timeout.
+#[derive(Debug, Default)]
+pub(crate) struct ElectionBackoff(Mutex<Option<Instant>>);
+
+impl ElectionBackoff {
+    /// Backs off for 1.5 to 4 times the duration of a vote sync. Other voters need about as long, and the winner syncs
+    /// once more before its first heartbeat.
+    pub(crate) fn record_sync(&self, elapsed: Duration) {
+        let max = elapsed.saturating_mul(4).min(PAUSE_MAX);
+        let min = (elapsed * 3 / 2).min(max);
+        let backoff = Runtime::thread_rng().random_range(min..=max);
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now() + backoff);
+    }
+
+    pub(crate) async fn wait(&self) {
+        loop {
+            let until = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            match until {
+                Some(until) if until > Instant::now() => sleep_until(until).await,
+                _ => return,
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{Future, pending};
+
+    use tokio::time::{sleep, timeout};
+
+    use super::*;
+    use crate::raft::runtime::extend_timeout;
+
+    const LONG: Duration = Duration::from_secs(3600);
+
+    async fn run_with_timeout(future: impl Future<Output = ()> + Send) -> (bool, Duration) {
+        let started = Instant::now();
+        let done = Runtime::timeout(Duration::from_millis(300), future).await.is_ok();
+        (done, started.elapsed())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn timeout_extension_applies_only_to_the_requesting_future() {
+        let ms = |ms| Duration::from_millis(ms);
+        let close = |elapsed: Duration, to: u64| elapsed >= ms(to) && elapsed < ms(to + 5);
+        let extending = |then: Duration| async move {
+            extend_timeout(ms(2000));
+            sleep(then).await;
+        };
+        let (done, elapsed) = run_with_timeout(extending(ms(1500))).await;
+        assert!(done && close(elapsed, 1500), "{elapsed:?}");
+        let (done, elapsed) = run_with_timeout(extending(LONG)).await;
+        assert!(!done && close(elapsed, 2000), "{elapsed:?}");
+        // An extension must not leak to a later or concurrent future on the same thread.
+        extend_timeout(LONG);
+        let ((first, _), (second, elapsed)) =
+            tokio::join!(run_with_timeout(extending(ms(1500))), run_with_timeout(pending()));
+        assert!(first && !second && close(elapsed, 300), "{elapsed:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn backoff_is_randomized_and_scales_with_sync_time() {
+        let backoff = ElectionBackoff::default();
+        timeout(LONG, backoff.wait()).await.expect("no initial backoff");
+        let mut pauses = Vec::new();
+        for _ in 0..20 {
+            let started = Instant::now();
+            backoff.record_sync(Duration::from_millis(400));
+            backoff.wait().await;
+            pauses.push(started.elapsed());
+        }
+        assert!(pauses.iter().all(|backoff| (600..1_605).contains(&backoff.as_millis())), "{pauses:?}");
+        assert!(pauses.iter().any(|backoff| *backoff != pauses[0]), "backoff has no jitter");
+        let started = Instant::now();
+        backoff.record_sync(LONG);
+        backoff.wait().await;
+        assert!(started.elapsed() < PAUSE_MAX + Duration::from_millis(5));
+    }
+}

@@ -1,0 +1,101 @@
+//! Startup errors and their exit codes.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+/// Why a member failed to start.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    /// The configuration is invalid.
+    #[error("{0}")]
+    Config(String),
+    /// The data directory cannot be used.
+    #[error("data directory {}: {source}", path.display())]
+    Directory {
+        /// The directory or a file in it.
+        path: PathBuf,
+        /// The I/O error.
+        source: std::io::Error,
+    },
+    /// Another process uses the data directory.
+    #[error("data directory {} is in use by another process", path.display())]
+    Locked {
+        /// The directory.
+        path: PathBuf,
+    },
+    /// A newer version wrote the store.
+    #[error("{} has schema version {found}; this version supports up to {known}", path.display())]
+    NewerSchema {
+        /// The database.
+        path: PathBuf,
+        /// The stored schema version.
+        found: i64,
+        /// The newest supported version.
+        known: usize,
+    },
+    /// The store belongs to another member or group.
+    #[error("the store in {} belongs to {stored}, not to {configured}", path.display())]
+    OtherIdentity {
+        /// The data directory.
+        path: PathBuf,
+        /// The identity in the store.
+        stored: String,
+        /// The configured identity.
+        configured: String,
+    },
+    /// Stored data is corrupt or missing.
+    #[error("{}, {location}: {reason}", path.display())]
+    Corrupt {
+        /// The file.
+        path: PathBuf,
+        /// The location within the file.
+        location: String,
+        /// What is wrong.
+        reason: String,
+    },
+    /// The group rejected this store permanently or removed its member.
+    #[error("{} can no longer be used: {reason}", path.display())]
+    Refused {
+        /// The database.
+        path: PathBuf,
+        /// The recorded reason.
+        reason: String,
+    },
+    /// openraft failed to start.
+    #[error("failed to start Raft: {0}")]
+    Start(String),
+}
+
+impl OpenError {
+    /// The process exit code: 2 for a configuration error, 10 for an unusable store or a full disk.
+    #[must_use]
+    pub fn exit_code(&self) -> u8 {
+        match self {
+            Self::Directory { source, .. } if source.kind() == std::io::ErrorKind::StorageFull => 10,
+            Self::Config(_) | Self::Directory { .. } | Self::Locked { .. } => 2,
+            Self::NewerSchema { .. }
+            | Self::OtherIdentity { .. }
+            | Self::Corrupt { .. }
+            | Self::Refused { .. }
+            | Self::Start(_) => 10,
+        }
+    }
+
+    pub(crate) fn corrupt(path: &Path, location: &str, reason: &dyn fmt::Display) -> Self {
+        Self::Corrupt { path: path.to_owned(), location: location.to_owned(), reason: reason.to_string() }
+    }
+
+    pub(crate) fn sqlite(path: &Path, error: rusqlite::Error) -> Self {
+        use rusqlite::ErrorCode as Code;
+        match error.sqlite_error_code() {
+            Some(Code::DiskFull) => {
+                let source = std::io::Error::new(std::io::ErrorKind::StorageFull, error);
+                Self::Directory { path: path.to_owned(), source }
+            }
+            Some(Code::CannotOpen | Code::ReadOnly | Code::PermissionDenied) => {
+                Self::Directory { path: path.to_owned(), source: std::io::Error::other(error) }
+            }
+            _ => Self::corrupt(path, "the database file", &error),
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! Command version negotiation for rolling upgrades.
+//!
+//! Members advertise their feature level in every request and response. The leader proposes a command only if all
+//! members support its version; otherwise their states could diverge.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+use axum::http::HeaderMap;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::raft::AppendEntriesRequest;
+use serde::Deserialize;
+
+use super::state_machine::Core;
+use super::store::codec::{BASE_LEVEL, required_level};
+use super::types::Types;
+use crate::domain::MemberId;
+
+/// The sender's feature level.
+pub(crate) const LEVEL_HEADER: &str = "x-slotkeeper-level";
+
+/// Feature levels of this member and its peers.
+pub(crate) struct FeatureLevels {
+    own: u16,
+    peers: Mutex<BTreeMap<MemberId, u16>>,
+}
+
+impl FeatureLevels {
+    pub(crate) fn new(own: u16) -> Self {
+        Self { own, peers: Mutex::default() }
+    }
+
+    pub(crate) const fn own(&self) -> u16 {
+        self.own
+    }
+
+    /// Records the level in a peer's response.
+    pub(crate) fn record(&self, member: MemberId, headers: &HeaderMap) {
+        let level = headers.get(LEVEL_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
+        self.peers.lock().unwrap_or_else(PoisonError::into_inner).insert(member, level.unwrap_or(BASE_LEVEL));
+    }
+
+    /// The minimum level of all voters and learners. A member that has not responded yet counts as the base level.
+    pub(crate) fn group_level(&self, core: &Core) -> u16 {
+        let metrics = core.metrics();
+        let metrics = metrics.borrow_watched();
+        let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let own_id = metrics.id;
+        let members = metrics.membership_config.membership().nodes().map(|(id, _)| *id);
+        let levels =
+            members.map(|id| if id == own_id { self.own } else { peers.get(&id).copied().unwrap_or(BASE_LEVEL) });
+        levels.min().unwrap_or(self.own)
+    }
+}
+
+/// Parses an `AppendEntries` request. A newer command produces a version error even if it cannot be parsed.
+pub(crate) fn read_entries(body: &[u8], own: u16) -> Result<AppendEntriesRequest<Types>, String> {
+    let newer = |found: u16| {
+        format!("the leader sent an entry of version {found}, but this member supports up to {own}; upgrade it")
+    };
+    match serde_json::from_slice::<AppendEntriesRequest<Types>>(body) {
+        Ok(request) => match request.entries.iter().map(required_level).find(|&needs| needs > own) {
+            Some(found) => Err(newer(found)),
+            None => Ok(request),
+        },
+        Err(error) => match max_command_version(body).filter(|&found| found > own) {
+            Some(found) => Err(newer(found)),
+            None => Err(error.to_string()),
+        },
+    }
+}
+
+/// Extracts the highest command version without parsing the commands.
+fn max_command_version(body: &[u8]) -> Option<u16> {
+    #[derive(Deserialize)]
+    struct Request {
+        entries: Vec<RawEntry>,
+    }
+    #[derive(Deserialize)]
+    struct RawEntry {
+        payload: serde_json::Value,
+    }
+    let request: Request = serde_json::from_slice(body).ok()?;
+    let version = |entry: &RawEntry| entry.payload.get("Normal")?.get("version")?.as_u64();
+    request.entries.iter().filter_map(version).max().map(|version| u16::try_from(version).unwrap_or(u16::MAX))
+}

@@ -1,0 +1,38 @@
+//! Leader calls: opaque requests that run on the leader without going through the log.
+
+use std::fmt;
+use std::sync::{Arc, OnceLock};
+
+use serde::{Deserialize, Serialize};
+
+use crate::raft::LeaderCallFn;
+
+/// Holds the handler once the controller has registered it.
+#[derive(Clone, Default)]
+pub(crate) struct LeaderCallHandler(Arc<OnceLock<LeaderCallFn>>);
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum LeaderCallResult {
+    /// The handler's response.
+    Done(String),
+    NotLeader,
+}
+
+impl LeaderCallHandler {
+    /// Registers the handler. Later calls have no effect.
+    pub(crate) fn set(&self, handler: LeaderCallFn) {
+        drop(self.0.set(handler));
+    }
+
+    pub(crate) async fn run(&self, request: String) -> LeaderCallResult {
+        let Some(handler) = self.0.get() else { return LeaderCallResult::NotLeader };
+        handler(request).await.map_or(LeaderCallResult::NotLeader, LeaderCallResult::Done)
+    }
+}
+
+impl fmt::Debug for LeaderCallHandler {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LeaderCallHandler").field("registered", &self.0.get().is_some()).finish()
+    }
+}

@@ -1,0 +1,512 @@
+//! Membership changes, address changes and leadership transfer. They run on the leader, one at a time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem::replace;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::{ChangeMembershipError, ClientWriteError, Fatal, RaftError as CoreError};
+use openraft::{BasicNode, ChangeMembers, RaftMetrics};
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Mutex, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::domain::MemberId;
+use crate::raft::RaftError;
+use crate::raft::peer::client::PeerClient;
+use crate::raft::state_machine::Core;
+use crate::raft::status::{is_leader, is_member, last_contact, list, successors};
+use crate::raft::types::Types;
+
+/// A member that responded within this time may still be running at its old address.
+const RECENT_CONTACT: Duration = Duration::from_secs(2);
+
+/// Total time for a change, including retries on new leaders.
+pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
+/// Time for one attempt. Joint consensus needs two commits.
+pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const CHANGE_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Time for members to acknowledge a heartbeat.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// A forced removal without a quorum is reported as pending after this time.
+const PENDING_AFTER: Duration = Duration::from_secs(1);
+const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
+const ADDRESS_RETRY_DELAY: Duration = Duration::from_millis(5);
+pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
+/// In entries. Under load, a learner's lag never reaches zero.
+const MAX_PROMOTION_LAG: u64 = 1_000;
+
+/// A membership or leadership change. Each is safe to retry.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum GroupChange {
+    /// Add a non-voting member.
+    AddLearner {
+        /// A member ID that was never used before.
+        id: MemberId,
+        /// The peer address.
+        address: String,
+    },
+    /// Promote a caught-up learner to voter.
+    Promote {
+        /// The learner.
+        id: MemberId,
+    },
+    /// Remove a member, whether or not it is reachable.
+    Remove {
+        /// The member to remove.
+        id: MemberId,
+        /// Proceed even if the remaining voters have no quorum. The removal completes when they do.
+        force: bool,
+        /// Validate the change without applying it.
+        dry_run: bool,
+    },
+    /// Change a member's peer address. The member must already be running there.
+    Move {
+        /// The member to update.
+        id: MemberId,
+        /// The new peer address.
+        address: String,
+        /// Validate the change without applying it.
+        dry_run: bool,
+    },
+    /// Transfer leadership.
+    Transfer {
+        /// The target voter.
+        to: MemberId,
+        /// Accept any new leader, because the current one is leaving.
+        #[serde(default)]
+        or_another: bool,
+    },
+}
+
+/// Why the group was not changed.
+#[derive(Debug, thiserror::Error)]
+pub enum GroupError {
+    /// There is no such member.
+    #[error("there is no member {0}")]
+    NotFound(MemberId),
+    /// The change is invalid or currently unsafe.
+    #[error("{0}")]
+    Refused(String),
+    /// A forced change has started and is waiting for a quorum.
+    #[error("{0}")]
+    Pending(String),
+    /// There is no leader or the request timed out. The change may have been applied; retrying is safe.
+    #[error(transparent)]
+    Raft(#[from] RaftError),
+}
+
+/// Result of one attempt.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum ChangeOutcome {
+    Done,
+    NotLeader,
+    NotFound,
+    Refused(String),
+    /// Started, but waiting for a quorum.
+    Pending(String),
+    /// A transient failure or unknown outcome.
+    Retry(String),
+}
+
+/// Serializes membership changes.
+pub(crate) type ChangeLock = Arc<Mutex<()>>;
+
+impl GroupChange {
+    pub(crate) const fn member(&self) -> MemberId {
+        match self {
+            Self::AddLearner { id, .. }
+            | Self::Promote { id }
+            | Self::Remove { id, .. }
+            | Self::Move { id, .. }
+            | Self::Transfer { to: id, .. } => *id,
+        }
+    }
+}
+
+/// Sends a heartbeat and counts the `members` that acknowledge it, until `needed` do or the probe times out. Earlier
+/// contact does not count, because a change that needs a dead member's vote blocks the group.
+async fn count_reachable(core: &Core, members: &BTreeSet<MemberId>, needed: usize) -> usize {
+    let started = Instant::now();
+    if let Err(error) = core.trigger().heartbeat().await {
+        tracing::warn!("failed to trigger a heartbeat: {error}");
+    }
+    loop {
+        let metrics = core.metrics().borrow_watched().clone();
+        let is_reachable = |id: &&MemberId| last_contact(&metrics, **id).is_some_and(|ago| ago < started.elapsed());
+        let count = members.iter().filter(is_reachable).count();
+        if count >= needed || started.elapsed() >= PROBE_TIMEOUT {
+            return count;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+pub(crate) async fn is_reachable(core: &Core, id: MemberId) -> bool {
+    count_reachable(core, &BTreeSet::from([id]), 1).await == 1
+}
+
+/// Makes one attempt to apply `change` on the leader.
+pub(crate) async fn apply_change(
+    core: &Core,
+    peers: &PeerClient,
+    change_lock: &ChangeLock,
+    change: &GroupChange,
+    time_limit: Duration,
+) -> ChangeOutcome {
+    let attempt = async {
+        let _guard = change_lock.lock().await;
+        let metrics = core.metrics().borrow_watched().clone();
+        if !is_leader(&metrics) {
+            return ChangeOutcome::NotLeader;
+        }
+        if metrics.membership_config.get_joint_config().len() > 1 {
+            return match finish_joint_change(core).await {
+                ChangeOutcome::Done => {
+                    ChangeOutcome::Retry("completed an interrupted membership change first".to_owned())
+                }
+                other => other,
+            };
+        }
+        match change {
+            GroupChange::AddLearner { id, address } => add_learner(core, &metrics, *id, address).await,
+            GroupChange::Promote { id } => promote(core, &metrics, *id).await,
+            GroupChange::Remove { id, force, dry_run } => remove(core, &metrics, *id, *force, *dry_run).await,
+            GroupChange::Move { id, address, dry_run } => {
+                update_address(core, peers, &metrics, *id, address, *dry_run).await
+            }
+            GroupChange::Transfer { to, or_another } => transfer(core, &metrics, *to, *or_another).await,
+        }
+    };
+    timeout(time_limit, attempt).await.unwrap_or_else(|_| ChangeOutcome::Retry("timed out".to_owned()))
+}
+
+async fn add_learner(core: &Core, metrics: &RaftMetrics<Types>, id: MemberId, address: &str) -> ChangeOutcome {
+    let membership = metrics.membership_config.membership();
+    if let Some(node) = membership.get_node(&id) {
+        if node.addr == address {
+            return ChangeOutcome::Done;
+        }
+        return ChangeOutcome::Refused(format!("member {id} is at {}, not at {address}", node.addr));
+    }
+    if let Some((other, _)) = membership.nodes().find(|(_, node)| node.addr == address) {
+        return ChangeOutcome::Refused(format!("member {other} already uses {address}"));
+    }
+    to_outcome(core.add_learner(id, BasicNode::new(address), false).await)
+}
+
+async fn promote(core: &Core, metrics: &RaftMetrics<Types>, id: MemberId) -> ChangeOutcome {
+    let Some(member) = list(metrics).into_iter().find(|member| member.id == id) else { return ChangeOutcome::NotFound };
+    if member.voter {
+        return ChangeOutcome::Done;
+    }
+    if !is_reachable(core, id).await {
+        return ChangeOutcome::Refused(format!("cannot promote member {id}: it is unreachable"));
+    }
+    match member.lag {
+        Some(lag) if lag <= MAX_PROMOTION_LAG => {
+            to_outcome(core.change_membership(ChangeMembers::AddVoterIds([id].into()), false).await)
+        }
+        lag => {
+            let behind = lag.unwrap_or_default();
+            ChangeOutcome::Refused(format!("member {id} has not caught up: it is {behind} entries behind; retry later"))
+        }
+    }
+}
+
+async fn remove(core: &Core, metrics: &RaftMetrics<Types>, id: MemberId, force: bool, dry_run: bool) -> ChangeOutcome {
+    let membership = metrics.membership_config.membership();
+    if membership.get_node(&id).is_none() {
+        // An uncommitted removal can still be rolled back.
+        let is_leaving = is_member(metrics, id);
+        return if is_leaving {
+            ChangeOutcome::Retry(format!("removal of member {id} is not committed yet"))
+        } else {
+            ChangeOutcome::NotFound
+        };
+    }
+    let mut remaining: BTreeSet<MemberId> = membership.voter_ids().collect();
+    if !remaining.remove(&id) {
+        if dry_run {
+            return ChangeOutcome::Done;
+        }
+        return to_outcome(core.change_membership(ChangeMembers::RemoveNodes([id].into()), false).await);
+    }
+    if remaining.is_empty() {
+        return ChangeOutcome::Refused(format!("cannot remove member {id}: it is the only voter"));
+    }
+    let needed = remaining.len() / 2 + 1;
+    let alive = count_reachable(core, &remaining, needed).await;
+    if alive < needed && !force {
+        return ChangeOutcome::Refused(format!(
+            "removing member {id} would lose quorum: {} voters would remain, {needed} needed, {alive} reachable",
+            remaining.len()
+        ));
+    }
+    if dry_run {
+        return ChangeOutcome::Done;
+    }
+    if id == metrics.id {
+        // Transfer leadership first. The caller retries the removal on the new leader.
+        return match successors(metrics).first() {
+            Some(to) => match transfer(core, metrics, *to, true).await {
+                ChangeOutcome::Done => ChangeOutcome::NotLeader,
+                other => other,
+            },
+            None => ChangeOutcome::Refused("cannot remove the leader: no other voter is reachable".to_owned()),
+        };
+    }
+    let change = core.change_membership(ChangeMembers::RemoveVoters([id].into()), false);
+    if alive >= needed {
+        return to_outcome(change.await);
+    }
+    // The entry stays in the log after the timeout, and the next leader completes the change.
+    timeout(PENDING_AFTER, change).await.map_or_else(
+        |_| {
+            ChangeOutcome::Pending(format!(
+                "removal of member {id} is pending: it needs {needed} of the {} remaining voters, {alive} \
+                 reachable; writes are blocked until then",
+                remaining.len()
+            ))
+        },
+        to_outcome,
+    )
+}
+
+/// Leaves joint consensus by committing an empty change.
+async fn finish_joint_change(core: &Core) -> ChangeOutcome {
+    to_outcome(core.change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), false).await)
+}
+
+pub(crate) fn to_outcome<T>(outcome: Result<T, CoreError<Types, ClientWriteError<Types>>>) -> ChangeOutcome {
+    match outcome {
+        Ok(_) => ChangeOutcome::Done,
+        Err(CoreError::APIError(ClientWriteError::ForwardToLeader(_))) => ChangeOutcome::NotLeader,
+        Err(CoreError::APIError(ClientWriteError::ChangeMembershipError(
+            error @ (ChangeMembershipError::EmptyMembership(_) | ChangeMembershipError::LearnerNotFound(_)),
+        ))) => ChangeOutcome::Refused(error.to_string()),
+        Err(error) => ChangeOutcome::Retry(error.to_string()),
+    }
+}
+
+/// This member's peer address from its startup configuration.
+#[derive(Clone)]
+pub(crate) struct OwnAddress {
+    pub(crate) address: String,
+    /// The address comes from `--initial-members` and may have been superseded by `member update`.
+    pub(crate) listed: bool,
+}
+
+/// Whether a single-member group should adopt the configured address. Port 0 is a placeholder, used by members without
+/// a peer listener and after a restore.
+pub(crate) fn address_changed(metrics: &RaftMetrics<Types>, own: Option<&OwnAddress>) -> bool {
+    let is_placeholder = |address: &str| address.ends_with(":0");
+    let Some(own) = own.filter(|own| !is_placeholder(&own.address)) else { return false };
+    let mut nodes = metrics.membership_config.membership().nodes();
+    match (nodes.next(), nodes.next()) {
+        (Some((&id, node)), None) => {
+            id == metrics.id && node.addr != own.address && (!own.listed || is_placeholder(&node.addr))
+        }
+        _ => false,
+    }
+}
+
+/// On the leader, completes interrupted joint consensus changes and records the address of a single member.
+pub(crate) async fn reconcile(core: Core, change_lock: ChangeLock, mut own_address: Option<OwnAddress>) {
+    loop {
+        let metrics = core.metrics().borrow_watched().clone();
+        // Poll quickly, because the member is not ready until its address is recorded.
+        let pause =
+            if address_changed(&metrics, own_address.as_ref()) { ADDRESS_RETRY_DELAY } else { RECONCILE_INTERVAL };
+        sleep(pause).await;
+        let metrics = core.metrics().borrow_watched().clone();
+        if !is_leader(&metrics) {
+            continue;
+        }
+        let Ok(_guard) = change_lock.try_lock() else { continue };
+        let new_address = own_address.as_ref().filter(|own| address_changed(&metrics, Some(own)));
+        let outcome = if metrics.membership_config.get_joint_config().len() > 1 {
+            finish_joint_change(&core).await
+        } else if let Some(own) = new_address {
+            let node = BTreeMap::from([(metrics.id, BasicNode::new(&own.address))]);
+            to_outcome(core.change_membership(ChangeMembers::SetNodes(node), true).await)
+        } else {
+            if metrics.membership_config.membership().nodes().count() == 1 {
+                // From now on only `member update` changes the address.
+                own_address = None;
+            }
+            continue;
+        };
+        tracing::info!("reconciled the membership: {outcome:?}");
+    }
+}
+
+/// The term in which this member is the leader. Stored as an openraft extension so that transfers can update it.
+#[derive(Clone, Default)]
+pub(crate) struct LeaderTerm {
+    current: watch::Sender<Option<u64>>,
+    /// The last term in which a leadership transfer started.
+    transferred: Arc<AtomicU64>,
+}
+
+impl LeaderTerm {
+    /// Publishes the leader term. A term with a transfer counts as ended, although openraft reports leadership until it
+    /// sees the new leader.
+    pub(crate) fn publish(&self, term: Option<u64>) {
+        self.current.send_if_modified(|current| {
+            let term = term.filter(|term| !self.is_transferred(*term));
+            replace(current, term) != term
+        });
+    }
+
+    pub(crate) fn term(&self) -> Option<u64> {
+        *self.current.borrow()
+    }
+
+    pub(crate) fn watch(&self) -> watch::Receiver<Option<u64>> {
+        self.current.subscribe()
+    }
+
+    pub(crate) fn is_transferred(&self, term: u64) -> bool {
+        self.transferred.load(Ordering::Acquire) == term
+    }
+
+    fn start_transfer(&self, term: u64) {
+        self.transferred.store(term, Ordering::Release);
+        self.publish(None);
+    }
+}
+
+pub(crate) fn current_leader_term(metrics: &RaftMetrics<Types>) -> Option<u64> {
+    is_leader(metrics).then_some(metrics.current_term)
+}
+
+/// Starts a leadership transfer if this member is the leader.
+///
+/// The target need not wait for the lease to expire, so this member steps down before it contacts the target.
+pub(crate) async fn start_transfer(core: &Core, to: MemberId) -> Result<(), Fatal<Types>> {
+    let Some(term) = current_leader_term(&core.metrics().borrow_watched()) else { return Ok(()) };
+    let core = core.clone();
+    // Spawn so that cancellation cannot leave a member that has stepped down without starting the transfer.
+    let transferred = tokio::spawn(async move {
+        core.extension::<LeaderTerm>().start_transfer(term);
+        core.trigger().transfer_leader(to).await
+    });
+    transferred.await.unwrap_or(Err(Fatal::Stopped))
+}
+
+/// Transfers leadership to a reachable, caught-up voter. With `or_another`, any new leader counts as success.
+pub(crate) async fn transfer(
+    core: &Core,
+    metrics: &RaftMetrics<Types>,
+    to: MemberId,
+    or_another: bool,
+) -> ChangeOutcome {
+    if to == metrics.id {
+        return ChangeOutcome::Done;
+    }
+    let Some(member) = list(metrics).into_iter().find(|member| member.id == to) else { return ChangeOutcome::NotFound };
+    if !member.voter {
+        return ChangeOutcome::Refused(format!("member {to} is not a voter"));
+    }
+    // A transfer stops writes and heartbeats, so check the target first. Recent contact is enough: if the target has
+    // crashed since, a normal election follows.
+    let recent = Duration::from_millis(2 * core.config().heartbeat_interval);
+    if last_contact(metrics, to).is_none_or(|ago| ago > recent) && !is_reachable(core, to).await {
+        return ChangeOutcome::Refused(format!(
+            "member {to} is unreachable and cannot become leader; member {} remains leader",
+            metrics.id
+        ));
+    }
+    let mut watched = core.metrics();
+    // The transfer request is sent only once. If the target needs longer than an election timeout to catch up, another
+    // voter would win, so keep leading until the target is fast enough.
+    let caught_up = async {
+        while list(&watched.borrow_watched())
+            .iter()
+            .any(|member| member.id == to && member.matched < metrics.last_log_index)
+        {
+            if watched.changed().await.is_err() {
+                return;
+            }
+        }
+    };
+    let election_timeout = Duration::from_millis(core.config().election_timeout_min);
+    if timeout(election_timeout, caught_up).await.is_err() && !or_another {
+        return ChangeOutcome::Retry(format!("member {to} is replicating too slowly to become leader"));
+    }
+    if let Err(error) = start_transfer(core, to).await {
+        return ChangeOutcome::Retry(error.to_string());
+    }
+    let leader_changed = async {
+        let is_successor =
+            |now: Option<MemberId>| now == Some(to) || or_another && now.is_some_and(|now| now != metrics.id);
+        while !is_successor(watched.borrow_watched().current_leader) {
+            if watched.changed().await.is_err() {
+                return;
+            }
+        }
+    };
+    match timeout(TRANSFER_TIMEOUT, leader_changed).await {
+        Ok(()) => ChangeOutcome::Done,
+        Err(_) => ChangeOutcome::Retry(format!("timed out waiting for member {to} to become leader")),
+    }
+}
+
+/// Records a member's new address after verifying that the member is running there.
+pub(crate) async fn update_address(
+    core: &Core,
+    peers: &PeerClient,
+    metrics: &RaftMetrics<Types>,
+    id: MemberId,
+    address: &str,
+    dry_run: bool,
+) -> ChangeOutcome {
+    let membership = metrics.membership_config.membership();
+    let Some(node) = membership.get_node(&id) else { return ChangeOutcome::NotFound };
+    if let Some((other, _)) = membership.nodes().find(|(other, node)| **other != id && node.addr == address) {
+        return ChangeOutcome::Refused(format!("member {other} already uses {address}"));
+    }
+    // Check the committed membership, because an uncommitted change can be rolled back.
+    if metrics.committed_membership_config.get_node(&id).is_some_and(|node| node.addr == address) {
+        return ChangeOutcome::Done;
+    }
+    let recently_active = last_contact(metrics, id).is_some_and(|ago| ago < RECENT_CONTACT);
+    if let Err(reason) = peers.verify_address(id, &node.addr, address, recently_active).await {
+        return ChangeOutcome::Refused(format!(
+            "cannot verify member {id} at {address}: {reason}; start it there with its data directory first"
+        ));
+    }
+    if dry_run {
+        return ChangeOutcome::Done;
+    }
+    let nodes = BTreeMap::from([(id, BasicNode::new(address))]);
+    to_outcome(core.change_membership(ChangeMembers::SetNodes(nodes), true).await)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn transfer_ends_the_leader_term_immediately() {
+        let leader_term = LeaderTerm::default();
+        let mut current = leader_term.watch();
+        leader_term.publish(Some(3));
+        assert_eq!(*current.borrow_and_update(), Some(3));
+        leader_term.start_transfer(3);
+        assert_eq!(*current.borrow_and_update(), None);
+        leader_term.publish(Some(3));
+        assert!(
+            leader_term.term().is_none() && !current.has_changed().unwrap(),
+            "the transferred term must stay ended"
+        );
+        leader_term.publish(Some(5));
+        assert_eq!(*current.borrow_and_update(), Some(5), "elected again");
+    }
+}

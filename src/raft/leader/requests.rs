@@ -1,0 +1,144 @@
+//! Writes and read index requests on the leader, both local and forwarded.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::ClientWriteError;
+use openraft::{Instant as _, RaftMetrics, ReadPolicy};
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use super::batch::ProposalBatcher;
+use crate::raft::LEADER_SILENCE_MAX_MS;
+use crate::raft::feature_level::FeatureLevels;
+use crate::raft::state_machine::Core;
+use crate::raft::status::millis;
+use crate::raft::types::{Freshness, Request, Types};
+use crate::state::{Applied, Command};
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum SubmitOutcome {
+    /// Committed and applied on the leader.
+    Committed { index: u64, applied: Box<Applied> },
+    /// Not appended: this member is not the leader.
+    NotLeader,
+    /// Not appended: the group's feature level is too low.
+    UnsupportedLevel { needs: u16, group: u16 },
+    /// The command may or may not be committed.
+    Unknown,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum ReadIndex {
+    /// A read is linearizable once this index is applied.
+    From(u64),
+    /// This member is not the leader or could not confirm its leadership.
+    NotLeader,
+}
+
+/// Proposes a command. With `term`, it is appended only if this member is the leader in that term.
+///
+/// A leader that has lost its quorum rejects client commands, since their outcome would be unknown. Term-fenced
+/// commands come from the executor, which runs until the term ends, and are still appended.
+pub(crate) async fn write(
+    proposals: &ProposalBatcher,
+    levels: &FeatureLevels,
+    term: Option<u64>,
+    command: Arc<Command>,
+    time_limit: Duration,
+) -> SubmitOutcome {
+    let core = proposals.core();
+    let (needs, group) = (command.version, levels.group_level(core));
+    if needs > group {
+        return SubmitOutcome::UnsupportedLevel { needs, group };
+    }
+    let unconfirmed = unconfirmed_ms(&core.metrics().borrow_watched(), core.config().election_timeout_max);
+    if term.is_none() && unconfirmed.is_some_and(|ms| ms > LEADER_SILENCE_MAX_MS) {
+        return SubmitOutcome::NotLeader;
+    }
+    let written = async {
+        match term {
+            Some(term) => proposals.write_in(term, Request(command)).await,
+            None => proposals.write(Request(command)).await,
+        }
+    };
+    match timeout(time_limit, written).await {
+        Ok(Some(Ok(written))) => SubmitOutcome::Committed {
+            index: written.log_id.index,
+            applied: Box::new(written.response.0.expect("applying a command produces a result")),
+        },
+        Ok(Some(Err(ClientWriteError::ForwardToLeader(_)))) => SubmitOutcome::NotLeader,
+        Ok(Some(Err(error))) => {
+            tracing::warn!("outcome of a proposed command is unknown: {error}");
+            SubmitOutcome::Unknown
+        }
+        Ok(None) | Err(_) => SubmitOutcome::Unknown,
+    }
+}
+
+/// Confirms leadership and returns an index that covers everything committed before the call.
+pub(crate) async fn read_index(core: &Core, freshness: Freshness, time_limit: Duration) -> ReadIndex {
+    let policy = match freshness {
+        Freshness::ReadIndex => ReadPolicy::ReadIndex,
+        Freshness::Lease => ReadPolicy::LeaseRead,
+    };
+    match timeout(time_limit, core.get_read_linearizer(policy)).await {
+        Ok(Ok(linearizer)) => ReadIndex::From(linearizer.read_log_id().index()),
+        Ok(Err(_)) | Err(_) => ReadIndex::NotLeader,
+    }
+}
+
+/// Milliseconds since the last quorum acknowledgement, or 0 within the lease. `None` before the first one.
+pub(crate) fn unconfirmed_ms(metrics: &RaftMetrics<Types>, lease_ms: u64) -> Option<u64> {
+    // A sole voter is its own quorum, but openraft updates the timestamp only when a peer responds.
+    let mut voters = metrics.membership_config.get_joint_config().iter().flatten();
+    if voters.all(|voter| *voter == metrics.id) {
+        return Some(0);
+    }
+    let ago = millis(metrics.last_quorum_acked?.elapsed());
+    Some(if ago > lease_ms { ago } else { 0 })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use openraft::type_config::TypeConfigExt as _;
+    use openraft::{BasicNode, Membership};
+    use tokio::time::advance;
+
+    use super::*;
+    use crate::domain::MemberId;
+    use crate::raft::types::StoredMembership;
+
+    const LEASE_MS: u64 = 600;
+
+    /// Metrics of leader 1 in a group of five with the given voters.
+    fn metrics(voters: &[MemberId]) -> RaftMetrics<Types> {
+        let nodes: BTreeMap<MemberId, BasicNode> = (1..=5).map(|id| (id, BasicNode::new(format!("m{id}:1")))).collect();
+        let membership = Membership::new(vec![voters.iter().copied().collect()], nodes).unwrap();
+        let mut metrics = RaftMetrics::<Types>::new_initial(1);
+        metrics.membership_config = Arc::new(StoredMembership::new(None, membership));
+        metrics
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn leader_needs_quorum_contact_unless_it_is_the_only_voter() {
+        let mut three = metrics(&[1, 2, 3]);
+        assert_eq!(unconfirmed_ms(&three, LEASE_MS), None, "no acknowledgement yet");
+        three.last_quorum_acked = Some(Types::now().into());
+        let mut alone = metrics(&[1]);
+        alone.last_quorum_acked = three.last_quorum_acked;
+        for (after_ms, of_three) in [(0, 0), (600, 0), (1, 601), (5_000, 5_601)] {
+            advance(Duration::from_millis(after_ms)).await;
+            assert_eq!(unconfirmed_ms(&three, LEASE_MS), Some(of_three));
+            assert_eq!(unconfirmed_ms(&alone, LEASE_MS), Some(0), "learners do not count");
+        }
+        let mut removed = metrics(&[2]);
+        removed.last_quorum_acked = three.last_quorum_acked;
+        assert_eq!(unconfirmed_ms(&removed, LEASE_MS), Some(5_601), "the only voter is another member");
+    }
+}

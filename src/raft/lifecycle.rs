@@ -1,0 +1,139 @@
+//! Group bootstrap, periodic peer handshakes, and shutdown after removal.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::BasicNode;
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::config::RETRY_DELAY;
+use super::leader::membership::OwnAddress;
+use super::peer::auth::PeerAuthenticator;
+use super::peer::client::{PeerClient, PeerError};
+use super::state_machine::{AppliedState, Core};
+use super::status::{is_member, members};
+use crate::domain::MemberId;
+
+/// Maximum delay between handshakes.
+const HANDSHAKE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How often peer watermarks are persisted.
+const PERSIST_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Membership information available at startup.
+pub(crate) struct Bootstrap {
+    /// Initial members of a new group. Empty if this member joined an existing group.
+    pub(crate) members: BTreeMap<MemberId, BasicNode>,
+    /// Members listed in the join response.
+    pub(crate) known: BTreeMap<MemberId, BasicNode>,
+    /// The configured peer address. `None` if this member joined an existing group.
+    pub(crate) own_address: Option<OwnAddress>,
+}
+
+/// Initializes the group if necessary. All initial members write the same first entry, so racing is safe.
+pub(crate) async fn initialize_group(core: Core, bootstrap_members: BTreeMap<MemberId, BasicNode>) {
+    if bootstrap_members.is_empty() {
+        return;
+    }
+    let alone = bootstrap_members.len() == 1;
+    match core.is_initialized().await {
+        Ok(false) => match core.initialize(bootstrap_members).await {
+            Ok(()) => {}
+            Err(error) => tracing::info!("group is already initialized: {error}"),
+        },
+        // The only voter need not wait for an election timeout.
+        Ok(true) if alone && core.voter_ids().count() == 1 => {
+            if let Err(error) = core.trigger().elect(false).await {
+                tracing::warn!("failed to start an election: {error}");
+            }
+        }
+        Ok(true) => {}
+        Err(error) => tracing::error!("raft did not start: {error}"),
+    }
+}
+
+/// Exchanges identities and log watermarks with all peers, forever.
+///
+/// A replaced or rolled-back store can be detected only by peers that recorded its earlier identity. A rejected member
+/// also learns of its rejection this way.
+pub(crate) async fn run_handshakes(
+    peers: PeerClient,
+    core: Core,
+    applied_state: Arc<AppliedState>,
+    mut others: BTreeMap<MemberId, BasicNode>,
+) {
+    let own = peers.auth.identity.member_id;
+    let (mut pause, mut persisted_at, mut unreachable) = (RETRY_DELAY, Instant::now(), UnreachablePeers::default());
+    loop {
+        let applied = *applied_state.applied().borrow();
+        let advertised = peers.auth.advertise_watermark(applied).await;
+        let persisted = if persisted_at.elapsed() < PERSIST_INTERVAL {
+            Ok(())
+        } else {
+            persisted_at = Instant::now();
+            peers.auth.persist_watermarks().await
+        };
+        if let Err(error) = advertised.and(persisted) {
+            // The store reports its own fatal errors.
+            tracing::debug!("failed to persist log watermarks: {error}");
+        }
+        let outcome = others.iter().map(|(&id, node)| peers.handshake((id, &node.addr)));
+        let outcome = futures::future::join_all(outcome).await;
+        let all_reachable = outcome.iter().all(Result::is_ok);
+        others.iter().zip(outcome).for_each(|((&id, node), outcome)| unreachable.record(id, &node.addr, outcome));
+        pause = if all_reachable { HANDSHAKE_INTERVAL } else { (2 * pause).min(HANDSHAKE_INTERVAL) };
+        sleep(pause).await;
+        let metrics = core.metrics().borrow_watched().clone();
+        if metrics.membership_config.log_id().is_some() {
+            others = members(&metrics).filter(|(id, _)| *id != own).map(|(id, node)| (id, node.clone())).collect();
+        }
+    }
+}
+
+/// For each unreachable peer, the start of the outage and whether it was logged.
+#[derive(Default)]
+struct UnreachablePeers(BTreeMap<MemberId, (Instant, bool)>);
+
+impl UnreachablePeers {
+    fn record(&mut self, id: MemberId, address: &str, outcome: Result<(), PeerError>) {
+        match outcome {
+            Ok(()) => {
+                if let Some((_, true)) = self.0.remove(&id) {
+                    tracing::info!("member {id} at {address} is reachable again");
+                }
+            }
+            // The peer client handles rejections.
+            Err(PeerError::Refused { .. }) => {}
+            Err(error) => {
+                let (since, logged) = self.0.entry(id).or_insert_with(|| (Instant::now(), false));
+                // Do not warn about a peer that is only starting up.
+                if !*logged && since.elapsed() >= HANDSHAKE_INTERVAL {
+                    *logged = true;
+                    tracing::warn!("member {id} at {address} is unreachable: {error}");
+                }
+            }
+        }
+    }
+}
+
+/// Requests shutdown once this member's removal is committed.
+pub(crate) async fn watch_removal(
+    id: MemberId,
+    applied_state: Arc<AppliedState>,
+    core: Core,
+    auth: Arc<PeerAuthenticator>,
+) {
+    let mut applied = applied_state.applied();
+    loop {
+        let still_member = || is_member(&core.metrics().borrow_watched(), id);
+        if applied_state.read(|state, _| state.members.removed.contains(&id)) && !still_member() {
+            return auth.on_removed(&format!("member {id} was removed from the group")).await;
+        }
+        // Metrics can lag behind the applied entry, so also check on a timer.
+        if let Ok(Err(_)) = timeout(HANDSHAKE_INTERVAL, applied.changed()).await {
+            return;
+        }
+    }
+}

@@ -1,0 +1,333 @@
+//! Peer authentication: checks the group ID, shared secret and store identity of requests and responses.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Mutex, PoisonError, RwLock};
+use std::time::Duration;
+
+use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use sha2::{Digest as _, Sha256};
+use subtle::ConstantTimeEq as _;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::domain::{MemberId, hex};
+use crate::raft::FatalHook;
+use crate::raft::identity::{BootHistory, Identity, LogWatermark, PeerRecord, Verdict, compare_identity};
+use crate::raft::store::Store;
+
+/// The sender's group ID.
+pub(crate) const GROUP_HEADER: &str = "x-slotkeeper-group";
+/// The sender's member ID.
+pub(crate) const MEMBER_HEADER: &str = "x-slotkeeper-member";
+/// See [`Identity::incarnation`].
+pub(crate) const INCARNATION_HEADER: &str = "x-slotkeeper-incarnation";
+/// See [`BootHistory`]. Optional.
+pub(crate) const BOOTS_HEADER: &str = "x-slotkeeper-boots";
+
+/// See [`LogWatermark`]. Optional.
+pub(crate) const WATERMARK_HEADER: &str = "x-slotkeeper-watermark";
+
+/// SHA-256 of the group ID and the peer secret. This is a bearer credential: never return it to an unauthenticated
+/// client.
+const PROOF_HEADER: &str = "x-slotkeeper-proof";
+
+/// Rejections within this window count towards a majority.
+const REJECTION_WINDOW: Duration = Duration::from_secs(60);
+
+/// HTTP status for a sender outside the group.
+pub(crate) const FOREIGN: u16 = 403;
+/// HTTP status for a member whose store was replaced, rolled back or copied.
+pub(crate) const OTHER_STORE: u16 = 409;
+/// HTTP status for a removed member.
+pub(crate) const REMOVED: u16 = 410;
+
+/// Why a peer's request or response was rejected.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PeerRejection {
+    /// The group ID or secret is wrong, or the identity headers are malformed.
+    #[error("{0}")]
+    Unauthenticated(String),
+    #[error(
+        "member {0} is using a different data directory: its votes and acknowledged entries are lost; remove \
+         it and add it under a new ID"
+    )]
+    OtherStore(MemberId),
+    #[error(
+        "member {0} is using an outdated or copied data directory: it previously reported a later restart or \
+         a higher log index, so acknowledged entries may be missing"
+    )]
+    StaleStore(MemberId),
+    #[error("member {0} restarted and has not yet been verified at its peer address")]
+    Unverified(MemberId),
+    /// The peer's identity could not be persisted.
+    #[error(transparent)]
+    Store(#[from] io::Error),
+}
+
+/// Where identity headers came from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// A response from the member's registered address.
+    Response,
+    /// A request, which may come from any address.
+    Request,
+}
+
+/// Holds this member's identity headers and the last known identity of each peer.
+pub(crate) struct PeerAuthenticator {
+    pub(crate) identity: Identity,
+    pub(crate) store: Store,
+    own: RwLock<(HeaderMap, LogWatermark)>,
+    peers: Mutex<BTreeMap<MemberId, String>>,
+    persisted: Mutex<BTreeMap<MemberId, String>>,
+    removed: watch::Sender<Option<String>>,
+    /// See [`PROOF_HEADER`]; empty in a group without a secret.
+    proof: String,
+    /// Time of the last rejection from each peer whose own store identity is unexpected.
+    suspect_rejections: Mutex<BTreeMap<MemberId, Instant>>,
+    on_fatal: FatalHook,
+}
+
+impl PeerAuthenticator {
+    pub(crate) fn new(
+        identity: Identity,
+        boots: &BootHistory,
+        at_start: u64,
+        store: Store,
+        peers: BTreeMap<MemberId, String>,
+        on_fatal: FatalHook,
+    ) -> Self {
+        let watermark = LogWatermark { at_start, durable: 0 };
+        let value = |text: &str| HeaderValue::from_str(text).expect("identities are printable");
+        let own = [
+            (GROUP_HEADER, value(&identity.group_id)),
+            (MEMBER_HEADER, value(&identity.member_id.to_string())),
+            (INCARNATION_HEADER, value(&identity.incarnation)),
+            (BOOTS_HEADER, value(&boots.header())),
+            (WATERMARK_HEADER, value(&watermark.header())),
+        ];
+        let own = own.map(|(name, value)| (HeaderName::from_static(name), value)).into_iter().collect();
+        Self {
+            identity,
+            store,
+            own: RwLock::new((own, watermark)),
+            persisted: Mutex::new(peers.clone()),
+            peers: Mutex::new(peers),
+            removed: watch::Sender::new(None),
+            proof: String::new(),
+            suspect_rejections: Mutex::default(),
+            on_fatal,
+        }
+    }
+
+    /// Flushes the store, then advertises `applied` as committed and durable.
+    pub(crate) async fn advertise_watermark(&self, applied: u64) -> io::Result<()> {
+        if applied <= self.own.read().unwrap_or_else(PoisonError::into_inner).1.durable {
+            return Ok(());
+        }
+        self.store.flush().await?;
+        let mut own = self.own.write().unwrap_or_else(PoisonError::into_inner);
+        own.1.durable = applied;
+        let value = HeaderValue::from_str(&own.1.header()).expect("numbers are printable");
+        own.0.insert(HeaderName::from_static(WATERMARK_HEADER), value);
+        Ok(())
+    }
+
+    /// Persists the peers' watermarks if they changed.
+    pub(crate) async fn persist_watermarks(&self) -> io::Result<()> {
+        let peers = self.peers.lock().expect("lock poisoned").clone();
+        if peers == *self.persisted.lock().expect("lock poisoned") {
+            return Ok(());
+        }
+        self.save(peers).await
+    }
+
+    async fn save(&self, peers: BTreeMap<MemberId, String>) -> io::Result<()> {
+        self.store.save_peers(&peers).await?;
+        *self.persisted.lock().expect("lock poisoned") = peers;
+        Ok(())
+    }
+
+    /// Sets the peer secret. Two members accept each other only if both have the same secret or neither has one.
+    pub(crate) fn with_secret(mut self, secret: Option<&str>) -> Self {
+        if let Some(secret) = secret {
+            let proof = hex(&Sha256::digest(format!("{}\n{secret}", self.identity.group_id)));
+            let value = HeaderValue::from_str(&proof).expect("digits are printable");
+            let own = self.own.get_mut().unwrap_or_else(PoisonError::into_inner);
+            own.0.insert(HeaderName::from_static(PROOF_HEADER), value);
+            self.proof = proof;
+        }
+        self
+    }
+
+    /// Identity headers for requests and for responses to authenticated peers.
+    pub(crate) fn headers(&self) -> HeaderMap {
+        self.own.read().unwrap_or_else(PoisonError::into_inner).0.clone()
+    }
+
+    /// Whether this process produced `headers`.
+    pub(crate) fn is_own(&self, headers: &HeaderMap) -> bool {
+        let own = self.headers();
+        let names = [GROUP_HEADER, MEMBER_HEADER, INCARNATION_HEADER, BOOTS_HEADER];
+        names.into_iter().all(|name| headers.get(name) == own.get(name))
+    }
+
+    /// Checks the group ID and the peer secret.
+    pub(crate) fn check_group(&self, headers: &HeaderMap) -> Result<(), PeerRejection> {
+        let group = text(headers, GROUP_HEADER);
+        if group == self.identity.group_id {
+            let (own, theirs) = (self.proof.as_bytes(), text(headers, PROOF_HEADER).as_bytes());
+            if bool::from(own.ct_eq(theirs)) {
+                return Ok(());
+            }
+            let reason = "peer authentication failed: all members must use the same --peer-secret-file";
+            return Err(PeerRejection::Unauthenticated(reason.to_owned()));
+        }
+        // Do not reveal the expected group ID.
+        let reason = if group.is_empty() { "missing group ID".to_owned() } else { format!("wrong group ID {group:?}") };
+        Err(PeerRejection::Unauthenticated(reason))
+    }
+
+    /// Authenticates a peer and checks that it is the latest known process on its original store.
+    pub(crate) async fn check(&self, headers: &HeaderMap, origin: Origin) -> Result<MemberId, PeerRejection> {
+        self.check_group(headers)?;
+        let unauthenticated = |reason: String| PeerRejection::Unauthenticated(reason);
+        let member: MemberId =
+            text(headers, MEMBER_HEADER).parse().map_err(|_| unauthenticated(format!("invalid {MEMBER_HEADER}")))?;
+        let incarnation = text(headers, INCARNATION_HEADER);
+        if incarnation.is_empty() {
+            return Err(unauthenticated(format!("{INCARNATION_HEADER} is missing")));
+        }
+        let boots = match text(headers, BOOTS_HEADER) {
+            "" => None,
+            text => Some(
+                BootHistory::parse(text).ok_or_else(|| unauthenticated(format!("invalid {BOOTS_HEADER}: {text:?}")))?,
+            ),
+        };
+        let watermark = match text(headers, WATERMARK_HEADER) {
+            "" => None,
+            text => Some(
+                LogWatermark::parse(text)
+                    .ok_or_else(|| unauthenticated(format!("invalid {WATERMARK_HEADER}: {text:?}")))?,
+            ),
+        };
+        let updated = {
+            let mut peers = self.peers.lock().expect("lock poisoned");
+            let known = peers.get(&member);
+            match compare_identity(known.map(String::as_str), incarnation, boots.as_ref(), watermark) {
+                Verdict::Same => {
+                    if let Some(text) =
+                        known.zip(watermark).and_then(|(known, watermark)| PeerRecord::advance(known, watermark))
+                    {
+                        peers.insert(member, text);
+                    }
+                    return Ok(member);
+                }
+                Verdict::OtherStore => return Err(PeerRejection::OtherStore(member)),
+                Verdict::StaleStore => return Err(PeerRejection::StaleStore(member)),
+                Verdict::Later(_) if known.is_some() && origin == Origin::Request => {
+                    return Err(PeerRejection::Unverified(member));
+                }
+                Verdict::Later(text) => {
+                    peers.insert(member, text);
+                    peers.clone()
+                }
+            }
+        };
+        self.save(updated).await?;
+        Ok(member)
+    }
+
+    /// Permanently rejects a member that lost acknowledged entries.
+    pub(crate) async fn ban(&self, member: MemberId) -> io::Result<()> {
+        let banned = {
+            let mut peers = self.peers.lock().expect("lock poisoned");
+            let known = PeerRecord::banned(peers.get(&member).map_or("", String::as_str));
+            peers.insert(member, known);
+            peers.clone()
+        };
+        self.save(banned).await
+    }
+
+    /// Whether to ignore a rejection because the rejecting peer's own store identity is unexpected.
+    ///
+    /// A group recreated from the same member list has the same ID, and a disk of the old group must not shut it down.
+    /// Such rejections count only when they come from a majority of the current `members` (0 if unknown).
+    pub(crate) async fn should_ignore_rejection(&self, by: MemberId, headers: &HeaderMap, members: usize) -> bool {
+        if !matches!(
+            self.check(headers, Origin::Response).await,
+            Err(PeerRejection::OtherStore(_) | PeerRejection::StaleStore(_))
+        ) {
+            return false;
+        }
+        let mut suspect_rejections = self.suspect_rejections.lock().expect("lock poisoned");
+        suspect_rejections.insert(by, Instant::now());
+        // Unrelated incidents must not add up to a majority.
+        suspect_rejections.retain(|_, at| at.elapsed() < REJECTION_WINDOW);
+        members == 0 || suspect_rejections.len() <= members / 2
+    }
+
+    /// Records that a peer permanently rejected this store, then stops the process. Restarts will fail.
+    pub(crate) async fn on_rejected(&self, by: MemberId, reason: &str) {
+        let reason = format!("member {by} rejected this member: {reason}");
+        self.persist_rejection(&reason).await;
+        self.on_fatal.call(&reason);
+    }
+
+    /// Records this member's removal and requests a graceful shutdown.
+    pub(crate) async fn on_removed(&self, reason: &str) {
+        if self.removed.borrow().is_none() {
+            self.persist_rejection(reason).await;
+            self.removed.send_replace(Some(reason.to_owned()));
+        }
+    }
+
+    /// Yields the reason once this member learns that it was removed.
+    pub(crate) fn removed(&self) -> watch::Receiver<Option<String>> {
+        self.removed.subscribe()
+    }
+
+    async fn persist_rejection(&self, reason: &str) {
+        if let Err(error) = self.store.save_rejection(reason).await {
+            tracing::warn!("failed to persist the rejection: {error}");
+        }
+    }
+}
+
+fn text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
+    headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn suspect_rejections_need_a_majority_of_current_members() {
+        let dir = tempfile::tempdir().unwrap();
+        let no_fatal = || FatalHook::new(|reason| panic!("fatal: {reason}"));
+        let (store, _) = Store::open(dir.path(), no_fatal()).unwrap();
+        let member = |member_id, disk: &str, peers| {
+            let (group_id, incarnation) = ("g".to_owned(), disk.to_owned());
+            let identity = Identity { member_id, group_id, incarnation, restored: false, joined: false };
+            PeerAuthenticator::new(
+                identity,
+                &BootHistory::default().with_boot("a".into()),
+                0,
+                store.clone(),
+                peers,
+                no_fatal(),
+            )
+        };
+        // Members 4 and 5 were removed since.
+        let old_disk = || member(1, "old", (2..=5).map(|id| (id, "old".to_owned())).collect());
+        let new = |id| member(id, "new", BTreeMap::new()).headers();
+        let stale_member = old_disk();
+        assert!(stale_member.should_ignore_rejection(2, &new(2), 3).await, "the peer may have the old disk");
+        assert!(stale_member.should_ignore_rejection(2, &new(2), 3).await, "a peer counts only once");
+        assert!(!stale_member.should_ignore_rejection(3, &new(3), 3).await, "two of three");
+        assert!(old_disk().should_ignore_rejection(2, &new(2), 2).await, "one of two");
+        store.close().await;
+    }
+}

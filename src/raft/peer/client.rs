@@ -1,0 +1,335 @@
+//! Client for the peer API, which uses JSON over HTTP.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use axum::http::header::CONTENT_TYPE;
+use axum::http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
+use http_body_util::BodyExt;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::{NetworkError, RPCError, Unreachable};
+use openraft::network::RPCOption;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use reqwest::Body;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::time::timeout;
+
+use super::auth::{FOREIGN, OTHER_STORE, Origin, PeerAuthenticator, PeerRejection, REMOVED};
+use super::log_reversion::{AckTracker, AppendAttempt};
+use super::outgoing::OutgoingSnapshots;
+use super::transport::{Lane, Transport, TransportError, chain};
+use crate::domain::MemberId;
+use crate::raft::feature_level::{FeatureLevels, LEVEL_HEADER};
+use crate::raft::types::{Metrics, Types};
+
+/// Time for a follower to persist entries, excluding transfer time.
+const ENTRIES_TIMEOUT: Duration = Duration::from_secs(2);
+/// The lowest bandwidth between members that timeouts allow for.
+const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
+
+const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Why a peer request failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PeerError {
+    /// Nothing was sent.
+    #[error("{0}")]
+    Connect(TransportError),
+    /// The peer rejected the request without executing it.
+    #[error("rejected ({status}): {reason}")]
+    Refused { status: u16, reason: String },
+    /// The request may have been executed.
+    #[error("no response: {0}")]
+    Unknown(String),
+}
+
+/// Sends authenticated requests to other members.
+#[derive(Clone)]
+pub(crate) struct PeerClient {
+    pub(crate) auth: Arc<PeerAuthenticator>,
+    acknowledged: Arc<AckTracker>,
+    pub(crate) levels: Arc<FeatureLevels>,
+    transport: Arc<dyn Transport>,
+    pub(crate) outgoing: Arc<OutgoingSnapshots>,
+    /// Source of current peer addresses. Set once Raft has started.
+    pub(crate) metrics: Arc<OnceLock<Metrics>>,
+}
+
+impl PeerClient {
+    pub(crate) fn new(auth: Arc<PeerAuthenticator>, levels: Arc<FeatureLevels>, transport: Arc<dyn Transport>) -> Self {
+        let (acknowledged, outgoing, metrics) = (Arc::default(), Arc::default(), Arc::default());
+        Self { auth, acknowledged, levels, transport, outgoing, metrics }
+    }
+
+    /// Exchanges identities with a peer.
+    pub(crate) async fn handshake(&self, to: (MemberId, &str)) -> Result<(), PeerError> {
+        self.call(Lane::Forwards, to, "hello", b"null".to_vec(), Duration::from_secs(1)).await
+    }
+
+    /// Fetches and records the identity of the process at a member's address.
+    pub(crate) async fn identify(&self, to: (MemberId, &str)) -> Result<(), PeerError> {
+        self.call(Lane::Forwards, to, "identity", b"null".to_vec(), IDENTIFY_TIMEOUT).await
+    }
+
+    /// Verifies that member `id` is running at the new `address`.
+    ///
+    /// If it also appears to be running at its `known` address, both must be the same process, so that a copy cannot
+    /// replace it. Rejections from the new address are not trusted.
+    pub(crate) async fn verify_address(
+        &self,
+        id: MemberId,
+        known: &str,
+        address: &str,
+        recently_active: bool,
+    ) -> Result<(), String> {
+        let is_self = id == self.auth.identity.member_id;
+        let at_old_address = is_self
+            || match self.identify((id, known)).await {
+                Ok(()) => true,
+                // After a timeout the process may only be paused. After a failed connect it is gone.
+                Err(PeerError::Unknown(_)) => recently_active,
+                Err(_) => false,
+            };
+        let origin = if at_old_address { Origin::Request } else { Origin::Response };
+        let request = self.request(Lane::Forwards, (id, address), "identity", Body::from("null"));
+        let response = timeout(IDENTIFY_TIMEOUT, request).await.unwrap_or_else(|_| Err(timed_out(IDENTIFY_TIMEOUT)));
+        let response = response.map_err(|error| error.to_string())?;
+        match response.status() {
+            StatusCode::OK => {}
+            StatusCode::MISDIRECTED_REQUEST => return Err("the address belongs to another member".to_owned()),
+            status => return Err(format!("the server is not a member of this group (status {})", status.as_u16())),
+        }
+        if is_self {
+            let is_own = self.auth.is_own(response.headers());
+            return if is_own { Ok(()) } else { Err("the address belongs to another process".to_owned()) };
+        }
+        match self.auth.check(response.headers(), origin).await {
+            Ok(member) if member == id => Ok(()),
+            Ok(_) => Err("the address belongs to another member".to_owned()),
+            Err(PeerRejection::Unverified(_)) => Err(format!("the original process is still running at {known}")),
+            Err(rejection) => Err(rejection.to_string()),
+        }
+    }
+
+    /// Forwards a request to the leader.
+    pub(crate) async fn forward<Q: Serialize, A: DeserializeOwned>(
+        &self,
+        to: (MemberId, &str),
+        route: &str,
+        request: &Q,
+        time_limit: Duration,
+    ) -> Result<A, PeerError> {
+        let body = serde_json::to_vec(request).map_err(|error| PeerError::Unknown(error.to_string()))?;
+        self.call(Lane::Forwards, to, route, body, time_limit).await
+    }
+
+    async fn call<A: DeserializeOwned>(
+        &self,
+        lane: Lane,
+        to: (MemberId, &str),
+        route: &str,
+        body: Vec<u8>,
+        time_limit: Duration,
+    ) -> Result<A, PeerError> {
+        let exchange = async {
+            let (_, body) = self.open_request(lane, to, route, Body::from(body), time_limit).await?;
+            let body = body.collect().await.map_err(|error| PeerError::Unknown(chain(&error)))?.to_bytes();
+            serde_json::from_slice(&body).map_err(|error| PeerError::Unknown(chain(&error)))
+        };
+        timeout(time_limit, exchange).await.map_err(|_| timed_out(time_limit))?
+    }
+
+    /// Sends a request and returns the verified response headers and the unread body.
+    pub(crate) async fn open_request(
+        &self,
+        lane: Lane,
+        to: (MemberId, &str),
+        route: &str,
+        body: Body,
+        time_limit: Duration,
+    ) -> Result<(HeaderMap, Body), PeerError> {
+        let exchange = async {
+            let response = self.request(lane, to, route, body).await?;
+            self.check_response(to.0, response).await
+        };
+        timeout(time_limit, exchange).await.map_err(|_| timed_out(time_limit))?
+    }
+
+    async fn request(
+        &self,
+        lane: Lane,
+        (target, address): (MemberId, &str),
+        route: &str,
+        body: Body,
+    ) -> Result<Response<Body>, PeerError> {
+        let mut request = Request::post(format!("http://{address}/raft/v1/{target}/{route}"))
+            .body(body)
+            .map_err(|error| PeerError::Unknown(error.to_string()))?;
+        *request.headers_mut() = self.auth.headers();
+        request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        request.headers_mut().insert(LEVEL_HEADER, HeaderValue::from(self.levels.own()));
+        self.transport.send(lane, request).await.map_err(|error| match error {
+            TransportError::Connect(_) => PeerError::Connect(error),
+            TransportError::Broken(reason) => PeerError::Unknown(reason),
+        })
+    }
+
+    async fn check_response(&self, target: MemberId, response: Response<Body>) -> Result<(HeaderMap, Body), PeerError> {
+        let (head, body) = response.into_parts();
+        if head.status != StatusCode::OK {
+            let body = body.collect().await.map(http_body_util::Collected::to_bytes);
+            let reason = body.map(|body| String::from_utf8_lossy(&body).into_owned()).unwrap_or_default();
+            let status = head.status.as_u16();
+            if status == OTHER_STORE && self.auth.should_ignore_rejection(target, &head.headers, self.members()).await {
+                tracing::error!("ignoring rejection by member {target}, whose own data directory changed: {reason}");
+                return Err(PeerError::Refused { status, reason });
+            }
+            return Err(self.on_rejected(target, status, reason).await);
+        }
+        self.verify_responder(target, &head.headers).await?;
+        self.levels.record(target, &head.headers);
+        Ok((head.headers, body))
+    }
+
+    /// The group size, or 0 if unknown.
+    fn members(&self) -> usize {
+        self.metrics.get().map_or(0, |metrics| metrics.borrow_watched().membership_config.nodes().count())
+    }
+
+    /// Checks that response headers come from `target`.
+    pub(crate) async fn verify_responder(&self, target: MemberId, headers: &HeaderMap) -> Result<(), PeerError> {
+        let from = self.auth.check(headers, Origin::Response).await;
+        if matches!(from, Ok(member) if member == target) {
+            return Ok(());
+        }
+        let reason = from.err().map_or("the response came from another member".to_owned(), |error| error.to_string());
+        tracing::error!("rejected a response from member {target}: {reason}");
+        Err(PeerError::Unknown(reason))
+    }
+
+    /// Handles an error response. Stops this member if its store was rejected or it was removed.
+    pub(crate) async fn on_rejected(&self, target: MemberId, status: u16, reason: String) -> PeerError {
+        match status {
+            FOREIGN => tracing::error!("member {target} rejected this member: {reason}"),
+            OTHER_STORE => self.auth.on_rejected(target, &reason).await,
+            REMOVED => self.auth.on_removed(&reason).await,
+            _ => {}
+        }
+        match status {
+            400..500 => PeerError::Refused { status, reason },
+            _ => PeerError::Unknown(format!("status {status}: {reason}")),
+        }
+    }
+}
+
+/// A client for one peer on one lane.
+pub(crate) struct Peer {
+    pub(crate) lane: Lane,
+    pub(crate) peers: PeerClient,
+    pub(crate) target: MemberId,
+    address: String,
+    /// The idle replication stream, kept for reuse.
+    pub(crate) line: Option<super::append_stream::AppendStream>,
+}
+
+impl Peer {
+    pub(crate) fn new(lane: Lane, peers: &PeerClient, target: MemberId, node: &openraft::BasicNode) -> Self {
+        Self { lane, peers: peers.clone(), target, address: node.addr.clone(), line: None }
+    }
+
+    /// Looks up the current address, because openraft keeps its client when a member's address changes.
+    pub(crate) fn address(&self) -> String {
+        let Some(metrics) = self.peers.metrics.get() else { return self.address.clone() };
+        let metrics = metrics.borrow_watched();
+        metrics.membership_config.get_node(&self.target).map_or(&self.address, |node| &node.addr).clone()
+    }
+
+    /// Call before sending `batch`. Fails if its entries are being purged.
+    pub(crate) fn before_append(&self, batch: &AppendEntriesRequest<Types>) -> Result<AppendAttempt, RPCError<Types>> {
+        if !batch.entries.is_empty() {
+            let after = batch.prev_log_id.map_or(0, |id| id.index);
+            self.peers.outgoing.check_not_purged(after).map_err(|purged| NetworkError::new(&purged))?;
+        }
+        Ok(self.peers.acknowledged.begin_append(self.target, batch))
+    }
+
+    /// Records a response, and bans a follower that lost acknowledged entries.
+    pub(crate) async fn after_append(
+        &self,
+        attempt: &AppendAttempt,
+        response: &AppendEntriesResponse<Types>,
+    ) -> Result<(), RPCError<Types>> {
+        if !self.peers.acknowledged.detect_reversion(self.target, attempt, response) {
+            return Ok(());
+        }
+        let reason = PeerRejection::StaleStore(self.target);
+        tracing::error!("{reason}");
+        self.peers.auth.ban(self.target).await.map_err(|error| NetworkError::new(&error))?;
+        Err(Unreachable::new(&reason).into())
+    }
+
+    pub(crate) async fn rpc<Q: Serialize, A: DeserializeOwned>(
+        &self,
+        route: &str,
+        request: &Q,
+        option: &RPCOption,
+    ) -> Result<A, RPCError<Types>> {
+        let body = serde_json::to_vec(request).map_err(|error| NetworkError::new(&error))?;
+        self.send(route, body, option.soft_ttl()).await
+    }
+
+    pub(crate) async fn send<A: DeserializeOwned>(
+        &self,
+        route: &str,
+        body: Vec<u8>,
+        time_limit: Duration,
+    ) -> Result<A, RPCError<Types>> {
+        Ok(self.peers.call(self.lane, (self.target, &self.address()), route, body, time_limit).await?)
+    }
+}
+
+impl From<PeerError> for RPCError<Types> {
+    fn from(error: PeerError) -> Self {
+        match error {
+            PeerError::Unknown(_) => NetworkError::new(&error).into(),
+            PeerError::Connect(_) | PeerError::Refused { .. } => Unreachable::new(&error).into(),
+        }
+    }
+}
+
+/// Timeout for an `AppendEntries` request. openraft's `budget` suits a heartbeat; a large batch would time out on every
+/// retry and never commit.
+pub(crate) fn append_timeout(batch: &AppendEntriesRequest<Types>, bytes: usize, budget: Duration) -> Duration {
+    if batch.entries.is_empty() { budget } else { budget.max(ENTRIES_TIMEOUT + transfer_time(bytes)) }
+}
+
+/// Transfer time at the minimum supported bandwidth.
+pub(crate) const fn transfer_time(bytes: usize) -> Duration {
+    Duration::from_millis(bytes as u64 * 1000 / MIN_BYTES_PER_SECOND)
+}
+
+fn timed_out(time_limit: Duration) -> PeerError {
+    PeerError::Unknown(format!("timed out after {} ms", time_limit.as_millis()))
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::EntryPayload;
+
+    use super::*;
+    use crate::raft::types::{Entry, Vote};
+
+    #[test]
+    fn append_timeout_grows_with_batch_size() {
+        let vote = Vote::new_committed(1, 1);
+        let blank = Entry { log_id: openraft::testing::log_id::<Types>(1, 1, 1), payload: EntryPayload::Blank };
+        let batch = |entries| AppendEntriesRequest::<Types> { vote, prev_log_id: None, entries, leader_commit: None };
+        let budget = Duration::from_millis(150);
+        let time_limit = |entries, bytes| append_timeout(&batch(entries), bytes, budget);
+        assert_eq!(time_limit(vec![], 200), budget, "heartbeats keep the default budget");
+        assert_eq!(time_limit(vec![blank.clone()], 1 << 10).as_secs(), 2);
+        // 8 s of transfer time plus 2 s to sync.
+        assert_eq!(time_limit(vec![blank], 512 << 10), Duration::from_secs(10));
+    }
+}

@@ -1,0 +1,125 @@
+//! Detects a follower that lost acknowledged entries, for example after a disk rollback. openraft would stop the leader
+//! in this case; slotkeeper bans the follower instead.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+
+use openraft::entry::RaftEntry;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+
+use crate::domain::MemberId;
+use crate::raft::types::{LogId, Types, Vote};
+
+/// The last entry that each follower acknowledged to this leader.
+#[derive(Default)]
+pub(crate) struct AckTracker(Mutex<BTreeMap<MemberId, (Vote, LogId)>>);
+
+/// A request and the follower's acknowledged position when it was sent. Responses can arrive out of order, so later
+/// acknowledgements must not be compared with it.
+pub(crate) struct AppendAttempt {
+    vote: Vote,
+    /// The entry before the first of the request.
+    pub(crate) previous: Option<LogId>,
+    /// The last entry of the request, or `previous` if it is empty.
+    pub(crate) last: Option<LogId>,
+    acknowledged: Option<LogId>,
+}
+
+impl AckTracker {
+    /// To be called before the request is sent.
+    pub(crate) fn begin_append(&self, target: MemberId, request: &AppendEntriesRequest<Types>) -> AppendAttempt {
+        let known = self.0.lock().expect("lock poisoned");
+        let acknowledged = known.get(&target).filter(|(vote, _)| *vote == request.vote).map(|(_, id)| *id);
+        let last = request.entries.last().map(RaftEntry::log_id).or(request.prev_log_id);
+        AppendAttempt { vote: request.vote, previous: request.prev_log_id, last, acknowledged }
+    }
+
+    /// Records a response. Returns true if the follower lacks an entry that it acknowledged in this term.
+    pub(crate) fn detect_reversion(
+        &self,
+        target: MemberId,
+        attempt: &AppendAttempt,
+        response: &AppendEntriesResponse<Types>,
+    ) -> bool {
+        let matching = match response {
+            AppendEntriesResponse::Success => attempt.last,
+            AppendEntriesResponse::PartialSuccess(matching) => *matching,
+            AppendEntriesResponse::Conflict => {
+                return attempt.previous.zip(attempt.acknowledged).is_some_and(|(missing, acked)| missing <= acked);
+            }
+            AppendEntriesResponse::HigherVote(_) => None,
+        };
+        if let Some(matching) = matching {
+            let mut known = self.0.lock().expect("lock poisoned");
+            let entry = known.entry(target).or_insert((attempt.vote, matching));
+            if entry.0 != attempt.vote || entry.1 < matching {
+                *entry = (attempt.vote, matching);
+            }
+        }
+        false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::EntryPayload;
+    use openraft::testing::log_id;
+
+    use super::*;
+    use crate::raft::types::Entry;
+
+    fn request(term: u64, previous: u64, entries: std::ops::RangeInclusive<u64>) -> AppendEntriesRequest<Types> {
+        let id = |index| log_id::<Types>(term, 1, index);
+        let entries = entries.map(|index| Entry { log_id: id(index), payload: EntryPayload::Blank });
+        AppendEntriesRequest {
+            vote: Vote::new_committed(term, 1),
+            prev_log_id: Some(id(previous)),
+            entries: entries.collect(),
+            leader_commit: None,
+        }
+    }
+
+    #[expect(clippy::reversed_empty_ranges, reason = "no entries: a heartbeat")]
+    const NONE: std::ops::RangeInclusive<u64> = 1..=0;
+
+    #[test]
+    fn lost_acknowledged_entries_are_detected() {
+        let acknowledged = AckTracker::default();
+        let append = request(2, 4, 5..=9);
+        let attempt = acknowledged.begin_append(7, &append);
+        assert!(!acknowledged.detect_reversion(7, &attempt, &AppendEntriesResponse::Success));
+        for (previous, reverted) in [(9, true), (3, true), (10, false)] {
+            let attempt = acknowledged.begin_append(7, &request(2, previous, NONE));
+            assert_eq!(
+                acknowledged.detect_reversion(7, &attempt, &AppendEntriesResponse::Conflict),
+                reverted,
+                "{previous}"
+            );
+        }
+        let other = acknowledged.begin_append(8, &request(2, 3, NONE));
+        assert!(!acknowledged.detect_reversion(8, &other, &AppendEntriesResponse::Conflict), "another follower");
+    }
+
+    #[test]
+    fn reordered_conflict_is_not_a_reversion() {
+        let acknowledged = AckTracker::default();
+        let heartbeat = acknowledged.begin_append(7, &request(2, 5, NONE));
+        let append = acknowledged.begin_append(7, &request(2, 4, 5..=5));
+        assert!(!acknowledged.detect_reversion(7, &append, &AppendEntriesResponse::Success));
+        assert!(!acknowledged.detect_reversion(7, &heartbeat, &AppendEntriesResponse::Conflict));
+    }
+
+    #[test]
+    fn acknowledgements_from_earlier_terms_are_ignored() {
+        let acknowledged = AckTracker::default();
+        let attempt = acknowledged.begin_append(7, &request(2, 4, 5..=9));
+        acknowledged.detect_reversion(7, &attempt, &AppendEntriesResponse::Success);
+        let later = acknowledged.begin_append(7, &request(4, 9, NONE));
+        assert!(!acknowledged.detect_reversion(7, &later, &AppendEntriesResponse::Conflict));
+        let partial = acknowledged.begin_append(7, &request(4, 4, 5..=9));
+        let response = AppendEntriesResponse::PartialSuccess(Some(log_id::<Types>(4, 1, 6)));
+        acknowledged.detect_reversion(7, &partial, &response);
+        let again = acknowledged.begin_append(7, &request(4, 6, NONE));
+        assert!(acknowledged.detect_reversion(7, &again, &AppendEntriesResponse::Conflict));
+    }
+}

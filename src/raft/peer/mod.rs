@@ -1,0 +1,10 @@
+//! Communication with other members. The request handlers are in `rpc`.
+
+pub(super) mod append_stream;
+pub(super) mod auth;
+pub(super) mod client;
+pub(super) mod log_reversion;
+pub(super) mod network;
+pub(super) mod outgoing;
+pub(super) mod snapshot;
+pub(super) mod transport;

@@ -1,0 +1,112 @@
+//! Implements openraft's network traits with the peer client.
+
+use std::future::Future;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::stream::{BoxStream, Stream};
+use openraft::OptionalSend;
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError};
+use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+
+use super::append_stream::replicate;
+use super::client::{Peer, PeerClient, append_timeout};
+use super::snapshot;
+use super::transport::Lane;
+use crate::domain::MemberId;
+use crate::raft::runtime::extend_timeout;
+use crate::raft::state_machine::{Snapshot, SnapshotContent};
+use crate::raft::types::{Types, Vote};
+
+/// Long enough for a slow disk to sync the vote. A late vote for an old term is harmless.
+const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl RaftNetworkFactory<Types> for PeerClient {
+    type Network = Peer;
+
+    async fn new_client(&mut self, target: MemberId, node: &openraft::BasicNode) -> Peer {
+        Peer::new(Lane::Entries, self, target, node)
+    }
+
+    async fn new_heartbeat_client(&mut self, target: MemberId, node: &openraft::BasicNode) -> Peer {
+        Peer::new(Lane::Heartbeats, self, target, node)
+    }
+
+    async fn new_snapshot_client(&mut self, target: MemberId, node: &openraft::BasicNode) -> Peer {
+        Peer::new(Lane::Snapshots, self, target, node)
+    }
+}
+
+impl RaftNetworkV2<Types> for Peer {
+    type SnapshotData = SnapshotContent;
+
+    async fn append_entries(
+        &mut self,
+        request: AppendEntriesRequest<Types>,
+        option: RPCOption,
+    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+        let attempt = self.before_append(&request)?;
+        let body = serde_json::to_vec(&request).map_err(|error| NetworkError::new(&error))?;
+        let time_limit = append_timeout(&request, body.len(), option.soft_ttl());
+        let response = self.send("append", body, time_limit).await?;
+        self.after_append(&attempt, &response).await?;
+        Ok(response)
+    }
+
+    fn stream_append<S>(
+        &mut self,
+        batches: S,
+        option: RPCOption,
+    ) -> BoxFuture<'_, Result<BoxStream<'_, Result<StreamAppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
+    {
+        match self.lane {
+            Lane::Entries => Box::pin(replicate(self, batches, option)),
+            // A heartbeat must not wait for a stream to open.
+            _ => stream_append_sequential(self, batches, option),
+        }
+    }
+
+    async fn vote(
+        &mut self,
+        request: VoteRequest<Types>,
+        _option: RPCOption,
+    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        extend_timeout(VOTE_TIMEOUT);
+        let body = serde_json::to_vec(&request).map_err(|error| NetworkError::new(&error))?;
+        self.send("vote", body, VOTE_TIMEOUT).await
+    }
+
+    // The default implementation grants every pre-vote.
+    async fn pre_vote(
+        &mut self,
+        request: VoteRequest<Types>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        self.peers.auth.store.election_backoff.wait().await;
+        self.rpc("pre-vote", &request, &option).await
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: Snapshot,
+        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        _option: RPCOption,
+    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+        snapshot::send(self, vote, snapshot, cancel).await
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        request: TransferLeaderRequest<Types>,
+        option: RPCOption,
+    ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
+        self.rpc("transfer-leader", &request, &option).await
+    }
+}

@@ -1,0 +1,73 @@
+//! Tracks snapshots sent to followers and the log entries that they replace.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use crate::domain::MemberId;
+use crate::raft::state_machine::Snapshot;
+use crate::raft::store::Store;
+use crate::raft::store::snapshot_format::SnapshotFile;
+use crate::raft::types::SnapshotMeta;
+
+#[derive(Debug, thiserror::Error)]
+#[error("entries up to {upto} are purged; the follower needs a snapshot")]
+pub(crate) struct LogPurged {
+    upto: u64,
+}
+
+#[derive(Default)]
+pub(crate) struct OutgoingSnapshots {
+    /// Cached until a peer installs it, so that an interrupted transfer can resume.
+    last: Mutex<Option<(SnapshotMeta, Arc<SnapshotFile>)>>,
+    /// Index of the last snapshot sent to each peer, even if it is still in transit.
+    upto: Mutex<BTreeMap<MemberId, u64>>,
+    /// Entries up to this index are no longer replicated.
+    purged: AtomicU64,
+}
+
+impl OutgoingSnapshots {
+    /// Index of the last snapshot sent to `peer`, or 0.
+    pub(crate) fn sent_upto(&self, peer: MemberId) -> u64 {
+        self.upto.lock().unwrap_or_else(PoisonError::into_inner).get(&peer).copied().unwrap_or_default()
+    }
+
+    /// Stops replicating entries up to `upto`. openraft postpones a purge while replication succeeds, so a follower
+    /// that never catches up would otherwise block it forever.
+    pub(crate) fn mark_purged(&self, upto: u64) {
+        self.purged.fetch_max(upto, Ordering::Relaxed);
+    }
+
+    /// Fails if the entries following `after` are no longer replicated.
+    pub(crate) fn check_not_purged(&self, after: u64) -> Result<(), LogPurged> {
+        let upto = self.purged.load(Ordering::Relaxed);
+        if after < upto { Err(LogPurged { upto }) } else { Ok(()) }
+    }
+
+    pub(crate) fn record_send(&self, peer: MemberId, meta: &SnapshotMeta) {
+        let index = meta.last_log_id.map_or(0, |id| id.index);
+        self.upto.lock().unwrap_or_else(PoisonError::into_inner).insert(peer, index);
+    }
+
+    pub(crate) async fn get_or_build(&self, store: &Store, snapshot: Snapshot) -> io::Result<Arc<SnapshotFile>> {
+        let cached = self.last.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        if let Some((_, snapshot_file)) = cached.filter(|(meta, _)| *meta == snapshot.meta) {
+            return Ok(snapshot_file);
+        }
+        let snapshot_file = Arc::new(store.export_snapshot(snapshot.meta.clone(), snapshot.snapshot.state).await?);
+        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Some((snapshot.meta, Arc::clone(&snapshot_file)));
+        Ok(snapshot_file)
+    }
+
+    pub(crate) fn clear(&self) {
+        self.last.lock().unwrap_or_else(PoisonError::into_inner).take();
+    }
+
+    pub(crate) fn release(&self, sent: &Arc<SnapshotFile>) {
+        let mut cached = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        if cached.as_ref().is_some_and(|(_, snapshot_file)| Arc::ptr_eq(snapshot_file, sent)) {
+            *cached = None;
+        }
+    }
+}

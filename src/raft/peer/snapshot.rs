@@ -1,0 +1,213 @@
+//! Chunked snapshot transfer.
+//!
+//! Chunks are addressed by offset, so a transfer resumes after a lost connection. The receiver verifies the complete
+//! file before it passes the snapshot to openraft.
+
+use std::fs::{self, File};
+use std::future::Future;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Bytes;
+use openraft::OptionalSend;
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError};
+use openraft::raft::SnapshotResponse;
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use super::client::{Peer, transfer_time};
+use crate::raft::state_machine::Snapshot;
+use crate::raft::store::snapshot_format::SnapshotFile;
+use crate::raft::store::{Store, blocking, create};
+use crate::raft::types::{Types, Vote};
+
+const CHUNK_BYTES: usize = 1 << 20;
+/// One chunk and its header.
+pub(crate) const CHUNK_REQUEST_MAX_BYTES: usize = CHUNK_BYTES + (64 << 10);
+pub(crate) const SNAPSHOT_MAX_BYTES: u64 = 16 << 30;
+/// Excludes transfer time.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time to verify and install a complete snapshot.
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// Attempts per chunk before the error is returned to openraft.
+const ATTEMPTS_MAX: u32 = 5;
+/// The retry delay grows by this amount after each failure.
+const RETRY_STEP: Duration = Duration::from_millis(50);
+
+/// The JSON line that precedes a chunk's bytes.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ChunkHeader {
+    pub(crate) vote: Vote,
+    /// Checksum of the complete file, which identifies the snapshot.
+    pub(crate) sha256: String,
+    pub(crate) bytes: u64,
+    pub(crate) offset: u64,
+    /// All chunks were sent; verify and install the snapshot.
+    pub(crate) install: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum ChunkResponse {
+    /// Bytes received so far, which is the offset of the next chunk.
+    Bytes(u64),
+    Installed(SnapshotResponse<Types>),
+}
+
+/// Sends a snapshot to a peer.
+pub(crate) async fn send(
+    peer: &Peer,
+    vote: Vote,
+    snapshot: Snapshot,
+    cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+    let transmit = async {
+        let outgoing = &peer.peers.outgoing;
+        outgoing.record_send(peer.target, &snapshot.meta);
+        let network_error = |error: io::Error| StreamingError::from(NetworkError::new(&error));
+        let snapshot_file = outgoing.get_or_build(&peer.peers.auth.store, snapshot).await.map_err(network_error)?;
+        let installed = send_chunks(peer, vote, &snapshot_file).await?;
+        outgoing.release(&snapshot_file);
+        Ok(installed)
+    };
+    tokio::select! {
+        closed = cancel => {
+            // The transfer may never resume, so free the file.
+            peer.peers.outgoing.clear();
+            Err(StreamingError::Closed(closed))
+        }
+        sent = transmit => sent,
+    }
+}
+
+async fn send_chunks(
+    peer: &Peer,
+    vote: Vote,
+    snapshot_file: &Arc<SnapshotFile>,
+) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+    let network_error = |error: io::Error| StreamingError::from(NetworkError::new(&error));
+    // The first chunk is empty and only queries the resume offset.
+    let (mut offset, mut max_bytes, mut failures) = (0, 0, 0);
+    loop {
+        let (source, from) = (Arc::clone(snapshot_file), offset);
+        let bytes = blocking(move || source.read_at(from, max_bytes)).await.map_err(network_error)?;
+        let install = offset == snapshot_file.bytes;
+        let time_limit = if install { INSTALL_TIMEOUT } else { CHUNK_TIMEOUT + transfer_time(bytes.len()) };
+        let chunk =
+            ChunkHeader { vote, sha256: snapshot_file.sha256.clone(), bytes: snapshot_file.bytes, offset, install };
+        let mut body = serde_json::to_vec(&chunk).map_err(|error| network_error(error.into()))?;
+        body.push(b'\n');
+        body.extend_from_slice(&bytes);
+        match peer.send("snapshot", body, time_limit).await {
+            Ok(ChunkResponse::Installed(response)) => return Ok(response),
+            Ok(ChunkResponse::Bytes(received)) => {
+                // Back off if the peer made no progress or lost its partial file.
+                failures = if received > offset || max_bytes == 0 { 0 } else { failures + 1 };
+                offset = received.min(snapshot_file.bytes);
+                max_bytes = CHUNK_BYTES;
+            }
+            Err(RPCError::Unreachable(error)) => return Err(RPCError::Unreachable(error).into()),
+            Err(error) if failures + 1 >= ATTEMPTS_MAX => return Err(error.into()),
+            Err(error) => {
+                failures += 1;
+                tracing::info!("retrying snapshot chunk at offset {offset}: {error}");
+            }
+        }
+        if failures > 0 {
+            sleep(RETRY_STEP * failures).await;
+        }
+    }
+}
+
+/// The snapshot being received. A different snapshot replaces it.
+pub(crate) type IncomingSlot = Arc<tokio::sync::Mutex<Option<IncomingSnapshot>>>;
+
+pub(crate) struct IncomingSnapshot {
+    pub(crate) sha256: String,
+    pub(crate) bytes: u64,
+    file: Arc<File>,
+    pub(crate) received: u64,
+    /// Cached result of verification.
+    checked: Option<(Arc<SnapshotFile>, crate::state::State)>,
+}
+
+impl IncomingSnapshot {
+    pub(crate) fn new(path: &PathBuf, chunk: &ChunkHeader) -> io::Result<Self> {
+        // Unlink instead of truncating, because the old file may still be open for installation.
+        match fs::remove_file(path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        let file = create(path)?;
+        let (sha256, bytes) = (chunk.sha256.clone(), chunk.bytes);
+        Ok(Self { sha256, bytes, file: Arc::new(file), received: 0, checked: None })
+    }
+
+    /// Appends a chunk if it has the expected offset. Returns the total bytes received.
+    pub(crate) async fn write_chunk(&mut self, store: &Store, offset: u64, bytes: Bytes) -> io::Result<u64> {
+        let end = offset + bytes.len() as u64;
+        if offset != self.received || bytes.is_empty() || end > self.bytes {
+            return Ok(self.received);
+        }
+        let (file, store) = (Arc::clone(&self.file), store.clone());
+        blocking(move || {
+            file.write_all_at(&bytes, offset)?;
+            // Sync each chunk, because one large sync would stall log writes.
+            store.sync_received(&file)
+        })
+        .await?;
+        self.received = end;
+        Ok(end)
+    }
+
+    pub(crate) async fn check(
+        &mut self,
+        store: &Store,
+        group_id: &str,
+    ) -> Result<(Arc<SnapshotFile>, crate::state::State), String> {
+        if let Some((snapshot_file, state)) = &self.checked {
+            return Ok((Arc::clone(snapshot_file), state.clone()));
+        }
+        let (file, announced, group_id) = (Arc::clone(&self.file), self.sha256.clone(), group_id.to_owned());
+        let store = store.clone();
+        let checked = blocking(move || {
+            store.sync_received(&file)?;
+            let snapshot_file = SnapshotFile::open(file.try_clone()?).map_err(io::Error::other)?;
+            if snapshot_file.sha256 != announced || snapshot_file.header.group_id != group_id {
+                return Err(io::Error::other("unexpected snapshot checksum or group ID"));
+            }
+            let state = snapshot_file.state().map_err(io::Error::other)?;
+            snapshot_file.check_records().map_err(io::Error::other)?;
+            Ok((Arc::new(snapshot_file), state))
+        });
+        let (snapshot_file, state) = checked.await.map_err(|error| error.to_string())?;
+        self.checked = Some((Arc::clone(&snapshot_file), state.clone()));
+        Ok((snapshot_file, state))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::FatalHook;
+
+    #[tokio::test]
+    async fn chunk_sync_failure_is_fatal() {
+        let dir = tempfile::tempdir().unwrap();
+        let (sent, fatal) = std::sync::mpsc::channel();
+        let on_fatal = FatalHook::new(move |reason| sent.send(reason.to_owned()).unwrap());
+        let (store, _) = Store::open(dir.path(), on_fatal).unwrap();
+        // /dev/null accepts writes but fails to sync.
+        let file = File::options().write(true).open("/dev/null").unwrap();
+        let mut download =
+            IncomingSnapshot { sha256: String::new(), bytes: 4, file: Arc::new(file), received: 0, checked: None };
+        assert!(download.write_chunk(&store, 0, Bytes::from_static(b"half")).await.is_err());
+        let reason = fatal.try_recv().unwrap();
+        assert!(reason.contains("failed to write a received snapshot"), "{reason}");
+        assert_eq!(download.received, 0, "the chunk must not be acknowledged");
+        store.close().await;
+    }
+}

@@ -1,0 +1,105 @@
+//! The transport for peer requests: HTTP over TCP, or a simulated network.
+
+use std::time::Duration;
+
+use axum::http::{Request, Response};
+use futures::future::BoxFuture;
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use reqwest::Body;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Shorter than the peer's 10 s idle timeout. A command sent while the peer closes the connection would have an unknown
+/// outcome.
+const IDLE_MAX: Duration = Duration::from_secs(5);
+
+/// A traffic class. Each has its own connections to avoid head-of-line blocking.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lane {
+    /// Heartbeats.
+    Heartbeats,
+    /// Log entries and votes.
+    Entries,
+    /// Snapshots.
+    Snapshots,
+    /// Requests forwarded to the leader, and handshakes.
+    Forwards,
+}
+
+/// Why there is no response.
+#[derive(Debug, thiserror::Error)]
+pub enum TransportError {
+    /// Nothing was sent.
+    #[error("cannot connect: {0}")]
+    Connect(String),
+    /// The request may have been delivered.
+    #[error("{0}")]
+    Broken(String),
+}
+
+/// Sends requests to absolute URIs. The caller applies timeouts; dropping the future cancels the request.
+pub trait Transport: Send + Sync {
+    /// Returns once the response headers have arrived.
+    fn send(&self, lane: Lane, request: Request<Body>) -> BoxFuture<'_, Result<Response<Body>, TransportError>>;
+}
+
+/// One client per lane. Uses hyper directly to avoid reqwest's per-request overhead.
+pub(crate) struct Http {
+    heartbeats: Client<HttpConnector, Body>,
+    entries: Client<HttpConnector, Body>,
+    snapshots: Client<HttpConnector, Body>,
+    forwards: Client<HttpConnector, Body>,
+}
+
+impl Http {
+    pub(crate) fn new() -> Self {
+        let client = |idle: usize| {
+            let mut connector = HttpConnector::new();
+            connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
+            connector.set_nodelay(true);
+            Client::builder(TokioExecutor::new())
+                // Keep the pool small, because a peer restart leaves dead connections in it.
+                .pool_max_idle_per_host(idle)
+                .pool_idle_timeout(IDLE_MAX)
+                .pool_timer(TokioTimer::new())
+                .build(connector)
+        };
+        Self { heartbeats: client(1), entries: client(1), snapshots: client(1), forwards: client(64) }
+    }
+}
+
+impl Transport for Http {
+    fn send(&self, lane: Lane, request: Request<Body>) -> BoxFuture<'_, Result<Response<Body>, TransportError>> {
+        let client = match lane {
+            Lane::Heartbeats => &self.heartbeats,
+            Lane::Entries => &self.entries,
+            Lane::Snapshots => &self.snapshots,
+            Lane::Forwards => &self.forwards,
+        };
+        Box::pin(async move {
+            let response = client.request(request).await.map_err(|error| {
+                let text = chain(&error);
+                if error.is_connect() { TransportError::Connect(text) } else { TransportError::Broken(text) }
+            })?;
+            Ok(response.map(Body::wrap))
+        })
+    }
+}
+
+/// Formats an error with its sources.
+pub(crate) fn chain(error: &dyn std::error::Error) -> String {
+    let causes = std::iter::successors(error.source(), |cause| cause.source());
+    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::server::listener::Limits;
+
+    #[test]
+    fn idle_connections_close_before_the_server_timeout() {
+        assert!(IDLE_MAX * 2 <= Limits::default().head_timeout);
+    }
+}

@@ -1,0 +1,4 @@
+//! Backup and disaster recovery.
+
+pub(super) mod backup;
+pub(super) mod restore;

@@ -1,0 +1,299 @@
+//! Offline recovery: creates a new group from a backup or from one surviving store.
+//!
+//! The group gets a new ID so that members of the old group are rejected. Cluster generations are raised so that
+//! clients accept the restored topology.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::path::Path;
+
+use openraft::vote::RaftLeaderId;
+use openraft::{BasicNode, EntryPayload, Membership};
+use sha2::{Digest, Sha256};
+
+use crate::domain::{ClusterName, Instant, MemberId, Principal, Version, hex};
+use crate::raft::OpenError;
+use crate::raft::identity::Identity;
+use crate::raft::runtime::random_id;
+use crate::raft::store::snapshot_format::{self, AuditSpan, Header, SnapshotError, SnapshotFile};
+use crate::raft::store::{DATABASE, OfflineStore, Staging, create, reset_to_snapshot};
+use crate::raft::types::{LogId, SnapshotMeta, StoredMembership, Vote};
+use crate::state::{Restoration, State};
+
+/// Summary of a snapshot file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SnapshotSummary {
+    /// Version of the program that wrote it.
+    pub written_by: String,
+    /// The group that took the snapshot.
+    pub group_id: String,
+    /// Index of the last log entry included.
+    pub index: u64,
+    /// Term of that entry.
+    pub term: u64,
+    /// Member IDs and peer addresses.
+    pub members: Vec<(MemberId, String)>,
+    /// Cluster names and versions.
+    pub clusters: Vec<(ClusterName, Version)>,
+    /// Sequence numbers of the first and last audit record, if any.
+    pub audit: Option<(u64, u64)>,
+    /// SHA-256 of the state, as reported by `/v1/status`.
+    pub state_hash: String,
+    /// SHA-256 of the content.
+    pub sha256: String,
+    /// Size of the file.
+    pub bytes: u64,
+}
+
+/// Audit details of a restore. They are part of the new group ID, so all members must use the same values.
+#[derive(Clone, Debug)]
+pub struct RestoreContext {
+    /// The operator.
+    pub by: Principal,
+    /// The time of the restore.
+    pub at: Instant,
+    /// The operator's reason.
+    pub reason: String,
+}
+
+impl RestoreContext {
+    fn restoration<'a>(
+        &'a self,
+        action: &'static str,
+        from: &'a str,
+        members: &'a BTreeSet<MemberId>,
+    ) -> Restoration<'a> {
+        Restoration { at: self.at, by: &self.by, reason: &self.reason, action, from, members }
+    }
+}
+
+/// The result of a restore or a forced new group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RestoreReport {
+    /// The new group.
+    pub group_id: String,
+    /// The previous group.
+    pub old_group_id: String,
+    /// The member that owns the store.
+    pub member_id: MemberId,
+    /// The members of the new group.
+    pub members: BTreeMap<MemberId, String>,
+    /// The log index at which the new group starts.
+    pub index: u64,
+    /// Cluster names and their new versions.
+    pub clusters: Vec<(ClusterName, Version)>,
+}
+
+fn open_snapshot(path: &Path) -> Result<(SnapshotFile, State), OpenError> {
+    let unusable = |reason: &dyn std::fmt::Display| OpenError::Config(format!("{}: {reason}", path.display()));
+    let file = File::open(path).map_err(|error| unusable(&error))?;
+    if file.metadata().is_ok_and(|found| found.is_dir()) {
+        return Err(unusable(&"is a directory, not a snapshot"));
+    }
+    let corrupt = |error: SnapshotError| OpenError::corrupt(path, "the snapshot", &error);
+    let snapshot_file = SnapshotFile::open(file).map_err(corrupt)?;
+    let state = snapshot_file.state().map_err(corrupt)?;
+    if snapshot_file.header.records > 0 {
+        snapshot_file.check_records().map_err(corrupt)?;
+    }
+    Ok((snapshot_file, state))
+}
+
+/// Reads and checks a snapshot file.
+///
+/// # Errors
+/// Returns [`OpenError`] if the file is corrupt or has a newer format.
+pub fn inspect(path: &Path) -> Result<SnapshotSummary, OpenError> {
+    let (snapshot_file, state) = open_snapshot(path)?;
+    let Header { written_by, group_id, meta, audit, records, .. } = snapshot_file.header;
+    let nodes = meta.last_membership.membership().nodes();
+    Ok(SnapshotSummary {
+        written_by,
+        group_id,
+        index: meta.last_log_id.map_or(0, |id| id.index),
+        term: meta.last_log_id.map_or(0, |id| **id.committed_leader_id()),
+        members: nodes.map(|(&id, node)| (id, node.addr.clone())).collect(),
+        clusters: versions(&state),
+        audit: (records > 0).then_some((audit.first, audit.last)),
+        state_hash: state.hash(),
+        sha256: snapshot_file.sha256,
+        bytes: snapshot_file.bytes,
+    })
+}
+
+/// Restores a snapshot into an empty directory as one member of a new group. Members restored with the same snapshot,
+/// `members` and `context` get identical state.
+///
+/// # Errors
+/// Returns [`OpenError`] if the snapshot or directory is unusable. Partial results are removed.
+pub fn restore(
+    snapshot: &Path,
+    dir: &Path,
+    member_id: MemberId,
+    members: &BTreeMap<MemberId, String>,
+    context: &RestoreContext,
+) -> Result<RestoreReport, OpenError> {
+    let (snapshot_file, mut state) = open_snapshot(snapshot)?;
+    if !members.contains_key(&member_id) {
+        return Err(OpenError::Config(format!("member {member_id} is not among the initial members")));
+    }
+    let old = snapshot_file.header.group_id.clone();
+    let position = snapshot_file.header.meta.last_log_id;
+    let group_id = new_group_id(&["restore", &old, &snapshot_file.sha256], members, context);
+    let ids = members.keys().copied().collect();
+    let from = format!("restored from a snapshot of group {old} at index {}", position.map_or(0, |id| id.index));
+    let mut lines: Vec<String> = Vec::new();
+    let mut span = snapshot_file.header.audit.clone();
+    if snapshot_file.header.records == 0 {
+        // A snapshot copied from a data directory has no audit records; they were in the database.
+        span = AuditSpan { first: span.last + 1, previous: span.hash.clone(), ..span };
+    }
+    for record in snapshot_file.records() {
+        let record = record.map_err(|error| OpenError::corrupt(snapshot, "the snapshot", &error))?;
+        lines.push(text(&record));
+    }
+    let action = context.restoration("group.restore", &from, &ids);
+    lines.push(text(&state.restore(&action)));
+    let term = context.at.unix_seconds();
+    let group = NewGroup { group_id, member_id, members: members.clone(), position, incarnation: None, term };
+
+    let staging = Staging::begin(dir)?;
+    let report = group.write(staging.path(), &state, span, lines, &old);
+    report.and_then(|report| staging.finish().map(|()| report)).inspect_err(|_| staging.abandon())
+}
+
+/// Converts a surviving store into a new single-member group. Every entry in its log is treated as committed, including
+/// entries that were never acknowledged.
+///
+/// # Errors
+/// Returns [`OpenError`] if the store is missing, locked or corrupt.
+pub fn force_new_group(
+    dir: &Path,
+    address: Option<&str>,
+    context: &RestoreContext,
+) -> Result<RestoreReport, OpenError> {
+    if !dir.join(DATABASE).exists() {
+        return Err(OpenError::Config(format!("{} holds no store", dir.display())));
+    }
+    let mut offline = OfflineStore::open(dir)?;
+    let Some(identity) = offline.loaded.identity.clone() else {
+        return Err(OpenError::Config(format!("the store in {} belongs to no group yet", dir.display())));
+    };
+    let (meta, mut state) = offline.loaded.snapshot.take().unwrap_or_default();
+    let mut membership = meta.last_membership;
+    let mut position = meta.last_log_id;
+    let mut added = Vec::new();
+    for (entry, _) in std::mem::take(&mut offline.loaded.entries).into_values() {
+        if Some(entry.log_id) <= position {
+            continue;
+        }
+        match &entry.payload {
+            EntryPayload::Blank => {}
+            EntryPayload::Normal(request) => added.extend(state.apply(&request.0).audit),
+            EntryPayload::Membership(found) => membership = StoredMembership::new(Some(entry.log_id), found.clone()),
+        }
+        position = Some(entry.log_id);
+    }
+    let member_id = identity.member_id;
+    let known = membership.membership().get_node(&member_id).map(|node| node.addr.clone());
+    let address = address.map(str::to_owned).or(known).ok_or_else(|| {
+        OpenError::Config(format!("the store has no address for member {member_id}; pass --advertise-peer-address"))
+    })?;
+    let (members, ids) = (BTreeMap::from([(member_id, address)]), BTreeSet::from([member_id]));
+    let group_id = new_group_id(&["force", &identity.group_id, &identity.incarnation], &members, context);
+    let from = format!(
+        "a new group of member {member_id} alone, from group {} at index {}",
+        identity.group_id,
+        position.map_or(0, |id| id.index)
+    );
+    let (span, mut lines) = offline.audit_until(&state, &added)?;
+    let action = context.restoration("group.force_new", &from, &ids);
+    lines.push(text(&state.restore(&action)));
+    let term = offline.loaded.vote.map_or(0, |vote| vote.leader_id.term).max(context.at.unix_seconds());
+    let incarnation = Some(identity.incarnation);
+    let group = NewGroup { group_id, member_id, members, position, incarnation, term };
+    // Hold the lock until the identity has changed, or another process could resume the old group.
+    let _lock = offline.into_lock();
+    group.write(dir, &state, span, lines, &identity.group_id)
+}
+
+struct NewGroup {
+    group_id: String,
+    member_id: MemberId,
+    members: BTreeMap<MemberId, String>,
+    position: Option<LogId>,
+    incarnation: Option<String>,
+    /// Must exceed every term of the old group, because `fence_with_acl` rejects lower terms. The old group may have
+    /// advanced since the snapshot, so the Unix time is used.
+    term: u64,
+}
+
+impl NewGroup {
+    fn write(
+        self,
+        dir: &Path,
+        state: &State,
+        span: AuditSpan,
+        lines: Vec<String>,
+        old_group_id: &str,
+    ) -> Result<RestoreReport, OpenError> {
+        let first = LogId::new(openraft::impls::leader_id_std::LeaderId::<u64, u64>::new(1, 1).to_committed(), 0);
+        let position = self.position.unwrap_or(first);
+        let voters = self.members.keys().copied().collect();
+        let nodes: BTreeMap<MemberId, BasicNode> =
+            self.members.iter().map(|(&id, address)| (id, BasicNode::new(address))).collect();
+        let membership = Membership::new(vec![voters], nodes)
+            .map_err(|error| OpenError::Config(format!("invalid membership: {error}")))?;
+        let meta = SnapshotMeta {
+            last_log_id: Some(position),
+            last_membership: StoredMembership::new(Some(position), membership),
+        };
+        let end = &state.audit_head;
+        let span = AuditSpan { last: end.seq, hash: end.hash.clone(), ..span };
+        let failed = |source| OpenError::Directory { path: dir.to_owned(), source };
+        let new = dir.join("snapshot.new");
+        let header = Header::new(&self.group_id, &meta, span, lines.len() as u64);
+        let file = create(&new).map_err(failed)?;
+        snapshot_format::write(&file, true, &header, state, lines.into_iter().map(Ok)).map_err(failed)?;
+        let incarnation = self.incarnation.unwrap_or_else(random_id);
+        let identity = Identity::restored(self.member_id, self.group_id.clone(), incarnation);
+        let term = self.term.max(**position.committed_leader_id());
+        let vote = Vote::new(term, self.member_id);
+        reset_to_snapshot(dir, &new, &identity, &vote, &position)?;
+        Ok(RestoreReport {
+            group_id: self.group_id,
+            old_group_id: old_group_id.to_owned(),
+            member_id: self.member_id,
+            members: self.members,
+            index: position.index,
+            clusters: versions(state),
+        })
+    }
+}
+
+fn versions(state: &State) -> Vec<(ClusterName, Version)> {
+    state.clusters.values().map(|cluster| (cluster.name.clone(), cluster.version())).collect()
+}
+
+fn text(record: &crate::state::AuditRecord) -> String {
+    serde_json::to_string(record).expect("an audit record is plain JSON")
+}
+
+/// Derives the group ID from the restore inputs, so that only members restored identically form a group.
+fn new_group_id(from: &[&str], members: &BTreeMap<MemberId, String>, context: &RestoreContext) -> String {
+    let mut sha = Sha256::new();
+    let mut field = |text: &str| {
+        sha.update((text.len() as u64).to_be_bytes());
+        sha.update(text);
+    };
+    for text in from {
+        field(text);
+    }
+    for (id, address) in members {
+        field(&format!("{id}={address}"));
+    }
+    field(&context.at.0.to_string());
+    field(context.by.name.as_str());
+    field(&context.reason);
+    hex(&sha.finalize()[..16])
+}

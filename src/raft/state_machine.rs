@@ -1,0 +1,237 @@
+//! The openraft state machine: applies entries to the in-memory state and builds snapshots.
+
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard};
+
+use futures::{Stream, TryStreamExt};
+use openraft::entry::RaftPayload;
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
+use tokio::sync::watch;
+
+use super::FatalHook;
+use super::store::Store;
+use super::store::snapshot_format::SnapshotFile;
+use super::types::{Entry, LogId, Response, SnapshotMeta, StoredMembership, Types};
+use crate::state::{Applied, State};
+
+pub(crate) type Snapshot = openraft::alias::SnapshotOf<Types, SnapshotContent>;
+pub(crate) type Core = openraft::Raft<Types, StateMachine>;
+
+/// The applied state, written by the state machine and read by handles.
+pub(crate) struct AppliedState {
+    inner: RwLock<Inner>,
+    applied: watch::Sender<u64>,
+    /// The last computed hash and its log index.
+    hash: Mutex<Option<(u64, String)>>,
+}
+
+struct Inner {
+    state: State,
+    last: Option<LogId>,
+    membership: StoredMembership,
+}
+
+impl AppliedState {
+    /// Starts from `snapshot`, or from the empty state.
+    pub(crate) fn new(snapshot: Option<&(SnapshotMeta, State)>) -> Self {
+        let (meta, state) = snapshot.cloned().unwrap_or_default();
+        let applied = meta.last_log_id.map_or(0, |id| id.index);
+        let inner = Inner { state, last: meta.last_log_id, membership: meta.last_membership };
+        Self { inner: RwLock::new(inner), applied: watch::Sender::new(applied), hash: Mutex::new(None) }
+    }
+
+    /// Calls `read` with the state and its applied index.
+    pub(crate) fn read<R>(&self, read: impl FnOnce(&State, u64) -> R) -> R {
+        let inner = self.inner();
+        read(&inner.state, inner.last.map_or(0, |id| id.index))
+    }
+
+    /// Clones the state. This is cheap because clusters are shared.
+    pub(crate) fn snapshot(&self) -> (SnapshotMeta, State) {
+        let inner = self.inner();
+        let meta = SnapshotMeta { last_log_id: inner.last, last_membership: inner.membership.clone() };
+        (meta, inner.state.clone())
+    }
+
+    /// Returns the index and hash of a state at least as recent as this call. Hashing is slow, so concurrent callers
+    /// share one result.
+    pub(crate) fn state_hash(&self) -> (u64, String) {
+        let min_index = self.index();
+        let mut cache = self.hash.lock().expect("hashing a state does not fail");
+        if let Some(cached) = cache.as_ref().filter(|(index, _)| *index >= min_index) {
+            return cached.clone();
+        }
+        let (state, index) = self.read(|state, index| (state.clone(), index));
+        cache.insert((index, state.hash())).clone()
+    }
+
+    /// Index of the last applied entry.
+    pub(crate) fn index(&self) -> u64 {
+        *self.applied.borrow()
+    }
+
+    /// Watches the applied index.
+    pub(crate) fn applied(&self) -> watch::Receiver<u64> {
+        self.applied.subscribe()
+    }
+
+    fn inner(&self) -> RwLockReadGuard<'_, Inner> {
+        self.inner.read().expect("state lock poisoned by an invariant violation")
+    }
+
+    fn apply(&self, entry: &Entry) -> Option<Applied> {
+        let mut inner = self.inner.write().expect("state lock poisoned by an invariant violation");
+        let applied = match &entry.payload {
+            EntryPayload::Blank => None,
+            EntryPayload::Normal(request) => Some(inner.state.apply(&request.0)),
+            EntryPayload::Membership(_) => {
+                inner.membership = StoredMembership::new(Some(entry.log_id), entry.payload.get_membership()?);
+                None
+            }
+        };
+        inner.last = Some(entry.log_id);
+        drop(inner);
+        self.applied.send_replace(entry.log_id.index);
+        applied
+    }
+
+    fn replace(&self, meta: &SnapshotMeta, state: State) {
+        let mut inner = self.inner.write().expect("state lock poisoned by an invariant violation");
+        *inner = Inner { state, last: meta.last_log_id, membership: meta.last_membership.clone() };
+        drop(inner);
+        self.applied.send_replace(meta.last_log_id.map_or(0, |id| id.index));
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct SnapshotContent {
+    pub(crate) state: State,
+    /// Set if the snapshot came from a peer.
+    pub(crate) received: Option<ReceivedSnapshot>,
+}
+
+/// A verified snapshot from a peer.
+#[derive(Clone, Debug)]
+pub(crate) struct ReceivedSnapshot {
+    pub(crate) snapshot_file: Arc<SnapshotFile>,
+    /// Path of the synced file.
+    pub(crate) path: PathBuf,
+}
+
+/// openraft's state machine.
+pub(crate) struct StateMachine {
+    applied_state: Arc<AppliedState>,
+    store: Store,
+    current: Arc<Mutex<Option<(SnapshotMeta, State)>>>,
+    on_fatal: FatalHook,
+}
+
+impl StateMachine {
+    pub(crate) fn new(
+        applied_state: Arc<AppliedState>,
+        store: Store,
+        snapshot: Option<(SnapshotMeta, State)>,
+        on_fatal: FatalHook,
+    ) -> Self {
+        Self { applied_state, store, current: Arc::new(Mutex::new(snapshot)), on_fatal }
+    }
+
+    pub(crate) fn snapshot(&self) -> (SnapshotMeta, State) {
+        self.applied_state.snapshot()
+    }
+}
+
+impl RaftStateMachine<Types> for StateMachine {
+    type SnapshotData = SnapshotContent;
+    type SnapshotBuilder = SnapshotBuilder;
+
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
+        let inner = self.applied_state.inner();
+        Ok((inner.last, inner.membership.clone()))
+    }
+
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
+    where
+        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
+    {
+        while let Some((entry, responder)) = entries.try_next().await? {
+            let Ok(mut applied) = catch_unwind(AssertUnwindSafe(|| self.applied_state.apply(&entry))) else {
+                let reason = format!("applying log entry {} violated a state invariant", entry.log_id.index);
+                self.on_fatal.call(&reason);
+                return Err(io::Error::other(reason));
+            };
+            // Queue the audit record before responding, so that the client can read it.
+            self.store.add_audit(applied.as_mut().and_then(|applied| applied.audit.take()))?;
+            if let Some(responder) = responder {
+                responder.send(Response(applied));
+            }
+        }
+        Ok(())
+    }
+
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
+        let (meta, state) = self.applied_state.snapshot();
+        SnapshotBuilder { store: self.store.clone(), meta, state, current: Arc::clone(&self.current) }
+    }
+
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, content: SnapshotContent) -> io::Result<()> {
+        let SnapshotContent { state, received } = content;
+        match received {
+            Some(ReceivedSnapshot { snapshot_file, path }) => self.store.adopt_snapshot(snapshot_file, path).await?,
+            None => self.store.save_snapshot(meta.clone(), state.clone()).await?,
+        }
+        self.applied_state.replace(meta, state.clone());
+        *self.current.lock().expect("lock poisoned") = Some((meta.clone(), state));
+        Ok(())
+    }
+
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
+        let current = self.current.lock().expect("lock poisoned").clone();
+        Ok(current.map(|(meta, state)| Snapshot { meta, snapshot: SnapshotContent { state, received: None } }))
+    }
+}
+
+/// Writes a snapshot while the state machine keeps applying entries.
+pub(crate) struct SnapshotBuilder {
+    store: Store,
+    meta: SnapshotMeta,
+    state: State,
+    current: Arc<Mutex<Option<(SnapshotMeta, State)>>>,
+}
+
+impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
+    type SnapshotData = SnapshotContent;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
+        let (meta, state) = (self.meta.clone(), self.state.clone());
+        self.store.save_snapshot(meta.clone(), state.clone()).await?;
+        {
+            let mut current = self.current.lock().expect("lock poisoned");
+            // A newer snapshot from the leader may have been installed meanwhile.
+            if current.as_ref().is_none_or(|(inner, _)| inner.last_log_id <= meta.last_log_id) {
+                *current = Some((meta.clone(), state.clone()));
+            }
+        }
+        Ok(Snapshot { meta, snapshot: SnapshotContent { state, received: None } })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn concurrent_callers_share_a_state_hash() {
+        let applied_state = AppliedState::new(None);
+        let (index, hash) = applied_state.state_hash();
+        assert_eq!((index, hash.len()), (0, 64));
+        // Simulate another caller hashing a later state first.
+        *applied_state.hash.lock().unwrap() = Some((7, "later".to_owned()));
+        assert_eq!(applied_state.state_hash(), (7, "later".to_owned()));
+        applied_state.applied.send_replace(8);
+        assert_eq!(applied_state.state_hash(), (0, hash), "an outdated hash is recomputed");
+    }
+}

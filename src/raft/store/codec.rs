@@ -1,0 +1,113 @@
+//! Encodes log entries and state as JSON in a versioned envelope, `{"v":1,"body":…}`. Newer versions are rejected.
+
+use openraft::EntryPayload;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::raft::types::Entry;
+
+/// The feature level that every version supports.
+pub(crate) const BASE_LEVEL: u16 = 1;
+
+/// The newest version this member reads, and the one it writes.
+const VERSION: u16 = 1;
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CodecError {
+    #[error("unsupported format version {found}; this member supports up to {VERSION}")]
+    Newer { found: u16 },
+    #[error("invalid JSON: {0}")]
+    Malformed(#[from] serde_json::Error),
+}
+
+#[derive(Serialize, Deserialize)]
+struct Envelope<T> {
+    v: u16,
+    body: T,
+}
+
+#[derive(Deserialize)]
+struct VersionOnly {
+    v: u16,
+}
+
+/// Returns the encoded size in bytes.
+pub(crate) fn bytes<T: Serialize>(body: &T) -> Result<usize, CodecError> {
+    struct Count(usize);
+    impl std::io::Write for Count {
+        fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+            self.0 += bytes.len();
+            Ok(bytes.len())
+        }
+        fn flush(&mut self) -> std::io::Result<()> {
+            Ok(())
+        }
+    }
+    let mut count = Count(0);
+    write(&mut count, body)?;
+    Ok(count.0)
+}
+
+/// Encodes an entry with its command's version, so that an older binary reports a version error instead of a parse
+/// error.
+pub(crate) fn encode_entry(entry: &Entry) -> Result<String, CodecError> {
+    Ok(serde_json::to_string(&Envelope { v: required_level(entry), body: entry })?)
+}
+
+pub(crate) fn write<T: Serialize>(to: impl std::io::Write, body: &T) -> Result<(), CodecError> {
+    Ok(serde_json::to_writer(to, &Envelope { v: VERSION, body })?)
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
+    match serde_json::from_slice::<Envelope<T>>(bytes) {
+        Ok(envelope) if envelope.v <= VERSION => Ok(envelope.body),
+        Ok(envelope) => Err(CodecError::Newer { found: envelope.v }),
+        // A newer body may not parse. Report the version instead of the parse error.
+        Err(error) => match serde_json::from_slice::<VersionOnly>(bytes) {
+            Ok(VersionOnly { v }) if v > VERSION => Err(CodecError::Newer { found: v }),
+            _ => Err(error.into()),
+        },
+    }
+}
+
+/// The feature level required to apply `entry`.
+pub(crate) fn required_level(entry: &Entry) -> u16 {
+    match &entry.payload {
+        EntryPayload::Normal(request) => request.0.version.max(BASE_LEVEL),
+        EntryPayload::Blank | EntryPayload::Membership(_) => BASE_LEVEL,
+    }
+}
+
+/// CRC-32C of a row. Including the key detects a value stored under the wrong key.
+pub(super) fn checksum(key: &[u8], text: &[u8]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(key), text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn value_round_trips_with_stable_encoding() {
+        let mut text = Vec::new();
+        write(&mut text, &vec![1, 2]).unwrap();
+        assert_eq!(text, br#"{"v":1,"body":[1,2]}"#);
+        assert_eq!(decode::<Vec<u8>>(&text).unwrap(), [1, 2]);
+        assert_eq!(bytes(&vec![1, 2]).unwrap(), text.len());
+    }
+
+    #[test]
+    fn newer_version_is_rejected_regardless_of_body() {
+        for text in [r#"{"v":2,"body":[1]}"#, r#"{"v":2,"body":{"new":"shape"}}"#] {
+            let error = decode::<Vec<u8>>(text.as_bytes()).unwrap_err();
+            assert_eq!(error.to_string(), "unsupported format version 2; this member supports up to 1");
+        }
+    }
+
+    #[test]
+    fn invalid_json_is_malformed() {
+        for text in ["", "{", r#"{"v":1}"#, r#"{"v":1,"body":"x"}"#] {
+            assert!(matches!(decode::<Vec<u8>>(text.as_bytes()), Err(CodecError::Malformed(_))), "{text}");
+        }
+    }
+}

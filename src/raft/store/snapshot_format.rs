@@ -1,0 +1,411 @@
+//! The snapshot file format, used on disk, between peers and in backups.
+//!
+//! A file consists of JSON lines: the header, the state, zero or more audit records, and the SHA-256 of all preceding
+//! bytes. The checksum is verified before any content is used. Only the state is held in memory.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
+use std::os::unix::fs::FileExt;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use super::codec::{self, CodecError};
+use crate::domain::hex;
+use crate::raft::types::SnapshotMeta;
+use crate::state::{AuditRecord, State};
+
+/// The newest format this member reads, and the one it writes.
+const FORMAT: u16 = 1;
+/// Prefix of every snapshot, in all format versions.
+const MAGIC: &[u8] = b"{\"slotkeeper_snapshot\":";
+/// `{"sha256":"`, 64 digits, `"}` and the end of the line.
+const TRAILER_BYTES: u64 = 78;
+/// The header includes the membership, so its size varies.
+const HEADER_MAX_BYTES: usize = 1 << 20;
+/// Sync incrementally, because one large sync would stall log writes on the same disk.
+const SYNC_EVERY_BYTES: usize = 1 << 20;
+/// Maximum pause after a sync, which leaves the disk to log writes.
+const PAUSE_MAX: Duration = Duration::from_millis(20);
+/// Bytes read or written at a time.
+const CHUNK_BYTES: usize = 128 << 10;
+
+/// The first line of a snapshot.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Header {
+    slotkeeper_snapshot: u16,
+    /// Version of the program that wrote it.
+    pub(crate) written_by: String,
+    pub(crate) group_id: String,
+    /// Last applied log ID and membership.
+    pub(crate) meta: SnapshotMeta,
+    /// The audit records retained when the snapshot was taken.
+    pub(crate) audit: AuditSpan,
+    /// Number of audit records in the file: all retained records, or 0 if they are in the database.
+    pub(crate) records: u64,
+}
+
+/// The retained range of the audit chain. The hashes at both ends detect truncation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct AuditSpan {
+    /// Sequence number of the first record; `last + 1` if the range is empty.
+    pub(crate) first: u64,
+    /// Hash of the record before `first`.
+    pub(crate) previous: String,
+    /// Sequence number of the last record.
+    pub(crate) last: u64,
+    /// Hash of the last record.
+    pub(crate) hash: String,
+}
+
+/// Why a snapshot file could not be read.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SnapshotError {
+    #[error("snapshot format {found} was written by a newer version; this version supports up to {FORMAT}")]
+    Newer { found: u16 },
+    #[error("not a slotkeeper snapshot")]
+    NotASnapshot,
+    #[error("{location}: {reason}")]
+    Corrupt { location: String, reason: String },
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl SnapshotError {
+    #[expect(clippy::needless_pass_by_value, reason = "callers pass owned errors")]
+    pub(crate) fn corrupt(location: impl Into<String>, reason: impl ToString) -> Self {
+        Self::Corrupt { location: location.into(), reason: reason.to_string() }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct WriteSummary {
+    pub(crate) bytes: u64,
+    /// Hex SHA-256 of all bytes before the trailer.
+    pub(crate) sha256: String,
+}
+
+impl Header {
+    pub(crate) fn new(group_id: &str, meta: &SnapshotMeta, audit: AuditSpan, records: u64) -> Self {
+        let written_by = env!("CARGO_PKG_VERSION").to_owned();
+        let (group_id, meta) = (group_id.to_owned(), meta.clone());
+        Self { slotkeeper_snapshot: FORMAT, written_by, group_id, meta, audit, records }
+    }
+}
+
+/// Hashes written bytes and syncs periodically.
+struct HashingWriter<'a> {
+    file: &'a File,
+    sha: Sha256,
+    bytes: u64,
+    durable: bool,
+    unsynced: usize,
+}
+
+impl Write for HashingWriter<'_> {
+    fn write(&mut self, chunk: &[u8]) -> io::Result<usize> {
+        self.file.write_all(chunk)?;
+        self.sha.update(chunk);
+        self.bytes += chunk.len() as u64;
+        self.unsynced += chunk.len();
+        if self.durable && self.unsynced >= SYNC_EVERY_BYTES {
+            let started = Instant::now();
+            self.file.sync_data()?;
+            self.unsynced = 0;
+            // Pause for as long as the sync took, leaving about half of the disk time to the log.
+            thread::sleep(started.elapsed().min(PAUSE_MAX));
+        }
+        Ok(chunk.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Writes a snapshot to an empty file. `records` must yield exactly `header.records` JSON audit records.
+pub(crate) fn write(
+    file: &File,
+    durable: bool,
+    header: &Header,
+    state: &State,
+    records: impl IntoIterator<Item = io::Result<String>>,
+) -> io::Result<WriteSummary> {
+    let sink = HashingWriter { file, sha: Sha256::new(), bytes: 0, durable, unsynced: 0 };
+    let mut out = BufWriter::with_capacity(CHUNK_BYTES, sink);
+    serde_json::to_writer(&mut out, header)?;
+    out.write_all(b"\n")?;
+    codec::write(&mut out, state).map_err(io::Error::other)?;
+    out.write_all(b"\n")?;
+    let mut count = 0;
+    for record in records {
+        out.write_all(record?.as_bytes())?;
+        out.write_all(b"\n")?;
+        count += 1;
+    }
+    if count != header.records {
+        return Err(io::Error::other(format!("found {count} audit records, expected {}", header.records)));
+    }
+    let mut sink = out.into_inner().map_err(io::IntoInnerError::into_error)?;
+    let sha256 = hex(&std::mem::take(&mut sink.sha).finalize());
+    let bytes = sink.bytes + TRAILER_BYTES;
+    sink.file.write_all(trailer(&sha256).as_bytes())?;
+    if durable {
+        sink.file.sync_all()?;
+    }
+    Ok(WriteSummary { bytes, sha256 })
+}
+
+fn trailer(sha256: &str) -> String {
+    format!("{{\"sha256\":\"{sha256}\"}}\n")
+}
+
+/// An open snapshot file with a verified checksum.
+#[derive(Debug)]
+pub(crate) struct SnapshotFile {
+    file: File,
+    pub(crate) header: Header,
+    pub(crate) bytes: u64,
+    pub(crate) sha256: String,
+    state_at: u64,
+    records_at: u64,
+}
+
+impl SnapshotFile {
+    /// Verifies the format version and checksum and parses the header.
+    pub(crate) fn open(file: File) -> Result<Self, SnapshotError> {
+        let bytes = file.metadata()?.len();
+        let end = bytes.saturating_sub(TRAILER_BYTES);
+        let mut sha = Sha256::new();
+        let mut first_line = Vec::new();
+        let mut line_ends = Vec::new();
+        let mut chunk = vec![0; CHUNK_BYTES];
+        let mut at = 0;
+        while at < end {
+            let size = CHUNK_BYTES.min(usize::try_from(end - at).unwrap_or(CHUNK_BYTES));
+            let read = &mut chunk[..size];
+            file.read_exact_at(read, at)?;
+            sha.update(&*read);
+            if line_ends.is_empty() && first_line.len() < HEADER_MAX_BYTES {
+                first_line.extend_from_slice(read);
+            }
+            let wanted = 2 - line_ends.len();
+            line_ends.extend(memchr::memchr_iter(b'\n', read).take(wanted).map(|offset| at + offset as u64));
+            at += size as u64;
+        }
+        if !first_line.starts_with(MAGIC) {
+            return Err(SnapshotError::NotASnapshot);
+        }
+        let header_end = line_ends.first().and_then(|&end| usize::try_from(end).ok());
+        let header_line = header_end.and_then(|end| first_line.get(..end)).unwrap_or(&first_line);
+        check_version(header_line)?;
+        let sha256 = hex(&sha.finalize());
+        let mut last_line = vec![0; usize::try_from(bytes - end).expect("a line")];
+        file.read_exact_at(&mut last_line, end)?;
+        if last_line != trailer(&sha256).as_bytes() {
+            return Err(SnapshotError::corrupt(
+                "trailer",
+                format!("SHA-256 mismatch over {end} bytes: the file is truncated or modified"),
+            ));
+        }
+        let header: Header =
+            serde_json::from_slice(header_line).map_err(|error| SnapshotError::corrupt("header", error))?;
+        let [header_end, state_end] = line_ends[..] else {
+            return Err(SnapshotError::corrupt("state", "missing"));
+        };
+        Ok(Self { file, header, bytes, sha256, state_at: header_end + 1, records_at: state_end + 1 })
+    }
+
+    /// Decodes the state and checks its invariants.
+    pub(crate) fn state(&self) -> Result<State, SnapshotError> {
+        let mut text = Vec::new();
+        self.range(self.state_at, self.records_at - 1).read_to_end(&mut text)?;
+        let state: State = codec::decode(&text).map_err(|error| match error {
+            CodecError::Newer { found } => SnapshotError::Newer { found },
+            CodecError::Malformed(error) => SnapshotError::corrupt("state", error),
+        })?;
+        let (span, end) = (&self.header.audit, &state.audit_head);
+        if (span.last, &span.hash) != (end.seq, &end.hash) {
+            return Err(SnapshotError::corrupt("header", "audit head does not match the state"));
+        }
+        match state.fault() {
+            Some(error) => Err(SnapshotError::corrupt("state", error)),
+            None => Ok(state),
+        }
+    }
+
+    /// Iterates over the audit records, verifying the hash chain.
+    pub(crate) fn records(&self) -> impl Iterator<Item = Result<AuditRecord, SnapshotError>> {
+        let lines =
+            BufReader::with_capacity(CHUNK_BYTES, self.range(self.records_at, self.bytes - TRAILER_BYTES)).lines();
+        let AuditSpan { first, previous, last, hash } = &self.header.audit;
+        let mut chain = crate::state::AuditHead { seq: first.saturating_sub(1), hash: previous.clone() };
+        lines.map(move |line| {
+            let location = format!("audit record {}", chain.seq + 1);
+            let record: AuditRecord =
+                serde_json::from_str(&line?).map_err(|error| SnapshotError::corrupt(location.as_str(), error))?;
+            chain = chain.verify([&record]).map_err(|error| SnapshotError::corrupt(location.as_str(), error))?;
+            if chain.seq == *last && chain.hash != *hash {
+                return Err(SnapshotError::corrupt(location, "hash does not match the state's audit head"));
+            }
+            Ok(record)
+        })
+    }
+
+    /// Verifies that the file contains the complete retained audit chain.
+    pub(crate) fn check_records(&self) -> Result<(), SnapshotError> {
+        let mut count = 0;
+        for record in self.records() {
+            record?;
+            count += 1;
+        }
+        let AuditSpan { first, last, .. } = self.header.audit;
+        if count != self.header.records || count != (last + 1).saturating_sub(first) {
+            return Err(SnapshotError::corrupt("audit records", format!("found {count} for {first} to {last}")));
+        }
+        Ok(())
+    }
+
+    /// Reads up to `max_bytes` at offset `at`.
+    pub(crate) fn read_at(&self, at: u64, max_bytes: usize) -> io::Result<Vec<u8>> {
+        let size = usize::try_from(self.bytes.saturating_sub(at)).unwrap_or(max_bytes).min(max_bytes);
+        let mut chunk = vec![0; size];
+        self.file.read_exact_at(&mut chunk, at)?;
+        Ok(chunk)
+    }
+
+    fn range(&self, at: u64, end: u64) -> FileRange<'_> {
+        FileRange { file: &self.file, at, end }
+    }
+}
+
+fn check_version(header: &[u8]) -> Result<(), SnapshotError> {
+    #[derive(Deserialize)]
+    struct VersionOnly {
+        slotkeeper_snapshot: u16,
+    }
+    match serde_json::from_slice::<VersionOnly>(header) {
+        Ok(VersionOnly { slotkeeper_snapshot: found }) if found > FORMAT => Err(SnapshotError::Newer { found }),
+        _ => Ok(()),
+    }
+}
+
+/// Reads a byte range without moving the file cursor.
+struct FileRange<'a> {
+    file: &'a File,
+    at: u64,
+    end: u64,
+}
+
+impl Read for FileRange<'_> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let size = into.len().min(usize::try_from(self.end.saturating_sub(self.at)).unwrap_or(usize::MAX));
+        let read = self.file.read_at(&mut into[..size], self.at)?;
+        self.at += read as u64;
+        Ok(read)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::path::Path;
+
+    use super::*;
+    use crate::domain::{ClusterId, ClusterName, DriverKind, Instant, Policy, Principal};
+    use crate::state::{COMMAND_VERSION, Command, Op};
+
+    /// A state with three clusters, and its audit records.
+    fn sample() -> (State, Vec<AuditRecord>) {
+        let mut state = State::default();
+        let records = ["a", "b", "c"].map(|name| {
+            let (name, id) = (ClusterName::new(name).unwrap(), ClusterId::new(name).unwrap());
+            let (driver, by) = (DriverKind::Manual, Principal::system("test"));
+            let op = Op::CreateCluster { name, id, driver, policy: Policy::default_for(driver) };
+            let (version, at) = (COMMAND_VERSION, Instant(1));
+            let command = Command { version, at, by, reason: None, idempotency: None, op };
+            state.apply(&command).audit.unwrap()
+        });
+        (state, records.into())
+    }
+
+    fn write_sample(path: &Path) -> (State, Vec<AuditRecord>) {
+        let (state, records) = sample();
+        let end = &state.audit_head;
+        let span = AuditSpan { first: 1, previous: String::new(), last: end.seq, hash: end.hash.clone() };
+        let header = Header::new("group", &SnapshotMeta::default(), span, 3);
+        let lines = records.iter().map(|record| Ok(serde_json::to_string(record).unwrap()));
+        let written = write(&File::create(path).unwrap(), true, &header, &state, lines).unwrap();
+        assert_eq!(written.bytes, fs::metadata(path).unwrap().len());
+        (state, records)
+    }
+
+    #[test]
+    fn snapshot_round_trips() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("s");
+        let (state, records) = write_sample(&path);
+        let snapshot_file = SnapshotFile::open(File::open(&path).unwrap()).unwrap();
+        assert_eq!(snapshot_file.state().unwrap(), state);
+        assert_eq!(snapshot_file.records().collect::<Result<Vec<_>, _>>().unwrap(), records);
+        assert_eq!(snapshot_file.header.group_id, "group");
+        let bytes = fs::read(&path).unwrap();
+        assert_eq!(snapshot_file.read_at(10, 20).unwrap(), bytes[10..30]);
+        assert_eq!(snapshot_file.read_at(bytes.len() as u64 - 5, 20).unwrap(), bytes[bytes.len() - 5..]);
+    }
+
+    #[test]
+    fn truncation_or_bit_flip_at_any_byte_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("s");
+        write_sample(&path);
+        let bytes = fs::read(&path).unwrap();
+        let corrupted = dir.path().join("bent");
+        let expect_rejected = |content: &[u8], what: &str| {
+            fs::write(&corrupted, content).unwrap();
+            SnapshotFile::open(File::open(&corrupted).unwrap())
+                .err()
+                .unwrap_or_else(|| panic!("{what} was not detected"))
+        };
+        for at in 0..bytes.len() {
+            expect_rejected(&bytes[..at], &format!("a cut at {at}"));
+            let mut flipped = bytes.clone();
+            flipped[at] ^= 1;
+            expect_rejected(&flipped, &format!("a flip at {at}"));
+        }
+        expect_rejected(&[&bytes[..], b"\n"].concat(), "a byte more");
+        assert!(matches!(expect_rejected(b"", "nothing"), SnapshotError::NotASnapshot));
+        assert!(matches!(expect_rejected(&bytes[..bytes.len() / 2], "half"), SnapshotError::Corrupt { .. }));
+    }
+
+    #[test]
+    fn newer_format_is_reported_before_checksum_errors() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("s");
+        let text = format!("{{\"slotkeeper_snapshot\":2,\"other\":[]}}\nwhat{}", "ever".repeat(50));
+        fs::write(&path, text).unwrap();
+        let error = SnapshotFile::open(File::open(&path).unwrap()).unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "snapshot format 2 was written by a newer version; this version supports up to 1"
+        );
+    }
+
+    #[test]
+    fn broken_audit_chain_with_valid_checksum_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("s");
+        let (state, mut records) = sample();
+        records[1].summary.push('!');
+        let end = &state.audit_head;
+        let span = AuditSpan { first: 1, previous: String::new(), last: end.seq, hash: end.hash.clone() };
+        let header = Header::new("group", &SnapshotMeta::default(), span, 3);
+        let lines = records.iter().map(|record| Ok(serde_json::to_string(record).unwrap()));
+        write(&File::create(&path).unwrap(), false, &header, &state, lines).unwrap();
+        let snapshot_file = SnapshotFile::open(File::open(&path).unwrap()).unwrap();
+        let error = snapshot_file.records().find_map(Result::err).unwrap();
+        assert!(error.to_string().starts_with("audit record 2: "), "{error}");
+    }
+}

@@ -1,0 +1,85 @@
+//! Authentication and validation on the peer listener.
+
+use slotkeeper::raft::{GroupChange, RaftError};
+use slotkeeper::state::Command;
+use tempfile::TempDir;
+
+use super::{GroupConfig, Member, config, create, fast_tuning, free_addresses, must_submit, wait_for_same_state};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn peer_listener_rejects_non_members_and_invalid_requests() {
+    let dir = TempDir::new().unwrap();
+    let address = free_addresses(1).await[0];
+    let member = Member::start(config(dir.path(), address)).await;
+    must_submit(&member.raft, &create("a")).await;
+    let group = member.raft.status().group_id;
+    let client = reqwest::Client::builder().no_proxy().build().unwrap();
+    let post = async |path: &str, group: &str, incarnation: &str, body: Vec<u8>| {
+        let request = client
+            .post(format!("http://{address}{path}"))
+            .header("x-slotkeeper-group", group)
+            .header("x-slotkeeper-member", "2")
+            .header("x-slotkeeper-incarnation", incarnation);
+        let response = request.body(body).send().await.unwrap();
+        (response.status().as_u16(), response.text().await.unwrap())
+    };
+    let (status, text) = post("/raft/v1/1/read-index", &group, "first", b"null".to_vec()).await;
+    assert!(status == 403 && text.contains("member 2 does not belong"), "{status} {text}");
+    member.raft.change_group(GroupChange::AddLearner { id: 2, address: "127.0.0.1:9".into() }).await.unwrap();
+    let (status, text) = post("/raft/v1/1/read-index", &group, "first", b"null".to_vec()).await;
+    assert!(status == 200 && text.contains("from"), "{status} {text}");
+    for (path, group, incarnation, body, status, expected) in [
+        ("/raft/v1/3/read-index", &*group, "first", "null", 421, "this is member 1, not 3"),
+        ("/raft/v1/1/read-index", "another", "first", "null", 403, "wrong group ID \"another\""),
+        ("/raft/v1/1/read-index", &group, "second", "null", 409, "is using a different data directory"),
+        ("/raft/v1/1/vote", &group, "first", "{", 400, "EOF"),
+        ("/raft/v1/1/append", &group, "first", "[]", 400, "invalid length"),
+        ("/raft/v1/1/snapshot", &group, "first", "", 400, "head"),
+        ("/raft/v1/x/vote", &group, "first", "{}", 400, ""),
+        ("/raft/v2/1/vote", &group, "first", "{}", 404, ""),
+    ] {
+        let (found, text) = post(path, group, incarnation, body.as_bytes().to_vec()).await;
+        assert!(found == status && text.contains(expected), "{path} {body}: {found} {text}");
+        assert!(!text.contains(&member.raft.status().group_id), "the response leaks the group ID: {text}");
+    }
+    assert_eq!(post("/raft/v1/1/vote", &group, "first", vec![b' '; 65 << 10]).await.0, 413);
+
+    let large = Command { reason: Some("x".repeat(512 << 10)), ..create("b") };
+    assert!(matches!(member.raft.submit(large).await, Err(RaftError::TooLarge { .. })));
+    member.stop().await;
+}
+
+/// The group ID is not secret, because it derives from the initial addresses.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn peers_without_the_secret_are_rejected() {
+    let mut group = GroupConfig::new(fast_tuning()).await;
+    let secret = Some("a long enough secret".to_owned());
+    for config in &mut group.configs[..2] {
+        config.peer_secret.clone_from(&secret);
+    }
+    let mut members = vec![group.start(0).await, group.start(1).await];
+    must_submit(&members[0].raft, &create("a")).await;
+    let group = members[0].raft.status().group_id;
+    let client = reqwest::Client::builder().no_proxy().build().unwrap();
+    let address = &group.configs[0].peer_address;
+    // Authentication runs before the body is parsed.
+    for (proof, verb) in [(None, "identity"), (Some("00"), "identity"), (None, "append")] {
+        let request = client.post(format!("http://{address}/raft/v1/1/{verb}")).header("x-slotkeeper-group", &group);
+        let request = proof.into_iter().fold(request, |request, proof| request.header("x-slotkeeper-proof", proof));
+        let response = request.send().await.unwrap();
+        let (status, text) = (response.status().as_u16(), response.text().await.unwrap());
+        assert!(status == 403 && text.contains("--peer-secret-file"), "{verb}: {status} {text}");
+    }
+    // A member without the secret catches up after restarting with it.
+    let without = group.start(2).await;
+    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    must_submit(&members[1].raft, &create("b")).await;
+    assert_ne!(without.raft.state_hash(), members[0].raft.state_hash());
+    without.stop().await;
+    group.configs[2].peer_secret = secret;
+    members.push(group.start(2).await);
+    wait_for_same_state(&members).await;
+    for member in members {
+        member.stop().await;
+    }
+}

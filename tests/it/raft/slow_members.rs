@@ -1,0 +1,378 @@
+//! Slow disks, slow followers and leader crashes, on a simulated clock and network.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::fmt::Debug;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::{Body, to_bytes};
+use axum::http::{Request, Response};
+use bytes::Bytes;
+use futures::future::{BoxFuture, join_all, pending};
+use futures::stream::{StreamExt, poll_fn};
+use http_body_util::{BodyExt, StreamBody};
+use hyper::body::Body as HttpBody;
+use slotkeeper::controller::{Caller, Controller};
+use slotkeeper::domain::MemberId;
+use slotkeeper::raft::{
+    Config, Disk, FatalHook, GroupChange, Lane, Raft, RaftError, Transport, TransportError, Tuning, seeded,
+};
+use tempfile::TempDir;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
+use tower::ServiceExt;
+
+use super::{churn, create, eventually, first_entry, must_submit};
+
+/// One-way message latency.
+const LATENCY: Duration = Duration::from_millis(1);
+/// An election takes about five syncs, and votes are sometimes split.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Twenty times the normal retention, plus the writes during one request to the slow follower.
+const LOG_MAX: u64 = 6_000;
+
+#[derive(Default)]
+struct Network {
+    routers: Mutex<BTreeMap<String, Router>>,
+    /// Disconnected members. Requests to and from them hang.
+    down: Mutex<BTreeSet<String>>,
+    /// Extra replication latency for one member.
+    slow: Mutex<Option<(String, Duration)>>,
+    /// Makes the streaming route return 404.
+    no_streaming: AtomicBool,
+    /// Snapshots that were sent and installed.
+    installed: AtomicUsize,
+}
+
+/// One member's connection to the network.
+#[derive(Clone)]
+struct Endpoint {
+    own: String,
+    network: Arc<Network>,
+}
+
+impl Network {
+    fn is_down(&self, address: &str) -> bool {
+        self.down.lock().unwrap().contains(address)
+    }
+
+    fn latency(&self, to: &str) -> Duration {
+        let slow = self.slow.lock().unwrap().clone();
+        LATENCY + slow.filter(|(address, _)| address == to).map_or(Duration::ZERO, |slow| slow.1)
+    }
+}
+
+impl Endpoint {
+    fn is_cut(&self, to: &str) -> bool {
+        self.network.is_down(to) || self.network.is_down(&self.own)
+    }
+
+    /// Serves a streaming request, delaying each chunk.
+    async fn keep_open(self, to: String, router: Router, request: Request<reqwest::Body>) -> Response<reqwest::Body> {
+        let (network, slow) = (Arc::clone(&self.network), to.clone());
+        let there = |body| Body::new(self.clone().relay(body, to.clone(), move || network.latency(&slow)));
+        let response = router.oneshot(request.map(there)).await.unwrap();
+        response.map(|body| self.relay(body, to, || LATENCY))
+    }
+
+    /// Relays a body until either side is disconnected.
+    fn relay<B>(self, mut body: B, to: String, latency: impl Fn() -> Duration + Send + 'static) -> reqwest::Body
+    where
+        B: HttpBody<Data = Bytes, Error: Debug + Send> + Send + Unpin + 'static,
+    {
+        let (sent, mut arrived) = mpsc::channel(1);
+        tokio::spawn(async move {
+            while let Some(chunk) = body.frame().await {
+                sleep(latency()).await;
+                if self.is_cut(&to) {
+                    pending::<()>().await;
+                }
+                if sent.send(chunk.unwrap()).await.is_err() {
+                    return;
+                }
+            }
+        });
+        let chunks = poll_fn(move |context| arrived.poll_recv(context)).map(Ok::<_, Infallible>);
+        reqwest::Body::wrap(StreamBody::new(chunks))
+    }
+}
+
+impl Transport for Endpoint {
+    fn send(
+        &self,
+        _: Lane,
+        request: Request<reqwest::Body>,
+    ) -> BoxFuture<'_, Result<Response<reqwest::Body>, TransportError>> {
+        Box::pin(async move {
+            let (to, path) = (request.uri().authority().unwrap().to_string(), request.uri().path().to_owned());
+            sleep(LATENCY).await;
+            if self.is_cut(&to) {
+                return pending().await;
+            }
+            let router = self.network.routers.lock().unwrap().get(&to).cloned();
+            let router = router.ok_or_else(|| TransportError::Connect("connection refused".to_owned()))?;
+            if path.ends_with("/entries") && self.network.no_streaming.load(Ordering::Relaxed) {
+                return Ok(Response::builder().status(404).body(reqwest::Body::default()).unwrap());
+            }
+            if path.ends_with("/entries") {
+                return Ok(self.clone().keep_open(to, router, request).await);
+            }
+            // A delivered request runs even if the sender cancels it.
+            let response = tokio::spawn(router.oneshot(request.map(Body::new))).await.unwrap().unwrap();
+            let (header, body) = response.into_parts();
+            let body = to_bytes(body, usize::MAX).await.unwrap();
+            if body.starts_with(br#"{"installed""#) {
+                self.network.installed.fetch_add(1, Ordering::Relaxed);
+            }
+            sleep(LATENCY).await;
+            if self.is_cut(&to) {
+                return pending().await;
+            }
+            Ok(Response::from_parts(header, reqwest::Body::from(body)))
+        })
+    }
+}
+
+struct Member {
+    raft: Raft,
+    disk: Disk,
+    dir: TempDir,
+    address: String,
+}
+
+struct Group {
+    network: Arc<Network>,
+    members: Vec<Member>,
+}
+
+impl Member {
+    /// Starts member `id` of a group of `count`.
+    async fn start(network: &Arc<Network>, id: MemberId, count: u64, dir: TempDir, seed: u64, tuning: Tuning) -> Self {
+        let first: BTreeMap<MemberId, String> = (1..=count).map(|id| (id, format!("m{id}:7000"))).collect();
+        let address = first[&id].clone();
+        let disk = Disk::new(dir.path().to_owned(), seed + id);
+        let config = Config {
+            member_id: Some(id),
+            initial_members: first,
+            tuning,
+            on_fatal: FatalHook::new(|reason| panic!("fatal: {reason}")),
+            ..Config::new(Path::new("unused"), &address)
+        };
+        let endpoint = Endpoint { own: address.clone(), network: Arc::clone(network) };
+        let opened = seeded(seed * 8 + id, Raft::open_simulated(config, disk.clone(), Arc::new(endpoint))).await;
+        let (raft, router) = opened.unwrap();
+        network.routers.lock().unwrap().insert(address.clone(), router);
+        Self { raft, disk, dir, address }
+    }
+}
+
+impl Group {
+    async fn start(count: u64, seed: u64, tuning: Tuning) -> Self {
+        let (network, mut members) = (Arc::new(Network::default()), Vec::new());
+        for id in 1..=count {
+            members.push(Member::start(&network, id, count, in_memory(), seed, tuning.clone()).await);
+        }
+        let group = Self { network, members };
+        must_submit(&group.members[0].raft, &create("first")).await;
+        group
+    }
+
+    /// The connected leader with the highest term.
+    fn leading(&self) -> Option<&Member> {
+        let live = self.members.iter().filter(|member| !self.network.is_down(&member.address));
+        live.filter(|member| member.raft.leading().borrow().is_some()).max_by_key(|member| member.raft.status().term)
+    }
+
+    fn disconnect(&self, address: &str) {
+        self.network.down.lock().unwrap().insert(address.to_owned());
+    }
+
+    fn set_sync_ms(&self, sync_ms: u64) {
+        for member in &self.members {
+            member.disk.set_sync_ms(sync_ms..=sync_ms);
+        }
+    }
+
+    async fn stop(self) {
+        join_all(self.members.iter().map(|member| member.raft.shutdown())).await;
+    }
+}
+
+/// Measures the time from losing the leader to the next acknowledged write. Returns `None` on timeout.
+async fn failover_time(count: u64, seed: u64, sync_ms: u64, tuning: Tuning) -> Option<Duration> {
+    let group = Group::start(count, seed, tuning).await;
+    let down = group.leading().expect("the group has a leader").address.clone();
+    group.set_sync_ms(sync_ms);
+    // Vary the phase relative to heartbeats.
+    sleep(Duration::from_millis(37 * seed)).await;
+    group.disconnect(&down);
+    let started = Instant::now();
+    let elapsed = loop {
+        if started.elapsed() > FAILOVER_TIMEOUT {
+            break None;
+        }
+        match group.leading() {
+            // Submit directly to the leader to exclude forwarding retries.
+            Some(next) => match next.raft.submit(create("after")).await {
+                Ok(_) => break Some(started.elapsed()),
+                Err(RaftError::NoLeader | RaftError::Timeout) => {}
+                Err(error) => panic!("{error}"),
+            },
+            None => sleep(Duration::from_millis(5)).await,
+        }
+    };
+    let terms: Vec<u64> = group.members.iter().map(|member| member.raft.status().term).collect();
+    println!("{count} members, {sync_ms} ms, seed {seed}: {elapsed:?}, terms {terms:?}");
+    group.set_sync_ms(0);
+    group.stop().await;
+    elapsed
+}
+
+async fn failover_times(count: u64, seeds: u64, sync_ms: u64, tuning: &Tuning) -> Vec<Duration> {
+    let mut all = Vec::new();
+    for seed in 0..seeds {
+        let elapsed = failover_time(count, seed, sync_ms, tuning.clone()).await;
+        all.push(elapsed.unwrap_or_else(|| panic!("no successor among {count}, syncs of {sync_ms} ms, seed {seed}")));
+    }
+    all.sort();
+    println!("{count} members, {sync_ms} ms: median {:?}, longest {:?}", all[all.len() / 2], all.last());
+    all
+}
+
+/// Syncing a vote takes longer than the election timeout, and equally slow disks make split votes likely.
+#[tokio::test(start_paused = true)]
+async fn failover_succeeds_with_syncs_slower_than_election_timeout() {
+    for sync_ms in [300, 400, 700, 1_000] {
+        failover_times(3, 4, sync_ms, &Tuning::default()).await;
+        failover_times(5, 2, sync_ms, &Tuning::default()).await;
+    }
+}
+
+/// The election backoff must not slow down failover on fast disks.
+#[tokio::test(start_paused = true)]
+async fn failover_on_fast_disks_follows_lease_expiry() {
+    for count in [3, 5] {
+        let elapsed = failover_times(count, 9, 1, &Tuning::default()).await;
+        // The lease of 600 ms, the shortest of several draws between 300 and 600 ms, and a few messages.
+        assert!(elapsed[elapsed.len() / 2] < Duration::from_millis(1_200), "{elapsed:?}");
+        let elapsed = failover_times(count, 9, 1, &Tuning::fast_lan()).await;
+        assert!(elapsed[elapsed.len() / 2] <= Duration::from_millis(600), "{elapsed:?}");
+    }
+}
+
+/// Replication to the follower never fails, so openraft alone would retain its entries forever.
+#[tokio::test(start_paused = true)]
+async fn slow_follower_does_not_block_log_purge() {
+    let tuning = Tuning { snapshot_every: 100, entries_kept: 50, ..Tuning::default() };
+    let group = Group::start(3, 1, tuning).await;
+    let leader = group.leading().unwrap();
+    let slow = group.members.iter().find(|member| member.address != leader.address).unwrap();
+    // Below the append timeout.
+    *group.network.slow.lock().unwrap() = Some((slow.address.clone(), Duration::from_millis(1_500)));
+    let applied = |member: &Member| member.raft.status().applied;
+    let mut writes = 0;
+    // The follower falls behind again after each snapshot.
+    while group.network.installed.load(Ordering::Relaxed) < 2 {
+        for _ in 0..25 {
+            join_all((writes..writes + 4).map(|number| must_write(&leader.raft, number))).await;
+            writes += 4;
+        }
+        let log = applied(leader) - first_entry(leader.dir.path()).unwrap_or_default();
+        assert!(log < LOG_MAX, "the log has {log} entries; the follower applied {} of {writes}", applied(slow));
+    }
+    assert_eq!(group.leading().unwrap().address, leader.address);
+    *group.network.slow.lock().unwrap() = None;
+    eventually("all states match", || async {
+        let hashes: Vec<_> = group.members.iter().map(|member| member.raft.state_hash()).collect();
+        hashes.iter().all(|hash| *hash == hashes[0])
+    })
+    .await;
+    group.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn replication_works_without_streaming() {
+    let group = Group::start(3, 1, Tuning::default()).await;
+    let leader = group.leading().unwrap();
+    // A new leader opens new streams.
+    group.network.no_streaming.store(true, Ordering::Relaxed);
+    group.disconnect(&leader.address);
+    let next = loop {
+        match group.leading() {
+            Some(next) => break next,
+            None => sleep(Duration::from_millis(5)).await,
+        }
+    };
+    for number in 0..20 {
+        must_write(&next.raft, number).await;
+    }
+    group.stop().await;
+}
+
+/// The target receives entries more slowly than the election timeout, so an early transfer would elect another voter.
+#[tokio::test(start_paused = true)]
+async fn transfer_waits_for_a_lagging_target() {
+    for seed in 0..6 {
+        let group = Group::start(3, seed, Tuning::default()).await;
+        let leader = group.leading().unwrap();
+        let next = group.members.iter().find(|member| member.address != leader.address).unwrap();
+        *group.network.slow.lock().unwrap() = Some((next.address.clone(), Duration::from_secs(1)));
+        must_write(&leader.raft, 0).await;
+        let term = leader.raft.status().term;
+        leader.raft.change_group(GroupChange::Transfer { to: next.raft.status().id, or_another: false }).await.unwrap();
+        // An intermediate leader would have used an extra term.
+        let led = group.leading().map(|member| (&member.address, member.raft.status().term));
+        assert_eq!(led, Some((&next.address, term + 1)), "seed {seed}");
+        group.stop().await;
+    }
+}
+
+/// If the leader crashes before syncing the removal, it needs the removed member's vote after the restart.
+#[tokio::test(start_paused = true)]
+async fn member_is_notified_only_after_its_removal_commits() {
+    for seed in 0..4 {
+        let group = Group::start(2, seed, Tuning::default()).await;
+        let leader = group.leading().unwrap();
+        let other = group.members.iter().find(|member| member.address != leader.address).unwrap();
+        // Widen the gap between the joint and the final membership entry.
+        *group.network.slow.lock().unwrap() = Some((other.address.clone(), Duration::from_millis(300)));
+        let (controller, id) = (Controller::new(leader.raft.clone()), other.raft.status().id);
+        let removing = tokio::spawn(async move { controller.remove_member(&Caller::system("test"), id, false).await });
+        eventually("there are two sets of voters", || async { leader.raft.voter_sets().len() == 2 }).await;
+        sleep(Duration::from_millis(50)).await;
+        leader.disk.set_sync_ms(60_000..=60_000);
+        eventually("the leader is the only voter", || async { leader.raft.voter_sets().len() == 1 }).await;
+        // Handshakes run every two seconds.
+        sleep(Duration::from_secs(5)).await;
+        assert_eq!(*other.raft.removed().borrow(), None, "seed {seed}");
+        assert!(!removing.is_finished(), "seed {seed}: removal finished before it was durable");
+        removing.abort();
+
+        let image = in_memory();
+        for file in std::fs::read_dir(leader.dir.path()).unwrap().map(Result::unwrap) {
+            std::fs::copy(file.path(), image.path().join(file.file_name())).unwrap();
+        }
+        *group.network.slow.lock().unwrap() = None;
+        let restarted =
+            Member::start(&group.network, leader.raft.status().id, 2, image, seed + 100, Tuning::default()).await;
+        must_submit(&restarted.raft, &create("after")).await;
+        eventually("the member learns of its removal", || async { other.raft.removed().borrow().is_some() }).await;
+        restarted.raft.shutdown().await;
+        group.set_sync_ms(0);
+        group.stop().await;
+    }
+}
+
+/// Uses tmpfs if available, since sync latency is simulated.
+fn in_memory() -> TempDir {
+    let memory = Path::new("/dev/shm");
+    if memory.is_dir() { TempDir::new_in(memory) } else { TempDir::new() }.unwrap()
+}
+
+async fn must_write(raft: &Raft, number: usize) {
+    raft.submit(churn(number)).await.expect("the fast members form a quorum");
+}

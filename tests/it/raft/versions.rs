@@ -1,0 +1,158 @@
+//! Mixed-version groups and the snapshot chunk protocol. A higher feature level stands in for a future version.
+
+use futures::StreamExt;
+use serde_json::{Value, json};
+use slotkeeper::domain::Rejection;
+use slotkeeper::raft::{Config, RaftError};
+use slotkeeper::state::Command;
+
+use super::*;
+
+/// A command of a future version.
+fn newer(name: &str) -> Command {
+    Command { version: 2, ..create(name) }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_command_version_requires_all_members_to_upgrade() {
+    let mut group = GroupConfig::new(fast_tuning()).await;
+    for member in [0, 1] {
+        group.configs[member].level = 2;
+    }
+    let mut members = group.start_all().await;
+    must_submit(&members[0].raft, &create("a")).await;
+    wait_for_same_state(&members).await;
+    for member in &members {
+        let rejected = member.raft.submit(newer("b")).await;
+        assert!(matches!(rejected, Err(RaftError::UnsupportedLevel { needs: 2, group: 1 })), "{rejected:?}");
+    }
+    // Supported commands still work, and the rejected one was not appended.
+    must_submit(&members[2].raft, &create("c")).await;
+    wait_for_same_state(&members).await;
+    assert_eq!(names(&members[2].raft), ["a", "c"]);
+
+    // Upgrading the last member raises the group's level. The state machine's rejection shows that the command was
+    // committed.
+    members.pop().unwrap().stop().await;
+    group.configs[2].level = 2;
+    members.push(group.start(2).await);
+    let upgraded = || async {
+        match members[2].raft.submit(newer("b")).await {
+            Ok(committed) => {
+                assert_eq!(committed.applied.outcome, Err(Rejection::UnknownVersion { version: 2 }));
+                true
+            }
+            Err(_) => false,
+        }
+    };
+    eventually("the group is at level 2", upgraded).await;
+    wait_for_same_state(&members).await;
+    for member in members {
+        member.stop().await;
+    }
+}
+
+/// Sends requests as member 2 to a single-member group.
+struct FakePeer {
+    member: Member,
+    url: String,
+    group: String,
+    client: reqwest::Client,
+    _dir: tempfile::TempDir,
+}
+
+impl FakePeer {
+    async fn start() -> Self {
+        let dir = tempfile::TempDir::new().unwrap();
+        let address = free_addresses(1).await[0];
+        let member = Member::start(Config { ..config(dir.path(), address) }).await;
+        must_submit(&member.raft, &create("a")).await;
+        let group = member.raft.status().group_id;
+        let client = reqwest::Client::builder().no_proxy().build().unwrap();
+        Self { member, url: format!("http://{address}/raft/v1/1"), group, client, _dir: dir }
+    }
+
+    async fn post(&self, verb: &str, body: Vec<u8>) -> (u16, String) {
+        let request = self
+            .client
+            .post(format!("{}/{verb}", self.url))
+            .header("x-slotkeeper-group", &self.group)
+            .header("x-slotkeeper-member", "2")
+            .header("x-slotkeeper-incarnation", "first")
+            .header("x-slotkeeper-level", "2");
+        let response = request.body(body).send().await.unwrap();
+        (response.status().as_u16(), response.text().await.unwrap())
+    }
+
+    async fn chunk(&self, header: &Value, bytes: &[u8]) -> (u16, Value) {
+        let body = [header.to_string().as_bytes(), b"\n", bytes].concat();
+        let (status, text) = self.post("snapshot", body).await;
+        (status, serde_json::from_str(&text).unwrap_or(Value::String(text)))
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn newer_entries_are_rejected_without_stopping_the_member() {
+    let peer = FakePeer::start().await;
+    let id = json!({"leader_id": {"term": 9}, "index": 50});
+    let command = |op: Value| json!({"version": 2, "at": 1, "by": {"name": "x", "role": "admin", "token": null}, "reason": null, "idempotency": null, "op": op});
+    let known = json!({"op": "expire"});
+    let unknown = json!({"op": "teleport", "slots": [1, 2]});
+    for op in [known, unknown] {
+        let body = json!({
+            "vote": {"leader_id": {"term": 9, "voted_for": 2}, "committed": true},
+            "prev_log_id": null,
+            "entries": [{"log_id": id, "payload": {"Normal": command(op)}}],
+            "leader_commit": null,
+        });
+        let (status, text) = peer.post("append", body.to_string().into_bytes()).await;
+        let expected = "the leader sent an entry of version 2, but this member supports up to 1; upgrade it";
+        assert_eq!((status, text.as_str()), (400, expected));
+        // A rejection does not close the stream.
+        let (status, text) = peer.post("entries", format!("{body}\n{body}\n").into_bytes()).await;
+        let rejected = json!({"refused": {"reason": expected, "status": 400}});
+        assert_eq!(status, 200);
+        let lines: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+        assert_eq!(lines, [rejected.clone(), rejected]);
+    }
+    must_submit(&peer.member.raft, &create("b")).await;
+    peer.member.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn snapshot_transfer_resumes_and_verifies_the_checksum() {
+    let peer = FakePeer::start().await;
+    let backup = peer.member.raft.backup().await.unwrap().into_stream();
+    let chunks: Vec<_> = backup.map(Result::unwrap).collect().await;
+    let bytes = chunks.concat();
+    let sha256 = std::str::from_utf8(&bytes[bytes.len() - 67..bytes.len() - 3]).unwrap();
+    // With an outdated vote, the snapshot is received but not applied.
+    let vote = json!({"leader_id": {"term": 0, "voted_for": 2}, "committed": true});
+    let header = |sha256: &str, offset: usize, install: bool| json!({"vote": vote, "sha256": sha256, "bytes": bytes.len(), "offset": offset, "install": install});
+    let received = |count: usize| (200, json!({"bytes": count}));
+    let half = bytes.len() / 2;
+    assert_eq!(peer.chunk(&header(sha256, 0, false), b"").await, received(0));
+    assert_eq!(peer.chunk(&header(sha256, 0, false), &bytes[..100]).await, received(100));
+    // Duplicate and out-of-order chunks return the current offset.
+    assert_eq!(peer.chunk(&header(sha256, 0, false), &bytes[..100]).await, received(100));
+    assert_eq!(peer.chunk(&header(sha256, half, false), &bytes[half..]).await, received(100));
+    assert_eq!(peer.chunk(&header(sha256, 100, true), b"").await, received(100));
+    assert_eq!(peer.chunk(&header(sha256, 100, false), &bytes[100..half]).await, received(half));
+    assert_eq!(peer.chunk(&header(sha256, half, false), &bytes[half..]).await, received(bytes.len()));
+    let (status, response) = peer.chunk(&header(sha256, bytes.len(), true), b"").await;
+    assert_eq!(status, 200, "{response}");
+    assert!(response["installed"]["vote"]["leader_id"]["term"].as_u64().unwrap() >= 1, "{response}");
+
+    // The content does not match the announced checksum.
+    let wrong = "0".repeat(64);
+    assert_eq!(peer.chunk(&header(&wrong, 0, false), &bytes).await, received(bytes.len()));
+    let (status, reason) = peer.chunk(&header(&wrong, bytes.len(), true), b"").await;
+    assert!(status == 422 && reason.as_str().unwrap().contains("unexpected snapshot checksum or group ID"), "{reason}");
+    let mut corrupted = bytes.clone();
+    corrupted[half] ^= 1;
+    assert_eq!(peer.chunk(&header(sha256, 0, false), &corrupted).await, received(bytes.len()));
+    let (status, reason) = peer.chunk(&header(sha256, bytes.len(), true), b"").await;
+    assert!(status == 422 && reason.as_str().unwrap().contains("the file is truncated or modified"), "{reason}");
+    must_submit(&peer.member.raft, &create("b")).await;
+    peer.member.stop().await;
+}
