@@ -123,7 +123,7 @@ pub fn config(dir: &Path, address: SocketAddr) -> Config {
 pub async fn free_addresses(count: usize) -> Vec<SocketAddr> {
     let mut listeners = Vec::new();
     for _ in 0..count {
-        listeners.push(TcpListener::bind("127.0.0.1:0").await.unwrap());
+        listeners.push(TcpListener::bind(("127.0.0.1", crate::test_support::free_port())).await.unwrap());
     }
     listeners.iter().map(|listener| listener.local_addr().unwrap()).collect()
 }
