@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use futures::future::{FutureExt as _, select_all};
+use futures::future::select_all;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
@@ -126,7 +126,7 @@ async fn run_controller(
     };
     let (raft, peers) = runtimes.raft.spawn(Raft::open(raft_config(&config, joined))).await??;
     let mut removed = raft.removed();
-    let controller = Controller::new(raft.clone());
+    let controller = Controller::new(raft);
     let (stop, stopping) = watch::channel(false);
 
     let stopped = |mut stopping: watch::Receiver<bool>| async move {
@@ -146,13 +146,7 @@ async fn run_controller(
         let limits = Limits { drain: PEER_DRAIN_TIMEOUT, ..Limits::default() };
         match peer_listener {
             Some(listener) => {
-                listener::serve(
-                    listener,
-                    peers,
-                    limits,
-                    stopped(peers_stopping).inspect(move |()| raft.close_streams()),
-                )
-                .await;
+                listener::serve(listener, peers, limits, stopped(peers_stopping)).await;
             }
             None => stopped(peers_stopping).await,
         }

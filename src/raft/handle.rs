@@ -54,7 +54,6 @@ pub(crate) struct Inner {
     contact: Arc<LeaderContact>,
     pub(crate) change_lock: ChangeLock,
     pub(crate) leader_calls: LeaderCallHandler,
-    closing: watch::Sender<bool>,
     leader_term: LeaderTerm,
     recovered: watch::Sender<bool>,
     /// Indexed by [`Freshness`].
@@ -71,7 +70,6 @@ impl Inner {
             proposals: rpc_state.proposals,
             change_lock: rpc_state.change_lock,
             leader_calls: rpc_state.leader_calls,
-            closing: rpc_state.closing,
             store,
             applied_state: rpc_state.applied_state,
             peers: rpc_state.peers,
@@ -259,11 +257,6 @@ impl Raft {
     /// [`RaftError::Fatal`] when raft has stopped.
     pub async fn transfer_leader(&self, to: MemberId) -> Result<(), RaftError> {
         membership::start_transfer(&self.inner.core, to).await.map_err(|error| RaftError::Fatal(error.to_string()))
-    }
-
-    /// Closes incoming replication streams so that the peer listener can shut down.
-    pub fn close_streams(&self) {
-        self.inner.closing.send_replace(true);
     }
 
     /// Stops Raft, flushes pending writes and closes the store.

@@ -8,7 +8,6 @@ use axum::Router;
 use openraft::storage::RaftLogStorage as _;
 use openraft::{BasicNode, SnapshotPolicy};
 use sha2::{Digest, Sha256};
-use tokio::sync::watch;
 
 use super::config::Config;
 use super::feature_level::FeatureLevels;
@@ -200,7 +199,6 @@ impl Raft {
             applied_state,
             change_lock: ChangeLock::default(),
             leader_calls: LeaderCallHandler::default(),
-            closing: watch::Sender::new(false),
         };
         let compaction = compaction::run(core, Arc::clone(&network.outgoing), store.clone(), config.tuning);
         let raft = Self::start(Inner::new(store, rpc_state.clone()), bootstrap, config.on_fatal);

@@ -4,22 +4,17 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::{Body as RequestBody, Bytes};
+use axum::body::Bytes;
 use axum::extract::{DefaultBodyLimit, Path, Request, State as Shared};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::middleware::{Next, from_fn_with_state, map_response_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Extension, Router};
-use futures::stream::unfold;
-use http_body_util::StreamBody;
-use hyper::body::Frame;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::AppendEntriesResponse;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::watch;
-use tokio::time::timeout;
 
 use super::config::ENTRIES_MAX_BYTES;
 use super::feature_level::{self, LEVEL_HEADER};
@@ -27,7 +22,6 @@ use super::leader::batch::ProposalBatcher;
 use super::leader::call::LeaderCallHandler;
 use super::leader::membership::{self, ChangeLock, GroupChange};
 use super::leader::requests;
-use super::peer::append_stream::{Lines, STREAM_IDLE_TIMEOUT, STREAM_ROUTE, StreamResponse, line};
 use super::peer::auth::{FOREIGN, OTHER_STORE, Origin, PeerAuthenticator, PeerRejection, REMOVED};
 use super::peer::client::PeerClient;
 use super::peer::snapshot::{
@@ -35,7 +29,7 @@ use super::peer::snapshot::{
 };
 use super::state_machine::{AppliedState, Core, ReceivedSnapshot, Snapshot, SnapshotContent};
 use super::status::{self, LeaderContact};
-use super::types::{Freshness, Types};
+use super::types::Freshness;
 use crate::domain::MemberId;
 
 /// Request body limits.
@@ -54,8 +48,6 @@ pub(crate) struct RpcState {
     pub(crate) applied_state: Arc<AppliedState>,
     pub(crate) change_lock: ChangeLock,
     pub(crate) leader_calls: LeaderCallHandler,
-    /// Set at shutdown to close replication streams.
-    pub(crate) closing: watch::Sender<bool>,
 }
 
 /// The routes of the peer listener.
@@ -68,7 +60,6 @@ pub(crate) fn router(member: RpcState) -> Router {
         .route(&at("vote"), post(vote).layer(limit(SMALL_MAX_BYTES)))
         .route(&at("pre-vote"), post(pre_vote).layer(limit(SMALL_MAX_BYTES)))
         .route(&at("transfer-leader"), post(transfer_leader).layer(limit(SMALL_MAX_BYTES)))
-        .merge(stream_routes())
         .merge(snapshot_routes())
         .route(&at("submit"), post(submit).layer(limit(COMMAND_MAX_BYTES)))
         .route(&at("read-index"), post(read_index).layer(limit(SMALL_MAX_BYTES)))
@@ -197,7 +188,18 @@ async fn append(
     headers: HeaderMap,
     body: Bytes,
 ) -> Reply {
-    member.reply(Ok::<_, io::Error>(append_batch(&member, target, &headers, &body).await?))
+    member.admit(target, &headers).await?;
+    let batch = feature_level::read_entries(&body, member.peers.levels.own()).map_err(|reason| {
+        tracing::error!("rejected log entries: {reason}");
+        (StatusCode::BAD_REQUEST, reason)
+    })?;
+    let committed = batch.leader_commit.map_or(0, |id| id.index);
+    let response = member.core.append_entries(batch).await;
+    let response = response.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
+    if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+        member.contact.record(committed, member.applied_state.index());
+    }
+    member.reply(Ok::<_, io::Error>(response))
 }
 
 async fn vote(
@@ -301,70 +303,6 @@ async fn identity(Shared(member): Shared<RpcState>, Path(target): Path<MemberId>
 async fn hello(Shared(member): Shared<RpcState>, Path(target): Path<MemberId>, headers: HeaderMap) -> Reply {
     member.admit(target, &headers).await?;
     member.reply(Ok::<_, io::Error>(()))
-}
-
-pub(crate) fn stream_routes() -> Router<RpcState> {
-    Router::new().route(&format!("/raft/v1/{{target}}/{STREAM_ROUTE}"), post(append_stream))
-}
-
-async fn append_stream(
-    Shared(member): Shared<RpcState>,
-    Path(target): Path<MemberId>,
-    headers: HeaderMap,
-    body: RequestBody,
-) -> Reply {
-    member.admit(target, &headers).await?;
-    let (response_headers, closing) = (member.response_headers(), member.closing.subscribe());
-    let receiver = AppendReceiver { member, target, headers, batches: Lines::new(body), closing };
-    let responses = unfold(receiver, async |mut receiver| {
-        let response = receiver.next().await?;
-        Some((line(&response).map(Frame::data), receiver))
-    });
-    Ok((response_headers, RequestBody::new(StreamBody::new(responses))).into_response())
-}
-
-struct AppendReceiver {
-    member: RpcState,
-    target: MemberId,
-    headers: HeaderMap,
-    batches: Lines<RequestBody>,
-    closing: watch::Receiver<bool>,
-}
-
-impl AppendReceiver {
-    async fn next(&mut self) -> Option<StreamResponse> {
-        let batch = tokio::select! {
-            batch = timeout(STREAM_IDLE_TIMEOUT, self.batches.next()) => {
-                batch.ok()?.inspect_err(|reason| tracing::warn!("replication stream closed: {reason}")).ok()??
-            }
-            _ = self.closing.wait_for(|parts| *parts) => return None,
-        };
-        Some(match append_batch(&self.member, self.target, &self.headers, &batch).await {
-            Ok(response) => StreamResponse::Of(response),
-            Err((status, reason)) => StreamResponse::Refused { status: status.as_u16(), reason },
-        })
-    }
-}
-
-/// Authenticates the sender and appends one batch.
-pub(crate) async fn append_batch(
-    member: &RpcState,
-    target: MemberId,
-    headers: &HeaderMap,
-    batch: &[u8],
-) -> Result<AppendEntriesResponse<Types>, (StatusCode, String)> {
-    member.admit(target, headers).await?;
-    let batch = feature_level::read_entries(batch, member.peers.levels.own()).map_err(|reason| {
-        tracing::error!("rejected log entries: {reason}");
-        (StatusCode::BAD_REQUEST, reason)
-    })?;
-    let committed = batch.leader_commit.map_or(0, |id| id.index);
-    let response = member.core.append_entries(batch).await;
-    let response = response.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
-    if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-        member.contact.record(committed, member.applied_state.index());
-    }
-    Ok(response)
 }
 
 pub(crate) fn snapshot_routes() -> Router<RpcState> {

@@ -195,7 +195,7 @@ impl Wires {
         drop((dialer.set_nodelay(true), listener.set_nodelay(true)));
         let (dialer_read, dialer_write) = dialer.into_split();
         let (listener_read, listener_write) = listener.into_split();
-        let tape = Tape { wires: self.clone(), from, to, pending: Vec::new(), open: None };
+        let tape = Tape { wires: self.clone(), from, to, pending: Vec::new() };
         let there = self.pump((from, to), head, dialer_read, listener_write, Some(tape));
         let back = self.pump((to, from), Vec::new(), listener_read, dialer_write, None);
         // Either end's end is the end of both: HTTP leaves no connection half open.
@@ -304,22 +304,14 @@ struct Tape {
     from: usize,
     to: usize,
     pending: Vec<u8>,
-    /// The head of a request that stays open, once there is one.
-    open: Option<String>,
 }
 
 impl Tape {
     fn keep(&mut self, bytes: &[u8]) {
         self.pending.extend_from_slice(bytes);
-        if self.open.is_some() {
-            return self.keep_lines();
-        }
         while let Some(end) = self.pending.windows(4).position(|window| window == b"\r\n\r\n") {
             let head = String::from_utf8_lossy(&self.pending[..end]).into_owned();
-            let Some(length) = content_length(&head) else {
-                self.open = Some(head);
-                return self.keep_lines();
-            };
+            let length = content_length(&head).expect("peer requests have a Content-Length");
             let whole = end + 4 + length;
             if self.pending.len() < whole {
                 return;
@@ -327,22 +319,6 @@ impl Tape {
             let bytes: Vec<u8> = self.pending.drain(..whole).collect();
             let path = head.split(' ').nth(1).unwrap_or_default();
             self.push(path.rsplit('/').next().unwrap_or_default(), bytes);
-        }
-    }
-
-    /// Each line of a body that stays open is kept as the request of its own that it stands for.
-    fn keep_lines(&mut self) {
-        while let Some(end) = self.pending.iter().position(|&byte| byte == b'\n') {
-            let line: Vec<u8> = self.pending.drain(..=end).collect();
-            // Between them are the head and the lengths of the pieces.
-            if line.starts_with(b"{") {
-                let head = self.open.as_deref().unwrap().replace("/entries ", "/append ");
-                let lines =
-                    head.split("\r\n").filter(|line| !line.to_ascii_lowercase().starts_with("transfer-encoding"));
-                let head = lines.collect::<Vec<_>>().join("\r\n");
-                let head = format!("{head}\r\ncontent-length: {}\r\n\r\n", line.len());
-                self.push("append", [head.into_bytes(), line].concat());
-            }
         }
     }
 

@@ -133,25 +133,10 @@ impl PeerClient {
         time_limit: Duration,
     ) -> Result<A, PeerError> {
         let exchange = async {
-            let (_, body) = self.open_request(lane, to, route, Body::from(body), time_limit).await?;
+            let response = self.request(lane, to, route, Body::from(body)).await?;
+            let body = self.check_response(to.0, response).await?;
             let body = body.collect().await.map_err(|error| PeerError::Unknown(chain(&error)))?.to_bytes();
             serde_json::from_slice(&body).map_err(|error| PeerError::Unknown(chain(&error)))
-        };
-        timeout(time_limit, exchange).await.map_err(|_| timed_out(time_limit))?
-    }
-
-    /// Sends a request and returns the verified response headers and the unread body.
-    pub(crate) async fn open_request(
-        &self,
-        lane: Lane,
-        to: (MemberId, &str),
-        route: &str,
-        body: Body,
-        time_limit: Duration,
-    ) -> Result<(HeaderMap, Body), PeerError> {
-        let exchange = async {
-            let response = self.request(lane, to, route, body).await?;
-            self.check_response(to.0, response).await
         };
         timeout(time_limit, exchange).await.map_err(|_| timed_out(time_limit))?
     }
@@ -175,7 +160,7 @@ impl PeerClient {
         })
     }
 
-    async fn check_response(&self, target: MemberId, response: Response<Body>) -> Result<(HeaderMap, Body), PeerError> {
+    async fn check_response(&self, target: MemberId, response: Response<Body>) -> Result<Body, PeerError> {
         let (head, body) = response.into_parts();
         if head.status != StatusCode::OK {
             let body = body.collect().await.map(http_body_util::Collected::to_bytes);
@@ -189,7 +174,7 @@ impl PeerClient {
         }
         self.verify_responder(target, &head.headers).await?;
         self.levels.record(target, &head.headers);
-        Ok((head.headers, body))
+        Ok(body)
     }
 
     /// The group size, or 0 if unknown.
@@ -229,13 +214,11 @@ pub(crate) struct Peer {
     pub(crate) peers: PeerClient,
     pub(crate) target: MemberId,
     address: String,
-    /// The idle replication stream, kept for reuse.
-    pub(crate) line: Option<super::append_stream::AppendStream>,
 }
 
 impl Peer {
     pub(crate) fn new(lane: Lane, peers: &PeerClient, target: MemberId, node: &openraft::BasicNode) -> Self {
-        Self { lane, peers: peers.clone(), target, address: node.addr.clone(), line: None }
+        Self { lane, peers: peers.clone(), target, address: node.addr.clone() }
     }
 
     /// Looks up the current address, because openraft keeps its client when a member's address changes.

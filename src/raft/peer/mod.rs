@@ -1,6 +1,5 @@
 //! Communication with other members. The request handlers are in `rpc`.
 
-pub(super) mod append_stream;
 pub(super) mod auth;
 pub(super) mod client;
 pub(super) mod log_reversion;

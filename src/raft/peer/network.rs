@@ -3,17 +3,14 @@
 use std::future::Future;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
-use futures::stream::{BoxStream, Stream};
 use openraft::OptionalSend;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError};
-use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
+use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 
-use super::append_stream::replicate;
 use super::client::{Peer, PeerClient, append_timeout};
 use super::snapshot;
 use super::transport::Lane;
@@ -55,21 +52,6 @@ impl RaftNetworkV2<Types> for Peer {
         let response = self.send("append", body, time_limit).await?;
         self.after_append(&attempt, &response).await?;
         Ok(response)
-    }
-
-    fn stream_append<S>(
-        &mut self,
-        batches: S,
-        option: RPCOption,
-    ) -> BoxFuture<'_, Result<BoxStream<'_, Result<StreamAppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
-    where
-        S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
-    {
-        match self.lane {
-            Lane::Entries => Box::pin(replicate(self, batches, option)),
-            // A heartbeat must not wait for a stream to open.
-            _ => stream_append_sequential(self, batches, option),
-        }
     }
 
     async fn vote(

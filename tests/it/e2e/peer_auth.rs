@@ -11,7 +11,6 @@ use crate::harness::{BINARY, Group, Member, free_port};
 const PEER_ROUTES: &[&str] = &[
     "append",
     "change-group",
-    "entries",
     "leader-call",
     "hello",
     "identity",

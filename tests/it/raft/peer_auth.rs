@@ -43,6 +43,7 @@ async fn peer_listener_rejects_non_members_and_invalid_requests() {
         assert!(!text.contains(&member.raft.status().group_id), "the response leaks the group ID: {text}");
     }
     assert_eq!(post("/raft/v1/1/vote", &group, "first", vec![b' '; 65 << 10]).await.0, 413);
+    assert_eq!(post("/raft/v1/1/append", &group, "first", vec![b' '; (64 << 20) + 1]).await.0, 413);
 
     let large = Command { reason: Some("x".repeat(512 << 10)), ..create("b") };
     assert!(matches!(member.raft.submit(large).await, Err(RaftError::TooLarge { .. })));

@@ -1,28 +1,21 @@
 //! Slow disks, slow followers and leader crashes, on a simulated clock and network.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
-use std::fmt::Debug;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::http::{Request, Response};
-use bytes::Bytes;
 use futures::future::{BoxFuture, join_all, pending};
-use futures::stream::{StreamExt, poll_fn};
-use http_body_util::{BodyExt, StreamBody};
-use hyper::body::Body as HttpBody;
 use slotkeeper::controller::{Caller, Controller};
 use slotkeeper::domain::MemberId;
 use slotkeeper::raft::{
     Config, Disk, FatalHook, GroupChange, Lane, Raft, RaftError, Transport, TransportError, Tuning, seeded,
 };
 use tempfile::TempDir;
-use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tower::ServiceExt;
 
@@ -42,8 +35,6 @@ struct Network {
     down: Mutex<BTreeSet<String>>,
     /// Extra replication latency for one member.
     slow: Mutex<Option<(String, Duration)>>,
-    /// Makes the streaming route return 404.
-    no_streaming: AtomicBool,
     /// Snapshots that were sent and installed.
     installed: AtomicUsize,
 }
@@ -70,57 +61,23 @@ impl Endpoint {
     fn is_cut(&self, to: &str) -> bool {
         self.network.is_down(to) || self.network.is_down(&self.own)
     }
-
-    /// Serves a streaming request, delaying each chunk.
-    async fn keep_open(self, to: String, router: Router, request: Request<reqwest::Body>) -> Response<reqwest::Body> {
-        let (network, slow) = (Arc::clone(&self.network), to.clone());
-        let there = |body| Body::new(self.clone().relay(body, to.clone(), move || network.latency(&slow)));
-        let response = router.oneshot(request.map(there)).await.unwrap();
-        response.map(|body| self.relay(body, to, || LATENCY))
-    }
-
-    /// Relays a body until either side is disconnected.
-    fn relay<B>(self, mut body: B, to: String, latency: impl Fn() -> Duration + Send + 'static) -> reqwest::Body
-    where
-        B: HttpBody<Data = Bytes, Error: Debug + Send> + Send + Unpin + 'static,
-    {
-        let (sent, mut arrived) = mpsc::channel(1);
-        tokio::spawn(async move {
-            while let Some(chunk) = body.frame().await {
-                sleep(latency()).await;
-                if self.is_cut(&to) {
-                    pending::<()>().await;
-                }
-                if sent.send(chunk.unwrap()).await.is_err() {
-                    return;
-                }
-            }
-        });
-        let chunks = poll_fn(move |context| arrived.poll_recv(context)).map(Ok::<_, Infallible>);
-        reqwest::Body::wrap(StreamBody::new(chunks))
-    }
 }
 
 impl Transport for Endpoint {
     fn send(
         &self,
-        _: Lane,
+        lane: Lane,
         request: Request<reqwest::Body>,
     ) -> BoxFuture<'_, Result<Response<reqwest::Body>, TransportError>> {
         Box::pin(async move {
             let (to, path) = (request.uri().authority().unwrap().to_string(), request.uri().path().to_owned());
-            sleep(LATENCY).await;
+            let is_replication = lane == Lane::Entries && path.ends_with("/append");
+            sleep(if is_replication { self.network.latency(&to) } else { LATENCY }).await;
             if self.is_cut(&to) {
                 return pending().await;
             }
             let router = self.network.routers.lock().unwrap().get(&to).cloned();
             let router = router.ok_or_else(|| TransportError::Connect("connection refused".to_owned()))?;
-            if path.ends_with("/entries") && self.network.no_streaming.load(Ordering::Relaxed) {
-                return Ok(Response::builder().status(404).body(reqwest::Body::default()).unwrap());
-            }
-            if path.ends_with("/entries") {
-                return Ok(self.clone().keep_open(to, router, request).await);
-            }
             // A delivered request runs even if the sender cancels it.
             let response = tokio::spawn(router.oneshot(request.map(Body::new))).await.unwrap().unwrap();
             let (header, body) = response.into_parts();
@@ -295,11 +252,9 @@ async fn slow_follower_does_not_block_log_purge() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replication_works_without_streaming() {
+async fn new_leader_replicates_after_failover() {
     let group = Group::start(3, 1, Tuning::default()).await;
     let leader = group.leading().unwrap();
-    // A new leader opens new streams.
-    group.network.no_streaming.store(true, Ordering::Relaxed);
     group.disconnect(&leader.address);
     let next = loop {
         match group.leading() {

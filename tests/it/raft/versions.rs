@@ -108,12 +108,6 @@ async fn newer_entries_are_rejected_without_stopping_the_member() {
         let (status, text) = peer.post("append", body.to_string().into_bytes()).await;
         let expected = "the leader sent an entry of version 2, but this member supports up to 1; upgrade it";
         assert_eq!((status, text.as_str()), (400, expected));
-        // A rejection does not close the stream.
-        let (status, text) = peer.post("entries", format!("{body}\n{body}\n").into_bytes()).await;
-        let rejected = json!({"refused": {"reason": expected, "status": 400}});
-        assert_eq!(status, 200);
-        let lines: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-        assert_eq!(lines, [rejected.clone(), rejected]);
     }
     must_submit(&peer.member.raft, &create("b")).await;
     peer.member.stop().await;

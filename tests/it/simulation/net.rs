@@ -65,12 +65,7 @@ impl Transport for Wire {
                 None => connect(&to).await.map_err(TransportError::Connect)?,
             };
             let broken = |error: hyper::Error| TransportError::Broken(error.to_string());
-            // Entries go over one request that stays open: its answers are passed on as they come, and the connection is its own.
-            let stays_open = request.uri().path().ends_with("/entries");
             let response = connection.send_request(in_origin_form(request)).await.map_err(broken)?;
-            if stays_open {
-                return Ok(response.map(Body::wrap));
-            }
             let (head, body) = response.into_parts();
             let body = body.collect().await.map_err(broken)?.to_bytes();
             self.idle.lock().unwrap().push((lane, to, connection));
