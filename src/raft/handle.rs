@@ -13,7 +13,6 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::config::RETRY_DELAY;
-use super::leader::batch::ProposalBatcher;
 use super::leader::call::{LeaderCallHandler, LeaderCallResult};
 use super::leader::membership::{
     self, ATTEMPT_TIMEOUT, CHANGE_RETRY_DELAY, CHANGE_TIMEOUT, ChangeLock, ChangeOutcome, GroupChange, GroupError,
@@ -46,7 +45,6 @@ pub struct Raft {
 
 pub(crate) struct Inner {
     pub(crate) core: Core,
-    proposals: ProposalBatcher,
     pub(crate) store: Store,
     pub(crate) applied_state: Arc<AppliedState>,
     pub(crate) peers: PeerClient,
@@ -67,7 +65,6 @@ impl Inner {
         Self {
             leader_term: rpc_state.core.extension(),
             core: rpc_state.core,
-            proposals: rpc_state.proposals,
             change_lock: rpc_state.change_lock,
             leader_calls: rpc_state.leader_calls,
             store,
@@ -118,7 +115,7 @@ impl Raft {
             return Err(RaftError::NoLeader);
         }
         match requests::write(
-            &self.inner.proposals,
+            &self.inner.core,
             &self.inner.peers.levels,
             Some(term),
             Arc::new(command),
@@ -312,8 +309,7 @@ impl Raft {
         let time_limit = deadline - Instant::now();
         match self.leader()? {
             Some((id, _)) if id == self.id() => {
-                Ok(requests::write(&self.inner.proposals, &self.inner.peers.levels, None, command.clone(), time_limit)
-                    .await)
+                Ok(requests::write(&self.inner.core, &self.inner.peers.levels, None, command.clone(), time_limit).await)
             }
             Some((id, address)) => {
                 match self.inner.peers.forward((id, &address), "submit", command, time_limit).await {

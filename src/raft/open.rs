@@ -13,7 +13,6 @@ use super::config::Config;
 use super::feature_level::FeatureLevels;
 use super::handle::Inner;
 use super::identity::Identity;
-use super::leader::batch::ProposalBatcher;
 use super::leader::call::LeaderCallHandler;
 use super::leader::membership::{ChangeLock, OwnAddress};
 use super::lifecycle::Bootstrap;
@@ -191,7 +190,6 @@ impl Raft {
             .map_err(|error| OpenError::Start(error.to_string()))?;
         network.metrics.get_or_init(|| core.metrics());
         let rpc_state = rpc::RpcState {
-            proposals: ProposalBatcher::new(core.clone()),
             core: core.clone(),
             auth,
             contact: Arc::default(),

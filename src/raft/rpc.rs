@@ -18,7 +18,6 @@ use serde::de::DeserializeOwned;
 
 use super::config::ENTRIES_MAX_BYTES;
 use super::feature_level::{self, LEVEL_HEADER};
-use super::leader::batch::ProposalBatcher;
 use super::leader::call::LeaderCallHandler;
 use super::leader::membership::{self, ChangeLock, GroupChange};
 use super::leader::requests;
@@ -41,7 +40,6 @@ const FORWARDED_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub(crate) struct RpcState {
     pub(crate) core: Core,
-    pub(crate) proposals: ProposalBatcher,
     pub(crate) auth: Arc<PeerAuthenticator>,
     pub(crate) contact: Arc<LeaderContact>,
     pub(crate) peers: PeerClient,
@@ -240,7 +238,7 @@ async fn submit(
 ) -> Reply {
     member.admit_member(target, &headers).await?;
     let command = parse(&body)?;
-    let written = requests::write(&member.proposals, &member.peers.levels, None, command, FORWARDED_TIMEOUT).await;
+    let written = requests::write(&member.core, &member.peers.levels, None, command, FORWARDED_TIMEOUT).await;
     member.reply(Ok::<_, io::Error>(written))
 }
 

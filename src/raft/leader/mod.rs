@@ -1,6 +1,5 @@
 //! Operations that run on the leader.
 
-pub(super) mod batch;
 pub(super) mod call;
 pub(super) mod membership;
 pub(super) mod read_index;

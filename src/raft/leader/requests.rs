@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::ClientWriteError;
+use openraft::impls::ProgressResponder;
+use openraft::raft::WriteResponse;
 use openraft::{Instant as _, RaftMetrics, ReadPolicy};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-use super::batch::ProposalBatcher;
 use crate::raft::LEADER_SILENCE_MAX_MS;
 use crate::raft::feature_level::FeatureLevels;
 use crate::raft::state_machine::Core;
@@ -44,13 +45,12 @@ pub(crate) enum ReadIndex {
 /// A leader that has lost its quorum rejects client commands, since their outcome would be unknown. Term-fenced
 /// commands come from the executor, which runs until the term ends, and are still appended.
 pub(crate) async fn write(
-    proposals: &ProposalBatcher,
+    core: &Core,
     levels: &FeatureLevels,
     term: Option<u64>,
     command: Arc<Command>,
     time_limit: Duration,
 ) -> SubmitOutcome {
-    let core = proposals.core();
     let (needs, group) = (command.version, levels.group_level(core));
     if needs > group {
         return SubmitOutcome::UnsupportedLevel { needs, group };
@@ -60,10 +60,13 @@ pub(crate) async fn write(
         return SubmitOutcome::NotLeader;
     }
     let written = async {
-        match term {
-            Some(term) => proposals.write_in(term, Request(command)).await,
-            None => proposals.write(Request(command)).await,
+        let (responder, result) = ProgressResponder::complete_only();
+        let mut proposal = core.write(Request(command)).responder(responder);
+        if let Some(term) = term {
+            proposal = proposal.with_leader(term);
         }
+        proposal.await.ok()?;
+        Some(result.await.ok()?.map(WriteResponse::from))
     };
     match timeout(time_limit, written).await {
         Ok(Some(Ok(written))) => SubmitOutcome::Committed {
