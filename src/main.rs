@@ -79,7 +79,9 @@ fn inspect(file: &Path) -> Result<SnapshotSummary, cli::SnapshotError> {
     })
 }
 
-fn format_restore(outcome: Result<RestoreReport, OpenError>) -> Result<(Vec<String>, serde_json::Value), cli::SnapshotError> {
+fn format_restore(
+    outcome: Result<RestoreReport, OpenError>,
+) -> Result<(Vec<String>, serde_json::Value), cli::SnapshotError> {
     let report = outcome.map_err(|error| (error.exit_code(), error.to_string()))?;
     let members: Vec<String> = report.members.iter().map(|(id, address)| format!("{id}={address}")).collect();
     let mut lines = vec![

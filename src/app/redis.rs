@@ -9,7 +9,7 @@ use serde::Deserialize;
 use tracing::warn;
 
 use super::config::{ConfigError, is_world_readable};
-use crate::driver::redis::{Access, Credentials, Failpoints, Networks, Secret, Settings, Tls};
+use crate::driver::redis::{Access, Credentials, Failpoints, MethodSetting, Networks, Secret, Settings, Tls};
 
 const MAIN: &str = "[redis]";
 
@@ -29,6 +29,8 @@ pub struct RedisTable {
     allow_networks: Vec<String>,
     big_key_bytes: Option<u64>,
     max_block_time: Option<String>,
+    #[serde(default)]
+    migration_method: MethodSetting,
     #[serde(default)]
     fence_with_acl: bool,
     observe_interval_ms: Option<u64>,
@@ -104,6 +106,7 @@ impl RedisTable {
             elsewhere: self.access.iter().map(AccessTable::load).collect::<Result<_, _>>()?,
             networks: Networks { allowed, own },
             big_key_bytes: self.big_key_bytes.unwrap_or(defaults.big_key_bytes),
+            migration_method: self.migration_method,
             busy: self.max_block_time.as_deref().map_or(Ok(defaults.busy), parse_block_time)?,
             fence_with_acl: self.fence_with_acl,
             failpoints: failpoints(),

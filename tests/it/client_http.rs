@@ -29,10 +29,10 @@ async fn a_problem_is_an_answer_and_is_not_asked_for_twice() {
     let asked = first.asked().await;
     assert_eq!((asked.method.as_str(), &*asked.target), ("POST", "/v1/clusters/default/plans/p-1/withdrawal"));
     assert_eq!(asked.header("content-type"), "application/json");
-    asked.refuse(409, "plan-state");
+    asked.refuse(409, "invalid-plan-state");
     let error = within(call).await.unwrap().unwrap_err();
-    assert_eq!((error.status(), error.code()), (Some(409), Some("plan-state")));
-    assert_eq!(error.to_string(), "plan-state! (plan-state)");
+    assert_eq!((error.status(), error.code()), (Some(409), Some("invalid-plan-state")));
+    assert_eq!(error.to_string(), "invalid-plan-state! (invalid-plan-state)");
     assert!(!first.is_asked() && !second.is_asked());
 }
 
@@ -41,7 +41,7 @@ async fn a_write_goes_to_the_next_endpoint_under_the_same_key() {
     let (mut first, mut second) = (Scripted::start().await, Scripted::start().await);
     let endpoints = [format!("http://{}/", first.address), second.address.clone()];
     let client = Client::builder(endpoints).token("sk_t_secret").build().unwrap();
-    let cluster = client.cluster(&default()).because(Text::new("no longer needed").unwrap());
+    let cluster = client.cluster(&default()).with_reason(Text::new("no longer needed").unwrap());
     let delete = || {
         let cluster = cluster.clone();
         tokio::spawn(async move { cluster.delete(Revision(3)).await })
@@ -219,7 +219,7 @@ async fn the_reason_is_told_and_not_how_the_last_attempt_failed() {
     // Nobody knows whether a write was carried out that got no answer.
     let write = end_of(true, &[no_leader, (0, "")]).await;
     assert!(matches!(write, ClientError::Timeout { .. }), "{write}");
-    assert!(write.to_string().ends_with("ms; an earlier answer was: unavailable! (unavailable)"), "{write}");
+    assert!(write.to_string().ends_with("ms; an earlier attempt failed with: unavailable! (unavailable)"), "{write}");
     let write = end_of(true, &[unknown, no_leader, no_leader, no_leader]).await;
     assert_eq!(write.code(), Some("outcome-unknown"), "{write}");
 
@@ -280,7 +280,7 @@ async fn keys_are_bytes() {
 #[test]
 fn bad_settings_are_refused() {
     let refusal = |endpoints: &[&str]| Client::new(endpoints.iter().copied()).unwrap_err().to_string();
-    assert_eq!(refusal(&[]), "endpoint: none is given");
+    assert_eq!(refusal(&[]), "endpoint: at least one is required");
     for bad in ["", "http://", "ftp://h:1", "http://user:pw@h:1", "http://h:1/?a=b", "http://h:1/#x", "h:99999"] {
         assert!(refusal(&["h:1", bad]).starts_with("endpoint: "), "{bad}");
     }

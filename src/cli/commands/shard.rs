@@ -13,7 +13,7 @@ use crate::cli::term::output::Format;
 use crate::cli::term::short_ids::ShortIds;
 use crate::cli::term::table::{left, render, right};
 use crate::domain::{ShardState, SlotRange};
-use crate::wire::{ShardAnswer, ShardDrainRequest, ShardPatch, ShardView};
+use crate::wire::{ShardDrainRequest, ShardPatch, ShardResponse, ShardView};
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum ShardCommand {
@@ -145,14 +145,14 @@ fn patch(args: &SetArgs) -> Result<ShardPatch, CliError> {
     Ok(body)
 }
 
-fn print_response(response: &ShardAnswer, outcome: &str, settings: &Settings) -> Result<(), CliError> {
+fn print_response(response: &ShardResponse, outcome: &str, settings: &Settings) -> Result<(), CliError> {
     if !settings.output.is_human_readable() {
         return settings.output.json(response);
     }
     let head = format!("Shard {} {outcome}; epoch {}.\n", response.shard.id, response.epoch);
     settings
         .output
-        .prose(&(head + &proposal::summary(response.plan.as_ref(), response.empty_because.as_deref(), settings)))
+        .prose(&(head + &proposal::summary(response.plan.as_ref(), response.no_plan_reason.as_deref(), settings)))
 }
 
 fn list(shards: &[ShardView], wide: bool) -> String {

@@ -197,8 +197,8 @@ fn nodes(clusters: &[ClusterView], status: &StatusView, settings: &Settings) -> 
     }
     let mut text = String::new();
     for brief in &status.nodes {
-        text.extend([brief.cluster.as_str(), ": ", &escape(&brief.cause), "\n"]);
-        text += &hints::line(Some(&brief.advice), &settings.for_cluster(&brief.cluster));
+        text.extend([brief.cluster.as_str(), ": ", &escape(&brief.message), "\n"]);
+        text += &hints::line(Some(&brief.hint), &settings.for_cluster(&brief.cluster));
     }
     text
 }
@@ -314,7 +314,7 @@ mod tests {
 
     fn status(role: &str, unreachable: &[&str]) -> StatusView {
         let brief =
-            |name: &&str| json!({"cluster": name, "cause": "2 of 4 nodes are unreachable", "advice": "cluster check"});
+            |name: &&str| json!({"cluster": name, "message": "2 of 4 nodes are unreachable", "hint": "cluster check"});
         let status = json!({
             "version": "1", "member_id": 3, "group_id": "g", "leader": 2, "role": role, "term": 1, "committed": 1, "applied": 1,
             "state_hash": "", "state_hash_index": 1, "stale_ms": null, "ready": true, "waiting": 0, "clusters": 2, "members": [],

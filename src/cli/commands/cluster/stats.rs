@@ -12,7 +12,7 @@ use crate::cli::settings::Settings;
 use crate::cli::term::output::plural;
 use crate::client::Cluster;
 use crate::domain::{ClusterName, Slot};
-use crate::wire::{MeasuredView, SlotFigures, StatisticsView};
+use crate::wire::{LiveStatisticsView, SlotStatistics, StatisticsView};
 
 #[derive(Args, Clone, Debug)]
 pub struct StatsArgs {
@@ -39,7 +39,7 @@ pub fn stats(args: &StatsArgs, cluster: &Cluster, api: &Api, settings: &Settings
     if settings.output.is_human_readable() {
         return settings.output.text(&csv(&sample, with_bytes, load.as_ref()));
     }
-    let row = |entry: &crate::wire::MeasuredSlotView| SlotFigures {
+    let row = |entry: &crate::wire::LiveSlotView| SlotStatistics {
         slot: entry.slot,
         keys: Some(entry.keys),
         bytes: entry.bytes.filter(|_| with_bytes),
@@ -50,7 +50,7 @@ pub fn stats(args: &StatsArgs, cluster: &Cluster, api: &Api, settings: &Settings
 }
 
 /// Returns cumulative CPU microseconds per slot. Fails unless every slot has a value.
-fn cpu_times(sample: &MeasuredView) -> Result<BTreeMap<Slot, u64>, CliError> {
+fn cpu_times(sample: &LiveStatisticsView) -> Result<BTreeMap<Slot, u64>, CliError> {
     let times: BTreeMap<Slot, u64> =
         sample.slots.iter().filter_map(|entry| Some((entry.slot, entry.busy_us?))).collect();
     let missing: Vec<Slot> =
@@ -78,7 +78,7 @@ fn deltas(before: &BTreeMap<Slot, u64>, after: &BTreeMap<Slot, u64>) -> BTreeMap
     after.iter().map(|(slot, now)| (*slot, added(slot, *now))).collect()
 }
 
-fn csv(sample: &MeasuredView, with_bytes: bool, load: Option<&BTreeMap<Slot, u64>>) -> String {
+fn csv(sample: &LiveStatisticsView, with_bytes: bool, load: Option<&BTreeMap<Slot, u64>>) -> String {
     let mut text = format!("# taken_at: {}\nslot,keys", sample.taken_at);
     for (column, present) in [(",bytes", with_bytes), (",ops", load.is_some())] {
         text += if present { column } else { "" };
@@ -96,17 +96,17 @@ fn csv(sample: &MeasuredView, with_bytes: bool, load: Option<&BTreeMap<Slot, u64
 mod tests {
     use super::*;
     use crate::domain::Instant;
-    use crate::wire::{MeasuredSlotView, Timestamp};
+    use crate::wire::{LiveSlotView, Timestamp};
 
-    fn sample(slots: &[(u16, u64, Option<u64>, Option<u64>)]) -> MeasuredView {
-        let entry = |(slot, keys, bytes, busy_us): &(u16, u64, Option<u64>, Option<u64>)| MeasuredSlotView {
+    fn sample(slots: &[(u16, u64, Option<u64>, Option<u64>)]) -> LiveStatisticsView {
+        let entry = |(slot, keys, bytes, busy_us): &(u16, u64, Option<u64>, Option<u64>)| LiveSlotView {
             slot: Slot::new(*slot).unwrap(),
             keys: *keys,
             bytes: *bytes,
             busy_us: *busy_us,
         };
         let taken_at = Timestamp(Instant(1_772_460_240_000));
-        MeasuredView { taken_at, slots: slots.iter().map(entry).collect() }
+        LiveStatisticsView { taken_at, slots: slots.iter().map(entry).collect() }
     }
 
     #[test]

@@ -20,7 +20,7 @@ use crate::cli::settings::Settings;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::domain::Instant;
-use crate::wire::plan::{PlanLife, PlanView};
+use crate::wire::plan::{PlanStatus, PlanView};
 
 pub fn run(command: PlanCommand, settings: &Settings) -> Result<(), CliError> {
     match command {
@@ -48,7 +48,7 @@ fn create_offline(file: &str, args: &CreateArgs, settings: &Settings) -> Result<
         explain::show(&explanation, settings.output)?;
         return detailed_exit(args.detailed_exitcode && !plan.body.actions.is_empty());
     }
-    let view = PlanView::new(&plan, PlanLife { members, ..PlanLife::proposed(&plan) });
+    let view = PlanView::new(&plan, PlanStatus { members, ..PlanStatus::proposed(&plan) });
     if settings.output.is_human_readable() && args.curve {
         settings.output.text(&curve::draw(&view))?;
     } else if settings.output.is_human_readable() {

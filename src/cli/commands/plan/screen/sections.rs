@@ -26,7 +26,7 @@ const STEP_WIDTH: usize = 30;
 impl Screen<'_> {
     pub(super) fn summary(&self, names: &ShortIds) -> String {
         let summary = &self.plan.summary;
-        if let Some(message) = &self.plan.empty_because {
+        if let Some(message) = &self.plan.no_plan_reason {
             let message = format!("nothing to do: {}", names.shorten(&escape(message)));
             return super::wrap(&message, WIDTH - 2).iter().flat_map(|line| ["  ", line, "\n"]).collect();
         }
@@ -400,7 +400,8 @@ fn fails(plan: &PlanView, name: &str) -> bool {
 /// Returns an undrain command for each node that is marked as lost but still running.
 fn undrain_commands(plan: &PlanView, global_flags: &str) -> Vec<String> {
     let checks = plan.checks.iter().filter(|check| check.name == "lost-node-runs");
-    let words = checks.flat_map(|check| check.text.split(" is drained").next().unwrap_or_default().split([',', ' ']));
+    let words =
+        checks.flat_map(|check| check.message.split(" is drained").next().unwrap_or_default().split([',', ' ']));
     let run = words.filter(|word| word.parse::<Address>().is_ok());
     let first = ["Next: "].into_iter().chain(std::iter::repeat("      "));
     first.zip(run).map(|(before, node)| format!("{before}slotkeeper{global_flags} node undrain {node}")).collect()

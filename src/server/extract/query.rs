@@ -1,0 +1,197 @@
+//! Path and query extractors. Unknown, duplicate or invalid query parameters return 400; invalid path segments return
+//! 422.
+
+use std::collections::BTreeSet;
+use std::str::FromStr;
+
+use axum::extract::path::ErrorKind;
+use axum::extract::rejection::PathRejection;
+use axum::extract::{FromRequestParts, Path, RawPathParams};
+use axum::http::StatusCode;
+use axum::http::request::Parts;
+use serde::de::{DeserializeOwned, Error as _};
+use serde::{Deserialize, Deserializer};
+use utoipa::IntoParams;
+
+use crate::controller::Freshness;
+use crate::domain::{Version, is_plain_number};
+use crate::server::conn::context::Context;
+use crate::server::error::ApiError;
+use crate::server::middleware::auth;
+use crate::server::{App, Shared};
+
+/// Extracts the path parameters.
+#[derive(Debug)]
+pub struct PathParams<T>(pub T);
+
+/// A query without parameters.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NoQuery {}
+
+/// The consistency level of a read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, utoipa::ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Consistency {
+    /// Includes all writes committed before the request.
+    #[default]
+    Linearizable,
+    /// Like `linearizable`, but uses the leader lease instead of a quorum check. Assumes bounded clock drift.
+    Lease,
+    /// Reads this member's state, which may be stale.
+    Local,
+}
+
+impl Consistency {
+    /// Waits until this member satisfies the consistency level, then checks that the token is still valid.
+    pub async fn ensure(self, app: &App, context: Option<&Context>) -> Result<(), ApiError> {
+        match self {
+            Self::Linearizable => app.controller.catch_up(Freshness::ReadIndex).await?,
+            Self::Lease => app.controller.catch_up(Freshness::Lease).await?,
+            Self::Local => app.controller.ready()?,
+        }
+        auth::recheck_token(app, context)
+    }
+}
+
+/// Query parameters of a read.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct ReadQuery {
+    /// Read consistency. Defaults to `linearizable`.
+    #[serde(default)]
+    #[param(inline)]
+    pub consistency: Consistency,
+}
+
+/// Query parameters of a paginated list.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct ListQuery {
+    /// Maximum entries per page. Defaults to 100.
+    #[serde(default, deserialize_with = "number")]
+    #[param(minimum = 1, maximum = 1000)]
+    pub limit: Option<u16>,
+    /// The `next` value of the previous page.
+    pub cursor: Option<String>,
+    /// Read consistency. Defaults to `linearizable`.
+    #[serde(default)]
+    #[param(inline)]
+    pub consistency: Consistency,
+}
+
+/// A query with a `consistency` parameter.
+pub trait HasConsistency {
+    fn consistency(&self) -> Consistency;
+}
+
+/// Extracts the query and waits for the requested consistency level.
+#[derive(Debug)]
+pub struct Read<Q = ReadQuery>(pub Q);
+
+impl<Q: DeserializeOwned + HasConsistency + Send> FromRequestParts<Shared> for Read<Q> {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, app: &Shared) -> Result<Self, ApiError> {
+        let query: Q = parse(parts.uri.query())?;
+        query.consistency().ensure(app, parts.extensions.get()).await?;
+        Ok(Self(query))
+    }
+}
+
+/// Extracts the query without waiting.
+#[derive(Debug)]
+pub struct Query<Q = NoQuery>(pub Q);
+
+impl<Q: DeserializeOwned> FromRequestParts<Shared> for Query<Q> {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &Shared) -> Result<Self, ApiError> {
+        parse(parts.uri.query()).map(Self)
+    }
+}
+
+impl<T: DeserializeOwned + Send> FromRequestParts<Shared> for PathParams<T> {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, app: &Shared) -> Result<Self, ApiError> {
+        match Path::<T>::from_request_parts(parts, app).await {
+            Ok(Path(value)) => Ok(Self(value)),
+            Err(PathRejection::FailedToDeserializePathParams(failure)) => Err(match failure.into_kind() {
+                ErrorKind::InvalidUtf8InPathParam { key } => {
+                    ApiError::malformed("a path segment is not UTF-8").field(key)
+                }
+                ErrorKind::ParseErrorAtKey { key, value, expected_type } => {
+                    ApiError::invalid(key, &format!("{value:?} is not a {expected_type}"))
+                }
+                ErrorKind::DeserializeError { key, value: _, message } => ApiError::invalid(key, &message),
+                ErrorKind::Message(message) => path_segment_error(parts, app, &message).await,
+                other => ApiError::invalid("path", &other.to_string()),
+            }),
+            Err(_) => Err(ApiError::internal("route has no path parameters")),
+        }
+    }
+}
+
+/// Attributes a custom deserialization error to a path segment. axum omits the key, so this matches the value quoted in
+/// the message.
+async fn path_segment_error(parts: &mut Parts, app: &Shared, message: &str) -> ApiError {
+    let reason = message.split_once(": ").map_or(message, |(_, reason)| reason);
+    let params = RawPathParams::from_request_parts(parts, app).await.ok();
+    let segment = params.as_ref().and_then(|params| {
+        params
+            .iter()
+            .find(|(_, value)| reason.starts_with(&format!("{value:?} ")) || reason.starts_with(&format!("{value} ")))
+    });
+    ApiError::invalid(segment.map_or("path", |(key, _)| key), reason)
+}
+
+/// Parses a query string.
+pub fn parse<Q: DeserializeOwned>(query: Option<&str>) -> Result<Q, ApiError> {
+    let query = query.unwrap_or_default();
+    serde_urlencoded::from_str(query).map_err(|error| {
+        let name = find_invalid_parameter::<Q>(query).unwrap_or_else(|| "query".to_owned());
+        ApiError::new(StatusCode::BAD_REQUEST, "malformed", format!("{name}: {error}")).field(name)
+    })
+}
+
+/// Finds the first parameter that fails to parse on its own, or else the first duplicate.
+fn find_invalid_parameter<Q: DeserializeOwned>(query: &str) -> Option<String> {
+    let pairs: Vec<(String, String)> = serde_urlencoded::from_str(query).ok()?;
+    let is_invalid = |pair: &&(String, String)| {
+        serde_urlencoded::to_string([pair]).is_ok_and(|text| serde_urlencoded::from_str::<Q>(&text).is_err())
+    };
+    let mut names = BTreeSet::new();
+    let name = pairs.iter().find(is_invalid).or_else(|| pairs.iter().find(|(name, _)| !names.insert(name)));
+    name.map(|(name, _)| name.chars().take(64).collect())
+}
+
+/// Parses `GENERATION.EPOCH`.
+pub fn version<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Version>, D::Error> {
+    let text = String::deserialize(deserializer)?;
+    text.parse().map(Some).map_err(D::Error::custom)
+}
+
+/// Parses an integer without a sign or leading zeros.
+pub fn number<'de, D: Deserializer<'de>, N: FromStr>(deserializer: D) -> Result<Option<N>, D::Error> {
+    let text = String::deserialize(deserializer)?;
+    let number = is_plain_number(&text).then(|| text.parse().ok()).flatten();
+    number.map(Some).ok_or_else(|| {
+        let reason = if is_plain_number(&text) { "out of range" } else { "expected a plain decimal integer" };
+        D::Error::custom(format!("invalid value {text:?}: {reason}"))
+    })
+}
+
+impl HasConsistency for ReadQuery {
+    fn consistency(&self) -> Consistency {
+        self.consistency
+    }
+}
+
+impl HasConsistency for ListQuery {
+    fn consistency(&self) -> Consistency {
+        self.consistency
+    }
+}

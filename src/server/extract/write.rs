@@ -1,0 +1,218 @@
+//! The extractor for write requests: body, query, principal, idempotency key and `If-Match`.
+
+use std::time::Duration;
+
+use axum::body::{Body, Bytes, HttpBody};
+use axum::extract::{FromRequest, Request};
+use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE, IF_MATCH};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use http_body_util::{BodyExt, Limited};
+use serde::de::DeserializeOwned;
+use sha2::{Digest as _, Sha256};
+
+use crate::controller::{Caller, Idempotency};
+use crate::domain::Principal;
+use crate::server::Shared;
+use crate::server::conn::context::Context;
+use crate::server::error::ApiError;
+use crate::server::extract::json;
+use crate::server::extract::query::{self, NoQuery};
+use crate::wire::{Revision, Text};
+
+/// Timeout for receiving a request body.
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long to keep reading a rejected body; see [`discard`].
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum length of an idempotency key.
+const KEY_MAX_BYTES: usize = 128;
+
+/// A request body type.
+pub trait Payload: Sized {
+    /// Parses the body. `media` is the lowercase content type without parameters.
+    fn read(media: Option<&str>, bytes: &[u8]) -> Result<Self, ApiError>;
+}
+
+/// A JSON object.
+#[derive(Debug)]
+pub struct Json<T>(pub T);
+
+/// A JSON object, or `T::default()` if the body is empty.
+#[derive(Debug)]
+pub struct MaybeJson<T>(pub T);
+
+/// An empty body.
+#[derive(Debug)]
+pub struct NoBody;
+
+/// A parsed write request. Unconditional writes reject `If-Match`, so that clients do not assume it was checked.
+#[derive(Debug)]
+pub struct WriteRequest<P, Q = NoQuery, const CONDITIONAL: bool = false> {
+    pub body: P,
+    pub query: Q,
+    principal: Principal,
+    idempotency: Option<Idempotency>,
+    if_match: Vec<HeaderValue>,
+}
+
+/// A write request that requires `If-Match`.
+pub type ConditionalWrite<P, Q = NoQuery> = WriteRequest<P, Q, true>;
+
+impl<P, Q, const CONDITIONAL: bool> WriteRequest<P, Q, CONDITIONAL> {
+    /// Returns the caller's identity and idempotency key, with `reason` for the audit log.
+    pub fn caller(&self, reason: Option<&Text>) -> Caller {
+        Caller {
+            principal: self.principal.clone(),
+            reason: reason.map(|text| text.as_str().to_owned()),
+            idempotency: self.idempotency.clone(),
+        }
+    }
+}
+
+impl<P, Q> ConditionalWrite<P, Q> {
+    /// Parses the revision in `If-Match`.
+    pub fn if_match(&self) -> Result<u64, ApiError> {
+        let [value] = self.if_match.as_slice() else {
+            if !self.if_match.is_empty() {
+                return Err(ApiError::malformed("duplicate If-Match header").field("If-Match"));
+            }
+            let detail = "send If-Match with the resource's revision, such as \"r1\"";
+            let error = ApiError::new(StatusCode::PRECONDITION_REQUIRED, "precondition-required", detail);
+            return Err(error.field("If-Match"));
+        };
+        let revision = value.to_str().ok().filter(|text| text.starts_with('"')).and_then(|text| text.parse().ok());
+        let Revision(revision) = revision.ok_or_else(|| {
+            ApiError::malformed("invalid If-Match: expected one ETag such as \"r3\"").field("If-Match")
+        })?;
+        Ok(revision)
+    }
+}
+
+impl<P: Payload, Q: DeserializeOwned + Send, const CONDITIONAL: bool> FromRequest<Shared>
+    for WriteRequest<P, Q, CONDITIONAL>
+{
+    type Rejection = ApiError;
+
+    async fn from_request(request: Request, _: &Shared) -> Result<Self, ApiError> {
+        let (parts, body) = request.into_parts();
+        let query = query::parse(parts.uri.query())?;
+        let context = parts.extensions.get::<Context>();
+        let principal = context.and_then(|context| context.principal.clone());
+        let principal = principal.ok_or_else(|| ApiError::internal("write request has no principal"))?;
+        let key = idempotency_key(&parts.headers)?;
+        if let Some(coding) = parts.headers.get(CONTENT_ENCODING).filter(|coding| *coding != "identity") {
+            discard(body);
+            let detail = format!("unsupported content encoding {coding:?}; send an uncompressed body");
+            return Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported-media-type", detail)
+                .field("Content-Encoding"));
+        }
+        let max_bytes = context.and_then(|context| context.route).map_or(0, |route| route.body_max_bytes);
+        let bytes = read(body, max_bytes).await?;
+        let media = media_type(&parts.headers)?;
+        let body = P::read(media.as_deref(), &bytes)?;
+        let idempotency = key.map(|key| {
+            let mut hash = Sha256::new();
+            let target = parts.uri.path_and_query().map_or("/", |part| part.as_str());
+            for part in [parts.method.as_str().as_bytes(), target.as_bytes(), &bytes] {
+                hash.update((part.len() as u64).to_be_bytes());
+                hash.update(part);
+            }
+            let request = crate::domain::hex(&hash.finalize());
+            Idempotency { key, request }
+        });
+        let if_match: Vec<_> = parts.headers.get_all(IF_MATCH).iter().cloned().collect();
+        if !CONDITIONAL && !if_match.is_empty() {
+            let detail = "this operation does not support If-Match; remove the header";
+            return Err(ApiError::malformed(detail).field("If-Match"));
+        }
+        Ok(Self { body, query, principal, idempotency, if_match })
+    }
+}
+
+async fn read(body: Body, max_bytes: usize) -> Result<Bytes, ApiError> {
+    let too_large = || {
+        let detail = format!("request body too large (limit {max_bytes} bytes)");
+        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "too-large", detail)
+    };
+    if body.size_hint().lower() > max_bytes as u64 {
+        discard(body);
+        return Err(too_large());
+    }
+    let collected = tokio::time::timeout(BODY_TIMEOUT, Limited::new(body, max_bytes).collect()).await;
+    match collected {
+        Err(_) => {
+            let detail = format!("request body was not received within {} s", BODY_TIMEOUT.as_secs());
+            Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, "request-timeout", detail).close())
+        }
+        Ok(Ok(collected)) => Ok(collected.to_bytes()),
+        Ok(Err(error)) if error.is::<http_body_util::LengthLimitError>() => Err(too_large().close()),
+        Ok(Err(_)) => Err(ApiError::malformed("request body is truncated or incorrectly framed").close()),
+    }
+}
+
+/// Drains a rejected body in the background. Closing the connection while the client is still sending would reset it
+/// before the client reads the error.
+fn discard(body: Body) {
+    tokio::spawn(tokio::time::timeout(DISCARD_TIMEOUT, async move {
+        let mut body = body;
+        while let Some(Ok(_)) = body.frame().await {}
+    }));
+}
+
+/// Returns the lowercase content type without parameters. Rejects charsets other than UTF-8.
+fn media_type(headers: &HeaderMap) -> Result<Option<String>, ApiError> {
+    let Some(value) = headers.get(CONTENT_TYPE) else { return Ok(None) };
+    let text = value.to_str().map_err(|_| unsupported("(not ASCII)"))?;
+    let mut parts = text.split(';').map(str::trim);
+    let media = parts.next().unwrap_or_default().to_ascii_lowercase();
+    let charset = parts.find_map(|part| {
+        let (name, value) = part.split_once('=')?;
+        name.eq_ignore_ascii_case("charset").then(|| value.trim_matches('"').to_ascii_lowercase())
+    });
+    match charset.as_deref() {
+        None | Some("utf-8" | "utf8" | "us-ascii") => Ok(Some(media)),
+        Some(_) => Err(unsupported(text)),
+    }
+}
+
+/// Returns a 415 error for `media`.
+pub fn unsupported(media: &str) -> ApiError {
+    let detail = format!("unsupported content type {media:?}; send application/json");
+    ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "unsupported-media-type", detail).field("Content-Type")
+}
+
+fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, ApiError> {
+    let mut values = headers.get_all("idempotency-key").iter();
+    let (Some(value), another) = (values.next(), values.next()) else { return Ok(None) };
+    let key = value.as_bytes();
+    let is_valid = (1..=KEY_MAX_BYTES).contains(&key.len()) && key.iter().all(|b| (b' '..=b'~').contains(b));
+    match value.to_str() {
+        Ok(text) if is_valid && another.is_none() => Ok(Some(text.to_owned())),
+        _ => Err(ApiError::malformed("expected one idempotency key of 1 to 128 printable ASCII characters")
+            .field("Idempotency-Key")),
+    }
+}
+
+impl<T: DeserializeOwned> Payload for Json<T> {
+    fn read(media: Option<&str>, bytes: &[u8]) -> Result<Self, ApiError> {
+        match media {
+            Some("application/json") => json::read(bytes).map(Json),
+            other => Err(unsupported(other.unwrap_or("(none)"))),
+        }
+    }
+}
+
+impl<T: DeserializeOwned + Default> Payload for MaybeJson<T> {
+    fn read(media: Option<&str>, bytes: &[u8]) -> Result<Self, ApiError> {
+        if bytes.is_empty() { Ok(Self(T::default())) } else { Json::read(media, bytes).map(|Json(body)| Self(body)) }
+    }
+}
+
+impl Payload for NoBody {
+    fn read(_: Option<&str>, bytes: &[u8]) -> Result<Self, ApiError> {
+        if bytes.is_empty() {
+            Ok(Self)
+        } else {
+            Err(ApiError::malformed("this operation does not accept a request body"))
+        }
+    }
+}
