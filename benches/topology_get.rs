@@ -16,7 +16,7 @@ use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, DATE};
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use axum::routing::get;
 use memchr::memmem;
-use slotkeeper::controller::{Adoption, Caller, Controller, FirstStart, Local};
+use slotkeeper::controller::{BootstrapConfig, Caller, Controller, ImportOptions, InMemoryGroup};
 use slotkeeper::domain::{ClusterName, DriverKind, Policy, PrincipalName, Role};
 use slotkeeper::server::{ServerConfig, listener, router};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -40,19 +40,19 @@ fn nodes_text(shards: usize) -> String {
 
 /// The servers over a cluster of so many shards: the request to each, and the size of the body.
 async fn start(shards: usize) -> ([(SocketAddr, String); 3], usize) {
-    let controller = Controller::new(Local::new());
+    let controller = Controller::new(InMemoryGroup::new());
     let (background, stop) = watch::channel(false);
     drop(controller.spawn_background(stop));
     // The background and the servers run until the process ends.
     std::mem::forget(background);
     let policy = Policy::default_for(DriverKind::Flip);
-    controller.bootstrap(&FirstStart { driver: DriverKind::Flip, policy }, |_| {}).await.expect("starts");
+    controller.bootstrap(&BootstrapConfig { driver: DriverKind::Flip, policy }, |_| {}).await.expect("starts");
     let (caller, cluster) = (Caller::system("bench"), ClusterName::new("default").expect("valid"));
     let name = PrincipalName::new("bench").expect("valid");
     let (_, token) = controller.create_token(&caller, name, Role::Client, None).await.expect("a token");
     let text = nodes_text(shards);
     let imported = controller
-        .import_nodes_text(&caller, &cluster, text.as_bytes(), None, &Adoption::default())
+        .import_nodes_text(&caller, &cluster, text.as_bytes(), None, &ImportOptions::default())
         .await
         .expect("sound");
     let body = loop {

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tracing::{error, info, warn};
 
 use crate::client::Client;
-use crate::controller::{Adoption, Caller, Controller, FirstStart};
+use crate::controller::{Adoption, BootstrapConfig, Caller, Controller};
 use crate::domain::{Address, ClusterName, DriverKind, Policy};
 use crate::driver::redis::{Links, Redis};
 use crate::driver::{Driver, Flip, Manual};
@@ -262,7 +262,7 @@ async fn join(config: &Config) -> anyhow::Result<Option<raft::Join>> {
 async fn first_start(controller: &Controller, config: &Config) {
     let driver = if config.seed.is_some() { DriverKind::Redis } else { DriverKind::Flip };
     let policy = Policy { author_may_approve: config.insecure_dev, ..Policy::default_for(driver) };
-    let first = FirstStart { driver, policy };
+    let first = BootstrapConfig { driver, policy };
     if let Err(fault) = controller.bootstrap(&first, |token| announce(config, token)).await {
         error!(%fault, "the first start failed");
     }

@@ -1,5 +1,4 @@
-//! What every member does beside answering: publishes what was applied, and, while it leads, expires what is over, ends
-//! changes of the group that were left half-way, and makes a group that was never used usable.
+//! Background tasks: topology publishing on every member; bootstrap and expiry on the leader.
 
 use std::time::Duration;
 
@@ -13,101 +12,101 @@ use crate::domain::{ClusterName, DriverKind, PlanState, Policy, PrincipalName, R
 use crate::raft::off_thread;
 use crate::state::{IDEMPOTENCY_TTL_MS, State};
 
-/// At most one publication per cluster in this time.
-const PUBLISH_EVERY: Duration = Duration::from_millis(50);
-/// And as much more for each request that waited: who was answered asks again at once, and an answer is some 20 µs of work.
-const PUBLISH_LATER: Duration = Duration::from_micros(50);
-const PUBLISH_LATEST: Duration = Duration::from_secs(1);
-/// Pause between two looks at the state when nothing was published.
-const LOOK_EVERY: Duration = Duration::from_millis(1);
-/// How often the leader looks for what has expired, and a member looks whether it has recovered.
-pub(super) const EXPIRE_EVERY: Duration = Duration::from_secs(1);
-/// How long a token that has expired stays listed, and how many of them do at most: others need their places. So many are removed at a
-/// time.
+/// Minimum time between two publications.
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
+/// Extra delay for each waiting long poll. A response costs about 20 µs, and its client polls again immediately.
+const DELAY_PER_WAITER: Duration = Duration::from_micros(50);
+const WAITER_DELAY_MAX: Duration = Duration::from_secs(1);
+/// Minimum time between two checks that publish nothing.
+const IDLE_INTERVAL: Duration = Duration::from_millis(1);
+/// How often the leader checks for expired plans, tokens and idempotency records.
+pub(super) const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long expired tokens stay listed, and how many. They count against the token limit.
 const EXPIRED_LISTED_MS: u64 = 7 * 24 * 3600 * 1000;
 const EXPIRED_LISTED_MAX: usize = 256;
-const TOKENS_AT_ONCE: usize = 8;
-const RECOVERED_EVERY: Duration = Duration::from_millis(20);
+const TOKEN_BATCH_SIZE: usize = 8;
+const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Id of the token that a new group starts with.
 const FIRST_TOKEN: &str = "first";
 
-/// What a group that was never used starts with.
+/// The initial configuration of a new group.
 #[derive(Clone, Debug)]
-pub struct FirstStart {
+pub struct BootstrapConfig {
     /// Driver of the cluster `default`.
     pub driver: DriverKind,
-    /// Its policy.
+    /// Policy of the cluster `default`.
     pub policy: Policy,
 }
 
 impl Controller {
-    /// Publishes topologies, expires what is over and ends what was left half-way, until `stop` turns true or its sender is
-    /// dropped.
+    /// Publishes topologies, expires old records and finishes interrupted membership changes, until `stop` becomes
+    /// true or its sender is dropped.
     #[must_use = "the handle is awaited at shutdown"]
     pub fn spawn_background(&self, stop: watch::Receiver<bool>) -> JoinHandle<()> {
         let controller = self.clone();
         tokio::spawn(async move {
             tokio::select! {
-                () = stopped(stop) => {}
-                () = controller.publish_all() => {}
-                () = controller.expire_all() => {}
-                () = controller.end_member_changes() => {}
+                () = wait_for_stop(stop) => {}
+                () = controller.publish_loop() => {}
+                () = controller.expiry_loop() => {}
+                () = controller.finish_member_changes() => {}
             }
         })
     }
 
-    /// Waits for the group to be in use, and begins its use when this member leads it and it never was: the first
-    /// admin token, which `announce` shows once, and the cluster `default`. Safe on every member at the same time, and
-    /// again after a crash half-way: then the token is replaced and shown anew.
+    /// Waits until the group is bootstrapped. On the leader of a new group, creates the first admin token, passes it
+    /// to `announce`, and creates the cluster `default`.
+    ///
+    /// All members may call this concurrently. After an interrupted bootstrap, a new token replaces the first one.
     ///
     /// # Errors
-    /// [`ControlError`] other than a leader that is missing or slow, for which it waits.
+    /// Returns any [`ControlError`] except `Unavailable` and `Timeout`, which are retried.
     pub async fn bootstrap(
         &self,
-        first: &FirstStart,
+        config: &BootstrapConfig,
         mut announce: impl FnMut(&str) + Send,
     ) -> Result<(), ControlError> {
         let (mut applied, mut leading) = (self.applied(), self.leading());
         loop {
-            // Linearized: an old leader must not take its own empty state for that of the group.
-            let leads = *leading.borrow_and_update();
+            // Linearize, so that a deposed leader does not mistake its own empty state for the group's.
+            let leader_term = *leading.borrow_and_update();
             applied.borrow_and_update();
-            if let Some(term) = leads
+            if let Some(term) = leader_term
                 && self.linearize().await.is_ok()
             {
-                if self.in_use() {
+                if self.is_bootstrapped() {
                     return Ok(());
                 }
-                match self.begin_use(term, first, &mut announce).await {
+                match self.initialize(term, config, &mut announce).await {
                     Ok(()) => return Ok(()),
-                    Err(ControlError::Unavailable(why)) => warn!(why, "first start waits"),
-                    Err(ControlError::Timeout) => warn!("first start timed out and is tried again"),
+                    Err(ControlError::Unavailable(reason)) => warn!(reason, "bootstrap failed; retrying"),
+                    Err(ControlError::Timeout) => warn!("bootstrap timed out; retrying"),
                     Err(error) => return Err(error),
                 }
-            } else if self.in_use() {
+            } else if self.is_bootstrapped() {
                 return Ok(());
             }
-            let news = async {
+            let changed = async {
                 tokio::select! {
                     _ = applied.changed() => {}
                     _ = leading.changed() => {}
                 }
             };
-            _ = timeout(EXPIRE_EVERY, news).await;
+            _ = timeout(EXPIRY_INTERVAL, changed).await;
         }
     }
 
-    /// A cluster was created once.
-    fn in_use(&self) -> bool {
+    /// Returns whether a cluster was ever created.
+    fn is_bootstrapped(&self) -> bool {
         self.read(|state| state.generation_high.0 > 0)
     }
 
-    /// In this term only: the next leader begins anew, and shows another token.
-    async fn begin_use(
+    /// Commits only in `term`. If leadership changes, the next leader starts over with a new token.
+    async fn initialize(
         &self,
         term: u64,
-        first: &FirstStart,
+        config: &BootstrapConfig,
         announce: &mut (impl FnMut(&str) + Send),
     ) -> Result<(), ControlError> {
         let caller = Caller::system("first-start");
@@ -122,8 +121,8 @@ impl Controller {
         let cluster = Op::CreateCluster {
             name: ClusterName::new("default").expect("a valid name"),
             id: self.fresh_cluster_id(),
-            driver: first.driver,
-            policy: first.policy.clone(),
+            driver: config.driver,
+            policy: config.policy.clone(),
         };
         match self.submit_in(term, &caller, cluster).await {
             Ok(_) | Err(ControlError::Rejected(Rejection::Exists { .. })) => Ok(()),
@@ -131,19 +130,19 @@ impl Controller {
         }
     }
 
-    /// Publishes every version that is applied, coalesced; only once the member has recovered.
-    async fn publish_all(&self) {
+    /// Waits until this member has caught up, then publishes new topology versions, coalescing rapid changes.
+    async fn publish_loop(&self) {
         while !self.status().recovered {
-            sleep(RECOVERED_EVERY).await;
+            sleep(RECOVERY_POLL_INTERVAL).await;
         }
-        info!("this member has recovered and publishes");
+        info!("ready to serve client requests");
         let mut applied = self.applied();
         loop {
             applied.borrow_and_update();
-            self.notice_tokens();
+            self.notify_token_watchers();
             let waiting = u32::try_from(self.publisher().waiting()).unwrap_or(u32::MAX);
-            let later = (PUBLISH_LATER * waiting).min(PUBLISH_LATEST);
-            let pause = if self.publish_changed().await { PUBLISH_EVERY + later } else { LOOK_EVERY };
+            let waiter_delay = (DELAY_PER_WAITER * waiting).min(WAITER_DELAY_MAX);
+            let pause = if self.publish_changed().await { PUBLISH_INTERVAL + waiter_delay } else { IDLE_INTERVAL };
             sleep(pause).await;
             if applied.changed().await.is_err() {
                 return;
@@ -151,17 +150,17 @@ impl Controller {
         }
     }
 
-    /// Publishes what is newer than what is published, and forgets what is gone; whether anything was. Rendering is
-    /// kept away from apply and from the threads that answer.
+    /// Publishes changed clusters and unpublishes deleted ones. Returns whether anything changed. Rendering runs on a
+    /// blocking thread so that it does not delay requests.
     async fn publish_changed(&self) -> bool {
         let clusters = self.clusters();
         let publisher = self.publisher();
-        let gone: Vec<ClusterName> = publisher
+        let deleted: Vec<ClusterName> = publisher
             .published()
             .into_iter()
             .filter(|name| clusters.binary_search_by(|cluster| cluster.name.cmp(name)).is_err())
             .collect();
-        for name in &gone {
+        for name in &deleted {
             publisher.forget(name);
         }
         let newer: Vec<_> = clusters
@@ -169,7 +168,7 @@ impl Controller {
             .filter(|cluster| publisher.version(&cluster.name).is_none_or(|published| published < cluster.version()))
             .collect();
         if newer.is_empty() {
-            return !gone.is_empty();
+            return !deleted.is_empty();
         }
         let publisher = publisher.clone();
         let rendering = off_thread(move || {
@@ -181,21 +180,21 @@ impl Controller {
         true
     }
 
-    /// Submits `Expire` while this member leads and something is due, and removes tokens that expired long ago.
-    async fn expire_all(&self) {
+    /// On the leader, submits `Expire` when something is due and purges expired tokens.
+    async fn expiry_loop(&self) {
         let (leading, caller) = (self.leading(), Caller::system("expiry"));
         loop {
-            sleep(EXPIRE_EVERY).await;
+            sleep(EXPIRY_INTERVAL).await;
             if leading.borrow().is_none() {
                 continue;
             }
             let now = self.now();
             let expire = self.read(|state| is_due(state, now)).then_some(Op::Expire);
-            let tokens = self.read(|state| tokens_over(state, now));
+            let tokens = self.read(|state| tokens_to_purge(state, now));
             let revoke = tokens.into_iter().map(|id| Op::RevokeToken { id, may_be_last: false });
             for op in expire.into_iter().chain(revoke) {
                 if let Err(error) = self.submit(&caller, op).await {
-                    warn!(%error, "expiry was not committed and is tried again");
+                    warn!(%error, "could not commit expiry; retrying");
                     break;
                 }
             }
@@ -203,28 +202,27 @@ impl Controller {
     }
 }
 
-/// Expired tokens that need not be listed any more, the oldest first. That of an invitation goes with it.
-fn tokens_over(state: &State, now: crate::domain::Instant) -> Vec<TokenId> {
-    let invites = |id: &TokenId| state.members.invited.values().any(|invited| invited.token == *id);
-    let ended =
+/// Returns the next expired tokens to remove, oldest first. A join token is only removed with its invitation.
+fn tokens_to_purge(state: &State, now: crate::domain::Instant) -> Vec<TokenId> {
+    let is_join_token = |id: &TokenId| state.members.invited.values().any(|invited| invited.token == *id);
+    let expired =
         state.tokens.values().filter_map(|token| Some((token.expires_at.filter(|end| *end <= now)?, &token.id)));
-    let mut ended: Vec<_> = ended.filter(|(_, id)| !invites(id)).collect();
-    ended.sort_unstable();
-    let too_many = ended.len().saturating_sub(EXPIRED_LISTED_MAX);
-    let over =
-        ended.iter().enumerate().filter(|(at, (end, _))| *at < too_many || end.plus_ms(EXPIRED_LISTED_MS) <= now);
-    over.take(TOKENS_AT_ONCE).map(|(_, (_, id))| (*id).clone()).collect()
+    let mut expired: Vec<_> = expired.filter(|(_, id)| !is_join_token(id)).collect();
+    expired.sort_unstable();
+    let too_many = expired.len().saturating_sub(EXPIRED_LISTED_MAX);
+    let purgeable =
+        expired.iter().enumerate().filter(|(at, (end, _))| *at < too_many || end.plus_ms(EXPIRED_LISTED_MS) <= now);
+    purgeable.take(TOKEN_BATCH_SIZE).map(|(_, (_, id))| (*id).clone()).collect()
 }
 
-/// Whether an `Expire` at this time would end anything.
+/// Returns whether a plan or an idempotency record has expired.
 fn is_due(state: &State, now: crate::domain::Instant) -> bool {
-    let waits = |state: PlanState| matches!(state, PlanState::Proposed | PlanState::Approved);
+    let is_open = |state: PlanState| matches!(state, PlanState::Proposed | PlanState::Approved);
     let plans = state.clusters.values().flat_map(|cluster| cluster.plans.values());
-    plans.into_iter().any(|record| waits(record.state) && record.plan.expires_at <= now)
+    plans.into_iter().any(|record| is_open(record.state) && record.plan.expires_at <= now)
         || state.remembered.oldest().is_some_and(|(at, _)| at.plus_ms(IDEMPOTENCY_TTL_MS) <= now)
 }
 
-/// Returns when the signal is given, or can no longer be.
-async fn stopped(mut stop: watch::Receiver<bool>) {
+async fn wait_for_stop(mut stop: watch::Receiver<bool>) {
     _ = stop.wait_for(|stop| *stop).await;
 }

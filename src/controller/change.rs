@@ -1,33 +1,35 @@
-//! Changing what is desired and proposing the plan for it, in one commit; replans when the state moved meanwhile.
+//! Commits a change of the desired state together with the plan that implements it.
 
 use std::sync::Arc;
 
-use super::draft::{self, Draft};
-use super::seen::Seen;
-use super::{Caller, Change, Changed, Cluster, ControlError, Controller, Op, PlanRecord, Propose, Receipt};
+use super::planning::draft::{self, Draft, Observations};
+use super::{Caller, Change, ChangeResult, Cluster, ControlError, Controller, Op, PlanRecord, Propose, Receipt};
 use crate::domain::{Action, ActionKind, CheckLevel, ClusterName, Digest, Instant, Plan, PlanState, Rejection};
 use crate::plan;
 use crate::state::Brought;
 
-/// Times a plan is computed anew because the state moved between computing and committing it.
+/// How often a plan is recomputed if the state changes before it is committed.
 const REPLANS_MAX: u32 = 3;
 
-/// What is to be committed: the changes, the cluster with them, and the plan.
-struct Drafted {
+/// The changes to commit, the resulting cluster, and the plan.
+struct PreparedChange {
     changes: Vec<Change>,
     after: Cluster,
     draft: Draft,
 }
 
-impl Drafted {
-    /// Whether there is nothing to commit.
-    const fn is_idle(&self) -> bool {
+impl PreparedChange {
+    const fn is_empty(&self) -> bool {
         self.changes.is_empty() && self.draft.plan.is_none()
     }
 
-    /// The open plan of the same drain, or of the same end of one, where that was asked for before: a second one would do the
-    /// same. One that cannot start does not keep back a new one that can.
-    fn open_already(&self, before: &Cluster, now: Instant, seen: Option<&Seen>) -> Option<Arc<PlanRecord>> {
+    /// Finds an open plan for the same drain or undrain. A plan that cannot start is not reused if the new one can.
+    fn find_duplicate(
+        &self,
+        before: &Cluster,
+        now: Instant,
+        observations: Option<&Observations>,
+    ) -> Option<Arc<PlanRecord>> {
         let new = self.draft.plan.as_ref()?;
         let states = |cluster: &Cluster| cluster.nodes.values().map(|node| node.value.state).collect::<Vec<_>>();
         if !draft::only_drains(&self.changes) || states(before) != states(&self.after) {
@@ -36,23 +38,24 @@ impl Drafted {
         let shards: Vec<_> = before.shards.values().map(|shard| shard.value.clone()).collect();
         let can_start = |plan: &Plan| {
             plan.checks.iter().all(|check| check.level != CheckLevel::Fail)
-                && seen.is_none_or(|seen| plan::obstacles(&plan.body, &shards, &seen.facts).is_empty())
+                && observations
+                    .is_none_or(|observations| plan::obstacles(&plan.body, &shards, &observations.facts).is_empty())
         };
-        let stands = |record: &&Arc<PlanRecord>| {
+        let is_reusable = |record: &&Arc<PlanRecord>| {
             let old = &record.plan;
             !record.state.is_final()
                 && now < old.expires_at
-                && does_the_same(old, new)
-                && (record.state == PlanState::Approved || !asks_for_more(old, new))
+                && are_equivalent(old, new)
+                && (record.state == PlanState::Approved || !needs_stricter_review(old, new))
                 && (can_start(old) || !can_start(new))
                 && before.stale_because(old).is_empty()
         };
-        before.plans.values().filter(stands).max_by_key(|record| record.sequence).cloned()
+        before.plans.values().filter(is_reusable).max_by_key(|record| record.sequence).cloned()
     }
 }
 
-/// Whether a plan is refused for what came between: the state moved, or the same drain was proposed.
-fn was_overtaken(error: &ControlError) -> bool {
+/// Returns whether a plan was rejected because the state changed or the same drain was proposed concurrently.
+fn is_concurrent_change(error: &ControlError) -> bool {
     match error {
         ControlError::Rejected(Rejection::PlanStale { .. }) => true,
         ControlError::Rejected(Rejection::Exists { what, .. }) => what == "plan",
@@ -60,32 +63,32 @@ fn was_overtaken(error: &ControlError) -> bool {
     }
 }
 
-/// Whether a plan needs more to be approved than one that is made by the policy of now.
-fn asks_for_more(old: &Plan, new: &Plan) -> bool {
+/// Returns whether the old plan was created under a stricter approval policy.
+fn needs_stricter_review(old: &Plan, new: &Plan) -> bool {
     old.approvals_required > new.approvals_required || new.author_may_approve && !old.author_may_approve
 }
 
-/// Whether two plans for one state of a cluster are as good as one.
-fn does_the_same(one: &Plan, other: &Plan) -> bool {
-    let (asked, again) = (&one.intent, &other.intent);
-    let alike = |(one, other): (&Action, &Action)| match (&one.kind, &other.kind) {
-        // Which of several replicas in step is ahead differs from one look to the next.
+/// Returns whether two plans for the same cluster state are interchangeable.
+fn are_equivalent(one: &Plan, other: &Plan) -> bool {
+    let (intent, other_intent) = (&one.intent, &other.intent);
+    let same_action = |(one, other): (&Action, &Action)| match (&one.kind, &other.kind) {
+        // The replica with the highest offset varies between surveys, so ignore which one is promoted.
         (ActionKind::Promote { shard, .. }, ActionKind::Promote { shard: same, .. }) => shard == same,
         (one, other) => one == other,
     };
     let (actions, others) = (&one.body.actions, &other.body.actions);
-    (asked.goal, asked.placement) == (again.goal, again.placement)
+    (intent.goal, intent.placement) == (other_intent.goal, other_intent.placement)
         && (&one.reverts, &one.limits) == (&other.reverts, &other.limits)
         && actions.len() == others.len()
-        && actions.iter().zip(others).all(alike)
+        && actions.iter().zip(others).all(same_action)
 }
 
 impl Controller {
-    /// Changes what is desired and, when asked, proposes the plan for it in the same step. With `dry_run` everything is
-    /// computed and nothing stored. Replans when the state moved under it.
+    /// Changes the desired state and, if `propose` is set, proposes a plan in the same commit. Plans again after a
+    /// concurrent change. With `dry_run`, computes the result without committing it.
     ///
     /// # Errors
-    /// [`ControlError`].
+    /// Fails if a change is invalid, the goal is infeasible, or the group is unavailable.
     pub async fn change(
         &self,
         caller: &Caller,
@@ -93,101 +96,120 @@ impl Controller {
         changes: Vec<Change>,
         propose: Option<Propose>,
         dry_run: bool,
-    ) -> Result<Changed, ControlError> {
-        // What is committed is judged by the newest state, whatever this member has: no need to ask for it first. A plan,
-        // and an answer without a commit, must not come from a state older than what the client has seen elsewhere.
+    ) -> Result<ChangeResult, ControlError> {
+        // A plain change is validated when it is applied, so it needs no linearizable read. A plan, or a response that
+        // commits nothing, must not be based on older state than the client has already read.
         let (mut is_current, mut replans) = (propose.is_some(), 0);
         if is_current {
             self.linearize_for(&caller.principal).await?;
         }
-        let propose = match (propose, self.remembered(caller)?) {
-            (Some(propose), None) => Some(self.measured(&*self.cluster(cluster)?, propose).await),
+        let propose = match (propose, self.previous_receipt(caller)?) {
+            (Some(propose), None) => Some(self.with_live_statistics(&*self.cluster(cluster)?, propose).await),
             (propose, _) => propose,
         };
-        let seen = match (&propose, self.remembered(caller)?) {
-            (Some(propose), None) => self.seen(caller, &*self.cluster(cluster)?, &changes, propose).await,
+        let observations = match (&propose, self.previous_receipt(caller)?) {
+            (Some(propose), None) => self.observe_for_plan(caller, &*self.cluster(cluster)?, &changes, propose).await,
             _ => None,
         };
         loop {
-            if let Some(receipt) = self.remembered(caller)? {
-                return self.changed(cluster, receipt, None, None);
+            if let Some(receipt) = self.previous_receipt(caller)? {
+                return self.change_result(cluster, receipt, None, None);
             }
-            let drafted = self.cluster(cluster).and_then(|before| {
-                let drafted = self.drafted(caller, &before, &changes, propose.as_ref(), (dry_run, seen.as_ref()))?;
-                Ok((before, drafted))
+            let prepared = self.cluster(cluster).and_then(|before| {
+                let prepared =
+                    self.prepare(caller, &before, &changes, propose.as_ref(), dry_run, observations.as_ref())?;
+                Ok((before, prepared))
             });
-            let is_committed = drafted.as_ref().is_ok_and(|(_, drafted)| !dry_run && !drafted.is_idle());
-            if !is_committed && !is_current {
+            let will_commit = prepared.as_ref().is_ok_and(|(_, prepared)| !dry_run && !prepared.is_empty());
+            if !will_commit && !is_current {
                 self.linearize_for(&caller.principal).await?;
                 is_current = true;
                 continue;
             }
-            let (before, drafted) = drafted?;
-            let open = if dry_run { None } else { drafted.open_already(&before, self.now(), seen.as_ref()) };
-            if open.is_some() {
+            let (before, prepared) = prepared?;
+            let duplicate =
+                if dry_run { None } else { prepared.find_duplicate(&before, self.now(), observations.as_ref()) };
+            if duplicate.is_some() {
                 let version = before.version();
-                return Ok(Changed { receipt: None, cluster: before, version, plan: open, empty_because: None });
+                return Ok(ChangeResult {
+                    receipt: None,
+                    cluster: before,
+                    version,
+                    plan: duplicate,
+                    empty_because: None,
+                });
             }
-            let idle = drafted.is_idle();
-            let Drafted { changes, after, draft } = drafted;
+            let empty = prepared.is_empty();
+            let PreparedChange { changes, after, draft } = prepared;
             let (plan, empty_because) = (draft.plan.map(Arc::new), draft.empty_because);
             let op = Op::Change { cluster: cluster.clone(), changes, plan: plan.clone() };
-            // A dry run is refused exactly where the real request would be; and a plan is long, so that one which is refused is
-            // kept out of the log.
-            let tried =
-                if !idle && (dry_run || plan.is_some()) { self.try_out(caller, op.clone()).map(drop) } else { Ok(()) };
-            let proposed = plan.map(|plan| as_proposed(&after, plan));
-            if dry_run || idle {
-                tried?;
-                let version = before.version();
-                return Ok(Changed { receipt: None, cluster: Arc::new(after), version, plan: proposed, empty_because });
-            }
-            let answer = match tried {
-                Ok(()) => self.submit(caller, op).await,
-                Err(refusal) => Err(refusal.into()),
+            // Validate locally, so that a dry run fails like the real request and rejected plans do not bloat the log.
+            let validation = if !empty && (dry_run || plan.is_some()) {
+                self.dry_run_op(caller, op.clone()).map(drop)
+            } else {
+                Ok(())
             };
-            match answer {
-                Err(error) if replans < REPLANS_MAX && was_overtaken(&error) => replans += 1,
+            let proposed = plan.map(|plan| as_proposed(&after, plan));
+            if dry_run || empty {
+                validation?;
+                let version = before.version();
+                return Ok(ChangeResult {
+                    receipt: None,
+                    cluster: Arc::new(after),
+                    version,
+                    plan: proposed,
+                    empty_because,
+                });
+            }
+            let result = match validation {
+                Ok(()) => self.submit(caller, op).await,
+                Err(rejection) => Err(rejection.into()),
+            };
+            match result {
+                Err(error) if replans < REPLANS_MAX && is_concurrent_change(&error) => replans += 1,
                 Err(error) => return Err(error),
-                Ok(receipt) => return self.changed(cluster, receipt, proposed, empty_because),
+                Ok(receipt) => return self.change_result(cluster, receipt, proposed, empty_because),
             }
         }
     }
 
-    /// The plan for a cluster as it will be. Undoing a plan brings back, in the same step, what that plan drained; where
-    /// nothing is to move, nothing is brought back either.
-    fn drafted(
+    /// Applies the changes to a copy of the cluster and plans for it. A revert also undrains what the original plan
+    /// drained, unless the revert has no actions.
+    fn prepare(
         &self,
         caller: &Caller,
         before: &Cluster,
         changes: &[Change],
         propose: Option<&Propose>,
-        (dry_run, seen): (bool, Option<&Seen>),
-    ) -> Result<Drafted, ControlError> {
+        dry_run: bool,
+        observations: Option<&Observations>,
+    ) -> Result<PreparedChange, ControlError> {
         let mut changes = changes.to_vec();
-        let asked = changes.len();
+        let requested = changes.len();
         if let Some(reverts) = propose.and_then(|propose| propose.reverts.as_ref()) {
             changes.extend(draft::undrains(before, reverts)?);
         }
         let mut after = before.with_changes(&changes)?;
         if dry_run {
-            // Nothing is committed: the plan stands on the epoch there is.
+            // Nothing is committed, so the plan is based on the current epoch.
             after.epoch = before.epoch;
         }
         let draft = match propose {
-            Some(propose) => draft::draft(&after, &changes, propose, caller, self.now(), &*self.inner.random, seen)?,
+            Some(propose) => {
+                draft::draft(&after, &changes, propose, caller, self.now(), &*self.inner.random, observations)?
+            }
             None => Draft::default(),
         };
-        if draft.plan.is_none() && changes.len() > asked {
-            changes.truncate(asked);
-            return Ok(Drafted { after: before.with_changes(&changes)?, changes, draft });
+        if draft.plan.is_none() && changes.len() > requested {
+            changes.truncate(requested);
+            return Ok(PreparedChange { after: before.with_changes(&changes)?, changes, draft });
         }
-        Ok(Drafted { changes, after, draft })
+        Ok(PreparedChange { changes, after, draft })
     }
 
-    /// The receipt of an earlier request with the same idempotency key: asked before anything is validated, since what
-    /// the first request did would make the second one look wrong.
-    pub(super) fn remembered(&self, caller: &Caller) -> Result<Option<Receipt>, ControlError> {
+    /// Returns the receipt of an earlier request with the same idempotency key. Call this before validating, because
+    /// the first request's effects can make a retry look invalid.
+    pub(super) fn previous_receipt(&self, caller: &Caller) -> Result<Option<Receipt>, ControlError> {
         let Some(idempotency) = &caller.idempotency else { return Ok(None) };
         let key = format!("{}/{}", caller.principal.name, idempotency.key);
         match self.read(|state| state.remembered.get(&key).cloned()) {
@@ -199,23 +221,23 @@ impl Controller {
         }
     }
 
-    /// The answer, from the state after the commit; `record` stands in where this member has not applied it yet.
-    fn changed(
+    /// Builds the result of a commit. `record` is the fallback if the plan is not in the local state.
+    fn change_result(
         &self,
         cluster: &ClusterName,
         receipt: Receipt,
         record: Option<Arc<PlanRecord>>,
         empty_because: Option<String>,
-    ) -> Result<Changed, ControlError> {
+    ) -> Result<ChangeResult, ControlError> {
         let cluster = self.cluster(cluster)?;
         let version = receipt.version.unwrap_or_else(|| cluster.version());
         let stored = receipt.plan.as_ref().and_then(|plan| cluster.plans.get(plan).cloned());
         let plan = if receipt.plan.is_some() { stored.or(record) } else { None };
-        Ok(Changed { receipt: Some(receipt), cluster, version, plan, empty_because })
+        Ok(ChangeResult { receipt: Some(receipt), cluster, version, plan, empty_because })
     }
 }
 
-/// The record a plan gets when it is proposed.
+/// Builds the record that the state machine will store for a new plan.
 fn as_proposed(cluster: &Cluster, plan: Arc<Plan>) -> Arc<PlanRecord> {
     Arc::new(PlanRecord {
         digest: Digest::of_plan(&plan),

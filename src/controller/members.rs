@@ -1,73 +1,75 @@
-//! The members of the raft group: who they are, and how one comes, gets a vote and goes.
+//! Raft group membership: listing, adding, promoting, moving and removing members.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use super::{Caller, ControlError, Controller, Op, fresh, tokens};
+use tokio::time::{self, sleep};
+use tracing::{info, warn};
+
+use super::{Caller, ControlError, Controller, Op, ids, tokens};
 use crate::domain::{Instant, MemberId, Principal, Rejection, TokenId};
 use crate::raft::{GroupChange, GroupError};
-use crate::state::{Invited, MemberChange, Noted};
+use crate::state::{Invited, MemberChange, Members, Noted};
 
-/// How long a join token works.
-const JOIN_WITHIN_MS: u64 = 24 * 3600 * 1000;
+const JOIN_TOKEN_TTL_MS: u64 = 24 * 3600 * 1000;
 
-/// What a member is to the group.
+/// A member's role in the group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Membership {
-    /// It has a vote.
+    /// Votes in elections and counts towards the quorum.
     Voter,
-    /// It receives everything and has no vote.
+    /// Replicates the log but does not vote.
     Learner,
-    /// It may join, and has not yet.
+    /// Has a join token but has not joined yet.
     Invited,
 }
 
-/// A member of the group, or one that may become it.
+/// A current or invited member of the group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Its number.
+    /// The member's id.
     pub id: MemberId,
-    /// Where the others reach it.
+    /// The member's peer address.
     pub address: String,
-    /// What it is.
+    /// The member's role.
     pub standing: Membership,
-    /// Whether it leads.
+    /// Whether the member is the leader.
     pub leader: bool,
-    /// Index of the last entry it is known to have; none where no leader says.
+    /// The index of the last entry replicated to the member, if a leader reports it.
     pub matched: Option<u64>,
-    /// Entries it lacks.
+    /// How many entries the member is behind.
     pub lag: Option<u64>,
-    /// Milliseconds since it last answered the leader.
+    /// Milliseconds since the member last responded to the leader.
     pub last_contact_ms: Option<u64>,
 }
 
-/// A member that may join, and what it joins with.
+/// The id and join token of a new member.
 pub struct Invitation {
-    /// Its number.
+    /// The new member's id.
     pub member: MemberId,
-    /// `sk_<id>_<secret>`; shown this once.
+    /// The join token, `sk_<id>_<secret>`. It cannot be retrieved again.
     pub token: String,
-    /// When the token stops working.
+    /// When the token expires.
     pub expires_at: Instant,
 }
 
-/// How far a removal has come.
+/// The result of removing a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Removal {
     /// The member is out of the group.
     Done,
-    /// It was asked for by force, and those that would have to agree do not answer: it is done when they do, and the
-    /// group may take no writes until then.
+    /// A forced removal is waiting for a quorum. The group may be unable to accept writes until it completes.
     Pending,
 }
 
-/// What a process is told that joins.
+/// The configuration that a joining member receives.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Joined {
-    /// The group.
+    /// The group's id.
     pub group_id: String,
-    /// Its own number.
+    /// The joining member's id.
     pub member: MemberId,
-    /// Where the others will reach it.
+    /// The joining member's peer address.
     pub address: String,
     /// Every member's peer address.
     pub members: BTreeMap<MemberId, String>,
@@ -77,8 +79,8 @@ impl From<GroupError> for ControlError {
     fn from(error: GroupError) -> Self {
         match error {
             GroupError::NotFound(member) => Rejection::not_found("member", &member).into(),
-            GroupError::Refused(why) => Rejection::conflict(why).into(),
-            // Only a removal by force waits, and says so itself.
+            GroupError::Refused(reason) => Rejection::conflict(reason).into(),
+            // Only a forced removal can be pending, and `remove_member` handles that case.
             GroupError::Pending(_) => Self::Timeout,
             GroupError::Raft(error) => error.into(),
         }
@@ -86,12 +88,12 @@ impl From<GroupError> for ControlError {
 }
 
 impl Controller {
-    /// Every member, ascending, as the leader knows them; the answering member's knowledge where there is none.
+    /// Lists members by ascending id. Uses the leader's view, or the local view if there is no leader.
     pub async fn members(&self) -> Vec<Member> {
         let invited = self.invited();
         let known = self.group().members().await;
-        // One that was not heard of for long is none, here as everywhere.
-        let led = self.status().leader.is_some();
+        // Like `status`, do not report a leader that has been out of contact for too long.
+        let has_leader = self.status().leader.is_some();
         let (mut members, mut known_ids) = (Vec::new(), Vec::new());
         for status in known {
             known_ids.push(status.id);
@@ -99,7 +101,7 @@ impl Controller {
                 id: status.id,
                 address: status.address,
                 standing: if status.voter { Membership::Voter } else { Membership::Learner },
-                leader: status.leader && led,
+                leader: status.leader && has_leader,
                 matched: status.matched,
                 lag: status.lag,
                 last_contact_ms: status.last_contact_ms,
@@ -119,25 +121,26 @@ impl Controller {
         members
     }
 
-    /// Makes a number and a token for a new member. It is a member once it has joined.
+    /// Allocates an id and a join token for a new member.
     ///
     /// # Errors
-    /// [`ControlError`]; a repeated request is refused, since the token cannot be shown again.
+    /// Fails if the address is in use. A retry with the same idempotency key fails, because the token is not stored.
     pub async fn add_member(&self, caller: &Caller, address: &str) -> Result<Invitation, ControlError> {
         self.linearize().await?;
         let members = self.group().members().await;
         if let Some(member) = members.iter().find(|member| member.address == address) {
-            return Err(Rejection::conflict(format!("member {} is at {address} already", member.id)).into());
+            return Err(Rejection::conflict(format!("member {} already uses the address {address}", member.id)).into());
         }
-        if let [alone] = members.as_slice()
-            && alone.address.ends_with(":0")
+        if let [only] = members.as_slice()
+            && only.address.ends_with(":0")
         {
-            let why = "this group's one member has no address for others: start it again with --peer-listen HOST:PORT";
-            return Err(Rejection::conflict(why).into());
+            let reason =
+                "the only member has no peer listener: restart it with --peer-listen HOST:PORT and --peer-secret-file";
+            return Err(Rejection::conflict(reason).into());
         }
         let above = members.iter().map(|member| member.id).max().unwrap_or_default();
-        let token = TokenId::new(&format!("join{}", fresh::token_id(&self.random()))).expect("made of name characters");
-        let (secret, expires_at) = (fresh::secret(&self.random()), self.now().plus_ms(JOIN_WITHIN_MS));
+        let token = TokenId::new(&format!("join{}", ids::token_id(&self.random()))).expect("made of name characters");
+        let (secret, expires_at) = (ids::secret(&self.random()), self.now().plus_ms(JOIN_TOKEN_TTL_MS));
         let change = MemberChange::Add {
             address: address.to_owned(),
             above,
@@ -148,36 +151,38 @@ impl Controller {
         let receipt = self.submit(caller, Op::Member { change }).await?;
         let member = receipt.member.unwrap_or_default();
         if receipt.repeated {
-            let why = format!(
+            let reason = format!(
                 "member {member} was added by an earlier request with this idempotency key, and its token was shown \
                  then: remove it and add another"
             );
-            return Err(Rejection::conflict(why).into());
+            return Err(Rejection::conflict(reason).into());
         }
         Ok(Invitation { member, token: format!("sk_{token}_{secret}"), expires_at })
     }
 
-    /// Takes the member in whose join token the principal has: as a learner. Safe to repeat.
+    /// Adds the member that the principal's join token belongs to as a learner. Idempotent.
     ///
     /// # Errors
-    /// [`ControlError`].
+    /// Fails if the token has no pending invitation or the group is unavailable.
     pub async fn join(&self, by: &Principal) -> Result<Joined, ControlError> {
         self.linearize_for(by).await?;
         let invited = self.invited().into_iter().find(|(_, invited)| by.token.as_ref() == Some(&invited.token));
         let Some((id, Invited { address, .. })) = invited else {
-            return Err(Rejection::conflict("this token is for no member that may still join").into());
+            return Err(
+                Rejection::conflict("this token has no pending invitation: run member add for a new one").into()
+            );
         };
         self.group().change_group(GroupChange::AddLearner { id, address: address.clone() }).await?;
         let members = self.group().members().await.into_iter().map(|member| (member.id, member.address)).collect();
         Ok(Joined { group_id: self.status().group_id, member: id, address, members })
     }
 
-    /// Gives a learner that has caught up a vote.
+    /// Promotes a learner to voter.
     ///
     /// # Errors
-    /// [`ControlError`].
+    /// Fails if the member is unknown or has not caught up, or if the group is unavailable.
     pub async fn promote_member(&self, caller: &Caller, member: MemberId) -> Result<(), ControlError> {
-        // A change of the group is tried for longer than anybody waits who has no leader.
+        // Fail fast without a leader. The membership change itself would retry past the client's timeout.
         self.linearize_for(&caller.principal).await?;
         self.group().change_group(GroupChange::Promote { id: member }).await?;
         let invited = self.invited().contains_key(&member);
@@ -188,53 +193,53 @@ impl Controller {
         Ok(())
     }
 
-    /// Takes a member out of the group for good, dead or alive; a leader hands the lead over first.
+    /// Permanently removes a member, whether or not it is running. A leader transfers leadership first.
     ///
     /// # Errors
-    /// [`ControlError`].
+    /// Fails if the member is unknown, the removal is unsafe, or the group is unavailable.
     pub async fn remove_member(&self, caller: &Caller, member: MemberId, force: bool) -> Result<Removal, ControlError> {
         self.linearize().await?;
         let remove = |dry_run| GroupChange::Remove { id: member, force, dry_run };
-        // Once that is recorded it will be done, whatever is in the way now: no refusal after which nothing changes.
-        let failed = |error: GroupError| match error {
-            GroupError::Refused(why) if self.was_removed(member) => ControlError::Unavailable(format!(
-                "member {member} is recorded as leaving, and leaves as soon as it can: {why}"
+        // A recorded removal always completes eventually. A rejection would wrongly imply that nothing changed.
+        let convert_error = |error: GroupError| match error {
+            GroupError::Refused(reason) if self.was_removed(member) => ControlError::Unavailable(format!(
+                "member {member} is marked for removal, which will finish automatically: {reason}"
             )),
             error => error.into(),
         };
-        let counted = match self.group().change_group(remove(true)).await {
+        let in_raft_config = match self.group().change_group(remove(true)).await {
             Ok(()) => true,
             Err(GroupError::NotFound(_)) if self.invited().contains_key(&member) || self.was_removed(member) => false,
-            Err(error) => return Err(failed(error)),
+            Err(error) => return Err(convert_error(error)),
         };
-        // First, so that the member learns why nobody hears it any more.
+        // Record the removal first, so that the member learns of it while it still receives the log.
         let change = MemberChange::Remove { member, forced: force };
         self.submit(caller, Op::Member { change }).await?;
-        if counted {
+        if in_raft_config {
             match self.group().change_group(remove(false)).await {
-                // A repetition of what has happened.
+                // `NotFound` means that the member has already been removed.
                 Ok(()) | Err(GroupError::NotFound(_)) => {}
-                Err(GroupError::Pending(why)) => {
-                    tracing::warn!("{why}");
+                Err(GroupError::Pending(reason)) => {
+                    warn!("{reason}");
                     return Ok(Removal::Pending);
                 }
-                Err(error) => return Err(failed(error)),
+                Err(error) => return Err(convert_error(error)),
             }
         }
         Ok(Removal::Done)
     }
 
-    /// Has the others reach a member at another address, where it answers already. Safe to repeat.
+    /// Changes a member's peer address. The member must already be listening there. Idempotent.
     ///
     /// # Errors
-    /// [`ControlError`].
+    /// Fails if the member has not joined or is unreachable at the address, or if the group is unavailable.
     pub async fn move_member(&self, caller: &Caller, member: MemberId, address: &str) -> Result<(), ControlError> {
         self.linearize().await?;
         let change = |dry_run| GroupChange::Move { id: member, address: address.to_owned(), dry_run };
         match self.group().change_group(change(true)).await {
             Err(GroupError::NotFound(_)) if self.invited().contains_key(&member) => {
-                let why = format!("member {member} has not joined yet: remove it, and add one with the new address");
-                return Err(Rejection::conflict(why).into());
+                let reason = format!("member {member} has not joined yet: remove it, and add one with the new address");
+                return Err(Rejection::conflict(reason).into());
             }
             checked => checked?,
         }
@@ -245,10 +250,10 @@ impl Controller {
         Ok(self.group().change_group(change(false)).await?)
     }
 
-    /// Hands the lead to a voter. Who asked for it is in the audit before it is tried.
+    /// Transfers leadership to a voter. The request is audited before it is attempted.
     ///
     /// # Errors
-    /// [`ControlError`]; it says who leads where another member does.
+    /// Fails if the member is not a voter or does not become the leader.
     pub async fn transfer_leadership(&self, caller: &Caller, to: MemberId) -> Result<(), ControlError> {
         self.linearize().await?;
         let members = self.members().await;
@@ -259,19 +264,19 @@ impl Controller {
             self.submit(caller, Op::Note { what: Noted::Transfer { member: to } }).await?;
         }
         match self.group().change_group(GroupChange::Transfer { to, or_another: false }).await {
-            // It was tried for long: what came of it is to be seen.
+            // The transfer may have succeeded despite the error.
             Err(GroupError::Raft(error)) => match self.status().leader {
                 Some(leader) if leader == to => Ok(()),
-                Some(leader) => {
-                    Err(ControlError::Unavailable(format!("member {to} did not take the lead: member {leader} leads")))
-                }
+                Some(leader) => Err(ControlError::Unavailable(format!(
+                    "member {to} did not become the leader: the leader is member {leader}"
+                ))),
                 None => Err(error.into()),
             },
-            handed => Ok(handed?),
+            result => Ok(result?),
         }
     }
 
-    /// Hands the lead to another member before this one stops, when there is one to take it.
+    /// Transfers leadership to any eligible member. Called before shutdown.
     pub async fn hand_over(&self) {
         self.group().hand_over().await;
     }
@@ -285,9 +290,92 @@ impl Controller {
     }
 }
 
-/// The token is not shown.
+/// Omits the token.
 impl std::fmt::Debug for Invitation {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Invitation").field("member", &self.member).finish_non_exhaustive()
+    }
+}
+
+const PENDING_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Time that the original request has to finish a membership change before the leader takes over.
+const PENDING_GRACE_PERIOD: Duration = Duration::from_secs(10);
+
+/// The missing half of a membership change. A crash can separate the state machine's record from Raft's own change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PendingChange {
+    /// The member is recorded as removed, but is still in the Raft configuration.
+    Remove(MemberId),
+    /// The member is a Raft voter, but is still recorded as invited.
+    RecordPromotion(MemberId),
+}
+
+fn find_pending(
+    members: &[(MemberId, String)],
+    voters: &BTreeSet<MemberId>,
+    recorded: &Members,
+) -> Option<PendingChange> {
+    let removed = members.iter().map(|(id, _)| *id).find(|id| recorded.removed.contains(id));
+    let unrecorded = || voters.iter().copied().find(|id| recorded.invited.contains_key(id));
+    removed.map(PendingChange::Remove).or_else(|| unrecorded().map(PendingChange::RecordPromotion))
+}
+
+impl Controller {
+    /// Finishes interrupted membership changes while this member is the leader.
+    pub(super) async fn finish_member_changes(&self) {
+        let leading = self.leading();
+        let mut tracked: Option<(PendingChange, time::Instant)> = None;
+        loop {
+            sleep(PENDING_CHECK_INTERVAL).await;
+            let is_leader = leading.borrow().is_some();
+            let found = if is_leader { self.pending_member_change() } else { None };
+            tracked = found.map(|pending| {
+                tracked.filter(|(before, _)| *before == pending).unwrap_or((pending, time::Instant::now()))
+            });
+            let Some((pending, _)) = tracked.filter(|(_, since)| since.elapsed() >= PENDING_GRACE_PERIOD) else {
+                continue;
+            };
+            tracked = None;
+            match self.finish_member_change(pending).await {
+                Ok(()) => info!(?pending, "finished an interrupted membership change"),
+                Err(error) => warn!(?pending, %error, "could not finish an interrupted membership change; retrying"),
+            }
+        }
+    }
+
+    fn pending_member_change(&self) -> Option<PendingChange> {
+        let status = self.status();
+        self.read(|state| find_pending(&status.members, &status.voters, &state.members))
+    }
+
+    async fn finish_member_change(&self, pending: PendingChange) -> Result<(), ControlError> {
+        match pending {
+            PendingChange::Remove(id) => {
+                let change = GroupChange::Remove { id, force: false, dry_run: false };
+                Ok(self.group().change_group(change).await?)
+            }
+            PendingChange::RecordPromotion(member) => {
+                let change = MemberChange::Promote { member };
+                self.submit(&Caller::system("members"), Op::Member { change }).await.map(drop)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mismatch_between_record_and_raft_is_a_pending_change() {
+        let invited = |id: MemberId| (id, Invited { address: format!("m{id}:1"), token: TokenId::new("t").unwrap() });
+        let recorded = Members { highest: 6, invited: [invited(4), invited(5)].into(), removed: [2, 3].into() };
+        let pending = |members: &[MemberId], voters: &[MemberId]| {
+            let members: Vec<(MemberId, String)> = members.iter().map(|id| (*id, format!("m{id}:1"))).collect();
+            find_pending(&members, &voters.iter().copied().collect(), &recorded)
+        };
+        assert_eq!(pending(&[1, 4, 6], &[1, 6]), None, "4 is a learner, and 5 has not joined");
+        assert_eq!(pending(&[1, 3, 4], &[1, 3, 4]), Some(PendingChange::Remove(3)));
+        assert_eq!(pending(&[1, 4], &[1, 4]), Some(PendingChange::RecordPromotion(4)));
     }
 }

@@ -1,22 +1,15 @@
-//! The one facade of the controller: validates against the current state, stamps time and ids, submits, reads.
-//! The HTTP server, the RESP listener and the executor talk to nothing else.
+//! The facade over the replicated state. It validates requests, adds timestamps and ids, submits commands and serves
+//! reads. The HTTP server and the executor access the state only through it.
 
 mod background;
 mod change;
-mod draft;
+mod consensus;
 mod error;
-mod explain;
-mod fresh;
-mod group;
-mod halfway;
-mod import;
-mod life;
-mod local;
-mod measure;
+mod ids;
 mod members;
-mod memory;
-mod observe;
-mod seen;
+mod nodes;
+mod planning;
+mod testing;
 mod tokens;
 
 use std::collections::BTreeMap;
@@ -34,15 +27,15 @@ use crate::publish::Publisher;
 use crate::raft::{RaftError, off_thread};
 use crate::state::{COMMAND_VERSION, Command, Noted, State};
 
-pub use self::background::FirstStart;
+pub use self::background::BootstrapConfig;
+pub use self::consensus::Group;
 pub use self::error::ControlError;
-pub use self::explain::Subject;
-pub use self::group::Group;
-pub use self::import::{Adoption, Imported};
-pub use self::local::Local;
-pub use self::measure::{Measured, MeasuredSlot};
 pub use self::members::{Invitation, Joined, Member, Membership, Removal};
-pub use self::seen::{DriftReport, Drivers};
+pub use self::nodes::import::{ImportOptions, ImportResult};
+pub use self::nodes::slot_stats::{LiveSlotStats, SlotStats};
+pub use self::nodes::survey::{DriftReport, Drivers};
+pub use self::planning::explain::Subject;
+pub use self::testing::InMemoryGroup;
 pub use self::tokens::Bearer;
 pub use crate::driver::nodes::Candidate;
 pub use crate::raft::{BOUNDS_US, Backup, CommitTimes, Freshness, LEADER_SILENCE_MAX_MS, Standing, Status};
@@ -51,7 +44,7 @@ pub use crate::state::{
     Token,
 };
 
-/// The facade. Cheap to clone.
+/// One member's handle to the controller. Cheap to clone.
 #[derive(Clone)]
 pub struct Controller {
     inner: Arc<Inner>,
@@ -61,106 +54,104 @@ struct Inner {
     group: Box<dyn Group>,
     publisher: Publisher,
     clock: Box<dyn Fn() -> Instant + Send + Sync>,
-    random: Box<dyn Fn() -> fresh::Bits + Send + Sync>,
-    /// The tokens as they were last looked at.
+    random: Box<dyn Fn() -> ids::Bits + Send + Sync>,
+    /// The current token ids, watched to detect revocations.
     tokens: watch::Sender<Vec<TokenId>>,
-    /// What asks the nodes.
     drivers: OnceLock<Drivers>,
-    /// What was last seen of the nodes, by cluster.
-    observed: Mutex<BTreeMap<ClusterName, observe::Observed>>,
+    /// The drift that the leader last observed in each cluster.
+    observed: Mutex<BTreeMap<ClusterName, nodes::monitor::DriftTracker>>,
 }
 
-/// Who calls, and what goes with every write.
+/// The identity and request metadata attached to every write.
 #[derive(Clone, Debug)]
 pub struct Caller {
     /// The authenticated principal.
     pub principal: Principal,
-    /// `reason` of the request.
+    /// The reason to record in the audit log.
     pub reason: Option<String>,
     /// `Idempotency-Key` and request hash.
     pub idempotency: Option<Idempotency>,
 }
 
-/// What a plan is to be made for.
+/// The parameters of a new plan.
 #[derive(Clone, Debug)]
 pub struct Propose {
-    /// The goal.
+    /// The balancing goal.
     pub goal: Goal,
-    /// The operator's words.
+    /// The operator's reason for the plan.
     pub reason: String,
-    /// Other limits than the policy's.
+    /// Limits that override the policy's.
     pub limits: Option<Limits>,
-    /// Which slots move, and what is known of them.
+    /// How to select the slots to move.
     pub choice: Choice,
-    /// Refresh: the plan this one replaces.
+    /// The plan that this one refreshes and replaces.
     pub supersedes: Option<PlanId>,
-    /// Undo: the finished plan whose moves go back; the goal is then ignored.
+    /// A finished plan to revert. If set, the goal is ignored.
     pub reverts: Option<PlanId>,
-    /// The copies that every active shard is to have; none: nodes stay in their shards.
+    /// The replica placement for active shards. If `None`, nodes stay in their shards.
     pub placement: Option<PlacementGoal>,
-    /// Repair: bring what the nodes have otherwise to where the table has it, and move nothing; the goal is then ignored.
+    /// Whether to only repair drift between the nodes and the slot table. If set, the goal is ignored.
     pub repair: bool,
 }
 
-/// Which slots a plan moves once it is settled how many.
+/// How a plan selects slots, after the goal has determined how many move.
 #[derive(Clone, Debug, Default)]
 pub struct Choice {
-    /// What they are chosen for; few ranges, where nothing is said. Where something is, nodes are asked for the bytes of
-    /// their slots, so that the plan tells what the other choice would cost.
+    /// What to minimize; the number of ranges by default. If set, slot sizes are read from the nodes so that the plan
+    /// can compare the objectives.
     pub objective: Option<Objective>,
-    /// What is known of each slot.
+    /// Per-slot statistics.
     pub statistics: Option<Arc<Statistics>>,
 }
 
-/// The answer to a change of what is desired.
+/// The result of changing the desired state.
 #[derive(Clone, Debug)]
-pub struct Changed {
+pub struct ChangeResult {
     /// The receipt; none for a dry run, or when there was neither a change nor a plan to commit.
     pub receipt: Option<Receipt>,
-    /// The cluster afterwards (or as it would be).
+    /// The cluster with the changes applied, also for a dry run.
     pub cluster: Arc<Cluster>,
-    /// The version that was committed; that of the cluster as it is where nothing was.
+    /// The committed version, or the current version if nothing was committed.
     pub version: Version,
-    /// The plan proposed (or as it would be); none when `propose` was not asked for or nothing is to move: then
-    /// `empty_because` says why.
+    /// The plan, unless none was requested or needed.
     pub plan: Option<Arc<PlanRecord>>,
-    /// Why there is no plan though one was asked for.
+    /// Why no plan was needed, if one was requested.
     pub empty_because: Option<String>,
 }
 
-/// Why a slot is where it is, and why a plan moves it or not.
+/// An explanation of a slot's ownership and of any planned move.
 #[derive(Clone, Debug)]
 pub struct Explanation {
     /// The slot.
     pub slot: Slot,
-    /// Its owner.
+    /// The shard that owns the slot.
     pub owner: Option<ShardId>,
-    /// The plan looked at: the active one, else the newest open one.
+    /// The active plan, or else the newest open plan.
     pub plan: Option<PlanId>,
-    /// Sentences, in order.
+    /// The explanation, one sentence per element.
     pub because: Vec<String>,
 }
 
-/// The wall clock, read nowhere else: commands carry its time, and nothing but display and expiry depends on it.
+/// Reads the system clock for command timestamps.
 fn wall_clock() -> Instant {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Instant(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
 impl Controller {
-    /// The facade of a member of a group, with the wall clock.
+    /// Creates a controller that uses the system clock.
     #[must_use]
     pub fn new(group: impl Group + 'static) -> Self {
         Self::with_clock(group, wall_clock)
     }
 
-    /// The facade of a member of a group, with another clock.
+    /// Creates a controller with a custom clock.
     #[must_use]
     pub fn with_clock(group: impl Group + 'static, clock: impl Fn() -> Instant + Send + Sync + 'static) -> Self {
         Self::with_sources(group, clock, rand::random)
     }
 
-    /// The facade of a member of a group, with another clock and another source of random bits: what a simulation fixes.
+    /// Creates a controller with a custom clock and random source, for deterministic simulation.
     #[must_use]
     pub fn with_sources(
         group: impl Group + 'static,
@@ -182,10 +173,10 @@ impl Controller {
         }
     }
 
-    /// This member may answer reads: it has applied up to a commit index that a leader told it since it started.
+    /// Checks that this member has caught up with a leader since it started, and may therefore serve reads.
     ///
     /// # Errors
-    /// [`ControlError::Unavailable`] until then.
+    /// Returns [`ControlError::Unavailable`] if it has not.
     pub fn ready(&self) -> Result<(), ControlError> {
         if self.standing().recovered {
             Ok(())
@@ -194,48 +185,48 @@ impl Controller {
         }
     }
 
-    /// Waits until this member has everything committed before the call.
+    /// Waits until everything committed before the call is applied locally.
     ///
     /// # Errors
-    /// [`ControlError::Unavailable`] without a leader for 2 s.
+    /// Returns [`ControlError::Unavailable`] if there is no leader for 2 s.
     pub async fn linearize(&self) -> Result<(), ControlError> {
         self.catch_up(Freshness::ReadIndex).await
     }
 
-    /// The same, confirmed in the way given.
+    /// Like [`Self::linearize`], with a choice of how leadership is confirmed.
     ///
     /// # Errors
-    /// [`ControlError::Unavailable`] without a leader for 2 s.
+    /// Returns [`ControlError::Unavailable`] if there is no leader for 2 s.
     pub async fn catch_up(&self, freshness: Freshness) -> Result<(), ControlError> {
         self.inner.group.catch_up(freshness).await.map_err(|error| match error {
-            // Nothing was written: there is no outcome to be unknown.
+            // `Timeout` would imply a write with an unknown outcome.
             RaftError::Timeout => ControlError::Unavailable("no leader confirmed the read".to_owned()),
             other => other.into(),
         })
     }
 
-    /// Every cluster, ascending by name.
+    /// Returns all clusters, sorted by name.
     #[must_use]
     pub fn clusters(&self) -> Vec<Arc<Cluster>> {
         self.read(|state| state.clusters.values().cloned().collect())
     }
 
-    /// One cluster.
+    /// Returns a cluster from the locally applied state.
     ///
     /// # Errors
-    /// [`Rejection::NotFound`].
+    /// Returns [`Rejection::NotFound`] if the cluster does not exist.
     pub fn cluster(&self, name: &ClusterName) -> Result<Arc<Cluster>, ControlError> {
         let found = self.read(|state| state.clusters.get(name).cloned());
         found.ok_or_else(|| Rejection::not_found("cluster", name).into())
     }
 
-    /// Published topologies.
+    /// Returns the publisher of rendered topologies.
     #[must_use]
     pub fn publisher(&self) -> &Publisher {
         &self.inner.publisher
     }
 
-    /// Audit records with `after < seq`, ascending.
+    /// Returns up to `limit` audit records with a sequence number above `after`, in ascending order.
     ///
     /// # Errors
     /// [`ControlError::Unavailable`] when the store cannot be read.
@@ -243,77 +234,76 @@ impl Controller {
         Ok(self.inner.group.audit(after, limit).await?)
     }
 
-    /// This member and its group. A leader that was not heard of for [`LEADER_SILENCE_MAX_MS`] is none.
+    /// Returns this member's status. A leader is omitted after [`LEADER_SILENCE_MAX_MS`] without contact.
     #[must_use]
     pub fn status(&self) -> Status {
         let status = self.inner.group.status();
-        let heard = status.silent_ms.is_some_and(|silent_ms| silent_ms <= LEADER_SILENCE_MAX_MS);
-        Status { leader: status.leader.filter(|_| heard), ..status }
+        let in_contact = status.silent_ms.is_some_and(|silent_ms| silent_ms <= LEADER_SILENCE_MAX_MS);
+        Status { leader: status.leader.filter(|_| in_contact), ..status }
     }
 
-    /// The part of [`Self::status`] that goes with every answer about a topology, at less cost.
+    /// Returns the subset of [`Self::status`] that is cheap enough to read for every topology request.
     #[must_use]
     pub fn standing(&self) -> Standing {
         let standing = self.inner.group.standing();
-        let heard = standing.silent_ms.is_some_and(|silent_ms| silent_ms <= LEADER_SILENCE_MAX_MS);
-        Standing { leader: standing.leader.filter(|_| heard), ..standing }
+        let in_contact = standing.silent_ms.is_some_and(|silent_ms| silent_ms <= LEADER_SILENCE_MAX_MS);
+        Standing { leader: standing.leader.filter(|_| in_contact), ..standing }
     }
 
-    /// Applied index and state hash.
+    /// Returns the applied index and the state's hash.
     #[must_use]
     pub fn state_hash(&self) -> (u64, String) {
         self.inner.group.state_hash()
     }
 
-    /// The same, computed away from the threads that answer: it takes long where the state is large.
-    pub async fn state_hash_aside(&self) -> (u64, String) {
+    /// Runs [`Self::state_hash`] on a blocking thread, because hashing a large state is slow.
+    pub async fn state_hash_off_thread(&self) -> (u64, String) {
         let controller = self.clone();
         off_thread(move || controller.state_hash()).await.expect("hashing a state does not fail")
     }
 
-    /// Index of the last entry applied here, as it grows.
+    /// Watches the index of the last locally applied entry.
     #[must_use]
     pub fn applied(&self) -> watch::Receiver<u64> {
         self.inner.group.applied()
     }
 
-    /// The term in which this member leads, as it changes; none while it does not lead.
+    /// Watches the term in which this member is the leader. The value is `None` on other members.
     #[must_use]
     pub fn leading(&self) -> watch::Receiver<Option<u64>> {
         self.inner.group.leading()
     }
 
-    /// This member's lease in a term in which it leads: held while a majority has confirmed it lately.
+    /// Returns the leader lease for `term`. It is valid while a quorum has recently confirmed this member's leadership.
     #[must_use]
     pub fn lease(&self, term: u64) -> Lease {
         let (controller, leading) = (self.clone(), self.leading());
         Lease::new(term, move || *leading.borrow() == Some(term) && controller.standing().stale_ms == Some(0))
     }
 
-    /// Commits one operation, stamped with time and caller. For everything but `Op::Change` and `Op::CreateToken`.
+    /// Commits an operation. Use [`Self::change`] and [`Self::create_token`] for those two operations.
     ///
     /// # Errors
-    /// [`ControlError`].
+    /// Fails if the operation is rejected, the group is unavailable, or the commit times out.
     pub async fn submit(&self, caller: &Caller, op: Op) -> Result<Receipt, ControlError> {
-        Ok(self.inner.group.submit(self.stamped(caller, op)).await?.applied.outcome?)
+        Ok(self.inner.group.submit(self.stamp(caller, op)).await?.applied.outcome?)
     }
 
-    /// Commits one operation that this member has decided on as the leader in a term; refused when it does not lead in
-    /// it any more.
+    /// Commits an operation only if this member is still the leader in `term`.
     ///
     /// # Errors
-    /// [`ControlError`].
+    /// Fails like [`Self::submit`], and if the term has ended.
     pub async fn submit_in(&self, term: u64, caller: &Caller, op: Op) -> Result<Receipt, ControlError> {
-        Ok(self.inner.group.submit_in(term, self.stamped(caller, op)).await?.applied.outcome?)
+        Ok(self.inner.group.submit_in(term, self.stamp(caller, op)).await?.applied.outcome?)
     }
 
-    /// What committing the operation would answer, tried on a copy of the applied state.
-    fn try_out(&self, caller: &Caller, op: Op) -> Result<Receipt, Rejection> {
+    /// Applies an operation to a copy of the local state and returns the outcome.
+    fn dry_run_op(&self, caller: &Caller, op: Op) -> Result<Receipt, Rejection> {
         let mut copy = self.read(State::clone);
-        copy.apply(&self.stamped(caller, op)).outcome
+        copy.apply(&self.stamp(caller, op)).outcome
     }
 
-    fn stamped(&self, caller: &Caller, op: Op) -> Command {
+    fn stamp(&self, caller: &Caller, op: Op) -> Command {
         Command {
             version: COMMAND_VERSION,
             at: self.now(),
@@ -324,77 +314,75 @@ impl Controller {
         }
     }
 
-    /// A fresh id for a node that was added without a name, and for its shard: not in use in the cluster.
+    /// Returns unused default ids for a new node and its shard.
     ///
     /// # Errors
-    /// [`Rejection::NotFound`].
+    /// Returns [`Rejection::NotFound`] if the cluster does not exist.
     pub fn fresh_names(&self, cluster: &ClusterName) -> Result<(NodeId, ShardId), ControlError> {
         Ok(self.fresh_names_for(cluster, 1, &[])?.remove(0))
     }
 
-    /// The same for several nodes of one request, beside the names that the request gives others.
+    /// Returns `count` pairs of unused default ids, avoiding the names in `taken`.
     ///
     /// # Errors
-    /// [`Rejection::NotFound`].
+    /// Returns [`Rejection::NotFound`] if the cluster does not exist.
     pub fn fresh_names_for(
         &self,
         cluster: &ClusterName,
         count: usize,
         taken: &[&str],
     ) -> Result<Vec<(NodeId, ShardId)>, ControlError> {
-        Ok(fresh::names(&*self.cluster(cluster)?, count, taken))
+        Ok(ids::names(&*self.cluster(cluster)?, count, taken))
     }
 
-    /// A fresh identity for a cluster about to be created.
+    /// Generates a random id for a new cluster.
     #[must_use]
     pub fn fresh_cluster_id(&self) -> ClusterId {
-        fresh::cluster_id(&self.random())
+        ids::cluster_id(&self.random())
     }
 
-    /// The current time as commands are stamped with it: never before that of an earlier command, also when the clock
-    /// went back. Apply takes the same for the time.
+    /// Returns the timestamp for new commands. It never precedes an applied command, even if the clock goes back.
     #[must_use]
     pub fn now(&self) -> Instant {
         self.read(|state| state.now).max((self.inner.clock)())
     }
 
-    /// A number from 0 to below 1, for pauses that must not end together.
+    /// Returns a random number in `0.0..1.0`.
     #[must_use]
-    pub fn chance(&self) -> f64 {
+    pub fn random_fraction(&self) -> f64 {
         let [a, b, c, d, ..] = self.random();
         f64::from(u32::from_le_bytes([a, b, c, d])) / 4_294_967_296.0
     }
 
-    /// Makes this member write a snapshot of what it has applied, so that its log can be purged; its index.
+    /// Writes a snapshot of the applied state so that the log can be purged. Returns the snapshot's index.
     ///
     /// # Errors
-    /// [`ControlError`].
+    /// Fails if the snapshot cannot be written.
     pub async fn take_snapshot(&self) -> Result<u64, ControlError> {
         Ok(self.inner.group.take_snapshot().await?)
     }
 
-    /// A snapshot of what this member has applied, to carry away. Who took it, and when, is in the audit, also in the
-    /// one that is carried away; unless it need not be `recorded`, and cannot.
+    /// Exports a snapshot of the applied state. The export is audited first, so the snapshot includes that record.
     ///
     /// # Errors
-    /// [`ControlError`].
-    pub async fn backup(&self, caller: &Caller, recorded: bool) -> Result<Backup, ControlError> {
+    /// Fails if the snapshot cannot be read, or if `require_audit` is set and the group cannot commit the audit record.
+    pub async fn backup(&self, caller: &Caller, require_audit: bool) -> Result<Backup, ControlError> {
         match self.submit(caller, Op::Note { what: Noted::Backup }).await {
-            // What one member has may be all that is left: nobody can keep a record then but its log.
-            Err(error @ (ControlError::Unavailable(_) | ControlError::Timeout)) if !recorded => {
-                tracing::warn!("a snapshot is carried away by {}: {error}", caller.principal.name);
+            // This member may hold the last copy of the state, so an export must work without a quorum.
+            Err(error @ (ControlError::Unavailable(_) | ControlError::Timeout)) if !require_audit => {
+                tracing::warn!(%error, "exporting a snapshot for {} without an audit record", caller.principal.name);
             }
-            noted => drop(noted?),
+            result => drop(result?),
         }
         Ok(self.inner.group.backup().await?)
     }
 
-    /// Ends this member's part in the group.
+    /// Shuts down this member's Raft instance.
     pub async fn shutdown(&self) {
         self.inner.group.shutdown().await;
     }
 
-    fn random(&self) -> fresh::Bits {
+    fn random(&self) -> ids::Bits {
         (self.inner.random)()
     }
 
@@ -402,15 +390,15 @@ impl Controller {
         &*self.inner.group
     }
 
-    fn read<R>(&self, look: impl FnOnce(&State) -> R) -> R {
-        let (mut look, mut seen) = (Some(look), None);
-        self.inner.group.read(&mut |state| seen = look.take().map(|look| look(state)));
-        seen.expect("a group calls the closure once")
+    fn read<R>(&self, reader: impl FnOnce(&State) -> R) -> R {
+        let (mut reader, mut result) = (Some(reader), None);
+        self.inner.group.read(&mut |state| result = reader.take().map(|reader| reader(state)));
+        result.expect("a group calls the closure once")
     }
 }
 
 impl Caller {
-    /// A part of the controller itself, such as `executor`.
+    /// Creates the caller for an internal component, such as `executor`.
     #[must_use]
     pub fn system(name: &str) -> Self {
         Self { principal: Principal::system(name), reason: None, idempotency: None }

@@ -1,20 +1,20 @@
-//! Bearer tokens `sk_<id>_<secret>`: made, shown once, and recognised.
+//! Creates and authenticates bearer tokens of the form `sk_<id>_<secret>`.
 
 use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq as _;
 
-use super::{Caller, ControlError, Controller, Op, Receipt, fresh};
+use super::{Caller, ControlError, Controller, Op, Receipt, ids};
 use crate::domain::{Instant, Principal, PrincipalName, Rejection, Role, TokenId, hex};
 use crate::raft::RaftError;
 use crate::state::Token;
 
-/// Everybody who comes with an unknown token within so much time asks the leader at the end of it, and together: strangers who make
-/// tokens up must not keep it busy.
-const NEWS_EVERY_MS: u64 = 100;
+/// Requests with unknown tokens wait for the end of this interval and share one read from the leader, so that invalid
+/// tokens cannot overload it.
+const TOKEN_SYNC_INTERVAL_MS: u64 = 100;
 
-/// What a bearer token says of itself: who it claims to be, and the hash of the secret that would prove it.
+/// A parsed but unverified bearer token: its id and the hash of its secret.
 #[derive(Clone)]
 pub struct Bearer {
     id: TokenId,
@@ -22,7 +22,7 @@ pub struct Bearer {
 }
 
 impl Bearer {
-    /// Reads `sk_<id>_<secret>`; none when it has another form.
+    /// Parses `sk_<id>_<secret>`. Returns `None` for any other format.
     #[must_use]
     pub fn read(text: &str) -> Option<Self> {
         let (id, secret) = text.strip_prefix("sk_")?.rsplit_once('_')?;
@@ -31,25 +31,25 @@ impl Bearer {
 }
 
 impl Controller {
-    /// Every token, ascending by id.
+    /// Returns all tokens, sorted by id.
     #[must_use]
     pub fn tokens(&self) -> Vec<Token> {
         self.read(|state| state.tokens.values().cloned().collect())
     }
 
-    /// One token.
+    /// Returns the token with this id.
     #[must_use]
     pub fn token(&self, id: &TokenId) -> Option<Token> {
         self.read(|state| state.tokens.get(id).cloned())
     }
 
-    /// The principal of a bearer token `sk_<id>_<secret>`; none when it is unknown, revoked, expired or malformed.
+    /// Returns the principal of a bearer token, or `None` if it is malformed, unknown, revoked or expired.
     #[must_use]
     pub fn authenticate(&self, bearer: &str) -> Option<Principal> {
         self.principal(&Bearer::read(bearer)?)
     }
 
-    /// The principal of a token that was read; none when it is unknown, revoked or expired. Compares in constant time.
+    /// Like [`Self::authenticate`], for a parsed token. Compares the secret's hash in constant time.
     #[must_use]
     pub fn principal(&self, bearer: &Bearer) -> Option<Principal> {
         self.read(|state| {
@@ -62,7 +62,7 @@ impl Controller {
         })
     }
 
-    /// Whether this member has a token of this id, with whatever secret.
+    /// Returns whether the token's id exists locally. Does not check the secret.
     #[must_use]
     pub fn has_token(&self, bearer: &Bearer) -> bool {
         self.read(|state| state.tokens.contains_key(&bearer.id))
@@ -71,64 +71,64 @@ impl Controller {
     /// Waits until this member has every token that was created before the call.
     ///
     /// # Errors
-    /// [`ControlError::Unavailable`]: at once where no leader is known, or this member has not caught up since it started.
-    pub async fn hear_of_tokens(&self) -> Result<(), ControlError> {
+    /// Returns [`ControlError::Unavailable`] immediately if there is no leader or this member has not caught up.
+    pub async fn sync_tokens(&self) -> Result<(), ControlError> {
         self.ready()?;
         if self.standing().leader.is_none() {
             return Err(RaftError::NoLeader.into());
         }
-        let left = NEWS_EVERY_MS - (self.inner.clock)().0 % NEWS_EVERY_MS;
-        tokio::time::sleep(Duration::from_millis(left)).await;
+        let remaining_ms = TOKEN_SYNC_INTERVAL_MS - (self.inner.clock)().0 % TOKEN_SYNC_INTERVAL_MS;
+        tokio::time::sleep(Duration::from_millis(remaining_ms)).await;
         self.linearize().await
     }
 
-    /// Whether somebody who was recognised would be so now: his token may have been revoked since, or have expired.
+    /// Returns whether an authenticated principal's token has been neither revoked nor expired.
     #[must_use]
-    pub fn still_knows(&self, principal: &Principal) -> bool {
+    pub fn is_token_valid(&self, principal: &Principal) -> bool {
         let Some(id) = &principal.token else { return true };
         let now = self.now();
-        let opens = |token: &Token| token.role == principal.role && token.expires_at.is_none_or(|end| now < end);
-        self.read(|state| state.tokens.get(id).is_some_and(opens))
+        let is_valid = |token: &Token| token.role == principal.role && token.expires_at.is_none_or(|end| now < end);
+        self.read(|state| state.tokens.get(id).is_some_and(is_valid))
     }
 
-    /// Waits until this member has everything committed before the call, and refuses whoever has lost his token by then: for what
-    /// is done before a command that would be refused for it, or without one.
+    /// Linearizes, then checks the principal's token again. Use this before work that the state machine does not
+    /// authorize itself.
     ///
     /// # Errors
-    /// [`ControlError::Unavailable`] without a leader for 2 s; [`Rejection::Forbidden`].
+    /// Fails like [`Self::linearize`], and with [`Rejection::Forbidden`] if the token is no longer valid.
     pub async fn linearize_for(&self, by: &Principal) -> Result<(), ControlError> {
         self.linearize().await?;
-        if self.still_knows(by) {
+        if self.is_token_valid(by) {
             return Ok(());
         }
-        let action = "do this: its token is revoked or expired".to_owned();
+        let action = "perform this request: its token is revoked or expired".to_owned();
         Err(Rejection::Forbidden { role: by.role.to_string(), action }.into())
     }
 
-    /// Returns when the token is revoked or has expired: at once when it is so already.
-    pub async fn token_gone(&self, id: &TokenId) {
+    /// Waits until the token is revoked or expired.
+    pub async fn wait_until_token_invalid(&self, id: &TokenId) {
         let mut changed = self.inner.tokens.subscribe();
         loop {
             let Some(token) = self.read(|state| state.tokens.get(id).cloned()) else { return };
-            let left = token.expires_at.map(|end| end.0.saturating_sub(self.now().0));
-            let over = async {
-                match left {
+            let remaining_ms = token.expires_at.map(|end| end.0.saturating_sub(self.now().0));
+            let expiry = async {
+                match remaining_ms {
                     Some(ms) => tokio::time::sleep(Duration::from_millis(ms)).await,
                     None => std::future::pending().await,
                 }
             };
-            if left == Some(0) {
+            if remaining_ms == Some(0) {
                 return;
             }
             tokio::select! {
                 _ = changed.changed() => {}
-                () = over => {}
+                () = expiry => {}
             }
         }
     }
 
-    /// Wakes whoever waits for a token to go, when the set of tokens is not what it was.
-    pub(super) fn notice_tokens(&self) {
+    /// Wakes the callers of [`Self::wait_until_token_invalid`] if the set of tokens has changed.
+    pub(super) fn notify_token_watchers(&self) {
         self.inner.tokens.send_if_modified(|known| {
             let same = self.read(|state| state.tokens.keys().eq(known.iter()));
             if !same {
@@ -138,10 +138,10 @@ impl Controller {
         });
     }
 
-    /// Creates a token; the secret (`sk_<id>_<secret>`) is in the answer and nowhere else.
+    /// Creates a token and returns it as `sk_<id>_<secret>`. Only the hash of the secret is stored.
     ///
     /// # Errors
-    /// [`ControlError`]; a repeated request is refused, since the secret cannot be shown again.
+    /// Fails like [`Self::submit`]. A retry with the same idempotency key fails, because the secret is not stored.
     pub async fn create_token(
         &self,
         caller: &Caller,
@@ -149,19 +149,20 @@ impl Controller {
         role: Role,
         expires_at: Option<Instant>,
     ) -> Result<(Receipt, String), ControlError> {
-        let (op, bearer) = self.new_token(fresh::token_id(&self.random()), name, role, expires_at);
+        let (op, bearer) = self.new_token(ids::token_id(&self.random()), name, role, expires_at);
         let receipt = self.submit(caller, op).await?;
         if receipt.repeated {
             let id = receipt.token.map_or_else(String::new, |id| format!(" {id}"));
-            let why = format!(
-                "token{id} was created by an earlier request with this idempotency key, and its secret was shown then: revoke it and create another"
+            let reason = format!(
+                "token{id} was created by an earlier request with this idempotency key, and its secret cannot be \
+                 shown again: revoke it and create another"
             );
-            return Err(Rejection::conflict(why).into());
+            return Err(Rejection::conflict(reason).into());
         }
         Ok((receipt, bearer))
     }
 
-    /// What creates a token, and the secret that it will have.
+    /// Returns the operation that creates a token, and the bearer string.
     pub(super) fn new_token(
         &self,
         id: TokenId,
@@ -169,7 +170,7 @@ impl Controller {
         role: Role,
         expires_at: Option<Instant>,
     ) -> (Op, String) {
-        let secret = fresh::secret(&self.random());
+        let secret = ids::secret(&self.random());
         let bearer = format!("sk_{id}_{secret}");
         (Op::CreateToken { id, name, role, secret_sha256: sha256(&secret), expires_at }, bearer)
     }

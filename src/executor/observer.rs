@@ -71,7 +71,7 @@ async fn run_term(controller: &Controller, interval: Duration, term: u64) {
             let name = (*name).clone();
             surveys.push(async move {
                 if let Err(error) = controller.observe(term, &name).await {
-                    debug!(cluster = %name, %error, "could not commit the survey result; retrying with the next survey");
+                    debug!(cluster = %name, %error, "could not commit the survey result; retrying");
                 }
                 name
             });

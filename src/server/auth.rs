@@ -89,7 +89,7 @@ pub fn has_unknown_token(app: &App, request: &Request) -> bool {
 /// Refuses whoever has lost his token since he was let in: this member may have heard of that while the request waited.
 pub fn check_again(app: &App, context: Option<&Context>) -> Result<(), ApiError> {
     let principal = context.and_then(|context| context.principal.as_ref());
-    if principal.is_some_and(|principal| app.controller.still_knows(principal)) { Ok(()) } else { Err(gone()) }
+    if principal.is_some_and(|principal| app.controller.is_token_valid(principal)) { Ok(()) } else { Err(gone()) }
 }
 
 /// The refusal of a token that was good when the request came.

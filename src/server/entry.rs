@@ -55,7 +55,7 @@ impl Entry {
 
     /// Once this member has heard of the tokens that are new.
     async fn admit_later(mut self, mut request: Request) -> Result<Response, Infallible> {
-        if let Err(error) = self.app.controller.hear_of_tokens().await {
+        if let Err(error) = self.app.controller.sync_tokens().await {
             return Ok(ApiError::from(error).into_response());
         }
         let admission = auth::authorise(&self.app, &mut request);

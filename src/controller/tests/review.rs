@@ -1,24 +1,23 @@
-//! What a reviewer and an operator read: checks and explanations.
+//! Review checks and plan explanations.
 
 use std::collections::BTreeSet;
 
-use super::super::draft::draft;
-use super::super::seen::Seen;
 use super::*;
+use crate::controller::planning::draft::{Observations, draft};
 use crate::domain::{Check, CheckLevel, PlanState, Slot, Zone};
 use crate::plan::{DriftFact, Facts};
 
-fn named<'a>(record: &'a PlanRecord, name: &str) -> Option<&'a Check> {
+fn find_check<'a>(record: &'a PlanRecord, name: &str) -> Option<&'a Check> {
     record.plan.checks.iter().find(|check| check.name == name)
 }
 
 #[tokio::test]
 async fn losing_a_shard_needs_an_acknowledgement_unless_it_is_a_cache() {
     for (driver, needs_ack) in [(DriverKind::Manual, true), (DriverKind::Flip, false)] {
-        let stage = Stage::of(driver, &THIRDS).await;
+        let fixture = Fixture::of(driver, &THIRDS).await;
         let lost = Change::DrainNode { node: id("node-b"), lost: true };
-        let record = stage.change(vec![lost], balance()).await.unwrap().plan.unwrap();
-        let check = named(&record, "data-loss").unwrap();
+        let record = fixture.change(vec![lost], balance()).await.unwrap().plan.unwrap();
+        let check = find_check(&record, "data-loss").unwrap();
         assert_eq!((check.level, check.needs_ack), (CheckLevel::Warn, needs_ack));
         assert!(check.text.contains("5462 slots of b"), "{}", check.text);
         assert_eq!(record.plan.intent.drain, [id("b")]);
@@ -28,30 +27,31 @@ async fn losing_a_shard_needs_an_acknowledgement_unless_it_is_a_cache() {
             digest: record.digest,
             acks,
         };
-        let refused = stage.submit(approve(BTreeSet::new())).await;
-        assert_eq!(refused.is_err(), needs_ack);
+        let error = fixture.submit(approve(BTreeSet::new())).await;
+        assert_eq!(error.is_err(), needs_ack);
         if needs_ack {
-            stage.submit(approve([check.code.clone()].into())).await.unwrap();
+            fixture.submit(approve([check.code.clone()].into())).await.unwrap();
         }
     }
 }
 
 #[tokio::test]
-async fn a_repair_that_cannot_help_does_not_say_that_all_is_well() {
-    let stage = Stage::of(DriverKind::Redis, &THIRDS).await;
-    let (kind, what) = ("foreign-claim".to_owned(), "slot 5: somebody owns it".to_owned());
+async fn empty_repair_reports_the_remaining_drift() {
+    let fixture = Fixture::of(DriverKind::Redis, &THIRDS).await;
+    let (kind, what) = ("foreign-claim".to_owned(), "slot 5: another node owns it".to_owned());
     let drift = vec![DriftFact { kind, what, node: None, slots: [Slot::at(5)].into() }];
-    let seen = Seen { facts: Facts { drift, ..Facts::default() }, ..Seen::default() };
+    let observations = Observations { facts: Facts { drift, ..Facts::default() }, ..Observations::default() };
     let propose = Propose { repair: true, ..balance() };
-    let cluster = stage.cluster();
-    let drafted = draft(&cluster, &[], &propose, &admin(), Instant(START_MS), &|| [0; 32], Some(&seen)).unwrap();
-    let told = drafted.empty_because.unwrap();
-    assert!(told.ends_with("see cluster check: slot 5: somebody owns it"), "{told}");
+    let cluster = fixture.cluster();
+    let drafted =
+        draft(&cluster, &[], &propose, &admin(), Instant(START_MS), &|| [0; 32], Some(&observations)).unwrap();
+    let reason = drafted.empty_because.unwrap();
+    assert!(reason.ends_with("see cluster check: slot 5: another node owns it"), "{reason}");
 }
 
 #[tokio::test]
 async fn checks_are_numbered_by_level_and_name_the_shards() {
-    let stage = Stage::of(DriverKind::Manual, &THIRDS).await;
+    let fixture = Fixture::of(DriverKind::Manual, &THIRDS).await;
     let place = Place::ReplicaOf { shard: id("a") };
     let zone = Some(Zone::new("z1").unwrap());
     for (change, zoned) in [
@@ -59,9 +59,9 @@ async fn checks_are_numbered_by_level_and_name_the_shards() {
         (add("d", 7300), "node-a"),
     ] {
         let set = Change::SetNode { node: id(zoned), if_match: None, host: None, port: None, zone: Some(zone.clone()) };
-        stage.controller.change(&admin(), &main(), vec![change, set], None, false).await.unwrap();
+        fixture.controller.change(&admin(), &main(), vec![change, set], None, false).await.unwrap();
     }
-    let record = stage.change(Vec::new(), balance()).await.unwrap().plan.unwrap();
+    let record = fixture.change(Vec::new(), balance()).await.unwrap().plan.unwrap();
     let codes: Vec<_> = record.plan.checks.iter().map(|check| (check.code.as_str(), check.name.as_str())).collect();
     let expected = [
         ("W1", "single-node-shard"),
@@ -72,23 +72,23 @@ async fn checks_are_numbered_by_level_and_name_the_shards() {
         ("C4", "open-slots"),
     ];
     assert_eq!(codes, expected);
-    assert!(named(&record, "single-node-shard").unwrap().text.ends_with("of b, c, d"));
-    assert!(named(&record, "zone-single").unwrap().text.contains("node of a stands"));
+    assert!(find_check(&record, "single-node-shard").unwrap().text.ends_with("of b, c, d"));
+    assert!(find_check(&record, "zone-single").unwrap().text.contains("node of a stands"));
 }
 
 #[tokio::test]
-async fn small_plans_need_no_approval_where_the_policy_says_so() {
-    let stage = Stage::of(DriverKind::Flip, &THIRDS).await;
-    let policy = Policy { auto_approve_max_slots: Some(5000), ..stage.cluster().policy.clone() };
+async fn policy_auto_approves_small_plans() {
+    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let policy = Policy { auto_approve_max_slots: Some(5000), ..fixture.cluster().policy.clone() };
     let configure = Op::ConfigureCluster { name: main(), if_match: None, driver: None, policy: Some(policy) };
-    stage.submit(configure).await.unwrap();
-    let record = stage.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
+    fixture.submit(configure).await.unwrap();
+    let record = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
     assert_eq!((record.state, record.plan.approvals_required), (PlanState::Approved, 0));
 }
 
 #[tokio::test]
-async fn a_slot_is_explained() {
-    let stage = Stage::of(DriverKind::Flip, &THIRDS).await;
+async fn explanation_covers_pinned_moved_and_kept_slots() {
+    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
     let pin = Change::SetShard {
         shard: id("a"),
         if_match: None,
@@ -97,60 +97,59 @@ async fn a_slot_is_explained() {
         max_slots: None,
         pinned: Some(vec![id("0-9")]),
     };
-    let explain = |slot| stage.controller.explain(&main(), Slot::at(slot)).unwrap();
+    let explain = |slot| fixture.controller.explain(&main(), Slot::at(slot)).unwrap();
     let idle = explain(3);
     assert_eq!(idle.because, ["slot 3 belongs to shard a, served by node node-a at 127.0.0.1:7000", "no plan is open"]);
-    let record = stage.change(vec![pin, add("d", 7300)], balance()).await.unwrap().plan.unwrap();
+    let record = fixture.change(vec![pin, add("d", 7300)], balance()).await.unwrap().plan.unwrap();
     let plan = &record.plan;
     let pinned = explain(3);
     assert_eq!((pinned.plan.as_ref(), pinned.owner.as_ref()), (Some(&plan.id), Some(&id("a"))));
     assert_eq!(
         pinned.because[1..5],
         [
-            "it is pinned there: no plan moves it while the shard owns it".to_owned(),
+            "the slot is pinned to this shard, so plans do not move it".to_owned(),
             format!("plan {} is proposed:", plan.id),
             "slot 3 stays with a".to_owned(),
             "it is pinned: no plan moves it while a owns it".to_owned()
         ]
     );
     let moved = plan.body.moved_slots().iter().next().unwrap();
-    let said = explain(moved.index()).because;
-    assert!(said[2].contains("to d in action a-"), "{said:#?}");
+    let lines = explain(moved.index()).because;
+    assert!(lines[2].contains("to d in action a-"), "{lines:#?}");
     let stays = Slot::all().find(|slot| slot.get() > 9 && !plan.body.moved_slots().contains(*slot)).unwrap();
     let subject = Subject::Slot(stays);
-    let said = stage.controller.explain_plan(&main(), &plan.id, &subject).unwrap();
-    let (given, owner) = (plan.body.actions.iter(), stage.cluster().table.owner(stays).cloned());
-    let given = given.filter(|action| action.kind.source() == owner.as_ref()).map(|action| action.kind.slots());
-    let given: usize = given.sum();
-    let before = stage.cluster().table.count_of(owner.as_ref().unwrap()) as usize;
-    let (owner, kept) = (owner.unwrap(), before - given);
+    let lines = fixture.controller.explain_plan(&main(), &plan.id, &subject).unwrap();
+    let (outgoing, owner) = (plan.body.actions.iter(), fixture.cluster().table.owner(stays).cloned());
+    let outgoing = outgoing.filter(|action| action.kind.source() == owner.as_ref()).map(|action| action.kind.slots());
+    let outgoing: usize = outgoing.sum();
+    let before = fixture.cluster().table.count_of(owner.as_ref().unwrap()) as usize;
+    let (owner, kept) = (owner.unwrap(), before - outgoing);
     let expected = format!("{owner} keeps {kept} of its {before} slots; which ones go is chosen for few ranges");
-    assert!(given > 0 && said[2].starts_with(&expected), "{said:#?}");
-    let of_shard = stage.controller.explain_plan(&main(), &plan.id, &Subject::Shard(id("d"))).unwrap();
+    assert!(outgoing > 0 && lines[2].starts_with(&expected), "{lines:#?}");
+    let of_shard = fixture.controller.explain_plan(&main(), &plan.id, &Subject::Shard(id("d"))).unwrap();
     assert_eq!("d has weight 1: its share is 4096 of 16384 slots, its band 4096..=4096", of_shard[0]);
-    let unknown = stage.controller.explain_plan(&main(), &plan.id, &Subject::Shard(id("zz"))).unwrap_err();
+    let unknown = fixture.controller.explain_plan(&main(), &plan.id, &Subject::Shard(id("zz"))).unwrap_err();
     assert!(matches!(unknown, ControlError::Rejected(Rejection::NotFound { .. })), "{unknown}");
 }
 
-/// By what it stood on, not by what others have made of that since.
 #[tokio::test]
-async fn a_finished_plan_is_explained_by_its_own_time() {
+async fn finished_plan_is_explained_as_of_its_creation() {
     let quarters = [("a", "0-4095"), ("b", "4096-8191"), ("c", "8192-12287"), ("d", "12288-16383")];
-    let stage = Stage::of(DriverKind::Flip, &quarters).await;
+    let fixture = Fixture::of(DriverKind::Flip, &quarters).await;
     let drain = |shard: &str| Change::DrainShard { shard: id(shard) };
     let mut plans = Vec::new();
     for change in [drain("b"), Change::UndrainShard { shard: id("b") }, drain("a")] {
-        let record = stage.change(vec![change], balance()).await.unwrap().plan.unwrap();
-        stage.carry_out(&record).await;
+        let record = fixture.change(vec![change], balance()).await.unwrap().plan.unwrap();
+        fixture.execute(&record).await;
         plans.push(record.plan.id.clone());
     }
     let explain =
-        |plan: &PlanId, slot| stage.controller.explain_plan(&main(), plan, &Subject::Slot(Slot::at(slot))).unwrap();
-    let said = explain(&plans[1], 5000);
-    let home = "this slot and not another: b owned it before, and taking it back costs no move more";
-    assert!(said.iter().any(|sentence| sentence == home), "{said:#?}");
-    let said = explain(&plans[0], 0);
-    assert_eq!("slot 0 stays with a", said[0]);
-    let since = format!("since then plan {} took it to ", plans[2]);
-    assert!(said.last().unwrap().starts_with(&since), "{said:#?}");
+        |plan: &PlanId, slot| fixture.controller.explain_plan(&main(), plan, &Subject::Slot(Slot::at(slot))).unwrap();
+    let lines = explain(&plans[1], 5000);
+    let affinity = "this slot and not another: b owned it before, and taking it back costs no move more";
+    assert!(lines.iter().any(|sentence| sentence == affinity), "{lines:#?}");
+    let lines = explain(&plans[0], 0);
+    assert_eq!("slot 0 stays with a", lines[0]);
+    let since = format!("plan {} later moved it to ", plans[2]);
+    assert!(lines.last().unwrap().starts_with(&since), "{lines:#?}");
 }

@@ -331,7 +331,7 @@ async fn driver_receives_acknowledgements_by_name() {
 /// A failover after planning has promoted a different replica.
 #[tokio::test]
 async fn rejected_promotion_does_not_delay_other_shards() {
-    let group = Local::new();
+    let group = InMemoryGroup::new();
     let controller = Controller::new(group.clone());
     let Op::Change { cluster, mut changes, .. } = import("main", &[("a", "0-8191"), ("b", "8192-16383"), ("c", "")])
     else {

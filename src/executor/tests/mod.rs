@@ -13,7 +13,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 use super::*;
-use crate::controller::{Caller, Change, Cluster, Group as _, Local, Op, SteerVerb};
+use crate::controller::{Caller, Change, Cluster, Group as _, InMemoryGroup, Op, SteerVerb};
 use crate::domain::{
     ActionId, ActionState, Cause, CauseCode, Limits, Plan, PlanId, PlanState, Principal, Role, RolloutState, Serving,
     ShardId, Slot,
@@ -29,7 +29,7 @@ fn inner_op(op: Op) -> Op {
 }
 
 struct Fixture {
-    group: Local,
+    group: InMemoryGroup,
     controller: Controller,
     _stop: watch::Sender<bool>,
     _executor: JoinHandle<()>,
@@ -52,7 +52,7 @@ fn moves(slots: usize) -> Vec<(&'static str, &'static str, String)> {
 impl Fixture {
     /// Creates a cluster with the shards `a`, `b` and the empty `c`, and starts a plan with the given limits.
     async fn start(driver: Arc<dyn Driver>, slots: usize, limits: impl FnOnce(&mut Limits)) -> Self {
-        let group = Local::new();
+        let group = InMemoryGroup::new();
         let controller = Controller::new(group.clone());
         let Op::CreateCluster { name, id: identity, driver: kind, mut policy } = create("main", driver.kind()) else {
             unreachable!()
@@ -72,7 +72,7 @@ impl Fixture {
         fixture
     }
 
-    fn with_group(group: Local, controller: Controller, by: [Arc<dyn Driver>; 1]) -> Self {
+    fn with_group(group: InMemoryGroup, controller: Controller, by: [Arc<dyn Driver>; 1]) -> Self {
         let (stop, stopped) = watch::channel(false);
         let executor = spawn(controller.clone(), drivers(by), stopped);
         Self { group, controller, _stop: stop, _executor: executor }
@@ -435,7 +435,7 @@ async fn failed_final_verification_blocks_the_rollout() {
 async fn missing_driver_blocks_the_rollout() {
     let fixture = Fixture::start(Arc::new(Scripted::new(DriverKind::Manual, |_, _| ready(Ok(())))), 4, |_| {}).await;
     fixture.until_rollout(RolloutState::Succeeded).await;
-    let group = Local::new();
+    let group = InMemoryGroup::new();
     let controller = Controller::new(group.clone());
     for command in fixture.group.log().into_iter().filter(|command| command.by != Principal::system("executor")) {
         group.submit(command).await.unwrap();

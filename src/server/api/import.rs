@@ -6,7 +6,7 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::{ClusterPath, WriteHeaders};
-use crate::controller::{Adoption, Imported};
+use crate::controller::{ImportOptions, ImportResult};
 use crate::domain::{Address, Host, Zones};
 use crate::server::error::ApiError;
 use crate::server::input::{Input, Json as Body, Payload, unsupported};
@@ -34,7 +34,7 @@ pub struct ImportQuery {
 #[derive(Debug)]
 pub struct Asked {
     source: Source,
-    how: Adoption,
+    how: ImportOptions,
     reason: Option<Text>,
 }
 
@@ -50,7 +50,7 @@ impl Payload for Asked {
         match media {
             Some("text/plain") => {
                 let source = Source::Text(bytes.to_vec(), None);
-                Ok(Self { source, how: Adoption::default(), reason: None })
+                Ok(Self { source, how: ImportOptions::default(), reason: None })
             }
             Some("application/json") => {
                 let Body(request) = Body::<ImportRequest>::read(media, bytes)?;
@@ -61,7 +61,7 @@ impl Payload for Asked {
                     None => Source::Text(nodes_text.unwrap_or_default().into_bytes(), dialled),
                 };
                 let zones = Zones { named: zones, pattern: zone_pattern };
-                Ok(Self { source, how: Adoption { zones, replace }, reason })
+                Ok(Self { source, how: ImportOptions { zones, replace }, reason })
             }
             other => Err(unsupported(other.unwrap_or("no type"))),
         }
@@ -82,7 +82,7 @@ pub async fn import_cluster(
 ) -> Result<Json<ImportAnswer>, ApiError> {
     let (body, query) = (&input.body, &input.query);
     let caller = input.caller(body.reason.as_ref().or(query.reason.as_ref()));
-    let how = Adoption { replace: body.how.replace || query.replace, ..body.how.clone() };
+    let how = ImportOptions { replace: body.how.replace || query.replace, ..body.how.clone() };
     let imported = match &body.source {
         Source::Seed(seed) => app.controller.import_seed(&caller, &name, seed, &how).await,
         Source::Text(text, dialled) => {
@@ -90,7 +90,7 @@ pub async fn import_cluster(
             app.controller.import_nodes_text(&caller, &name, text, dialled, &how).await
         }
     };
-    let Imported { receipt, cluster, notes } = imported.map_err(|error| app.refuse(&name, error))?;
+    let ImportResult { receipt, cluster, notes } = imported.map_err(|error| app.refuse(&name, error))?;
     let version = views::version_after(Some(&receipt), &cluster);
     let (generation, epoch) = (version.generation.0, version.epoch.0);
     Ok(Json(ImportAnswer { generation, epoch, cluster: views::cluster(&cluster), notes }))

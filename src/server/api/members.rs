@@ -24,7 +24,7 @@ use crate::wire::{
 pub async fn status(State(app): State<Shared>, _: Query) -> Result<Json<StatusView>, ApiError> {
     let status = app.controller.status();
     let leader = status.leader;
-    let (state_hash_index, state_hash) = app.controller.state_hash_aside().await;
+    let (state_hash_index, state_hash) = app.controller.state_hash_off_thread().await;
     let size = |cluster: &ClusterName| Some(app.controller.cluster(cluster).ok()?.nodes.len());
     Ok(Json(StatusView {
         version: env!("CARGO_PKG_VERSION").to_owned(),

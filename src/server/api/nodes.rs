@@ -11,7 +11,7 @@ use utoipa::IntoParams;
 use super::clusters::RemovalQuery;
 use super::placing::Inspected;
 use super::{ClusterPath, ConditionalHeaders, ListQuery, NodePath, ReadQuery, WriteHeaders, missing, tagged};
-use crate::controller::{Caller, Change, Changed, Choice, Propose};
+use crate::controller::{Caller, Change, ChangeResult, Choice, Propose};
 use crate::domain::{ClusterName, Goal, NodeId, Rejection, Tolerance};
 use crate::server::error::ApiError;
 use crate::server::input::{Conditional, Input, Json as Body, MaybeJson, Nothing};
@@ -62,7 +62,7 @@ impl App {
     }
 }
 
-fn node_answer(changed: &Changed, node: &NodeId) -> Result<NodeAnswer, ApiError> {
+fn node_answer(changed: &ChangeResult, node: &NodeId) -> Result<NodeAnswer, ApiError> {
     let cluster = &changed.cluster;
     let node = views::node(cluster, node).ok_or_else(|| missing(changed.receipt.as_ref(), "node", node))?;
     let version = changed.version;

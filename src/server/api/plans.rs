@@ -13,7 +13,7 @@ use utoipa::IntoParams;
 use super::placing::Inspected;
 use super::{ClusterPath, ListQuery, PlanPath, ReadQuery, WriteHeaders, tagged};
 use crate::controller::{
-    Caller, Candidate, Change, Changed, Choice, Cluster, ControlError, PlanRecord, Propose, Subject,
+    Caller, Candidate, Change, ChangeResult, Choice, Cluster, ControlError, PlanRecord, Propose, Subject,
 };
 use crate::domain::{ClusterName, Goal, Invalid, PlanId, Rejection, ShardId, Slot, Statistics, Tolerance};
 use crate::server::error::ApiError;
@@ -134,7 +134,7 @@ fn as_asked(error: ControlError) -> ControlError {
 }
 
 /// The answer to a proposal.
-pub fn answer(changed: &Changed) -> PlanAnswer {
+pub fn answer(changed: &ChangeResult) -> PlanAnswer {
     let cluster = &changed.cluster;
     let version = changed.version;
     let mut plan = changed.plan.as_ref().map(|record| views::plan(cluster, record));
@@ -151,7 +151,7 @@ pub fn answer(changed: &Changed) -> PlanAnswer {
 }
 
 /// 201 where a plan was stored, 200 where there is none, it was only computed, or was there before.
-pub fn respond(changed: &Changed) -> Response {
+pub fn respond(changed: &ChangeResult) -> Response {
     let body = answer(changed);
     match changed.plan.as_deref() {
         Some(record) if changed.receipt.is_some() => {

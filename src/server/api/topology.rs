@@ -193,7 +193,9 @@ impl App {
         loop {
             match self.fresh_for(max_stale) {
                 // Those who wait are not to come to the next member all at once.
-                Ok(left) => tokio::time::sleep(left.max(LOOK).mul_f64(1.0 + self.controller.chance() / 8.0)).await,
+                Ok(left) => {
+                    tokio::time::sleep(left.max(LOOK).mul_f64(1.0 + self.controller.random_fraction() / 8.0)).await;
+                }
                 Err(error) => return error,
             }
         }
@@ -237,7 +239,7 @@ impl App {
         }
         // Ended a little early and not all at once: those who began together must not come back together.
         let wait = wait.min(WAIT_MAX);
-        let wait = wait.saturating_sub(wait.mul_f64(self.controller.chance() / 16.0));
+        let wait = wait.saturating_sub(wait.mul_f64(self.controller.random_fraction() / 16.0));
         let deadline = Instant::now() + wait;
         let stopped = async {
             match ends.connection {
@@ -247,7 +249,7 @@ impl App {
         };
         let gone = async {
             match ends.token {
-                Some(token) => self.controller.token_gone(token).await,
+                Some(token) => self.controller.wait_until_token_invalid(token).await,
                 None => std::future::pending().await,
             }
         };

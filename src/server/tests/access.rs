@@ -4,7 +4,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::fixture::{Answer, Server};
-use crate::controller::{Caller, Controller, Local, Op};
+use crate::controller::{Caller, Controller, InMemoryGroup, Op};
 use crate::domain::{DriverKind, PrincipalName, Role};
 use crate::server::ServerConfig;
 use crate::server::routes::{Access, ROUTES};
@@ -91,12 +91,12 @@ async fn a_token_that_a_member_cannot_know_yet_is_not_refused() {
 #[tokio::test]
 async fn a_token_works_at_a_member_that_has_not_heard_of_it() {
     let server = Server::start().await;
-    let elsewhere = Local::new();
+    let elsewhere = InMemoryGroup::new();
     let (caller, name) = (Caller::system("test"), PrincipalName::new("new").unwrap());
     let (_, secret) = Controller::new(elsewhere.clone()).create_token(&caller, name, Role::Viewer, None).await.unwrap();
     let ask =
         format!("GET /v1/whoami HTTP/1.1\r\nhost: x\r\nconnection: close\r\nauthorization: Bearer {secret}\r\n\r\n");
-    server.group.lag_behind(elsewhere.log().remove(0));
+    server.group.commit_without_applying(elsewhere.log().remove(0));
     server.group.set_leading(None);
     let started = std::time::Instant::now();
     // Others may know it: whoever is told 401 asks none of them.
@@ -122,13 +122,13 @@ async fn a_read_that_catches_up_with_the_end_of_its_token_is_refused() {
         (Role::Mover, "/v1/clusters/default/keyslot?key=a"),
         (Role::Client, "/v1/clusters/default/topology?consistency=linearizable"),
     ] {
-        server.group.lag_behind(revocation(&server, role));
+        server.group.commit_without_applying(revocation(&server, role));
         let before = server.send(role, "GET", "/v1/whoami", &[], b"").await;
         assert_eq!(200, before.status, "this member has not heard of it");
         let answer = server.send(role, "GET", path, &[], b"").await;
         assert_eq!("unauthenticated", answer.problem(401), "{path}");
     }
-    server.group.lag_behind(revocation(&server, Role::Admin));
+    server.group.commit_without_applying(revocation(&server, Role::Admin));
     let snapshot = server.send(Role::Admin, "POST", "/v1/snapshots", &[], b"").await;
     assert_eq!("forbidden", snapshot.problem(403));
 }
@@ -140,7 +140,7 @@ async fn a_backup_without_a_record_is_for_want_of_a_leader_alone() {
     server.group.set_leading(None);
     assert_eq!(200, server.get(path).await.status);
     server.group.set_leading(Some(1));
-    server.group.slip_in(revocation(&server, Role::Admin));
+    server.group.inject_before_next(revocation(&server, Role::Admin));
     assert_eq!("forbidden", server.get(path).await.problem(403));
 }
 

@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 
-use crate::controller::{Caller, Controller, FirstStart, Local};
+use crate::controller::{BootstrapConfig, Caller, Controller, InMemoryGroup};
 use crate::domain::{DriverKind, Policy, PrincipalName, Role};
 use crate::server::{ServerConfig, listener, router};
 
@@ -20,7 +20,7 @@ const PATIENCE: Duration = Duration::from_secs(20);
 /// A server and everything to talk to it.
 pub struct Server {
     pub controller: Controller,
-    pub group: Local,
+    pub group: InMemoryGroup,
     pub address: std::net::SocketAddr,
     tokens: BTreeMap<Role, String>,
     stop: Mutex<Option<oneshot::Sender<()>>>,
@@ -80,11 +80,11 @@ impl Server {
     }
 
     pub async fn start_with(config: ServerConfig, driver: DriverKind) -> Self {
-        let group = Local::new();
+        let group = InMemoryGroup::new();
         let controller = Controller::new(group.clone());
         let (background, stopped) = watch::channel(false);
         drop(controller.spawn_background(stopped));
-        let first = FirstStart { driver, policy: Policy::default_for(driver) };
+        let first = BootstrapConfig { driver, policy: Policy::default_for(driver) };
         controller.bootstrap(&first, |_| {}).await.expect("a local group starts");
         let caller = Caller::system("test");
         let mut tokens = BTreeMap::new();

@@ -8,12 +8,12 @@ use axum::routing::get;
 use http_body_util::BodyExt;
 use tower::ServiceExt;
 
-use crate::controller::{Controller, Local};
+use crate::controller::{Controller, InMemoryGroup};
 use crate::server::{App, ServerConfig, layered};
 
 #[tokio::test]
 async fn a_panic_is_a_problem_and_is_counted() {
-    let controller = Controller::new(Local::new());
+    let controller = Controller::new(InMemoryGroup::new());
     let config = ServerConfig { insecure_dev: true, ..ServerConfig::default() };
     let app = Arc::new(App::new(controller, config));
     let routes = axum::Router::new().route("/livez", get(|| async { panic!("of the test") as &'static str }));

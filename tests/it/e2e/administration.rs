@@ -47,7 +47,11 @@ async fn what_one_member_has_can_be_carried_away_without_the_others() {
     assert_eq!(asked.get("/v1/snapshots/latest").await.status, 503);
     let answer = asked.get("/v1/snapshots/latest?consistency=local").await;
     assert_eq!(answer.status, 200, "{}", answer.body);
-    assert!(asked.log_text().contains("a snapshot is carried away by admin"), "{}", asked.log_text());
+    assert!(
+        asked.log_text().contains("exporting a snapshot for admin without an audit record"),
+        "{}",
+        asked.log_text()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -120,7 +120,10 @@ async fn one_of_three_left_alone_names_no_leader_and_goes_on_serving_the_topolog
     for args in [&["cluster", "list"][..], &["cluster", "list", "--endpoint", &dead], &["cluster", "create", "x"]] {
         let refused = alone.cli(args);
         let said = String::from_utf8_lossy(&refused.stderr);
-        assert!(refused.status.code() == Some(6) && said.contains("no leader of the raft group is known"), "{said}");
+        assert!(
+            refused.status.code() == Some(6) && said.contains("no leader: a majority of the Raft members"),
+            "{said}"
+        );
     }
 
     // Changes of the group, which a leader tries for longer, are refused as soon as writes.

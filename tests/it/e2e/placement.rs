@@ -82,5 +82,5 @@ async fn copies_come_into_different_zones_and_primaries_onto_different_hosts() {
     assert_eq!(hosts, ["10.0.0.1", "10.0.0.2", "10.0.0.3"], "a primary on each host");
     assert_eq!(counts(m).await, before, "no slot moved");
     let again = m.cli_ok(&[&create[..], &["--detailed-exitcode"]].concat());
-    assert!(again.contains("every copy is where it is asked for"), "{again}");
+    assert!(again.contains("replica placement already meets the goal"), "{again}");
 }

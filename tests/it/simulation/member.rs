@@ -14,7 +14,7 @@ use axum::response::Response;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde_json::Value;
-use slotkeeper::controller::{Controller, FirstStart};
+use slotkeeper::controller::{BootstrapConfig, Controller};
 use slotkeeper::domain::{DriverKind, Instant, Limits, MemberId, Policy};
 use slotkeeper::driver::Driver;
 use slotkeeper::executor;
@@ -291,9 +291,9 @@ fn leave(seat: &Seat, why: &str) {
     }
 }
 
-fn first_start() -> FirstStart {
+fn first_start() -> BootstrapConfig {
     let driver = DriverKind::Manual;
     let limits =
         Limits { slots_per_second: None, slots_per_move: 1024, moves_per_source: 2, ..driver.default_limits() };
-    FirstStart { driver, policy: Policy { author_may_approve: true, limits, ..Policy::default_for(driver) } }
+    BootstrapConfig { driver, policy: Policy { author_may_approve: true, limits, ..Policy::default_for(driver) } }
 }

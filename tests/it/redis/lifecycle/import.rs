@@ -27,7 +27,7 @@ async fn any_node_leads_to_the_whole_cluster() {
     let said = stage.member.cli_ok(&["cluster", "import", "--seed", &seed, "--zones", file.to_str().unwrap()]);
     assert!(said.contains("6 nodes in 3 shards, 0 slots unassigned"), "{said}");
     assert!(said.contains("zones are told of what is no node: 10.9.9.9"), "{said}");
-    assert!(said.contains("the driver is redis now, and was flip"), "{said}");
+    assert!(said.contains("changed the driver from flip to redis"), "{said}");
     assert!(said.contains("3 masters run redis 7."), "{said}");
     let topology = stage.topology().await;
     for (index, line) in stage.cluster.primaries() {
@@ -48,7 +48,7 @@ async fn any_node_leads_to_the_whole_cluster() {
     }
     let again = stage.member.cli(&["cluster", "import", "--seed", &seed]);
     assert_eq!(again.status.code(), Some(3));
-    assert!(String::from_utf8_lossy(&again.stderr).contains("3 shards already"));
+    assert!(String::from_utf8_lossy(&again.stderr).contains("already has 3 shards"));
     let clean = stage.member.cli_ok(&["cluster", "check"]);
     assert!(clean.contains("6 of 6 nodes reachable"), "{clean}");
 }

@@ -1,11 +1,11 @@
-//! Ids, secrets and names that are new, made of the controller's random bits: nothing else in it is random.
+//! Generates ids, secrets and default names. Callers supply the random bits.
 
 use std::collections::BTreeSet;
 
 use crate::domain::{ClusterId, NodeId, PlanId, ShardId, TokenId, hex};
 use crate::state::Cluster;
 
-/// 32 characters that are not mistaken for each other.
+/// Lowercase letters and digits without the easily confused `l`, `o`, `0` and `1`.
 const ALPHABET: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
 
 /// 256 random bits.
@@ -26,13 +26,12 @@ pub fn cluster_id(bits: &Bits) -> ClusterId {
     ClusterId::new(&hex(&bits[..16])).expect("made of name characters")
 }
 
-/// All of them, as 64 hex digits.
+/// 64 hex digits.
 pub fn secret(bits: &Bits) -> String {
     hex(bits)
 }
 
-/// `node-N` and `shard-N`, so many times, with the lowest numbers that neither a node nor a shard of the cluster uses,
-/// nor anybody else who is named.
+/// Returns `count` pairs of `node-N` and `shard-N`, with the lowest numbers not used in the cluster or in `taken`.
 pub fn names(cluster: &Cluster, count: usize, taken: &[&str]) -> Vec<(NodeId, ShardId)> {
     let nodes = cluster.nodes.keys().map(NodeId::as_str);
     let shards = cluster.shards.keys().map(ShardId::as_str);

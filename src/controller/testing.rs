@@ -1,5 +1,4 @@
-//! A group of one member that keeps its state in memory and nothing else: for tests and benchmarks of the rooms above
-//! raft. It applies commands at once, in order, and forgets everything at the end.
+//! An in-memory, single-member substitute for Raft, for tests and benchmarks.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -8,16 +7,16 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 
-use super::group::Group;
+use super::consensus::Group;
 use crate::raft::{
     Backup, CommitTimes, Committed, ErrandRunner, Freshness, GroupChange, GroupError, MemberStatus, RaftError,
     Standing, Status,
 };
 use crate::state::{AuditRecord, Command, State};
 
-/// The group. Cheap to clone; clones are the same group.
+/// A group that applies commands immediately and persists nothing. Clones share the same state.
 #[derive(Clone)]
-pub struct Local {
+pub struct InMemoryGroup {
     inner: Arc<Inner>,
 }
 
@@ -35,9 +34,9 @@ struct Machine {
     state: State,
     audit: Vec<AuditRecord>,
     log: Vec<Command>,
-    /// Applied right before the next command, as if another member had been faster.
+    /// Commands to apply just before the next submitted one.
     ahead: Vec<Command>,
-    /// Committed, and not applied before this member catches up.
+    /// Committed commands that are applied when this member catches up.
     behind: Vec<Command>,
 }
 
@@ -57,14 +56,14 @@ impl Machine {
     }
 }
 
-impl Default for Local {
+impl Default for InMemoryGroup {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl Local {
-    /// A group with an empty state that leads in term 1.
+impl InMemoryGroup {
+    /// Creates an empty group whose member is the leader in term 1.
     #[must_use]
     pub fn new() -> Self {
         let (applied, leading) = (watch::Sender::new(0), watch::Sender::new(Some(1)));
@@ -81,32 +80,32 @@ impl Local {
         }
     }
 
-    /// Makes the member lead in a term, or not.
+    /// Makes the member the leader in `term`, or a follower without a leader.
     pub fn set_leading(&self, term: Option<u64>) {
         self.inner.leading.send_replace(term);
     }
 
-    /// Makes the member know, or not, that it has caught up since it started.
+    /// Sets whether the member has caught up since it started.
     pub fn set_recovered(&self, recovered: bool) {
         self.inner.recovered.store(recovered, Ordering::Relaxed);
     }
 
-    /// Makes the member not have heard of its leader, or of a majority, for so long.
+    /// Sets the time since the member's last contact with a quorum.
     pub fn set_stale_ms(&self, stale_ms: u64) {
         self.inner.stale_ms.store(stale_ms, Ordering::Relaxed);
     }
 
-    /// Applies a command right before the next one that is submitted.
-    pub fn slip_in(&self, command: Command) {
+    /// Simulates a concurrent write by applying `command` just before the next submitted command.
+    pub fn inject_before_next(&self, command: Command) {
         self.machine().ahead.push(command);
     }
 
-    /// Commits a command that this member does not have before it catches up.
-    pub fn lag_behind(&self, command: Command) {
+    /// Simulates replication lag by committing `command` without applying it until the member catches up.
+    pub fn commit_without_applying(&self, command: Command) {
         self.machine().behind.push(command);
     }
 
-    /// Every command so far.
+    /// Returns all applied commands.
     #[must_use]
     pub fn log(&self) -> Vec<Command> {
         self.machine().log.clone()
@@ -117,7 +116,7 @@ impl Local {
     }
 }
 
-impl Group for Local {
+impl Group for InMemoryGroup {
     fn submit(&self, command: Command) -> BoxFuture<'_, Result<Committed, RaftError>> {
         Box::pin(async move {
             if self.inner.leading.borrow().is_none() {
@@ -143,13 +142,13 @@ impl Group for Local {
         Box::pin(std::future::ready(Err(RaftError::NoLeader)))
     }
 
-    fn read(&self, look: &mut dyn FnMut(&State)) {
-        look(&self.machine().state);
+    fn read(&self, reader: &mut dyn FnMut(&State)) {
+        reader(&self.machine().state);
     }
 
     fn change_group(&self, change: GroupChange) -> BoxFuture<'_, Result<(), GroupError>> {
-        let why = format!("this group lives in memory alone: {change:?}");
-        Box::pin(std::future::ready(Err(GroupError::Refused(why))))
+        let reason = format!("the in-memory group does not support membership changes: {change:?}");
+        Box::pin(std::future::ready(Err(GroupError::Refused(reason))))
     }
 
     fn run_errands(&self, runner: ErrandRunner) {
@@ -166,9 +165,9 @@ impl Group for Local {
     fn members(&self) -> BoxFuture<'_, Vec<MemberStatus>> {
         let leader = self.inner.leading.borrow().is_some();
         let address = "127.0.0.1:1".to_owned();
-        let alone =
+        let member =
             MemberStatus { id: 1, address, voter: true, leader, matched: None, lag: None, last_contact_ms: None };
-        Box::pin(std::future::ready(vec![alone]))
+        Box::pin(std::future::ready(vec![member]))
     }
 
     fn hand_over(&self) -> BoxFuture<'_, ()> {
@@ -176,8 +175,8 @@ impl Group for Local {
     }
 
     fn catch_up(&self, _: Freshness) -> BoxFuture<'_, Result<(), RaftError>> {
-        let leads = self.inner.leading.borrow().is_some();
-        if leads {
+        let is_leader = self.inner.leading.borrow().is_some();
+        if is_leader {
             let caught_up = self.machine().catch_up();
             self.inner.applied.send_if_modified(|applied| {
                 let lagged = *applied < caught_up;
@@ -185,7 +184,7 @@ impl Group for Local {
                 lagged
             });
         }
-        Box::pin(std::future::ready(if leads { Ok(()) } else { Err(RaftError::NoLeader) }))
+        Box::pin(std::future::ready(if is_leader { Ok(()) } else { Err(RaftError::NoLeader) }))
     }
 
     fn applied(&self) -> watch::Receiver<u64> {
@@ -197,11 +196,11 @@ impl Group for Local {
     }
 
     fn standing(&self) -> Standing {
-        let leads = self.inner.leading.borrow().is_some();
-        let stale_ms = leads.then(|| self.inner.stale_ms.load(Ordering::Relaxed));
+        let is_leader = self.inner.leading.borrow().is_some();
+        let stale_ms = is_leader.then(|| self.inner.stale_ms.load(Ordering::Relaxed));
         Standing {
-            leader: leads.then_some(1),
-            role: if leads { "leader" } else { "follower" },
+            leader: is_leader.then_some(1),
+            role: if is_leader { "leader" } else { "follower" },
             stale_ms,
             silent_ms: stale_ms,
             recovered: self.inner.recovered.load(Ordering::Relaxed),

@@ -1,12 +1,12 @@
-//! The facade over a group in memory, with a clock that the test sets.
+//! Controller tests with an in-memory group and a manual clock.
 
 mod background;
 mod change;
 mod placement;
 mod review;
-mod silence;
+mod preflight;
 mod tokens;
-mod undone;
+mod revert;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -17,36 +17,36 @@ use crate::state::fixture::{id, principal};
 /// 2026-01-01, as in the fixtures of `state`.
 const START_MS: u64 = 1_767_225_600_000;
 
-struct Stage {
-    local: Local,
+struct Fixture {
+    group: InMemoryGroup,
     controller: Controller,
     clock_ms: Arc<AtomicU64>,
 }
 
-impl Stage {
+impl Fixture {
     fn empty() -> Self {
-        let local = Local::new();
+        let group = InMemoryGroup::new();
         let clock_ms = Arc::new(AtomicU64::new(START_MS));
         let clock = Arc::clone(&clock_ms);
-        let controller = Controller::with_clock(local.clone(), move || Instant(clock.load(Ordering::Relaxed)));
-        Self { local, controller, clock_ms }
+        let controller = Controller::with_clock(group.clone(), move || Instant(clock.load(Ordering::Relaxed)));
+        Self { group, controller, clock_ms }
     }
 
     /// The cluster `main` with shards of one node each.
     async fn of(driver: DriverKind, shards: &[(&str, &str)]) -> Self {
-        let stage = Self::empty();
+        let fixture = Self::empty();
         let policy = Policy { approvals: 1, author_may_approve: true, ..Policy::default_for(driver) };
-        let create = Op::CreateCluster { name: main(), id: stage.controller.fresh_cluster_id(), driver, policy };
-        stage.submit(create).await.unwrap();
-        stage.submit(crate::state::fixture::import("main", shards)).await.unwrap();
-        stage
+        let create = Op::CreateCluster { name: main(), id: fixture.controller.fresh_cluster_id(), driver, policy };
+        fixture.submit(create).await.unwrap();
+        fixture.submit(crate::state::fixture::import("main", shards)).await.unwrap();
+        fixture
     }
 
     async fn submit(&self, op: Op) -> Result<Receipt, ControlError> {
         self.controller.submit(&admin(), op).await
     }
 
-    async fn change(&self, changes: Vec<Change>, propose: Propose) -> Result<Changed, ControlError> {
+    async fn change(&self, changes: Vec<Change>, propose: Propose) -> Result<ChangeResult, ControlError> {
         self.controller.change(&admin(), &main(), changes, Some(propose), false).await
     }
 
@@ -54,18 +54,18 @@ impl Stage {
         self.controller.cluster(&main()).unwrap()
     }
 
-    fn pass_ms(&self, ms: u64) {
+    fn advance_ms(&self, ms: u64) {
         self.clock_ms.fetch_add(ms, Ordering::Relaxed);
     }
 
-    /// Carries a flip out whole, without the executor.
-    async fn carry_out(&self, record: &PlanRecord) {
+    /// Executes all actions of a flip plan and completes it, without the executor.
+    async fn execute(&self, record: &PlanRecord) {
         self.begin(record, record.plan.body.actions.len()).await;
         let complete = Op::Complete { cluster: main(), plan: record.plan.id.clone() };
         self.controller.submit(&Caller::system("executor"), complete).await.unwrap();
     }
 
-    /// Starts a flip and carries out the first of its actions.
+    /// Starts a flip plan and executes its first `count` actions.
     async fn begin(&self, record: &PlanRecord, count: usize) {
         let (cluster, plan) = (main(), record.plan.id.clone());
         let acks = record.plan.checks.iter().filter(|c| c.needs_ack).map(|c| c.name.clone()).collect();
@@ -111,5 +111,5 @@ fn balance() -> Propose {
     }
 }
 
-/// Three shards as redis-cli makes them.
+/// Three shards with the slot ranges that redis-cli assigns.
 const THIRDS: [(&str, &str); 3] = [("a", "0-5460"), ("b", "5461-10922"), ("c", "10923-16383")];

@@ -1,4 +1,4 @@
-//! What the facade needs of a raft group, so that it can be driven without one.
+//! The controller's interface to Raft. Tests substitute an in-memory implementation.
 
 use std::time::Duration;
 
@@ -11,43 +11,43 @@ use crate::raft::{
 };
 use crate::state::{AuditRecord, Command, State};
 
-/// A replicated state machine as seen from one member. See [`Raft`] for what each method promises.
+/// One member's handle to the replicated state machine. See [`Raft`] for the guarantees of each method.
 pub trait Group: Send + Sync {
-    /// Commits a command, through the leader, and returns when it is applied here too.
+    /// Commits a command through the leader and waits until it is applied locally.
     fn submit(&self, command: Command) -> BoxFuture<'_, Result<Committed, RaftError>>;
-    /// Commits a command on this member, if it leads in this term.
+    /// Commits a command only if this member is the leader in `term`.
     fn submit_in(&self, term: u64, command: Command) -> BoxFuture<'_, Result<Committed, RaftError>>;
-    /// Looks at the applied state, briefly.
-    fn read(&self, look: &mut dyn FnMut(&State));
-    /// Returns when everything committed before the call is applied here.
+    /// Calls `reader` once with the applied state. `reader` must not block.
+    fn read(&self, reader: &mut dyn FnMut(&State));
+    /// Waits until everything committed before the call is applied locally.
     fn catch_up(&self, freshness: Freshness) -> BoxFuture<'_, Result<(), RaftError>>;
-    /// Changes who belongs to the group.
+    /// Changes the group's membership or its leader.
     fn change_group(&self, change: GroupChange) -> BoxFuture<'_, Result<(), GroupError>>;
-    /// Sets what runs errands on this member while it leads.
+    /// Registers the handler for leader calls.
     fn run_errands(&self, runner: ErrandRunner);
-    /// Has the leader run an errand.
+    /// Runs a request on the leader, outside the log.
     fn errand(&self, errand: String, within: Duration) -> BoxFuture<'_, Result<String, RaftError>>;
-    /// The members as the leader knows them.
+    /// Returns the leader's view of the members.
     fn members(&self) -> BoxFuture<'_, Vec<MemberStatus>>;
-    /// Hands the lead to another member, when this one leads and there is one.
+    /// Transfers leadership, if this member is the leader and another member can take over.
     fn hand_over(&self) -> BoxFuture<'_, ()>;
-    /// Index of the last applied entry, as it grows.
+    /// Watches the index of the last applied entry.
     fn applied(&self) -> watch::Receiver<u64>;
-    /// The term in which this member leads, as it changes.
+    /// Watches the term in which this member is the leader.
     fn leading(&self) -> watch::Receiver<Option<u64>>;
-    /// What this member knows of its group.
+    /// Returns this member's view of the group.
     fn status(&self) -> Status;
-    /// The part of the status that is looked at with every request.
+    /// Returns the subset of the status that is cheap enough to read for every request.
     fn standing(&self) -> Standing;
-    /// Audit records with `after < seq`, ascending, at most `limit`.
+    /// Returns up to `limit` audit records with a sequence number above `after`, in ascending order.
     fn audit(&self, after: u64, limit: usize) -> BoxFuture<'_, Result<Vec<AuditRecord>, RaftError>>;
-    /// Applied index and SHA-256 (hex) of the state there.
+    /// Returns the applied index and the state's SHA-256 in hex.
     fn state_hash(&self) -> (u64, String);
-    /// Makes this member write a snapshot of what it has applied; its index.
+    /// Writes a snapshot of the applied state and returns its index.
     fn take_snapshot(&self) -> BoxFuture<'_, Result<u64, RaftError>>;
-    /// A snapshot of what this member has applied, to carry away.
+    /// Exports a snapshot of the applied state.
     fn backup(&self) -> BoxFuture<'_, Result<Backup, RaftError>>;
-    /// Stops.
+    /// Stops this member.
     fn shutdown(&self) -> BoxFuture<'_, ()>;
 }
 
@@ -60,8 +60,8 @@ impl Group for Raft {
         Box::pin(Self::submit_in(self, term, command))
     }
 
-    fn read(&self, look: &mut dyn FnMut(&State)) {
-        Self::read(self, look);
+    fn read(&self, reader: &mut dyn FnMut(&State)) {
+        Self::read(self, reader);
     }
 
     fn catch_up(&self, freshness: Freshness) -> BoxFuture<'_, Result<(), RaftError>> {

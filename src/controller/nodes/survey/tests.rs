@@ -1,33 +1,33 @@
-//! What a rollout does to nodes is settled, whenever they were asked.
+//! Role changes made by a rollout are not drift.
 
 use super::*;
 use crate::domain::{ActionId, Host, Node};
 use crate::state::fixture::{command, create, id, import, plan};
 use crate::state::{Place, State};
 
-fn applied(state: &mut State, op: Op) -> Arc<Cluster> {
+fn apply(state: &mut State, op: Op) -> Arc<Cluster> {
     state.apply(&command(0, op)).outcome.unwrap();
     Arc::clone(&state.clusters[&id::<ClusterName>("main")])
 }
 
 #[test]
-fn a_node_that_a_rollout_moves_is_settled_from_the_first_look_that_may_see_it_to_the_last() {
+fn replica_move_is_not_drift_in_any_overlapping_survey() {
     let mut state = State::default();
-    applied(&mut state, create("main", DriverKind::Manual));
-    applied(&mut state, import("main", &[("a", "0-8191"), ("b", "8192-16383")]));
+    apply(&mut state, create("main", DriverKind::Manual));
+    apply(&mut state, import("main", &[("a", "0-8191"), ("b", "8192-16383")]));
     let host = Host::new("127.0.0.1").unwrap();
     let node = Node { id: id("r"), host, port: 7100, zone: None, state: NodeState::Active };
     let changes = vec![Change::AddNode { node, place: Place::ReplicaOf { shard: id("a") } }];
-    let cluster = applied(&mut state, Op::Change { cluster: id("main"), changes, plan: None });
+    let cluster = apply(&mut state, Op::Change { cluster: id("main"), changes, plan: None });
     let mut moves = plan(&cluster, "p-1", &[]);
     let kind = ActionKind::SetReplicaOf { node: id("r"), shard: id("b") };
     moves.body.actions = vec![Action { id: ActionId(1), kind }];
     moves.body.waves = vec![vec![ActionId(1)]];
-    applied(&mut state, Op::Change { cluster: id("main"), changes: Vec::new(), plan: Some(Arc::new(moves)) });
-    let pending = applied(&mut state, Op::Start { cluster: id("main"), plan: id("p-1") });
+    apply(&mut state, Op::Change { cluster: id("main"), changes: Vec::new(), plan: Some(Arc::new(moves)) });
+    let pending = apply(&mut state, Op::Start { cluster: id("main"), plan: id("p-1") });
     let actions = vec![ActionId(1)];
-    let begun = applied(&mut state, Op::Begin { cluster: id("main"), plan: id("p-1"), actions: actions.clone() });
-    let done = applied(&mut state, Op::Finish { cluster: id("main"), plan: id("p-1"), actions, undone: None });
+    let begun = apply(&mut state, Op::Begin { cluster: id("main"), plan: id("p-1"), actions: actions.clone() });
+    let done = apply(&mut state, Op::Finish { cluster: id("main"), plan: id("p-1"), actions, undone: None });
 
     let changing = BTreeSet::from([id::<NodeId>("r")]);
     assert_eq!(settled(&begun).roles, changing);

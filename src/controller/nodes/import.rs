@@ -1,0 +1,231 @@
+//! Imports a running cluster from `CLUSTER NODES` output or from a seed node.
+
+use std::sync::Arc;
+
+use crate::controller::{Caller, Change, Cluster, ControlError, Controller, Op, Receipt, Revised};
+use crate::domain::{
+    Address, ClusterName, DriverKind, Host, Node, NodeId, NodeState, Rejection, Shard, ShardId, SlotTable, Zones,
+};
+use crate::driver::nodes::Discovery;
+use crate::nodes_text::{self, Adopted, NodesTextError};
+
+/// Options for importing a cluster.
+#[derive(Clone, Debug, Default)]
+pub struct ImportOptions {
+    /// How to assign zones to the nodes.
+    pub zones: Zones,
+    /// Whether to replace an existing slot table.
+    pub replace: bool,
+}
+
+/// The result of an import.
+#[derive(Clone, Debug)]
+pub struct ImportResult {
+    /// The receipt of the commit.
+    pub receipt: Receipt,
+    /// The cluster after the import.
+    pub cluster: Arc<Cluster>,
+    /// Notes for the operator, one sentence each.
+    pub notes: Vec<String>,
+}
+
+impl Controller {
+    /// Imports the nodes, shards and slots in `CLUSTER NODES` output as one new epoch. The cluster must be empty
+    /// unless `options.replace` is set. `default_host` is used for a node that does not report its own host.
+    ///
+    /// # Errors
+    /// Returns [`Rejection::Invalid`] for malformed text, [`Rejection::Conflict`] if a slot is open, and the errors of
+    /// [`Controller::change`].
+    pub async fn import_nodes_text(
+        &self,
+        caller: &Caller,
+        cluster: &ClusterName,
+        text: &[u8],
+        default_host: Option<&Host>,
+        options: &ImportOptions,
+    ) -> Result<ImportResult, ControlError> {
+        let mut replaced = None;
+        if options.replace {
+            if let Some(before) = self.previous_import(caller, cluster).await? {
+                return Ok(before);
+            }
+            replaced = Some(self.cluster(cluster)?);
+        }
+        let adopted = nodes_text::adopt(text, default_host).map_err(|error| match error {
+            NodesTextError::Malformed { .. } => Rejection::invalid("nodes_text", &error),
+            NodesTextError::OpenSlot { .. } => Rejection::conflict(error.to_string()),
+        })?;
+        self.adopt(caller, cluster, adopted, options, replaced).await
+    }
+
+    /// Imports the cluster that `seed` belongs to. All primaries must agree on the topology. An empty cluster is
+    /// switched to the Redis driver.
+    ///
+    /// # Errors
+    /// Fails if a primary is unreachable or disagrees, and with the errors of [`Controller::change`].
+    pub async fn import_seed(
+        &self,
+        caller: &Caller,
+        cluster: &ClusterName,
+        seed: &Address,
+        options: &ImportOptions,
+    ) -> Result<ImportResult, ControlError> {
+        if let Some(before) = self.previous_import(caller, cluster).await? {
+            return Ok(before);
+        }
+        let before = self.cluster(cluster)?;
+        let (name, shards, driver) = (&before.name, before.shards.len(), before.driver);
+        if shards > 0 && !options.replace {
+            let reason =
+                format!("cluster {name} already has {shards} shards: import into an empty cluster or use --replace");
+            return Err(Rejection::conflict(reason).into());
+        }
+        if shards > 0 && driver != DriverKind::Redis {
+            let reason =
+                format!("cluster {name} uses driver {}: run cluster configure --driver redis first", driver.as_str());
+            return Err(Rejection::conflict(reason).into());
+        }
+        let Some(inspector) = self.inspector(DriverKind::Redis) else {
+            return Err(Rejection::conflict("cannot import from a seed: the redis driver is not available").into());
+        };
+        let Discovery { mut adopted, keys } = inspector.nodes().discover(seed).await?;
+        adopted.notes.push(format!("the primaries hold {keys} keys"));
+        if before.driver != DriverKind::Redis {
+            adopted.notes.push(format!("changed the driver from {} to redis", before.driver.as_str()));
+            let caller = Caller { idempotency: None, ..caller.clone() };
+            self.submit(&caller, switch_to_redis(&before)).await?;
+        }
+        let replaced = options.replace.then_some(before);
+        self.adopt(caller, cluster, adopted, options, replaced).await
+    }
+
+    /// Returns the result of an earlier request with the same idempotency key.
+    async fn previous_import(
+        &self,
+        caller: &Caller,
+        cluster: &ClusterName,
+    ) -> Result<Option<ImportResult>, ControlError> {
+        self.linearize().await?;
+        let Some(receipt) = self.previous_receipt(caller)? else { return Ok(None) };
+        Ok(Some(ImportResult { receipt, cluster: self.cluster(cluster)?, notes: Vec::new() }))
+    }
+
+    async fn adopt(
+        &self,
+        caller: &Caller,
+        cluster: &ClusterName,
+        adopted: Adopted,
+        options: &ImportOptions,
+        before: Option<Arc<Cluster>>,
+    ) -> Result<ImportResult, ControlError> {
+        let Adopted { mut nodes, names, mut shards, table, mut notes } = adopted;
+        // An empty table is replaced by any import.
+        let before = before.filter(|before| !before.shards.is_empty());
+        if let Some(before) = &before {
+            self.check_same_cluster(before, &nodes, &shards, &table)?;
+        }
+        notes.extend(options.zones.give(&mut nodes, &names));
+        notes.extend(self.overlap_warnings(cluster, &nodes));
+        if before.is_some() {
+            // Read the cluster again, because bounds can change without a new version.
+            notes.extend(preserve_settings(&*self.cluster(cluster)?, &mut nodes, &mut shards));
+        }
+        let replaces = before.map(|before| before.version());
+        let change = Change::Import { nodes, shards, table, replaces };
+        let changed = self.change(caller, cluster, vec![change], None, false).await?;
+        let receipt = changed.receipt.expect("only a dry run has no receipt");
+        Ok(ImportResult { receipt, cluster: changed.cluster, notes })
+    }
+
+    /// Rejects a replacement table from a different Redis cluster, which would send clients to the wrong servers.
+    fn check_same_cluster(
+        &self,
+        before: &Cluster,
+        nodes: &[Node],
+        shards: &[Shard],
+        table: &SlotTable,
+    ) -> Result<(), Rejection> {
+        let known = |to: &Cluster| shards.iter().filter(|shard| to.nodes.contains_key(&shard.primary)).count();
+        let others = self.clusters();
+        let other = others.iter().find(|other| other.name != before.name && known(other) > known(before));
+        if other.is_none() && is_same_cluster(before, nodes, shards, table) {
+            return Ok(());
+        }
+        let origin = other.map_or_else(|| "another cluster".to_owned(), |other| format!("cluster {}", other.name));
+        let imported = nodes.iter().filter(|node| shards.iter().any(|shard| shard.primary == node.id));
+        let current = before.shards.values().map(|shard| &before.nodes[&shard.value.primary].value);
+        Err(Rejection::conflict(format!(
+            "these nodes belong to {origin}, with primaries such as {}; cluster {} has {}: use a node of the same \
+             cluster, or, if most primaries were replaced, run cluster delete, cluster create and cluster import",
+            sample_addresses(imported),
+            before.name,
+            sample_addresses(current)
+        )))
+    }
+
+    /// Warns about other clusters that manage any of these nodes.
+    fn overlap_warnings(&self, cluster: &ClusterName, nodes: &[Node]) -> Vec<String> {
+        let overlaps = |other: &Cluster| nodes.iter().any(|node| other.nodes.contains_key(&node.id));
+        let others = self.clusters();
+        let others = others.iter().filter(|other| other.name != *cluster && overlaps(other));
+        others
+            .map(|other| {
+                format!(
+                    "cluster {} has the same nodes: delete one of the two clusters, or their rollouts will conflict",
+                    other.name
+                )
+            })
+            .collect()
+    }
+}
+
+/// Returns whether at least half of the old slot owners are among the new nodes, or the reverse.
+///
+/// A smaller overlap proves nothing, because a server keeps its id when it moves to another cluster.
+fn is_same_cluster(before: &Cluster, nodes: &[Node], shards: &[Shard], table: &SlotTable) -> bool {
+    let owned_nothing = before.table.range_count() == 0;
+    let owned = |shard: &ShardId| owned_nothing || before.table.count_of(shard) > 0;
+    let old = before.shards.values().map(|shard| &shard.value).filter(|shard| owned(&shard.id));
+    let new = shards.iter().filter(|shard| table.count_of(&shard.id) > 0);
+    at_least_half(old.map(|shard| &shard.primary), |id| nodes.iter().any(|node| node.id == *id))
+        || at_least_half(new.map(|shard| &shard.primary), |id| before.shards.home(id).is_some())
+}
+
+fn at_least_half<'a>(nodes: impl Iterator<Item = &'a NodeId>, is_known: impl Fn(&NodeId) -> bool) -> bool {
+    let (known, others): (Vec<&NodeId>, Vec<&NodeId>) = nodes.partition(|id| is_known(id));
+    !known.is_empty() && known.len() >= others.len()
+}
+
+/// Formats the addresses of up to three nodes.
+fn sample_addresses<'a>(nodes: impl Iterator<Item = &'a Node>) -> String {
+    let addresses: Vec<String> = nodes.take(3).map(ToString::to_string).collect();
+    addresses.join(", ")
+}
+
+/// Copies zones, weights and drain marks from the old table. Returns a note if bounds or pins are dropped.
+fn preserve_settings(before: &Cluster, nodes: &mut [Node], shards: &mut [Shard]) -> Option<String> {
+    for node in nodes {
+        let Some(Revised { value: old, .. }) = before.nodes.get(&node.id).map(|old| &**old) else { continue };
+        node.zone = node.zone.take().or_else(|| old.zone.clone());
+        if node.state == NodeState::Active && old.state == NodeState::Draining {
+            node.state = NodeState::Draining;
+        }
+    }
+    for shard in shards {
+        if let Some(old) = before.shards.home(&shard.primary).and_then(|id| before.shards.get(id)) {
+            shard.weight = old.value.weight;
+        }
+    }
+    let is_bound = |shard: &Shard| shard.min_slots.or(shard.max_slots).is_some() || !shard.pinned.is_empty();
+    let bound: Vec<&str> =
+        before.shards.values().map(|old| &old.value).filter(|old| is_bound(old)).map(|old| old.id.as_str()).collect();
+    (!bound.is_empty()).then(|| format!("dropped the slot bounds and pins of {}", bound.join(", ")))
+}
+
+/// Switches an empty cluster to the Redis driver. Default limits change to that driver's defaults.
+fn switch_to_redis(cluster: &Cluster) -> Op {
+    let driver = DriverKind::Redis;
+    let policy = Some(cluster.policy.clone().with_driver(cluster.driver, driver));
+    let (name, if_match) = (cluster.name.clone(), Some(cluster.revision));
+    Op::ConfigureCluster { name, if_match, driver: Some(driver), policy }
+}

@@ -1,0 +1,318 @@
+//! Adds data nodes to a Redis cluster and removes them.
+//!
+//! A server joins the Redis cluster before it is added to the table, and is forgotten by the other nodes before it is
+//! removed from the table. Interrupted requests can be retried. Only the leader sends these commands to the nodes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
+
+use super::survey::NodeInspector;
+use crate::controller::{Caller, Change, ChangeResult, Cluster, ControlError, Controller, Op, Place};
+use crate::domain::{Address, ClusterName, Node, NodeId, Principal, Rejection, Topology, split_advice};
+use crate::driver::DriverError;
+use crate::driver::nodes::{Candidate, Mandate, NodesError};
+use crate::raft::ErrandRunner;
+
+/// Must exceed the time that the driver waits for the nodes to meet or forget a node.
+const LEADER_CALL_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// A request that is forwarded to the leader.
+#[derive(Debug, Serialize, Deserialize)]
+struct NodeRequest {
+    by: Principal,
+    cluster: ClusterName,
+    op: NodeOp,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum NodeOp {
+    /// Joins the candidates to the Redis cluster. `changes` will add them to the table.
+    Admit { changes: Vec<Change>, candidates: Vec<Candidate> },
+    /// Makes all other nodes forget a node.
+    Forget { node: NodeId, if_match: Option<u64> },
+}
+
+/// The leader's response: notes for the operator, or an error.
+type Outcome = Result<Vec<String>, Failure>;
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Failure {
+    Rejected(Rejection),
+    Unreachable(String),
+    Unavailable(String),
+}
+
+impl From<ControlError> for Failure {
+    fn from(error: ControlError) -> Self {
+        match error {
+            ControlError::Rejected(rejection) => Self::Rejected(rejection),
+            ControlError::NodeUnreachable(reason) => Self::Unreachable(reason),
+            other => Self::Unavailable(other.to_string()),
+        }
+    }
+}
+
+impl From<Failure> for ControlError {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Rejected(rejection) => Self::Rejected(rejection),
+            Failure::Unreachable(reason) => Self::NodeUnreachable(reason),
+            Failure::Unavailable(reason) => Self::Unavailable(reason),
+        }
+    }
+}
+
+impl From<NodesError> for ControlError {
+    fn from(error: NodesError) -> Self {
+        match error {
+            NodesError::Refused(reason) | NodesError::Denied(reason) => Rejection::conflict(reason).into(),
+            NodesError::Unavailable(reason) | NodesError::Loading(reason) => Self::NodeUnreachable(reason),
+        }
+    }
+}
+
+impl Controller {
+    /// Inspects a server that is about to be added along with those in `together`. Returns `None` if the driver does
+    /// not query nodes or the request is a retry of a completed one.
+    ///
+    /// # Errors
+    /// Fails if the address is in use, or if the server is unreachable or cannot join.
+    pub async fn candidate(
+        &self,
+        caller: &Caller,
+        cluster: &ClusterName,
+        address: &Address,
+        together: &[Address],
+    ) -> Result<Option<Candidate>, ControlError> {
+        let current = self.cluster(cluster)?;
+        let Some(inspector) = self.inspector(current.driver) else { return Ok(None) };
+        if self.previous_receipt(caller)?.is_some() {
+            return Ok(None);
+        }
+        if let Some(other) = current.nodes.at(&address.host, address.port) {
+            return Err(Rejection::Exists { what: "address".to_owned(), id: format!("{address} ({other})") }.into());
+        }
+        Ok(Some(inspector.nodes().inspect(&current.topology(), address, together).await?))
+    }
+
+    /// Validates `changes`, then joins the candidates to the Redis cluster. Does not commit the changes.
+    ///
+    /// # Errors
+    /// Fails if the changes are invalid or the nodes do not converge in time. A retry continues the join.
+    pub async fn admit(
+        &self,
+        caller: &Caller,
+        cluster: &ClusterName,
+        changes: &[Change],
+        candidates: &[Candidate],
+    ) -> Result<(), ControlError> {
+        let current = self.cluster(cluster)?;
+        if candidates.is_empty() || self.inspector(current.driver).is_none() {
+            return Ok(());
+        }
+        self.dry_run_op(caller, Op::Change { cluster: cluster.clone(), changes: changes.to_vec(), plan: None })?;
+        if current.shards.is_empty() && candidates.len() == 1 {
+            // The first node has no peers to meet.
+            return Ok(());
+        }
+        let op = NodeOp::Admit { changes: changes.to_vec(), candidates: candidates.to_vec() };
+        self.call_leader(caller, cluster, op).await.map(drop)
+    }
+
+    /// Removes a node that serves no slots, after making the other nodes forget it if the driver supports that. Also
+    /// returns notes on any manual steps that remain.
+    ///
+    /// # Errors
+    /// Fails if the node is in use or another node could not forget it. A retry continues the removal.
+    pub async fn remove_node(
+        &self,
+        caller: &Caller,
+        cluster: &ClusterName,
+        node: &NodeId,
+        if_match: Option<u64>,
+    ) -> Result<(ChangeResult, Vec<String>), ControlError> {
+        let change = Change::RemoveNode { node: node.clone(), if_match };
+        let mut notes = Vec::new();
+        // Linearize first, to find the idempotency record if another member has handled this request.
+        self.linearize().await?;
+        if self.inspector(self.cluster(cluster)?.driver).is_some() && self.previous_receipt(caller)?.is_none() {
+            let op = Op::Change { cluster: cluster.clone(), changes: vec![change.clone()], plan: None };
+            self.dry_run_op(caller, op)?;
+            notes = self.call_leader(caller, cluster, NodeOp::Forget { node: node.clone(), if_match }).await?;
+        }
+        Ok((self.change(caller, cluster, vec![change], None, false).await?, notes))
+    }
+
+    async fn call_leader(
+        &self,
+        caller: &Caller,
+        cluster: &ClusterName,
+        op: NodeOp,
+    ) -> Result<Vec<String>, ControlError> {
+        let request = NodeRequest { by: caller.principal.clone(), cluster: cluster.clone(), op };
+        let text = serde_json::to_string(&request).expect("a node request is serializable");
+        let response = self.inner.group.errand(text, LEADER_CALL_TIMEOUT).await?;
+        let outcome: Outcome = serde_json::from_str(&response)
+            .map_err(|error| ControlError::Unavailable(format!("could not parse the leader's response: {error}")))?;
+        Ok(outcome?)
+    }
+
+    /// Registers the handler for node requests. It runs on the current runtime, to keep work off the Raft thread.
+    pub(in crate::controller) fn register_leader_handler(&self) {
+        // A weak reference avoids a cycle, since the controller owns the group.
+        let (inner, runtime) = (Arc::downgrade(&self.inner), Handle::current());
+        let runner: ErrandRunner = Arc::new(move |text: String| {
+            let (inner, runtime) = (inner.clone(), runtime.clone());
+            Box::pin(async move {
+                let controller = Self { inner: inner.upgrade()? };
+                // The `JoinSet` cancels the task if the caller is dropped.
+                let mut task = JoinSet::new();
+                task.spawn_on(async move { controller.handle_leader_call(&text).await }, &runtime);
+                task.join_next().await?.ok()?
+            })
+        });
+        self.inner.group.run_errands(runner);
+    }
+
+    /// Returns `None` if this member is not the leader. Losing leadership cancels the request.
+    async fn handle_leader_call(&self, text: &str) -> Option<String> {
+        let mut leading = self.leading();
+        let term = (*leading.borrow_and_update())?;
+        let outcome: Outcome = match serde_json::from_str(text) {
+            Ok(request) => tokio::select! {
+                biased;
+                _ = leading.wait_for(|current| *current != Some(term)) => return None,
+                outcome = self.execute_node_request(term, request) => outcome.map_err(Failure::from),
+            },
+            Err(error) => Err(Failure::Unavailable(format!("the leader could not parse the node request: {error}"))),
+        };
+        Some(serde_json::to_string(&outcome).expect("an outcome is serializable"))
+    }
+
+    async fn execute_node_request(&self, term: u64, request: NodeRequest) -> Result<Vec<String>, ControlError> {
+        let NodeRequest { by, cluster, op } = request;
+        self.linearize().await?;
+        let current = self.cluster(&cluster)?;
+        let inspector = self.require_inspector(&current)?;
+        let caller = Caller { principal: by, reason: None, idempotency: None };
+        let changes = match &op {
+            NodeOp::Admit { changes, .. } => changes.clone(),
+            NodeOp::Forget { node, if_match } => vec![Change::RemoveNode { node: node.clone(), if_match: *if_match }],
+        };
+        self.dry_run_op(&caller, Op::Change { cluster: cluster.clone(), changes, plan: None })?;
+        let mandate = Mandate { cluster, lease: self.lease(term) };
+        mandate.holds().await?;
+        inspector.fence(&mandate, &current.topology()).await?;
+        match op {
+            NodeOp::Admit { changes, candidates } => {
+                let after = current.with_changes(&changes)?;
+                for (done, candidate) in candidates.iter().enumerate() {
+                    // Each candidate also meets those that joined before it.
+                    let topology = without_candidates(after.topology(), &candidates[done..]);
+                    let primary = primary_of(&after, &changes, candidate);
+                    inspector.nodes().admit(&mandate, &topology, candidate, primary).await?;
+                }
+                inspector.nodes().serve(&current.topology(), &candidates).await?;
+                Ok(Vec::new())
+            }
+            NodeOp::Forget { node, .. } => {
+                Ok(inspector.nodes().forget(&mandate, &current.topology(), &node).await?.notes)
+            }
+        }
+    }
+}
+
+impl NodeInspector {
+    /// Fences former leaders, if the driver supports fencing.
+    async fn fence(&self, mandate: &Mandate, topology: &Topology) -> Result<(), ControlError> {
+        let fenced = self.driver().fence(&mandate.cluster, topology, &mandate.lease).await;
+        fenced.map_err(|error| match error {
+            DriverError::Retry(reason) => ControlError::NodeUnreachable(reason),
+            other => Rejection::conflict(split_advice(&other.to_string()).0).into(),
+        })
+    }
+}
+
+/// Removes the candidates from a topology.
+fn without_candidates(mut topology: Topology, candidates: &[Candidate]) -> Topology {
+    let has_joined = |node: &Node| candidates.iter().all(|candidate| candidate.id != node.id);
+    topology.shards.retain(|shard| has_joined(&shard.primary));
+    for shard in &mut topology.shards {
+        shard.replicas.retain(has_joined);
+    }
+    topology
+}
+
+/// Returns the primary that a candidate will replicate, if it is added as a replica.
+fn primary_of<'a>(cluster: &'a Cluster, changes: &[Change], candidate: &Candidate) -> Option<&'a NodeId> {
+    changes.iter().find_map(|change| match change {
+        Change::AddNode { node, place: Place::ReplicaOf { shard } } if node.id == candidate.id => {
+            cluster.shards.get(shard).map(|shard| &shard.value.primary)
+        }
+        _ => None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+    use std::thread::{self, ThreadId};
+
+    use futures::future::BoxFuture;
+
+    use super::*;
+    use crate::controller::{Group as _, InMemoryGroup};
+    use crate::domain::{DriverKind, Role};
+    use crate::driver::{Driver, Job, Nodes};
+    use crate::state::fixture::{create, id, principal};
+
+    /// Records the threads that call `Driver::nodes`.
+    #[derive(Default)]
+    struct ThreadRecorder(Mutex<Vec<ThreadId>>);
+
+    impl Driver for ThreadRecorder {
+        fn kind(&self) -> DriverKind {
+            DriverKind::Manual
+        }
+
+        fn execute<'a>(&'a self, _: &'a Job) -> BoxFuture<'a, Result<(), DriverError>> {
+            unreachable!("nothing is moved")
+        }
+
+        fn nodes(&self) -> Option<&dyn Nodes> {
+            self.0.lock().unwrap().push(thread::current().id());
+            None
+        }
+
+        fn verify<'a>(&'a self, _: &'a Topology) -> BoxFuture<'a, Result<(), DriverError>> {
+            unreachable!("nothing is moved")
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn leader_call_does_not_run_on_the_raft_thread() {
+        let (group, recorder) = (InMemoryGroup::new(), Arc::new(ThreadRecorder::default()));
+        let controller = Controller::new(group.clone());
+        let by = principal("root", Role::Admin);
+        let caller = Caller { principal: by.clone(), reason: None, idempotency: None };
+        controller.submit(&caller, create("main", DriverKind::Manual)).await.unwrap();
+        controller.set_drivers([(DriverKind::Manual, Arc::clone(&recorder) as Arc<dyn Driver>)].into());
+        let request = NodeRequest { by, cluster: id("main"), op: NodeOp::Forget { node: id("n"), if_match: None } };
+        let text = serde_json::to_string(&request).unwrap();
+        let raft = thread::spawn(move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+            let response = runtime.block_on(group.errand(text, LEADER_CALL_TIMEOUT)).unwrap();
+            (thread::current().id(), response)
+        });
+        let (raft_thread, response) = tokio::task::spawn_blocking(|| raft.join().unwrap()).await.unwrap();
+        assert!(response.contains("does not query nodes"), "{response}");
+        let recorder = recorder.0.lock().unwrap();
+        assert!(!recorder.is_empty() && !recorder.contains(&raft_thread), "{recorder:?}, {raft_thread:?}");
+    }
+}

@@ -1,0 +1,7 @@
+//! Operations that query or change the data nodes.
+
+pub(super) mod import;
+mod lifecycle;
+pub(super) mod monitor;
+pub(super) mod slot_stats;
+pub(super) mod survey;

@@ -1,0 +1,109 @@
+//! Monitors the nodes from the leader. Failovers within a shard are committed; all other drift is only reported.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::PoisonError;
+
+use tracing::{info, warn};
+
+use super::survey;
+use crate::controller::{Caller, ControlError, Controller, Failover, Op};
+use crate::domain::{ClusterName, NodeId, ShardId};
+use crate::driver::drift::{self, Drift, DriftKind};
+use crate::driver::nodes::Depth;
+use crate::raft::off_thread;
+
+/// Identifies a drift item across surveys, even if its message changes.
+type DriftKey = (DriftKind, Option<ShardId>, Option<NodeId>);
+
+/// Tracks one cluster's drift across surveys.
+#[derive(Debug, Default)]
+pub(in crate::controller) struct DriftTracker {
+    /// The items in the last survey. An item that appears only once is treated as gossip delay.
+    last: BTreeSet<DriftKey>,
+    /// The items that appeared in two consecutive surveys and were logged.
+    reported: BTreeMap<DriftKey, String>,
+}
+
+impl Controller {
+    /// Surveys a cluster once as the leader of `term`, logs drift and commits failovers.
+    ///
+    /// # Errors
+    /// Fails if a failover cannot be committed because the group is unavailable.
+    pub async fn observe(&self, term: u64, cluster: &ClusterName) -> Result<(), ControlError> {
+        let Ok(before) = self.cluster(cluster) else { return Ok(()) };
+        let Some(inspector) = self.inspector(before.driver).filter(|_| !before.shards.is_empty()) else {
+            // Clear drift from before the cluster was emptied or changed its driver.
+            self.forget_observed(|known| known != cluster);
+            return Ok(());
+        };
+        let survey = inspector.nodes().survey(&before.topology(), Depth::Views).await;
+        let Ok(after) = self.cluster(cluster) else { return Ok(()) };
+        let topology = after.topology();
+        let settled = survey::settled_between(&before, &after);
+        let compared = off_thread(move || {
+            let drift = drift::drift(&topology, &survey, &settled);
+            (drift, drift::failovers(&topology, &survey, &settled))
+        });
+        // The task is only cancelled at shutdown.
+        let Ok((drift, failovers)) = compared.await else { return Ok(()) };
+        self.log_drift(cluster, &drift);
+        let failovers: Vec<Failover> = failovers
+            .into_iter()
+            .map(|failover| Failover { shard: failover.shard, from: failover.from, to: failover.to })
+            .collect();
+        let caller = Caller::system("observer");
+        // Commit each failover separately, so that a conflict with an action in flight does not delay the others.
+        for failover in failovers {
+            let op = Op::Observe { cluster: cluster.clone(), failovers: vec![failover.clone()] };
+            let Failover { shard, from, to } = failover;
+            match self.submit_in(term, &caller, Op::InTerm { term, what: Box::new(op) }).await {
+                Ok(_) => info!(%cluster, %shard, %from, %to, "recorded failover"),
+                Err(ControlError::Rejected(reason)) => {
+                    warn!(%cluster, %shard, %reason, "could not record failover; retrying")
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Counts the persistent drift items by cluster and kind. Only the leader has any.
+    #[must_use]
+    pub fn observed(&self) -> BTreeMap<(ClusterName, &'static str), u64> {
+        let observed = self.inner.observed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = BTreeMap::new();
+        for (cluster, observed) in &*observed {
+            for (kind, ..) in observed.reported.keys() {
+                *counts.entry((cluster.clone(), kind.as_str())).or_default() += 1;
+            }
+        }
+        counts
+    }
+
+    /// Discards the tracked drift of every cluster for which `keep` returns false.
+    pub fn forget_observed(&self, keep: impl Fn(&ClusterName) -> bool) {
+        self.inner.observed.lock().unwrap_or_else(PoisonError::into_inner).retain(|cluster, _| keep(cluster));
+    }
+
+    /// Logs drift that has become persistent or has been resolved.
+    fn log_drift(&self, cluster: &ClusterName, drift: &[Drift]) {
+        let key = |drift: &Drift| (drift.kind, drift.shard.clone(), drift.node.clone());
+        let mut observed = self.inner.observed.lock().unwrap_or_else(PoisonError::into_inner);
+        let observed = observed.entry(cluster.clone()).or_default();
+        let current: BTreeSet<DriftKey> = drift.iter().map(key).collect();
+        observed.reported.retain(|key, what| {
+            let persists = current.contains(key);
+            if !persists {
+                info!(%cluster, kind = key.0.as_str(), was = what, "topology drift resolved");
+            }
+            persists
+        });
+        for drift in drift.iter().filter(|drift| observed.last.contains(&key(drift))) {
+            if observed.reported.insert(key(drift), drift.what.clone()).is_none() {
+                let (kind, hint) = (drift.kind.as_str(), &drift.advice);
+                warn!(%cluster, kind, detail = drift.what, %hint, "topology drift detected");
+            }
+        }
+        observed.last = current;
+    }
+}

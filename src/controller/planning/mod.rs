@@ -1,0 +1,5 @@
+//! Connects the replicated state to the planner.
+
+pub(super) mod draft;
+pub(super) mod explain;
+mod history;

@@ -1,0 +1,179 @@
+//! Surveys and preflight checks when nodes are unreachable or disagree.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use tokio::time::{self, sleep};
+
+use super::*;
+use crate::domain::{Address, CheckLevel, SlotRange, SlotSet, Topology, TopologyShard};
+use crate::driver::Driver;
+use crate::driver::looked::Looked;
+use crate::driver::nodes::{Answer, Facts, LargeKey, Sample, Survey, Surveyed};
+use crate::nodes_text::view;
+
+const NODES: &str = include_str!("../../../tests/fixtures/redis/01-3m3r.nodes.txt");
+/// The primary of slots 5461-10922.
+const OWNER: &str = "d4a413bf29e5bc388a6be4178f7bdc23d3cf0836";
+/// A primary with a permanently wrong view of who owns slot 10922.
+const STALE: &str = "256f8fad71da49fc9bd8d75955ece32c6c0cd817";
+/// An unreachable replica.
+const DOWN: &str = "80ad6197a3463699a3e5cf35e01b589d759c2136";
+
+/// Returns a node's `CLUSTER NODES` output.
+fn cluster_nodes_of(id: &str) -> String {
+    let mut text = NODES.replace("myself,", "");
+    if id == STALE {
+        text = text.replace("5461-10922", "5461-10921").replace("10923-16383", "10922-16383");
+    }
+    let own = |line: &str| line.replacen(" master ", " myself,master ", 1).replacen(" slave ", " myself,slave ", 1);
+    let lines = text.lines().map(|line| if line.starts_with(id) { own(line) } else { line.to_owned() });
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+/// A driver for the nodes above. Every query takes as long as the timeout for an unreachable node.
+#[derive(Default)]
+struct DisagreeingNodes {
+    /// The slots of each `sample` call.
+    sampled: Mutex<Vec<Vec<SlotRange>>>,
+}
+
+impl Looked for DisagreeingNodes {
+    fn survey<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Survey> {
+        let query = |node: &Node| {
+            let answer = match node.id.as_str() {
+                id if id == DOWN || !NODES.contains(id) => Err("no answer within 1500 ms".to_owned()),
+                id => {
+                    Ok(Answer { view: view(cluster_nodes_of(id).as_bytes(), None).unwrap(), facts: Facts::default() })
+                }
+            };
+            (node.id.clone(), Surveyed { address: Address::from(node), answer, denies: false, loading: false })
+        };
+        let nodes = topology.shards.iter().flat_map(|shard| std::iter::once(&shard.primary).chain(&shard.replicas));
+        let survey = Survey { nodes: nodes.map(query).collect() };
+        Box::pin(async move {
+            sleep(Duration::from_millis(1_500)).await;
+            survey
+        })
+    }
+
+    fn sample<'a>(&'a self, slots: &'a SlotSet) -> BoxFuture<'a, Sample> {
+        self.sampled.lock().unwrap().push(slots.ranges());
+        Box::pin(async {
+            sleep(Duration::from_secs(4)).await;
+            let big = LargeKey { slot: 5, name: "cart".to_owned(), bytes: 65 << 20 };
+            Sample { largest: vec![big], ..Sample::default() }
+        })
+    }
+}
+
+/// A driver whose nodes match the table, except for one empty node that has not met the others.
+struct IsolatedNode(NodeId);
+
+impl Looked for IsolatedNode {
+    fn survey<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Survey> {
+        let line = |shard: &TopologyShard, at: &NodeId| {
+            let Node { id, host, port, .. } = &shard.primary;
+            let myself = if id == at { "myself," } else { "" };
+            let ranges: Vec<String> = topology.table.ranges_of(&shard.id).iter().map(ToString::to_string).collect();
+            format!("{id} {host}:{port}@1 {myself}master - 0 0 1 connected {}\n", ranges.join(" "))
+        };
+        let query = |at: &Node| {
+            let knows = |shard: &&TopologyShard| (shard.primary.id == self.0) == (at.id == self.0);
+            let text: String = topology.shards.iter().filter(knows).map(|shard| line(shard, &at.id)).collect();
+            let facts = Facts { version: "7.0.15".to_owned(), ..Facts::default() };
+            let answer = Ok(Answer { view: view(text.as_bytes(), None).unwrap(), facts });
+            (at.id.clone(), Surveyed { address: Address::from(at), answer, denies: false, loading: false })
+        };
+        let nodes = topology.shards.iter().map(|shard| query(&shard.primary)).collect();
+        Box::pin(std::future::ready(Survey { nodes }))
+    }
+
+    fn sample<'a>(&'a self, _: &'a SlotSet) -> BoxFuture<'a, Sample> {
+        Box::pin(std::future::ready(Sample::default()))
+    }
+}
+
+async fn disagreeing_cluster() -> Fixture {
+    let fixture = Fixture::empty();
+    fixture.submit(crate::state::fixture::create("main", DriverKind::Redis)).await.unwrap();
+    let adoption = ImportOptions::default();
+    fixture.controller.import_nodes_text(&admin(), &main(), NODES.as_bytes(), None, &adoption).await.unwrap();
+    fixture
+        .controller
+        .set_drivers([(DriverKind::Redis, Arc::new(DisagreeingNodes::default()) as Arc<dyn Driver>)].into());
+    fixture
+}
+
+#[tokio::test(start_paused = true)]
+async fn drift_is_cleared_when_the_driver_changes() {
+    let fixture = disagreeing_cluster().await;
+    for _ in 0..2 {
+        fixture.controller.observe(1, &main()).await.unwrap();
+    }
+    let observed = fixture.controller.observed();
+    assert!(observed.contains_key(&(main(), "unreachable")), "{observed:?}");
+    let driver = Some(DriverKind::Flip);
+    fixture.submit(Op::ConfigureCluster { name: main(), if_match: None, driver, policy: None }).await.unwrap();
+    fixture.controller.observe(1, &main()).await.unwrap();
+    assert_eq!(fixture.controller.observed(), BTreeMap::new());
+}
+
+#[tokio::test(start_paused = true)]
+async fn planning_is_bounded_when_nodes_are_down_or_disagree() {
+    let fixture = disagreeing_cluster().await;
+    let started = time::Instant::now();
+    let changed = fixture.change(vec![Change::DrainShard { shard: id(OWNER) }], balance()).await.unwrap();
+    // Half of a client's default timeout of 10 s, which leaves it time to try another endpoint.
+    assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
+    let record = changed.plan.unwrap();
+    let found = record.plan.checks.iter().find(|check| check.name == "nodes-disagree").unwrap();
+    assert!(found.level == CheckLevel::Fail && found.text.contains("slot 10922"), "{}", found.text);
+}
+
+/// The target shard is still draining until the revert is committed.
+#[tokio::test(start_paused = true)]
+async fn revert_samples_the_slots_returning_to_a_drained_shard() {
+    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let drained = fixture.change(vec![Change::DrainShard { shard: id("b") }], balance()).await.unwrap().plan.unwrap();
+    fixture.execute(&drained).await;
+    let nodes = Arc::new(DisagreeingNodes::default());
+    fixture.controller.set_drivers([(DriverKind::Flip, Arc::clone(&nodes) as Arc<dyn Driver>)].into());
+    let revert = Propose { reverts: Some(drained.plan.id.clone()), ..balance() };
+    assert!(fixture.change(Vec::new(), revert).await.unwrap().plan.is_some());
+    assert_eq!(*nodes.sampled.lock().unwrap(), [[id::<SlotRange>("5461-10922")]]);
+}
+
+/// A dry run plans before the node has joined.
+#[tokio::test(start_paused = true)]
+async fn unjoined_node_passes_planning_but_prevents_the_start() {
+    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let nodes = Arc::new(IsolatedNode(id("node-d"))) as Arc<dyn Driver>;
+    fixture.controller.set_drivers([(DriverKind::Flip, nodes)].into());
+    let record = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
+    let checks: Vec<&str> = record.plan.checks.iter().map(|check| check.name.as_str()).collect();
+    assert!(checks.contains(&"nodes-agree"), "{checks:?}");
+    let acks = record.plan.checks.iter().filter(|check| check.needs_ack).map(|check| check.name.clone()).collect();
+    let plan = record.plan.id.clone();
+    fixture.submit(Op::Approve { cluster: main(), plan: plan.clone(), digest: record.digest, acks }).await.unwrap();
+    let error = fixture.controller.start(&admin(), &main(), &plan).await.unwrap_err();
+    let ControlError::Rejected(Rejection::ChecksFailed { failed, .. }) = &error else { panic!("{error}") };
+    let found =
+        failed.iter().any(|reason| reason.starts_with("nodes-disagree: 10.0.0.1:7300 does not know this cluster"));
+    assert!(found, "{failed:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_unacknowledged_warning_prevents_the_start() {
+    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let record = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
+    let (plan, acks) = (record.plan.id.clone(), std::collections::BTreeSet::new());
+    fixture.submit(Op::Approve { cluster: main(), plan: plan.clone(), digest: record.digest, acks }).await.unwrap();
+    fixture
+        .controller
+        .set_drivers([(DriverKind::Flip, Arc::new(DisagreeingNodes::default()) as Arc<dyn Driver>)].into());
+    let error = fixture.controller.start(&admin(), &main(), &plan).await.unwrap_err();
+    let ControlError::Rejected(Rejection::ChecksFailed { failed, .. }) = &error else { panic!("{error}") };
+    assert!(failed.iter().any(|reason| reason.starts_with("big-key: slot 5: \"cart\" 65 MiB")), "{failed:?}");
+}
