@@ -2,6 +2,7 @@
 
 pub(super) mod import;
 mod lifecycle;
+mod migration;
 pub(super) mod monitor;
 pub(super) mod slot_stats;
 pub(super) mod survey;

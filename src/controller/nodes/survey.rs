@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::future::join;
 use tokio::time::{self, sleep};
 
+use super::migration;
 use crate::controller::planning::draft::{self, Observations};
 use crate::controller::{Caller, Change, Choice, Cluster, ControlError, Controller, Op, Propose, Receipt};
 use crate::domain::{
@@ -103,7 +104,8 @@ impl Controller {
             // If the state machine will reject the start anyway, skip the checks and return that rejection.
             if self.previous_receipt(caller)?.is_none() && self.dry_run_op(caller, op.clone()).is_ok() {
                 let body = &record.plan.body;
-                let observations = collect_observations(&inspector, &current, &body.moved_slots(), false).await;
+                let mut observations = collect_observations(&inspector, &current, &body.moved_slots(), false).await;
+                migration::probe_plan(inspector.nodes(), &current, body, &mut observations.facts).await;
                 let shards: Vec<_> = current.shards.values().map(|shard| shard.value.clone()).collect();
                 let mut failed = plan::obstacles(body, &shards, &observations.facts);
                 failed.extend(plan::unacknowledged(body, &shards, &observations.facts, &record.acknowledged()));
@@ -146,9 +148,14 @@ impl Controller {
         }
         let after = before.with_changes(&changes).ok()?;
         let first = draft::draft(&after, &changes, propose, caller, self.now(), &*self.inner.random, None);
-        let moved = first.ok().and_then(|draft| draft.plan).map(|plan| plan.body.moved_slots());
+        let first = first.ok().and_then(|draft| draft.plan);
+        let moved = first.as_ref().map(|plan| plan.body.moved_slots());
         let mut observations =
             collect_observations(&inspector, &after, &moved.unwrap_or_default(), propose.repair).await;
+        if let Some(plan) = &first {
+            migration::probe_plan(inspector.nodes(), &after, &plan.body, &mut observations.facts).await;
+        }
+        migration::probe_repairs(inspector.nodes(), &after, &observations.repairs, &mut observations.facts).await;
         // In a dry run, the nodes that the request adds have not joined the cluster.
         let is_new = |fact: &DriftFact| fact.node.as_ref().is_some_and(|node| !before.nodes.contains_key(node));
         observations.facts.drift.retain(|fact| fact.kind != DriftKind::MissingNode.as_str() || !is_new(fact));
@@ -178,7 +185,10 @@ async fn collect_observations(
     .await;
     let drift = drift.iter().map(drift_fact).collect();
     let (big_key_bytes, fenced) = (inspector.nodes().big_key_bytes(), inspector.nodes().are_fenced());
-    Observations { facts: Facts { nodes, drift, sample: sample_facts(sample), big_key_bytes, fenced }, repairs }
+    Observations {
+        facts: Facts { nodes, drift, sample: sample_facts(sample), big_key_bytes, fenced, ..Facts::default() },
+        repairs,
+    }
 }
 
 /// Surveys the nodes until no drift can be explained by gossip delay, or until [`GOSSIP_TIMEOUT`].
@@ -304,6 +314,7 @@ fn node_facts(cluster: &Cluster, id: &NodeId, node: &Surveyed, runs: impl Fn(&No
         user: facts.user.clone(),
         denied: facts.denied.clone(),
         acl_hidden: facts.acl_hidden,
+        unknown: facts.unknown.clone(),
     }
 }
 
