@@ -7,6 +7,7 @@ mod cause;
 mod comparison;
 mod data_loss;
 mod digest;
+pub(crate) mod double_option;
 mod epoch;
 mod figures;
 mod goal;

@@ -215,7 +215,7 @@ async fn compare_off_thread<T: Send + 'static>(compare: impl FnOnce() -> T + Sen
 }
 
 const fn may_be_gossip_delay(kind: DriftKind) -> bool {
-    matches!(kind, DriftKind::Disagreement | DriftKind::Failover | DriftKind::ClusterDown | DriftKind::TakenForFailed)
+    matches!(kind, DriftKind::Disagreement | DriftKind::Failover | DriftKind::ClusterDown | DriftKind::MarkedFailed)
 }
 
 /// Returns the expected differences that are not drift: actions in flight and removed nodes.

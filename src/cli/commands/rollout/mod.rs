@@ -19,7 +19,7 @@ use crate::cli::term::format::duration;
 use crate::cli::term::output::escape;
 use crate::client::{ClientError, PlanHandle, Steer};
 use crate::domain::{PlanId, RolloutState};
-use crate::wire::{ActionStatus, RolloutAction, RolloutAnswer, RolloutView, SteerRequest, Text, ThrottleRequest};
+use crate::wire::{ActionStatus, RolloutAction, RolloutResponse, RolloutView, SteerRequest, Text, ThrottleRequest};
 
 /// Maximum number of actions listed without `--full`.
 const ACTIONS_SHOWN: usize = 20;
@@ -196,22 +196,22 @@ fn steer_error(error: ClientError, verb: Steer, plan: &PlanId, settings: &Settin
         // The operator must read the data loss reports before acknowledging them.
         ("acknowledgement-missing", Steer::Resume, _) => Some(format!("rollout show {plan}")),
         // Pausing and resuming retries failed actions without waiting for the rollout to block.
-        ("rollout-state", Steer::Resume, Some("running")) => {
+        ("invalid-rollout-state", Steer::Resume, Some("running")) => {
             let resume = format!("slotkeeper{} rollout resume {plan}", settings.global_flags());
             Some(format!("rollout pause {plan} && {resume}    # retries failed actions"))
         }
-        ("rollout-state", Steer::Pause, Some("rolling_back")) => {
+        ("invalid-rollout-state", Steer::Pause, Some("rolling_back")) => {
             Some(format!("rollout abort {plan}    # stops the rollback"))
         }
         // A finished rollout can only be undone by a new plan.
-        ("rollout-state", Steer::RollBack, Some("aborted" | "succeeded" | "completed_with_data_loss")) => {
+        ("invalid-rollout-state", Steer::RollBack, Some("aborted" | "succeeded" | "completed_with_data_loss")) => {
             Some(format!("plan create --revert {plan}"))
         }
         _ => None,
     })
 }
 
-fn show_response(response: &RolloutAnswer, settings: &Settings) -> Result<(), CliError> {
+fn show_response(response: &RolloutResponse, settings: &Settings) -> Result<(), CliError> {
     if settings.output.is_human_readable() {
         show(&response.rollout, false, settings)
     } else {
@@ -303,11 +303,11 @@ fn line(rollout: &RolloutView) -> String {
     if let Some(rate) = rollout.slots_per_second.or(rollout.slots_per_second_max) {
         let _ = write!(text, ", {rate} slots/s");
     }
-    if let Some(until) = rollout.waits_until {
+    if let Some(until) = rollout.next_window_at {
         let _ = write!(text, ", waiting for the maintenance window at {until}");
     }
-    if let Some(ms) = rollout.eta_ms.filter(|_| !rollout.state.is_final()) {
-        let _ = write!(text, ", ETA {}", duration(ms.div_ceil(1000)));
+    if let Some((seconds, _)) = rollout.eta_seconds.filter(|_| !rollout.state.is_final()) {
+        let _ = write!(text, ", ETA {}", duration(seconds));
     }
     if let Some(detail) = hints::reason_and_cause(rollout.reason.as_deref(), rollout.cause.as_ref()) {
         let _ = write!(text, ": {detail}");

@@ -33,7 +33,7 @@ async fn foreign_claim_blocks_rollout_but_not_abort() {
     assert_eq!(drift[0]["ranges"], json!([[number, number]]));
     let fix_command =
         format!("redis-cli --cluster call {source} CLUSTER SETSLOT {slot} NODE {} --cluster-only-masters", ids[0]);
-    assert!(drift[0]["advice"].as_str().unwrap().starts_with(&fix_command), "{drift:?}");
+    assert!(drift[0]["hint"].as_str().unwrap().starts_with(&fix_command), "{drift:?}");
     let result = fixture.member.cli(&["cluster", "check"]);
     let output = String::from_utf8_lossy(&result.stdout).into_owned();
     assert_eq!(result.status.code(), Some(3), "{output}");
@@ -65,7 +65,7 @@ async fn foreign_claim_blocks_rollout_but_not_abort() {
     let plan = fixture.propose(json!({"repair": true})).await;
     assert_eq!(plan["actions"].as_array().unwrap().len(), 1, "{plan}");
     let one_way = super::check(&plan, "one-way");
-    assert!(one_way["text"].as_str().unwrap().contains("rollback does not undo"), "{one_way}");
+    assert!(one_way["message"].as_str().unwrap().contains("rollback does not undo"), "{one_way}");
     fixture.execute(&plan).await;
     let rollout =
         fixture.member.get(&format!("{CLUSTER}/plans/{}/rollout", plan["id"].as_str().unwrap())).await.expect(200);

@@ -84,7 +84,7 @@ async fn open_and_uncovered_slots_are_reported_and_repaired() {
     assert_eq!(fixture.wait_for_drift(&[]).await, Vec::<serde_json::Value>::new());
     assert_eq!(servers[0].query(&["GET", "hello"]).text(), "world");
     let nothing = fixture.member.post(&format!("{CLUSTER}/plans"), json!({"repair": true})).await.expect(200);
-    assert!(nothing["empty_because"].as_str().unwrap().contains("no slot is open"), "{nothing}");
+    assert!(nothing["no_plan_reason"].as_str().unwrap().contains("no slot is open"), "{nothing}");
     let both = fixture.member.post(&format!("{CLUSTER}/plans"), json!({"repair": true, "drain": [ids[0]]})).await;
     assert_eq!(both.expect(422)["field"], "repair");
 }
@@ -100,8 +100,8 @@ async fn preflight_runs_at_plan_creation_and_rollout_start() {
     let plan = fixture.propose(json!({"reweight": {(ids[0].clone()): 0}})).await;
     let big = check(&plan, "big-key");
     assert_eq!((&big["level"], &big["needs_ack"]), (&json!("warn"), &json!(true)), "{plan}");
-    assert!(big["text"].as_str().unwrap().contains("{06S}big"), "{big}");
-    let lossy = check(&plan, "durability")["text"].as_str().unwrap().to_owned();
+    assert!(big["message"].as_str().unwrap().contains("{06S}big"), "{big}");
+    let lossy = check(&plan, "durability")["message"].as_str().unwrap().to_owned();
     assert!(lossy.contains("lossy on crash") && lossy.contains("everysec"), "{lossy}");
     assert_eq!(check(&plan, "reachable")["level"], "ok");
     assert_eq!(plan["summary"]["keys_est"], 1, "{plan}");
@@ -110,7 +110,7 @@ async fn preflight_runs_at_plan_creation_and_rollout_start() {
     // If the request has no statistics, the controller collects them from the nodes.
     let by_bytes = json!({"goal": {"kind": "balance_load", "metric": "bytes"}, "reason": "one key"});
     let response = fixture.member.post(&format!("{CLUSTER}/plans?dry_run=true"), by_bytes).await.expect(200);
-    assert!(response["plan"].is_object() || response["empty_because"].is_string(), "{response}");
+    assert!(response["plan"].is_object() || response["no_plan_reason"].is_string(), "{response}");
     // A plan with an explicit objective also reports the cost of the alternative.
     let few_ranges = json!({"objective": "ranges"});
     let response = fixture.member.post(&format!("{CLUSTER}/plans?dry_run=true"), few_ranges).await.expect(200);
@@ -126,7 +126,7 @@ async fn preflight_runs_at_plan_creation_and_rollout_start() {
     let address = fixture.cluster.servers[2].address().to_string();
     assert!(refused["detail"].as_str().unwrap().contains(&address), "{refused}");
     let drift = fixture.wait_for_drift(&["unreachable"]).await;
-    assert!(drift[0]["what"].as_str().unwrap().contains(&address), "{drift:?}");
+    assert!(drift[0]["message"].as_str().unwrap().contains(&address), "{drift:?}");
     fixture.cluster.servers[2].restart();
     fixture.cluster.wait_for_agreement();
     for target in [1, 2] {
@@ -163,7 +163,7 @@ async fn cluster_check_fails_while_cluster_is_down() {
         (!kinds.iter().any(|kind| kind == "unreachable")).then_some(kinds)
     })
     .await;
-    assert_eq!(kinds, ["cluster-down", "taken-for-failed"]);
+    assert_eq!(kinds, ["cluster-down", "marked-failed"]);
     let result = fixture.member.cli(&["cluster", "check"]);
     let output = String::from_utf8_lossy(&result.stdout).into_owned();
     assert_eq!(result.status.code(), Some(3), "{output}");
@@ -180,10 +180,10 @@ async fn status_reports_number_of_unreachable_nodes() {
     for dead in [1, 2] {
         fixture.cluster.servers[dead].kill_9();
     }
-    let cause = "2 of 3 nodes cannot be asked";
+    let cause = "2 of 3 nodes are unavailable";
     eventually("the status reports the outage", || async {
         let status = fixture.member.get("/v1/status").await.expect(200);
-        status["nodes"][0]["cause"].as_str().is_some_and(|text| text.starts_with(cause)).then_some(())
+        status["nodes"][0]["message"].as_str().is_some_and(|text| text.starts_with(cause)).then_some(())
     })
     .await;
     for command in [&["status"][..], &["cluster", "list"]] {

@@ -56,7 +56,7 @@ async fn primary_and_replica_can_be_added_and_removed() {
     }
     assert_eq!(fixture.wait_for_drift(&[]).await, Vec::<Value>::new());
     let twice = fixture.member.post(&format!("{CLUSTER}/nodes"), body).await.expect(409);
-    assert_eq!(twice["code"], "exists", "{twice}");
+    assert_eq!(twice["code"], "already-exists", "{twice}");
 
     let removed = remove(&fixture, &new_replica).await.expect(200);
     assert_eq!(removed["removed"], new_replica);

@@ -22,7 +22,7 @@ async fn start_with_unassigned_slots(dir: &std::path::Path) -> Fixture {
     let member = controller(dir, "").await;
     member.cli_ok(&["cluster", "configure", "default", "--driver", "redis", "--reason", "they are redis servers"]);
     let text = cluster.servers[0].query(&["CLUSTER", "NODES"]).text();
-    let import = json!({"nodes_text": text, "dialled": "127.0.0.1"});
+    let import = json!({"nodes_text": text, "default_host": "127.0.0.1"});
     let imported = member.post(&format!("{CLUSTER}/import"), import).await.expect(200);
     assert_eq!(imported["cluster"]["unassigned"], 10, "{imported}");
     Fixture { member, cluster }
@@ -49,7 +49,7 @@ async fn repair_keeps_keys_of_externally_assigned_slots() {
     claimant.query(&["SET", "{06S}key", "kept"]);
     let drift = fixture.wait_for_drift(&["foreign-claim"]).await;
     assert_eq!((&drift[0]["ranges"], &drift[0]["shard"]), (&json!([[0, 9]]), &Value::Null), "{drift:?}");
-    assert!(drift[0]["advice"].as_str().unwrap().contains("plan create --repair"), "{drift:?}");
+    assert!(drift[0]["hint"].as_str().unwrap().contains("plan create --repair"), "{drift:?}");
     // Any plan other than a repair fails preflight, even one that would assign these slots.
     let path = format!("{CLUSTER}/plans?dry_run=true");
     let reweight = fixture.member.post(&path, json!({"reweight": {(ids[0].clone()): 2}})).await.expect(200);
@@ -58,7 +58,7 @@ async fn repair_keeps_keys_of_externally_assigned_slots() {
     let plan = fixture.propose(json!({"repair": true})).await;
     assert_eq!(check(&plan, "nodes-agree")["level"], "ok", "{}", plan["checks"]);
     assert_eq!((&plan["summary"]["slots"], &plan["summary"]["assigned"]), (&json!(0), &json!(10)));
-    let output = check(&plan, "repair")["text"].as_str().unwrap().to_owned();
+    let output = check(&plan, "repair")["message"].as_str().unwrap().to_owned();
     assert!(output.contains("10 that the table gives to nobody"), "{output}");
     let output = fixture.verify_plan(dir.path(), &plan).await;
     assert!(output.contains("(10 previously unassigned)"), "{output}");
@@ -79,7 +79,7 @@ async fn plan_assigns_uncovered_slots_while_cluster_is_down() {
     let fixture = start_with_unassigned_slots(dir.path()).await;
     let drift = fixture.wait_for_drift(&["cluster-down"]).await;
     assert_eq!(drift[0]["ranges"], json!([[0, 9]]), "{drift:?}");
-    assert!(drift[0]["advice"].as_str().unwrap().starts_with("plan create"), "{drift:?}");
+    assert!(drift[0]["hint"].as_str().unwrap().starts_with("plan create"), "{drift:?}");
     let plan = fixture.propose(json!({})).await;
     assert_eq!(check(&plan, "nodes-agree")["level"], "ok", "{}", plan["checks"]);
     fixture.execute(&plan).await;
@@ -99,10 +99,10 @@ async fn lost_node_is_drained_despite_new_server_at_its_address() {
     server.restart();
     assert_ne!(server.id(), lost);
     let drift = fixture.wait_for_drift(&["other-node"]).await;
-    assert!(drift[0]["advice"].as_str().unwrap().contains("node drain --lost"), "{drift:?}");
+    assert!(drift[0]["hint"].as_str().unwrap().contains("node drain --lost"), "{drift:?}");
     fixture.member.cli_ok(&["node", "drain", &lost, "--lost", "--reason", "its disk is gone", "--yes"]);
     let drift = fixture.wait_for_drift(&["unreachable"]).await;
-    assert!(drift[0]["advice"].as_str().unwrap().starts_with("plan create"), "{drift:?}");
+    assert!(drift[0]["hint"].as_str().unwrap().starts_with("plan create"), "{drift:?}");
     let plan = fixture.propose(json!({})).await;
     assert_eq!(check(&plan, "nodes-agree")["level"], "ok", "{}", plan["checks"]);
     fixture.execute(&plan).await;
