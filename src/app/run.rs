@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tracing::{error, info, warn};
 
 use crate::client::Client;
-use crate::controller::{Adoption, BootstrapConfig, Caller, Controller};
+use crate::controller::{BootstrapConfig, Caller, Controller, ImportOptions};
 use crate::domain::{Address, ClusterName, DriverKind, Policy};
 use crate::driver::redis::{Links, Redis};
 use crate::driver::{Driver, Flip, Manual};
@@ -280,7 +280,7 @@ async fn adopt(controller: &Controller, seed: &Address) {
             Ok(cluster) if !cluster.nodes.is_empty() => return,
             _ => {}
         }
-        let adopted = controller.import_seed(&Caller::system("dev"), &name, seed, &Adoption::default()).await;
+        let adopted = controller.import_seed(&Caller::system("dev"), &name, seed, &ImportOptions::default()).await;
         let Err(fault) = adopted else { return };
         tries += 1;
         if tries == ADOPT_TRIES {
