@@ -61,7 +61,8 @@ pub struct CompareArgs {
     /// Change a node's weight, 0..=10000
     #[arg(long, value_name = "NAME=W")]
     pub weight: Vec<String>,
-    /// Only these families: modulo, ring, vnodes, ketama, rendezvous, jump, maglev, bounded-load, anchor, multi-probe, slots
+    /// Families to compare: modulo, ring, vnodes, ketama, rendezvous, jump, maglev, bounded-load, anchor,
+    /// multi-probe, slots
     #[arg(long, value_name = "FAMILY", value_delimiter = ',')]
     pub family: Vec<String>,
     /// Write an SVG chart to this file; - prints it instead of the tables

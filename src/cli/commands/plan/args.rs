@@ -6,6 +6,24 @@ use crate::cli::shared::args::{Driver, LimitArgs};
 use crate::cli::shared::zones::ZoneArgs;
 use crate::domain::{LoadMetric, Objective, PlacementGoal, Spread};
 
+/// Flags that describe a new goal, which `--revert` and `--repair` exclude.
+const GOAL_FLAGS: [&str; 14] = [
+    "offline",
+    "add",
+    "drain",
+    "drain_shard",
+    "weight",
+    "tolerance",
+    "max_moves",
+    "drain_only",
+    "goal",
+    "trigger_above",
+    "metric",
+    "objective",
+    "stats",
+    "replicas",
+];
+
 #[derive(Subcommand, Clone, Debug)]
 pub enum PlanCommand {
     /// Propose a plan, or compute one offline from a file
@@ -103,10 +121,10 @@ pub struct CreateArgs {
     #[arg(long, value_enum)]
     pub driver: Option<Driver>,
     /// Propose a plan that reverts a completed or aborted rollout
-    #[arg(long, value_name = "PLAN", conflicts_with_all = ["offline", "add", "drain", "drain_shard", "weight", "tolerance", "max_moves", "drain_only", "goal", "trigger_above", "metric", "objective", "stats", "replicas"])]
+    #[arg(long, value_name = "PLAN", conflicts_with_all = GOAL_FLAGS)]
     pub revert: Option<String>,
     /// Repair open, unowned or doubly owned slots
-    #[arg(long, conflicts_with_all = ["offline", "add", "drain", "drain_shard", "weight", "tolerance", "max_moves", "drain_only", "goal", "trigger_above", "metric", "objective", "stats", "replicas", "revert"])]
+    #[arg(long, conflicts_with_all = GOAL_FLAGS, conflicts_with = "revert")]
     pub repair: bool,
     /// Show the plan without storing it or changing the cluster
     #[arg(long, conflicts_with = "offline")]
