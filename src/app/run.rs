@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tracing::{error, info, warn};
 
 use crate::client::Client;
-use crate::controller::{Adoption, Caller, Controller, FirstStart};
+use crate::controller::{BootstrapConfig, Caller, Controller, ImportOptions};
 use crate::domain::{Address, ClusterName, DriverKind, Policy};
 use crate::driver::redis::{Links, Redis};
 use crate::driver::{Driver, Flip, Manual};
@@ -263,7 +263,7 @@ async fn join(config: &Config) -> anyhow::Result<Option<raft::Join>> {
 async fn bootstrap(controller: &Controller, config: &Config) {
     let driver = if config.seed.is_some() { DriverKind::Redis } else { DriverKind::Flip };
     let policy = Policy { author_may_approve: config.insecure_dev, ..Policy::default_for(driver) };
-    let first = FirstStart { driver, policy };
+    let first = BootstrapConfig { driver, policy };
     if let Err(error) = controller.bootstrap(&first, |token| publish_admin_token(config, token)).await {
         error!(%error, "bootstrap failed");
     }
@@ -281,7 +281,7 @@ async fn import_dev_cluster(controller: &Controller, seed: &Address) {
             Ok(cluster) if !cluster.nodes.is_empty() => return,
             _ => {}
         }
-        let imported = controller.import_seed(&Caller::system("dev"), &name, seed, &Adoption::default()).await;
+        let imported = controller.import_seed(&Caller::system("dev"), &name, seed, &ImportOptions::default()).await;
         let Err(error) = imported else { return };
         tries += 1;
         if tries == IMPORT_ATTEMPTS {

@@ -13,7 +13,7 @@ use utoipa::IntoParams;
 use super::node_spec::InspectedNodes;
 use super::{ClusterPath, ListQuery, PlanPath, ReadQuery, WriteHeaders, with_etag};
 use crate::controller::{
-    Caller, Candidate, Change, Changed, Choice, Cluster, ControlError, PlanRecord, Propose, Subject,
+    Caller, Candidate, Change, ChangeResult, Choice, Cluster, ControlError, PlanRecord, Propose, Subject,
 };
 use crate::domain::{ClusterName, Goal, Invalid, PlanId, Rejection, ShardId, Slot, Statistics, Tolerance};
 use crate::server::error::ApiError;
@@ -135,7 +135,7 @@ fn map_field_name(error: ControlError) -> ControlError {
 }
 
 /// Builds the response body for a proposal.
-pub fn plan_response(changed: &Changed) -> PlanResponse {
+pub fn plan_response(changed: &ChangeResult) -> PlanResponse {
     let cluster = &changed.cluster;
     let version = changed.version;
     let mut plan = changed.plan.as_ref().map(|record| views::plan(cluster, record));
@@ -152,7 +152,7 @@ pub fn plan_response(changed: &Changed) -> PlanResponse {
 }
 
 /// Responds with 201 if a new plan was stored, and with 200 otherwise.
-pub fn respond(changed: &Changed) -> Response {
+pub fn respond(changed: &ChangeResult) -> Response {
     let body = plan_response(changed);
     match changed.plan.as_deref() {
         Some(record) if changed.receipt.is_some() => {

@@ -93,7 +93,11 @@ pub fn has_unknown_token(app: &App, request: &Request) -> bool {
 /// Rejects the request if its token was revoked or expired after authorization.
 pub fn recheck_token(app: &App, context: Option<&Context>) -> Result<(), ApiError> {
     let principal = context.and_then(|context| context.principal.as_ref());
-    if principal.is_some_and(|principal| app.controller.still_knows(principal)) { Ok(()) } else { Err(revoked_error()) }
+    if principal.is_some_and(|principal| app.controller.is_token_valid(principal)) {
+        Ok(())
+    } else {
+        Err(revoked_error())
+    }
 }
 
 /// Returns the error for a token that became invalid during the request.

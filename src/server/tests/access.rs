@@ -4,7 +4,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::fixture::{Server, TestResponse};
-use crate::controller::{Caller, Controller, Local, Op};
+use crate::controller::{Caller, Controller, InMemoryGroup, Op};
 use crate::domain::{DriverKind, PrincipalName, Role};
 use crate::server::ServerConfig;
 use crate::server::routes::{Access, ROUTES};
@@ -91,13 +91,13 @@ async fn unknown_token_returns_503_while_catching_up() {
 #[tokio::test]
 async fn new_token_works_on_a_lagging_member() {
     let server = Server::start().await;
-    let other_group = Local::new();
+    let other_group = InMemoryGroup::new();
     let (caller, name) = (Caller::system("test"), PrincipalName::new("new").unwrap());
     let (_, secret) =
         Controller::new(other_group.clone()).create_token(&caller, name, Role::Viewer, None).await.unwrap();
     let whoami =
         format!("GET /v1/whoami HTTP/1.1\r\nhost: x\r\nconnection: close\r\nauthorization: Bearer {secret}\r\n\r\n");
-    server.group.lag_behind(other_group.log().remove(0));
+    server.group.commit_without_applying(other_group.log().remove(0));
     server.group.set_leading(None);
     let started = std::time::Instant::now();
     // The token may be valid, and a 401 would stop the client from trying other members.
@@ -123,13 +123,13 @@ async fn read_fails_if_catch_up_revokes_its_token() {
         (Role::Mover, "/v1/clusters/default/keyslot?key=a"),
         (Role::Client, "/v1/clusters/default/topology?consistency=linearizable"),
     ] {
-        server.group.lag_behind(revocation(&server, role));
+        server.group.commit_without_applying(revocation(&server, role));
         let before = server.send(role, "GET", "/v1/whoami", &[], b"").await;
         assert_eq!(200, before.status, "the revocation is not applied here yet");
         let response = server.send(role, "GET", path, &[], b"").await;
         assert_eq!("unauthenticated", response.problem(401), "{path}");
     }
-    server.group.lag_behind(revocation(&server, Role::Admin));
+    server.group.commit_without_applying(revocation(&server, Role::Admin));
     let snapshot = server.send(Role::Admin, "POST", "/v1/snapshots", &[], b"").await;
     assert_eq!("forbidden", snapshot.problem(403));
 }
@@ -141,7 +141,7 @@ async fn backup_skips_the_audit_only_without_a_leader() {
     server.group.set_leading(None);
     assert_eq!(200, server.get(path).await.status);
     server.group.set_leading(Some(1));
-    server.group.slip_in(revocation(&server, Role::Admin));
+    server.group.inject_before_next(revocation(&server, Role::Admin));
     assert_eq!("forbidden", server.get(path).await.problem(403));
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Caller, Cluster, ControlError, Controller, Op, Receipt};
+use crate::controller::{Caller, Cluster, ControlError, Controller, Op, Receipt};
 use crate::domain::{
     ActionKind, ActionState, PlanBody, Rejection, RolloutState, Route, RouteError, ShardId, Slot, SlotSet,
 };
@@ -20,7 +20,7 @@ impl Controller {
             self.linearize().await?;
             let cluster = self.cluster(cluster)?;
             // Repeated and invalid requests get their usual result from the state machine.
-            let is_new = self.remembered(caller)?.is_none() && self.try_out(caller, op.clone()).is_ok();
+            let is_new = self.previous_receipt(caller)?.is_none() && self.dry_run_op(caller, op.clone()).is_ok();
             if is_new && let Some(reason) = self.rollback_error(&cluster).await {
                 let hint = "let the rollout finish, or run rollout abort to keep the slots that have moved";
                 return Err(Rejection::conflict(format!("cannot roll back plan {plan}: {reason}; {hint}")).into());
@@ -30,7 +30,7 @@ impl Controller {
     }
 
     async fn rollback_error(&self, cluster: &Cluster) -> Option<RouteError> {
-        let (inspector, record) = (self.eyes(cluster.driver)?, cluster.active_plan()?);
+        let (inspector, record) = (self.inspector(cluster.driver)?, cluster.active_plan()?);
         let rollout = record.rollout.as_ref()?;
         // A running rollout can start more actions before the rollback is committed.
         let is_running = rollout.state == RolloutState::Running;
