@@ -300,12 +300,11 @@ impl RolloutRunner {
             return WaitFor::Nothing;
         };
         // The cluster has changed since planning. Defer this action so that the others can proceed.
-        if let (Step::Begin(_), ControlError::Rejected(Rejection::ActionRefused { action, reason: why })) =
-            (&step, &error)
+        if let (Step::Begin(_), ControlError::Rejected(Rejection::ActionRefused { action, reason })) = (&step, &error)
             && let Ok(id) = action.parse::<ActionId>()
         {
             warn!(cluster = %self.cluster, %action, %error, "action cannot begin; deferring it");
-            let cause = Cause::new(CauseCode::ActionRejected, why).with_hint("rollout abort, then plan create");
+            let cause = Cause::new(CauseCode::ActionRejected, reason).with_hint("rollout abort, then plan create");
             local.defer(id, cause.for_action(id), self.now_ms());
             return WaitFor::Nothing;
         }

@@ -56,7 +56,7 @@ impl RouteService {
 
     /// Catches up with recently created tokens, then retries authorization.
     async fn admit_after_catch_up(mut self, mut request: Request) -> Result<Response, Infallible> {
-        if let Err(error) = self.app.controller.hear_of_tokens().await {
+        if let Err(error) = self.app.controller.sync_tokens().await {
             return Ok(ApiError::from(error).into_response());
         }
         let admission = auth::authorize(&self.app, &mut request);

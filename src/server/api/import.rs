@@ -6,7 +6,7 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::{ClusterPath, WriteHeaders};
-use crate::controller::{Adoption, Imported};
+use crate::controller::{ImportOptions, ImportResult};
 use crate::domain::{Address, Host, Zones};
 use crate::server::error::ApiError;
 use crate::server::extract::query::PathParams;
@@ -34,7 +34,7 @@ pub struct ImportQuery {
 #[derive(Debug)]
 pub struct ImportPayload {
     source: Source,
-    options: Adoption,
+    options: ImportOptions,
     reason: Option<Text>,
 }
 
@@ -50,7 +50,7 @@ impl Payload for ImportPayload {
         match media {
             Some("text/plain") => {
                 let source = Source::Text(bytes.to_vec(), None);
-                Ok(Self { source, options: Adoption::default(), reason: None })
+                Ok(Self { source, options: ImportOptions::default(), reason: None })
             }
             Some("application/json") => {
                 let Body(request) = Body::<ImportRequest>::read(media, bytes)?;
@@ -61,7 +61,7 @@ impl Payload for ImportPayload {
                     None => Source::Text(nodes_text.unwrap_or_default().into_bytes(), default_host),
                 };
                 let zones = Zones { named: zones, pattern: zone_pattern };
-                Ok(Self { source, options: Adoption { zones, replace }, reason })
+                Ok(Self { source, options: ImportOptions { zones, replace }, reason })
             }
             other => Err(unsupported(other.unwrap_or("(none)"))),
         }
@@ -83,7 +83,7 @@ pub async fn import_cluster(
 ) -> Result<Json<ImportResponse>, ApiError> {
     let (body, query) = (&input.body, &input.query);
     let caller = input.caller(body.reason.as_ref().or(query.reason.as_ref()));
-    let options = Adoption { replace: body.options.replace || query.replace, ..body.options.clone() };
+    let options = ImportOptions { replace: body.options.replace || query.replace, ..body.options.clone() };
     let imported = match &body.source {
         Source::Seed(seed) => app.controller.import_seed(&caller, &name, seed, &options).await,
         Source::Text(text, default_host) => {
@@ -91,7 +91,7 @@ pub async fn import_cluster(
             app.controller.import_nodes_text(&caller, &name, text, default_host, &options).await
         }
     };
-    let Imported { receipt, cluster, notes } = imported.map_err(|error| app.cluster_error(&name, error))?;
+    let ImportResult { receipt, cluster, notes } = imported.map_err(|error| app.cluster_error(&name, error))?;
     let version = views::version_after(Some(&receipt), &cluster);
     let (generation, epoch) = (version.generation.0, version.epoch.0);
     Ok(Json(ImportResponse { generation, epoch, cluster: views::cluster(&cluster), notes }))

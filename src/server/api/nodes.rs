@@ -13,7 +13,7 @@ use super::node_spec::InspectedNodes;
 use super::{
     ClusterPath, ConditionalHeaders, ListQuery, NodePath, ReadQuery, WriteHeaders, missing_resource, with_etag,
 };
-use crate::controller::{Caller, Change, Changed, Choice, Propose};
+use crate::controller::{Caller, Change, ChangeResult, Choice, Propose};
 use crate::domain::{ClusterName, Goal, NodeId, Rejection, Tolerance};
 use crate::server::error::ApiError;
 use crate::server::extract::pagination::page;
@@ -67,7 +67,7 @@ impl App {
     }
 }
 
-fn node_response(changed: &Changed, node: &NodeId) -> Result<NodeResponse, ApiError> {
+fn node_response(changed: &ChangeResult, node: &NodeId) -> Result<NodeResponse, ApiError> {
     let cluster = &changed.cluster;
     let node = views::node(cluster, node).ok_or_else(|| missing_resource(changed.receipt.as_ref(), "node", node))?;
     let version = changed.version;

@@ -200,8 +200,10 @@ impl App {
             match self.time_until_stale(max_stale) {
                 // Jitter prevents all waiting clients from switching members at once.
                 Ok(left) => {
-                    tokio::time::sleep(left.max(STALENESS_CHECK_INTERVAL).mul_f64(1.0 + self.controller.chance() / 8.0))
-                        .await
+                    tokio::time::sleep(
+                        left.max(STALENESS_CHECK_INTERVAL).mul_f64(1.0 + self.controller.random_fraction() / 8.0),
+                    )
+                    .await;
                 }
                 Err(error) => return error,
             }
@@ -246,7 +248,7 @@ impl App {
         }
         // Shorten the wait randomly so that clients that started together do not poll again together.
         let wait = wait.min(WAIT_MAX);
-        let wait = wait.saturating_sub(wait.mul_f64(self.controller.chance() / 16.0));
+        let wait = wait.saturating_sub(wait.mul_f64(self.controller.random_fraction() / 16.0));
         let deadline = Instant::now() + wait;
         let stopped = async {
             match interrupts.connection {
@@ -256,7 +258,7 @@ impl App {
         };
         let revoked = async {
             match interrupts.token {
-                Some(token) => self.controller.token_gone(token).await,
+                Some(token) => self.controller.wait_until_token_invalid(token).await,
                 None => std::future::pending().await,
             }
         };

@@ -8,12 +8,12 @@ use axum::routing::get;
 use http_body_util::BodyExt;
 use tower::ServiceExt;
 
-use crate::controller::{Controller, Local};
+use crate::controller::{Controller, InMemoryGroup};
 use crate::server::{App, ServerConfig, with_middleware};
 
 #[tokio::test]
 async fn handler_panic_returns_500_and_is_counted() {
-    let controller = Controller::new(Local::new());
+    let controller = Controller::new(InMemoryGroup::new());
     let config = ServerConfig { insecure_dev: true, ..ServerConfig::default() };
     let app = Arc::new(App::new(controller, config));
     let routes = axum::Router::new().route("/livez", get(|| async { panic!("injected panic") as &'static str }));

@@ -3,7 +3,7 @@
 
 use serde_json::json;
 use slotkeeper::domain::{Instant, Principal, PrincipalName, Role};
-use slotkeeper::raft::{Act, Backup};
+use slotkeeper::raft::{Backup, RestoreContext};
 use slotkeeper::state::{AuditHead, AuditOnlyOp, AuditRecord, COMMAND_VERSION, Command, Op, State};
 
 use super::*;
@@ -47,7 +47,11 @@ async fn what_one_member_has_can_be_carried_away_without_the_others() {
     assert_eq!(asked.get("/v1/snapshots/latest").await.status, 503);
     let answer = asked.get("/v1/snapshots/latest?consistency=local").await;
     assert_eq!(answer.status, 200, "{}", answer.body);
-    assert!(asked.log_text().contains("a snapshot is carried away by admin"), "{}", asked.log_text());
+    assert!(
+        asked.log_text().contains("exporting a snapshot for admin without an audit record"),
+        "{}",
+        asked.log_text()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -111,7 +115,7 @@ async fn an_audit_that_begins_later_says_where_and_stays_one_chain_over_backup_a
     let (file, dir) = (folder.path().join("aged"), folder.path().join("m"));
     let mut kept = aged_backup(&file).await;
     let by = Principal { name: PrincipalName::new("alice").unwrap(), role: Role::Admin, token: None };
-    let act = Act { by, at: Instant(1_800_000_000_000), reason: "moved".into() };
+    let act = RestoreContext { by, at: Instant(1_800_000_000_000), reason: "moved".into() };
     let members = BTreeMap::from([(1, "127.0.0.1:0".to_owned())]);
     slotkeeper::raft::restore(&file, &dir, 1, &members, &act).unwrap();
     let member = Member::serve(&dir, &[], Vec::new());

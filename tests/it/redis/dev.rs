@@ -82,7 +82,7 @@ async fn startup_message_lists_current_nodes_after_restart() {
     member.start();
     let output = until("the startup message is printed", || {
         let output = member.log_text().split_off(before);
-        if output.contains("Ctrl-C ends it") { Ok(output) } else { Err(output) }
+        if output.contains("Press Ctrl-C to stop") { Ok(output) } else { Err(output) }
     });
     let members = format!("`default`: 127.0.0.1:{}, 127.0.0.1:{}.\n", ports[1], ports[2]);
     assert!(output.contains(&members) && output.contains(&format!("redis-cli -c -p {} ", ports[1])), "{output}");
@@ -137,7 +137,7 @@ fn missing_redis_server_fails_without_creating_files() {
         .unwrap();
     let output = String::from_utf8_lossy(&result.stderr).into_owned();
     assert_eq!(result.status.code(), Some(1), "{output}");
-    assert!(output.contains("starts redis-server, which cannot be run") && output.contains("install it"), "{output}");
+    assert!(output.contains("cannot run redis-server") && output.contains("install it"), "{output}");
     assert!(!data_dir.exists(), "the data directory must not be created");
 }
 

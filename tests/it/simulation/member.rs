@@ -14,7 +14,7 @@ use axum::response::Response;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde_json::Value;
-use slotkeeper::controller::{Controller, FirstStart};
+use slotkeeper::controller::{BootstrapConfig, Controller};
 use slotkeeper::domain::{DriverKind, Instant, Limits, MemberId, Policy};
 use slotkeeper::driver::Driver;
 use slotkeeper::executor;
@@ -196,7 +196,7 @@ fn config(seat: &Arc<Seat>) -> Config {
 async fn live(seat: Arc<Seat>, seed: u64) -> turmoil::Result {
     let opened = Raft::open_simulated(config(&seat), seat.disk.clone(), Arc::new(Wire::default())).await;
     let (raft, peers) = match opened {
-        Err(OpenError::Refused { why, .. }) if is(&seat.leaving) => {
+        Err(OpenError::Refused { reason: why, .. }) if is(&seat.leaving) => {
             leave(&seat, &why);
             return Ok(());
         }
@@ -291,9 +291,9 @@ fn leave(seat: &Seat, why: &str) {
     }
 }
 
-fn first_start() -> FirstStart {
+fn first_start() -> BootstrapConfig {
     let driver = DriverKind::Manual;
     let limits =
         Limits { slots_per_second: None, slots_per_move: 1024, moves_per_source: 2, ..driver.default_limits() };
-    FirstStart { driver, policy: Policy { author_may_approve: true, limits, ..Policy::default_for(driver) } }
+    BootstrapConfig { driver, policy: Policy { author_may_approve: true, limits, ..Policy::default_for(driver) } }
 }

@@ -27,7 +27,7 @@ async fn import_discovers_cluster_from_a_replica() {
     let output = fixture.member.cli_ok(&["cluster", "import", "--seed", &seed, "--zones", file.to_str().unwrap()]);
     assert!(output.contains("6 nodes in 3 shards, 0 slots unassigned"), "{output}");
     assert!(output.contains("zones specified for unknown nodes: 10.9.9.9"), "{output}");
-    assert!(output.contains("the driver is redis now, and was flip"), "{output}");
+    assert!(output.contains("changed the driver from flip to redis"), "{output}");
     assert!(output.contains("3 masters run redis 7."), "{output}");
     let topology = fixture.topology().await;
     for (index, line) in fixture.cluster.primaries() {
@@ -48,7 +48,7 @@ async fn import_discovers_cluster_from_a_replica() {
     }
     let again = fixture.member.cli(&["cluster", "import", "--seed", &seed]);
     assert_eq!(again.status.code(), Some(3));
-    assert!(String::from_utf8_lossy(&again.stderr).contains("3 shards already"));
+    assert!(String::from_utf8_lossy(&again.stderr).contains("already has 3 shards"));
     let clean = fixture.member.cli_ok(&["cluster", "check"]);
     assert!(clean.contains("6 of 6 nodes reachable"), "{clean}");
 }

@@ -1,0 +1,108 @@
+//! Explains a slot's ownership and a plan's decisions in sentences.
+
+use super::history;
+use crate::controller::{Cluster, ControlError, Controller, Explanation, PlanRecord};
+use crate::domain::{ActionState, ClusterName, PlanId, PlanState, Rejection, Serving, ShardId, Slot};
+use crate::plan::{self, Known};
+
+/// The part of a plan to explain.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Subject {
+    /// Why a slot moves or stays.
+    Slot(Slot),
+    /// Why a shard gains, loses or keeps slots.
+    Shard(ShardId),
+}
+
+impl Controller {
+    /// Explains who owns a slot and what the active or newest open plan does with it.
+    ///
+    /// # Errors
+    /// Returns [`Rejection::NotFound`] if the cluster does not exist.
+    pub fn explain(&self, cluster: &ClusterName, slot: Slot) -> Result<Explanation, ControlError> {
+        Ok(explain(&*self.cluster(cluster)?, slot))
+    }
+
+    /// Explains a plan's decision about a slot or a shard.
+    ///
+    /// # Errors
+    /// Returns [`Rejection::NotFound`] if the cluster, the plan or the shard does not exist.
+    pub fn explain_plan(
+        &self,
+        cluster: &ClusterName,
+        plan: &PlanId,
+        subject: &Subject,
+    ) -> Result<Vec<String>, ControlError> {
+        let cluster = self.cluster(cluster)?;
+        let record = cluster.plans.get(plan).ok_or_else(|| Rejection::not_found("plan", plan))?;
+        match subject {
+            Subject::Slot(slot) => Ok(explain_in_plan(&cluster, record, *slot)),
+            Subject::Shard(shard) => {
+                let lines = plan::explain_shard(&record.plan, shard);
+                Ok(lines.ok_or_else(|| Rejection::not_found("shard", shard))?)
+            }
+        }
+    }
+}
+
+fn explain(cluster: &Cluster, slot: Slot) -> Explanation {
+    let owner = cluster.table.owner(slot).cloned();
+    let record = cluster.active_plan().or_else(|| newest_open(cluster));
+    let mut because = vec![match &owner {
+        None => format!("slot {slot} has no owner"),
+        Some(owner) => {
+            let shard = &cluster.shards[owner].value;
+            let address =
+                cluster.nodes.get(&shard.primary).map_or_else(String::new, |node| format!(" at {}", node.value));
+            format!("slot {slot} belongs to shard {owner}, served by node {}{address}", shard.primary)
+        }
+    }];
+    let shard = owner.as_ref().map(|owner| &cluster.shards[owner].value);
+    if shard.is_some_and(|shard| shard.pinned.contains(slot)) {
+        because.push("the slot is pinned to this shard, so plans do not move it".to_owned());
+    }
+    if let Some(moving) = cluster.moving.iter().find(|moving| moving.range.contains(slot)) {
+        let serving = match moving.serving {
+            Serving::From => "the source serves it until the move finishes",
+            Serving::To => "the target already serves it, and the source may still hold cached values",
+        };
+        because.push(format!("range {} is moving from {} to {}: {serving}", moving.range, moving.from, moving.to));
+    }
+    match record {
+        None => because.push("no plan is open".to_owned()),
+        Some(record) => {
+            because.push(format!("plan {} is {}:", record.plan.id, record.state.as_str()));
+            because.extend(explain_in_plan(cluster, record, slot));
+        }
+    }
+    Explanation { slot, owner, plan: record.map(|record| record.plan.id.clone()), because }
+}
+
+fn newest_open(cluster: &Cluster) -> Option<&std::sync::Arc<PlanRecord>> {
+    let open = |record: &&std::sync::Arc<PlanRecord>| matches!(record.state, PlanState::Proposed | PlanState::Approved);
+    cluster.plans.values().filter(open).max_by_key(|record| record.sequence)
+}
+
+/// Explains what a plan does with a slot, including the progress of its action.
+fn explain_in_plan(cluster: &Cluster, record: &PlanRecord, slot: Slot) -> Vec<String> {
+    let (memory, later) =
+        (history::owner_history(cluster, Some(record)), history::first_later_move(cluster, record, slot));
+    let owner = later.map_or_else(|| cluster.table.owner(slot), |(_, kind)| kind.source());
+    let mut lines = plan::explain_slot(&record.plan, &Known { owner, earlier: memory.earlier(slot) }, slot);
+    let action = record.plan.body.actions.iter().find(|action| action.kind.affects_slot(slot));
+    if let (Some(action), Some(rollout)) = (action, &record.rollout) {
+        let state = match rollout.state_of(action.id) {
+            None => "pending",
+            Some(ActionState::Begun) => "in flight",
+            Some(ActionState::Done) => "done",
+            Some(ActionState::Failed) => "failed",
+            Some(ActionState::Reverting) => "being reverted",
+            Some(ActionState::Reverted) => "reverted",
+        };
+        lines.push(format!("action {} is {state}", action.id));
+    }
+    if let Some((plan, to)) = later.and_then(|(plan, kind)| Some((plan, kind.target()?))) {
+        lines.push(format!("plan {plan} later moved it to {to}"));
+    }
+    lines
+}

@@ -1,0 +1,52 @@
+//! Derives the previous owners of slots from the retained plans.
+
+use crate::controller::{Cluster, PlanRecord};
+use crate::domain::{ActionKind, ActionState, PlanId, Slot};
+use crate::plan::Memory;
+
+/// Builds the ownership history from finished rollouts, optionally only those that ended before `as_of` was created.
+pub fn owner_history(cluster: &Cluster, as_of: Option<&PlanRecord>) -> Memory {
+    let ended = |record: &PlanRecord| (record.rollout.as_ref().and_then(|rollout| rollout.ended_at), record.sequence);
+    let is_included = |record: &PlanRecord| {
+        as_of.is_none_or(|reference| ended(record) < (Some(reference.plan.created_at), reference.sequence))
+    };
+    let mut finished: Vec<&PlanRecord> = cluster
+        .plans
+        .values()
+        .map(|record| &**record)
+        .filter(|record| record.state.is_final() && record.rollout.is_some() && is_included(record))
+        .collect();
+    finished.sort_by_key(|record| std::cmp::Reverse(ended(record)));
+    let mut memory = Memory::default();
+    for record in finished {
+        let rollout = record.rollout.as_ref().expect("filtered above");
+        for action in record.plan.body.actions.iter().rev() {
+            if let (ActionKind::MoveSlots { .. } | ActionKind::AssignSlots { .. }, Some(ActionState::Done)) =
+                (&action.kind, rollout.state_of(action.id))
+                && let (Some(from), Some(to)) = (action.kind.source(), action.kind.target())
+            {
+                memory.remember(from, to, action.kind.ranges());
+            }
+        }
+    }
+    memory
+}
+
+/// Returns the first other plan that moved `slot` after `reference` was created, with its action.
+pub fn first_later_move<'a>(
+    cluster: &'a Cluster,
+    reference: &PlanRecord,
+    slot: Slot,
+) -> Option<(&'a PlanId, &'a ActionKind)> {
+    let others = cluster.plans.values().filter(|record| record.plan.id != reference.plan.id);
+    let later = others.filter_map(|record| {
+        let moves = |kind: &ActionKind| kind.target().is_some() && kind.affects_slot(slot);
+        let action = record.plan.body.actions.iter().find(|action| moves(&action.kind))?;
+        let progress = record.rollout.as_ref()?.actions.get(&action.id)?;
+        // The proposal order breaks ties.
+        let when = (progress.since, record.sequence);
+        let is_later = progress.state == ActionState::Done && when > (reference.plan.created_at, reference.sequence);
+        is_later.then_some((when, &record.plan.id, &action.kind))
+    });
+    later.min_by_key(|(when, ..)| *when).map(|(_, plan, kind)| (plan, kind))
+}
