@@ -9,7 +9,7 @@ use super::placement::{Member, Placement};
 use super::recommendation::{advice, imbalance_note};
 use super::sample::Sample;
 use super::scenario::Scenario;
-use crate::domain::{Comparison, Evenness, Family, FamilyFigures, Millionths, Outcome, PlacedNode, SLOT_COUNT};
+use crate::domain::{Comparison, Evenness, Family, FamilyMetrics, Millionths, Outcome, PlacedNode, SLOT_COUNT};
 
 /// Evaluates one family. `clock` returns monotonic nanoseconds and is used only to time lookups.
 #[must_use]
@@ -23,7 +23,7 @@ fn compute_metrics(
     sample: &Sample,
     family: Family,
     clock: &dyn Fn() -> u64,
-) -> Result<FamilyFigures, HashingError> {
+) -> Result<FamilyMetrics, HashingError> {
     let before = build(family, &scenario.before, scenario.options.tuning, scenario.table.as_ref())?;
     let after = before.with_members(&scenario.after)?;
     let old = before.place(&sample.keys);
@@ -34,7 +34,7 @@ fn compute_metrics(
     let requests = measure::tally(&new, Some(&sample.counts), scenario.node_count);
     let subset = sample.subsample(measure::COPY_KEYS);
     let step_ms = misses::step_ms(scenario, sample, least);
-    Ok(FamilyFigures {
+    Ok(FamilyMetrics {
         keys_moved,
         moved_to_least: (least > 0).then(|| Millionths::ratio(keys_moved, least)),
         stray_moves,

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use super::scenario::Scenario;
-use crate::domain::{Comparison, Family, FamilyFigures, Millionths, SLOT_COUNT, ShardId};
+use crate::domain::{Comparison, Family, FamilyMetrics, Millionths, SLOT_COUNT, ShardId};
 
 /// Smallest significant difference in waste, in millionths (1 %).
 const BAND_MIN: u64 = 10_000;
@@ -20,7 +20,7 @@ fn band(comparison: &Comparison) -> u64 {
 
 /// Returns the findings as sentences, with the recommendation last.
 pub(super) fn advice(comparison: &Comparison) -> Vec<String> {
-    let mut ranked: Vec<(Family, &FamilyFigures)> = comparison
+    let mut ranked: Vec<(Family, &FamilyMetrics)> = comparison
         .outcomes
         .iter()
         .filter_map(|outcome| Some((outcome.family, outcome.figures.as_ref().ok()?)))
@@ -64,7 +64,7 @@ pub(super) fn imbalance_note(scenario: &Scenario) -> Option<String> {
 }
 
 /// Sums excess moves, excess load on the fullest node and stray moves, in millionths.
-fn waste(metrics: &FamilyFigures, keys: u64) -> u64 {
+fn waste(metrics: &FamilyMetrics, keys: u64) -> u64 {
     let above_one = |ratio: Millionths| ratio.0.saturating_sub(Millionths::ONE.0);
     metrics.moved_to_least.map_or(Millionths::ratio(metrics.keys_moved, keys).0, above_one)
         + above_one(metrics.balance.heaviest)
@@ -81,7 +81,7 @@ fn unsupported(comparison: &Comparison) -> Option<String> {
     (!names.is_empty()).then(|| format!("Event not supported by: {}.", names.join(", ")))
 }
 
-fn worst(ranked: &[(Family, &FamilyFigures)], keys: u64, band: u64, uneven: bool) -> Option<String> {
+fn worst(ranked: &[(Family, &FamilyMetrics)], keys: u64, band: u64, uneven: bool) -> Option<String> {
     let (family, metrics) = ranked.iter().max_by_key(|(_, metrics)| waste(metrics, keys))?;
     let best = ranked.first()?.1;
     if ranked.len() < 2 || waste(metrics, keys) < waste(best, keys) + band {
@@ -90,7 +90,7 @@ fn worst(ranked: &[(Family, &FamilyFigures)], keys: u64, band: u64, uneven: bool
     Some(format!("Most wasteful: {family}; it {}.", describe(metrics, uneven)))
 }
 
-fn describe(metrics: &FamilyFigures, uneven: bool) -> String {
+fn describe(metrics: &FamilyMetrics, uneven: bool) -> String {
     let least = match metrics.moved_to_least {
         Some(ratio) => format!(" ({ratio:.2} x the minimum)"),
         None => String::new(),
@@ -136,7 +136,7 @@ const fn needs_coordinator(family: Family) -> bool {
     matches!(family, Family::Anchor | Family::BoundedLoad | Family::Slots)
 }
 
-fn choice(ranked: &[(Family, &FamilyFigures)], comparison: &Comparison) -> String {
+fn choice(ranked: &[(Family, &FamilyMetrics)], comparison: &Comparison) -> String {
     let Some((best, metrics)) = ranked.first() else {
         return "Recommendation: none of these families supports the event.".to_owned();
     };

@@ -1,7 +1,7 @@
 //! Explains a plan's decision for one slot or shard, using the numbers in the plan's certificate.
 
 use crate::domain::{
-    Action, ActionKind, Band, Goal, HotSlot, LoadFigures, Objective, PlacementGoal, Plan, ShardChange, ShardId,
+    Action, ActionKind, Band, Goal, HotSlot, LoadReport, Objective, PlacementGoal, Plan, ShardChange, ShardId,
     ShardLoad, ShardState, Slot, SlotSet, Tolerance,
 };
 
@@ -18,7 +18,7 @@ pub struct SlotHistory<'a> {
 #[must_use]
 pub fn explain_slot(plan: &Plan, history: &SlotHistory<'_>, slot: Slot) -> Vec<String> {
     let explainer = Explainer::of(plan);
-    if let Some(action) = plan.body.actions.iter().find(|action| action.kind.is_about(slot)) {
+    if let Some(action) = plan.body.actions.iter().find(|action| action.kind.affects_slot(slot)) {
         return explainer.moves(history, slot, action);
     }
     let Some(owner) = history.owner else {
@@ -80,7 +80,7 @@ impl<'a> Explainer<'a> {
     }
 
     /// Returns `None` unless the plan balances load.
-    fn load(&self, shard: &ShardId) -> Option<(&'a LoadFigures, &'a ShardLoad)> {
+    fn load(&self, shard: &ShardId) -> Option<(&'a LoadReport, &'a ShardLoad)> {
         let figures = self.plan.body.figures.load.as_ref()?;
         Some((figures, figures.shards.iter().find(|load| load.shard == *shard)?))
     }
@@ -208,7 +208,7 @@ impl<'a> Explainer<'a> {
 
     /// Describes the hot slots that the shard holds or gives away.
     fn hot(&self, shard: &ShardId) -> Vec<String> {
-        let source = |slot| self.plan.body.actions.iter().find(|action| action.kind.is_about(slot))?.kind.source();
+        let source = |slot| self.plan.body.actions.iter().find(|action| action.kind.affects_slot(slot))?.kind.source();
         let describe = |(hot, description): (&HotSlot, String)| {
             let (slot, to) = (hot.slot, &hot.shard);
             match source(slot) {
@@ -465,11 +465,11 @@ impl<'a> Explainer<'a> {
 }
 
 /// With hot slots, the bound applies only to plans that place them on the same shards.
-fn hot_slot_qualifier(load: Option<&LoadFigures>) -> &'static str {
+fn hot_slot_qualifier(load: Option<&LoadReport>) -> &'static str {
     if load.is_some_and(|load| !load.hot.is_empty()) { " with the same hot slot placement" } else { "" }
 }
 
-pub(super) fn no_load_message(load: &LoadFigures) -> String {
+pub(super) fn no_load_message(load: &LoadReport) -> String {
     format!("the statistics report 0 {} for every slot", load.metric.as_str())
 }
 

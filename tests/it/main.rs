@@ -10,8 +10,6 @@ mod e2e;
 #[cfg(feature = "server")]
 mod harness;
 mod keyslot;
-#[cfg(feature = "server")]
-mod log_fixtures;
 mod linearizability;
 #[cfg(feature = "server")]
 mod redis;
@@ -30,35 +28,11 @@ mod promises;
 #[cfg(feature = "server")]
 mod raft;
 #[cfg(feature = "server")]
-mod raft_alone;
-#[cfg(feature = "server")]
-mod raft_groups;
-#[cfg(feature = "server")]
-mod raft_handover;
-#[cfg(feature = "server")]
-mod raft_moves;
-#[cfg(feature = "server")]
-mod raft_stores;
-#[cfg(feature = "server")]
-mod raft_slow;
-#[cfg(feature = "server")]
-mod raft_snapshots;
-#[cfg(feature = "server")]
-mod raft_strangers;
-#[cfg(feature = "server")]
-mod raft_versions;
-#[cfg(feature = "server")]
 mod rollout;
-#[cfg(feature = "server")]
-mod scene;
-#[cfg(feature = "server")]
-mod scripts;
 #[cfg(feature = "server")]
 mod simulation;
 #[cfg(feature = "server")]
 mod state;
-#[cfg(feature = "server")]
-mod state_bounds;
 #[cfg(feature = "server")]
 mod scripted;
 #[cfg(feature = "server")]

@@ -15,7 +15,7 @@ use crate::cli::term::output::Format;
 use crate::cli::term::short_ids::ShortIds;
 use crate::cli::term::table::{left, notes, render};
 use crate::domain::{Address, Host, NodeState};
-use crate::wire::{DrainRequest, NodeAdd, NodeAnswer, NodePatch, NodeRole, NodeView};
+use crate::wire::{DrainRequest, NodeAdd, NodePatch, NodeResponse, NodeRole, NodeView};
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum NodeCommand {
@@ -150,7 +150,7 @@ pub fn run(command: NodeCommand, settings: &Settings) -> Result<(), CliError> {
             require_interactive(settings)?;
             let node = api.call(cluster.node(&api.node(&args.node)?))?;
             confirm(settings, &format!("Remove node {} from cluster {}?", prompt_label(&node), settings.cluster))?;
-            let because = args.reason.text()?.map(|reason| cluster.because(reason));
+            let because = args.reason.text()?.map(|reason| cluster.with_reason(reason));
             let handle = because.as_ref().unwrap_or(cluster);
             let removed = api.call(handle.remove_node(&node.id, node.revision))?;
             if settings.output.is_human_readable() {
@@ -205,12 +205,12 @@ fn set(args: &SetArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
     print_response(&api.call(api.cluster.set_node(&node.id, node.revision, &body))?, "updated", settings)
 }
 
-fn print_response(response: &NodeAnswer, outcome: &str, settings: &Settings) -> Result<(), CliError> {
+fn print_response(response: &NodeResponse, outcome: &str, settings: &Settings) -> Result<(), CliError> {
     if !settings.output.is_human_readable() {
         return settings.output.json(response);
     }
     let head = format!("Node {} of shard {} {outcome}; epoch {}.\n", response.node.id, response.shard, response.epoch);
-    let plan = proposal::summary(response.plan.as_ref(), response.empty_because.as_deref(), settings);
+    let plan = proposal::summary(response.plan.as_ref(), response.no_plan_reason.as_deref(), settings);
     settings.output.prose(&(head + &notes(&response.notes) + &plan))
 }
 

@@ -67,7 +67,7 @@ pub fn run(command: &SlotCommand, settings: &Settings) -> Result<(), CliError> {
             }
             let owner = explained.owner.as_ref().map_or("unassigned", |owner| owner.as_str());
             let mut explanation = vec![format!("slot {}: {owner}", explained.slot)];
-            explanation.extend(explained.because);
+            explanation.extend(explained.explanation);
             output.text(&format_explanation(&explanation, output))
         }
         SlotCommand::OfKey(args) => hash_keys(args, output),

@@ -16,7 +16,7 @@ pub fn run(settings: &Settings) -> Result<(), CliError> {
     }
     let principal = api.call(api.client.whoami())?;
     // Read local state, so that the command works without a quorum.
-    let clusters = api.call(api.client.clusters_held())?;
+    let clusters = api.call(api.client.clusters_local())?;
     let leader = status.leader.map_or_else(|| "none".to_owned(), |leader| leader.to_string());
     let ready = if status.ready { "ready" } else { "NOT READY" };
     let mut text = format!(

@@ -113,7 +113,7 @@ fn window_or_none(text: &str) -> Result<WindowArg, String> {
     if text == "none" {
         return Ok(WindowArg(None));
     }
-    text.parse().map(|window| WindowArg(Some(window))).map_err(|error: Invalid| error.why)
+    text.parse().map(|window| WindowArg(Some(window))).map_err(|error: Invalid| error.reason)
 }
 
 impl LimitArgs {

@@ -6,7 +6,7 @@ mod svg;
 
 use self::curves::curves;
 use self::svg::{Anchor, Svg};
-use crate::domain::{Comparison, FamilyFigures, Millionths, Outcome};
+use crate::domain::{Comparison, FamilyMetrics, Millionths, Outcome};
 
 const WIDTH: i64 = 1000;
 const ROW: i64 = 24;
@@ -70,7 +70,7 @@ fn truncate(text: &str) -> String {
     if text.chars().count() <= 80 { text.to_owned() } else { text.chars().take(79).chain(['…']).collect() }
 }
 
-fn metrics(outcome: &Outcome) -> Option<&FamilyFigures> {
+fn metrics(outcome: &Outcome) -> Option<&FamilyMetrics> {
     outcome.figures.as_ref().ok()
 }
 
@@ -159,7 +159,7 @@ fn percent(millionths: u64, decimals: usize) -> String {
 
 fn balance(svg: &mut Svg, comparison: &Comparison, bottom: i64) {
     let uneven = comparison.requests_are_uneven();
-    let heaviest = |metrics: &FamilyFigures| {
+    let heaviest = |metrics: &FamilyMetrics| {
         if uneven { metrics.balance.heaviest.max(metrics.heaviest_requests) } else { metrics.balance.heaviest }
     };
     let max = comparison.outcomes.iter().filter_map(metrics).map(|metrics| heaviest(metrics).0).max().unwrap_or(0);

@@ -1,6 +1,6 @@
 //! Per-family metrics: moved keys, balance, stale views and replica placement.
 
-use crate::domain::{Balance, CopyFigures, Millionths, ViewFigures, Zone};
+use crate::domain::{Balance, Millionths, ReplicaMetrics, ViewMetrics, Zone};
 use crate::hashing::key::{Key, SplitMix64, synthetic_keys};
 use crate::hashing::placement::{Member, Placement, preference};
 use crate::hashing::scenario::Scenario;
@@ -87,7 +87,7 @@ pub fn least_moves(scenario: &Scenario, keys: usize) -> u64 {
 
 /// Measures spread and load (Karger et al. 1997) for clients that each know a random subset of at least 1/t of the
 /// nodes. Uses synthetic keys, because the user's sample may have too few per node.
-pub fn views(scenario: &Scenario, placement: &dyn Placement) -> ViewFigures {
+pub fn views(scenario: &Scenario, placement: &dyn Placement) -> ViewMetrics {
     let (members, options) = (&scenario.after, &scenario.options);
     let mut rng = SplitMix64::seeded(u64::from(options.view_part));
     let clients: Vec<Vec<Member>> = (0..options.views).map(|_| view(members, options.view_part, &mut rng)).collect();
@@ -110,7 +110,7 @@ pub fn views(scenario: &Scenario, placement: &dyn Placement) -> ViewFigures {
         }
     }
     let count = u64::try_from(keys.len()).expect("key count is bounded");
-    ViewFigures {
+    ViewMetrics {
         spread_max: max,
         spread_mean: Millionths::ratio(total, count),
         load_max: max_view_load(members, &halves, count),
@@ -146,7 +146,7 @@ fn view(members: &[Member], part: u32, rng: &mut SplitMix64) -> Vec<Member> {
 }
 
 /// Measures how replicas spread over nodes and zones, and how many the event moves.
-pub fn copies(scenario: &Scenario, before: &dyn Placement, after: &dyn Placement, keys: &[Key]) -> CopyFigures {
+pub fn copies(scenario: &Scenario, before: &dyn Placement, after: &dyn Placement, keys: &[Key]) -> ReplicaMetrics {
     let side = |members: &[Member]| {
         let mut zones: Vec<Option<Zone>> = vec![None; scenario.node_count];
         for member in members {
@@ -174,7 +174,7 @@ pub fn copies(scenario: &Scenario, before: &dyn Placement, after: &dyn Placement
         placed += u64::try_from(new_nodes.len()).expect("replica count is bounded");
     }
     let count = u64::try_from(keys.len()).expect("key count is bounded");
-    CopyFigures {
+    ReplicaMetrics {
         copies: u32::try_from(new.0).expect("replica count is bounded"),
         distinct_nodes: Millionths::ratio(apart, count),
         distinct_zones: (new.1 > 0).then(|| Millionths::ratio(in_zones, count)),

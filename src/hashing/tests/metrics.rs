@@ -1,7 +1,7 @@
 //! Checks comparison metrics against independently computed values.
 
 use super::*;
-use crate::domain::{Comparison, FamilyFigures, Millionths, Weight, Zone};
+use crate::domain::{Comparison, FamilyMetrics, Millionths, Weight, Zone};
 use crate::hashing::{Event, Options, Sample, Scenario, chart, evaluate, generate, numbered, summarize};
 
 fn sample(count: u64) -> Sample {
@@ -17,7 +17,7 @@ fn grow(from: usize, to: usize) -> Scenario {
     Scenario::new(numbered(from, to).unwrap(), numbered(to, to).unwrap(), Options::default(), None).unwrap()
 }
 
-fn metrics_of(comparison: &Comparison, family: Family) -> &FamilyFigures {
+fn metrics_of(comparison: &Comparison, family: Family) -> &FamilyMetrics {
     comparison.outcomes.iter().find(|outcome| outcome.family == family).unwrap().figures.as_ref().unwrap()
 }
 

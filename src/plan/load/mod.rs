@@ -13,7 +13,7 @@ use super::model::goal::TargetCounts;
 use super::model::index::IndexedInput;
 use super::model::targets::Bands;
 use super::{PlanError, schedule, tolerance_curve};
-use crate::domain::{HotSlot, Limits, LoadFigures, LoadMetric, PlanBody, ShardLoad, Slot, Tolerance};
+use crate::domain::{HotSlot, Limits, LoadMetric, LoadReport, PlanBody, ShardLoad, Slot, Tolerance};
 
 use assignment::Assignment;
 use bands::LoadBands;
@@ -97,7 +97,7 @@ fn figures(
     bands: &LoadBands,
     bound: &Bound,
     [before, after]: [&[u64]; 2],
-) -> LoadFigures {
+) -> LoadReport {
     let (reached, farthest) = bands.farthest(after);
     let hot = bands.hot.iter().map(|&(slot, shard)| HotSlot {
         slot: Slot::at(usize::from(slot)),
@@ -113,7 +113,7 @@ fn figures(
         shed: bound.shed[i],
         fill: bound.fill[i],
     };
-    let mut figures = LoadFigures {
+    let mut figures = LoadReport {
         metric,
         total: loads.iter().sum(),
         asked: tolerance,
@@ -132,7 +132,7 @@ fn figures(
     figures
 }
 
-fn unreached_reason(indexed: &IndexedInput<'_>, figures: &LoadFigures, farthest: usize) -> String {
+fn unreached_reason(indexed: &IndexedInput<'_>, figures: &LoadReport, farthest: usize) -> String {
     let (metric, tolerance, floor) = (figures.metric.as_str(), figures.asked.percent(), figures.floor.percent());
     if let Some(hot) = figures.hot.first() {
         let more = match figures.hot.len() {

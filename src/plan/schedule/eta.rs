@@ -13,7 +13,7 @@ const WAVE_MS_MAX: u64 = 100;
 pub fn eta_seconds(body: &PlanBody, limits: &Limits, driver: DriverKind) -> Option<(u64, u64)> {
     let has_estimate = |kind: &ActionKind| match kind {
         ActionKind::RepairSlot { .. } => false,
-        ActionKind::SetReplicaOf { .. } => driver == DriverKind::Flip,
+        ActionKind::SetReplicaOf { .. } => !driver.capabilities().moves_data,
         _ => true,
     };
     if !body.actions.iter().all(|action| has_estimate(&action.kind)) {
@@ -21,7 +21,7 @@ pub fn eta_seconds(body: &PlanBody, limits: &Limits, driver: DriverKind) -> Opti
     }
     let slots = u64::from(body.summary.slots + body.summary.assigned);
     let by_slots = limits.slots_per_second.map(|rate| slots.div_ceil(rate.into()));
-    let bytes_per_second = limits.bytes_per_second.filter(|_| driver.counts_bytes());
+    let bytes_per_second = limits.bytes_per_second.filter(|_| driver.capabilities().counts_bytes);
     let by_bytes = body.summary.bytes_est.zip(bytes_per_second).map(|(bytes, rate)| bytes.div_ceil(rate));
     let shortest = by_slots.max(by_bytes)?;
     let more_ms = limits.overlap_ms + WAVE_MS_MAX * u64::from(body.summary.waves);
@@ -31,7 +31,7 @@ pub fn eta_seconds(body: &PlanBody, limits: &Limits, driver: DriverKind) -> Opti
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::{Action, ActionId, Certificate, Figures, Slot, Summary};
+    use crate::domain::{Action, ActionId, Certificate, PlanMetrics, Slot, Summary};
 
     fn body(bytes_est: Option<u64>) -> PlanBody {
         PlanBody {
@@ -40,7 +40,7 @@ mod tests {
             shards: vec![],
             actions: vec![],
             waves: vec![],
-            figures: Figures::default(),
+            figures: PlanMetrics::default(),
             empty_because: None,
             placement: None,
         }

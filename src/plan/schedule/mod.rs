@@ -6,8 +6,8 @@ use super::model::index::IndexedInput;
 use super::ranges;
 use super::ranges::runs::Transfers;
 use crate::domain::{
-    Action, ActionId, ActionKind, Band, Certificate, Figures, Limits, LoadMetric, PlanBody, Quota, Shard, ShardChange,
-    ShardState, Slot, SlotRange, Summary, differing_owners,
+    Action, ActionId, ActionKind, Band, Certificate, Limits, LoadMetric, PlanBody, PlanMetrics, Quota, Shard,
+    ShardChange, ShardState, Slot, SlotRange, Summary, differing_owners,
 };
 
 use actions::{Step, steps};
@@ -86,7 +86,7 @@ pub(crate) fn body_from_steps(
         bands: indexed.shards.iter().enumerate().map(band).collect(),
     };
     let shards = indexed.shards.iter().enumerate().zip(indexed.shares.quotas()).map(change).collect();
-    let figures = Figures::default();
+    let figures = PlanMetrics::default();
     PlanBody { summary, certificate, shards, actions, waves, figures, empty_because: None, placement: None }
 }
 

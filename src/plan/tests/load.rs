@@ -2,7 +2,7 @@
 
 use super::{Cluster, limits};
 use crate::domain::{
-    Goal, HotSlot, LoadFigures, LoadMetric, Objective, PlanBody, ShardState, Slot, Statistics, Tolerance,
+    Goal, HotSlot, LoadMetric, LoadReport, Objective, PlanBody, ShardState, Slot, Statistics, Tolerance,
 };
 use crate::plan::{check, plan, plan_for};
 
@@ -352,7 +352,7 @@ fn missing_statistics_are_rejected() {
 
 #[test]
 fn verifier_rejects_corrupted_load_summary() {
-    type Corruption = (&'static str, fn(&mut LoadFigures));
+    type Corruption = (&'static str, fn(&mut LoadReport));
     let mut rng = Rng(9);
     let cluster = cluster(10, 1, &loads(&mut rng, Skew::LogNormal(0.6)));
     let valid = cluster.plan(goal("5"));

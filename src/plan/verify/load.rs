@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use super::{Input, Replay, Violations, costs, replay, share};
 use crate::domain::{
-    HotSlot, LoadFigures, LoadMetric, PlanBody, SLOT_COUNT, ShardState, Slot, SlotTable, Tolerance, UNASSIGNED,
+    HotSlot, LoadMetric, LoadReport, PlanBody, SLOT_COUNT, ShardState, Slot, SlotTable, Tolerance, UNASSIGNED,
 };
 
 use bound::Bound;
@@ -229,7 +229,7 @@ impl<'a> LoadInput<'a> {
     }
 
     /// Verifies the reported loads and deviations, and that a missed tolerance is reported.
-    fn loads(&self, replay: &Replay, claimed: &LoadFigures, bands: &Bands, bound: &Bound, violations: &mut Violations) {
+    fn loads(&self, replay: &Replay, claimed: &LoadReport, bands: &Bands, bound: &Bound, violations: &mut Violations) {
         let (before, after) = (self.sums(self.input.table), self.sums(&replay.after));
         if !claimed.shards.iter().map(|load| &load.shard).eq(self.input.table.shards()) {
             return violations.add("load: the summary does not list every shard once, ascending by id");

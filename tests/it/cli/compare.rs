@@ -71,7 +71,7 @@ fn writes_json_and_an_svg_chart() {
     for family in families {
         let has_weights = ["vnodes", "ketama", "rendezvous", "maglev", "bounded-load", "slots"]
             .contains(&family["family"].as_str().unwrap());
-        assert_eq!(has_weights, family.get("figures").is_some(), "{family}");
+        assert_eq!(has_weights, family.get("metrics").is_some(), "{family}");
         assert_eq!(has_weights, family.get("refused").is_none(), "{family}");
     }
     let svg = std::fs::read_to_string(&chart).expect("the chart");
@@ -135,7 +135,7 @@ fn invalid_arguments_are_named_in_the_error() {
         (&["--nodes", "a,b", "--weight", "x=2"], "weights: unknown node x"),
         (&["--nodes", "a,b", "--weight", "a"], "--weight \"a\": expected NAME=W"),
         (&["--nodes", "a=x", "--to", "2"], "weight must be an integer in 0..=10000"),
-        (&["--nodes", "3", "--to", "4", "--family", "crc"], "family: \"crc\" is unknown; there are modulo, ring"),
+        (&["--nodes", "3", "--to", "4", "--family", "crc"], "family: \"crc\" is unknown; expected one of modulo, ring"),
         (&["--nodes", "3", "--to", "4", "--sample", "0"], "--sample 0: expected a count in 1..="),
         (&["--nodes", "3", "--to", "4", "--keys", "/dev/null"], "/dev/null: keys: must not be empty"),
         (&["--nodes", "3", "--to", "4", "--keys", "/dev/zero"], "/dev/zero: key 1 is longer than 65536 bytes"),

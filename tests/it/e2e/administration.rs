@@ -3,8 +3,8 @@
 
 use serde_json::json;
 use slotkeeper::domain::{Instant, Principal, PrincipalName, Role};
-use slotkeeper::raft::{Act, Backup};
-use slotkeeper::state::{AuditHead, AuditRecord, COMMAND_VERSION, Command, Noted, Op, State};
+use slotkeeper::raft::{Backup, RestoreContext};
+use slotkeeper::state::{AuditHead, AuditOnlyOp, AuditRecord, COMMAND_VERSION, Command, Op, State};
 
 use super::*;
 use crate::harness::Group;
@@ -47,7 +47,11 @@ async fn what_one_member_has_can_be_carried_away_without_the_others() {
     assert_eq!(asked.get("/v1/snapshots/latest").await.status, 503);
     let answer = asked.get("/v1/snapshots/latest?consistency=local").await;
     assert_eq!(answer.status, 200, "{}", answer.body);
-    assert!(asked.log_text().contains("a snapshot is carried away by admin"), "{}", asked.log_text());
+    assert!(
+        asked.log_text().contains("exporting a snapshot for admin without an audit record"),
+        "{}",
+        asked.log_text()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -66,7 +70,7 @@ async fn a_token_that_expires_takes_no_admins_place_and_a_loopback_start_lets_on
     assert!(created.status.success());
     let refused = member.cli(&["token", "revoke", "first", "--yes"]);
     let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(refused.status.code() == Some(3) && said.contains("does not expire"), "{said}");
+    assert!(refused.status.code() == Some(3) && said.contains("without an expiry"), "{said}");
     assert_eq!(member.get("/v1/tokens").await.status, 200);
 
     // The secret is lost: whoever has the machine gets in over loopback and makes another.
@@ -92,7 +96,7 @@ async fn aged_backup(path: &std::path::Path) -> Vec<AuditRecord> {
     let mut records = Vec::new();
     let by = Principal { name: PrincipalName::new("root").unwrap(), role: Role::Admin, token: None };
     for number in 0..20 {
-        let op = Op::Note { what: Noted::Transfer { member: number } };
+        let op = Op::Note { what: AuditOnlyOp::Transfer { member: number } };
         let at = Instant(1_700_000_000_000 + number);
         let command = Command { version: COMMAND_VERSION, at, by: by.clone(), reason: None, idempotency: None, op };
         records.extend(state.apply(&command).audit);
@@ -111,7 +115,7 @@ async fn an_audit_that_begins_later_says_where_and_stays_one_chain_over_backup_a
     let (file, dir) = (folder.path().join("aged"), folder.path().join("m"));
     let mut kept = aged_backup(&file).await;
     let by = Principal { name: PrincipalName::new("alice").unwrap(), role: Role::Admin, token: None };
-    let act = Act { by, at: Instant(1_800_000_000_000), reason: "moved".into() };
+    let act = RestoreContext { by, at: Instant(1_800_000_000_000), reason: "moved".into() };
     let members = BTreeMap::from([(1, "127.0.0.1:0".to_owned())]);
     slotkeeper::raft::restore(&file, &dir, 1, &members, &act).unwrap();
     let member = Member::serve(&dir, &[], Vec::new());

@@ -91,7 +91,7 @@ async fn restore_keeps_ownership_as_service_user_and_as_root() {
         // The service can use it; and root can make a new group of it, and leaves it to the service.
         let force = || {
             let mut command = Command::new(&program);
-            command.args(["force-new-group", "--others-are-lost", "--reason", "fire", "--data-dir"]).arg(&dir);
+            command.args(["force-new-group", "--confirm-data-loss", "--reason", "fire", "--data-dir"]).arg(&dir);
             command
         };
         succeeded(&run(force()));

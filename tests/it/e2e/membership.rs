@@ -107,7 +107,7 @@ pub(super) async fn listed(member: &Member) -> Vec<(u64, String, bool)> {
     let items = answer["items"].as_array().unwrap().iter();
     items
         .map(|item| {
-            let standing = item["standing"].as_str().unwrap().to_owned();
+            let standing = item["role"].as_str().unwrap().to_owned();
             (item["id"].as_u64().unwrap(), standing, item["leader"].as_bool().unwrap())
         })
         .collect()
@@ -220,10 +220,10 @@ async fn a_removal_that_would_leave_no_majority_is_refused() {
         let output = group.members[leader].cli(&["member", "remove", &number(other), "--yes"]);
         assert!(!output.status.success(), "two voters of which one is dead");
         let why = String::from_utf8_lossy(&output.stderr).into_owned();
-        why.contains("needs 2 of them").then_some((output.status.code(), why))
+        why.contains("would remain, 2 needed").then_some((output.status.code(), why))
     })
     .await;
-    assert!(refused.0 == Some(3) && refused.1.contains("1 answer now"), "{refused:?}");
+    assert!(refused.0 == Some(3) && refused.1.contains("1 reachable"), "{refused:?}");
     let promoted = group.members[leader].cli(&["member", "promote", "9"]);
     assert_eq!(promoted.status.code(), Some(5), "{promoted:?}");
     let dead_leader = group.members[leader].cli(&["member", "transfer", &number(dead)]);
@@ -251,7 +251,7 @@ async fn a_rolling_restart_fails_no_request_after_retry() {
         load.go_on(5).await;
         if before == index {
             let text = group.members[index].log_text();
-            assert!(text.contains("the lead goes to member"), "{text}");
+            assert!(text.contains("leadership transfer to member"), "{text}");
         }
         group.members[index].start();
         group.members[index].ready().await;
@@ -328,7 +328,7 @@ async fn term_of(member: &Member) -> u64 {
     member.get("/v1/status").await.expect(200)["term"].as_u64().unwrap()
 }
 
-/// `begun 3 actions (48 slots): …` is 3.
+/// `started 3 actions (48 slots): …` is 3.
 fn numbered(summary: &str) -> usize {
     summary.split(' ').nth(1).and_then(|count| count.parse().ok()).unwrap_or_else(|| panic!("{summary}"))
 }

@@ -45,7 +45,7 @@ fn heading(topology: &Topology, drift: Option<&DriftView>, cluster: &str) -> Str
         16384 - topology.table.unassigned_count()
     );
     if let Some(drift) = drift {
-        let _ = write!(text, "; {} of {} reachable", drift.answered, plural(drift.asked, "node"));
+        let _ = write!(text, "; {} of {} reachable", drift.nodes_reachable, plural(drift.nodes_queried, "node"));
         let down = drift.drift.iter().filter(|item| [UNREACHABLE, "other-node"].contains(&item.kind.as_str()));
         let unserved: usize = down.flat_map(|item| &item.ranges).map(|range| range.count()).sum();
         if unserved > 0 {
@@ -59,7 +59,7 @@ fn heading(topology: &Topology, drift: Option<&DriftView>, cluster: &str) -> Str
 /// Formats drift items with their hints. Long runs of one kind are truncated, or grouped by zone for unreachable nodes.
 fn format_drift(topology: &Topology, items: &[DriftItem], settings: &Settings) -> String {
     let format_item = |message: &str, item: &DriftItem| {
-        format!("FAIL  {}: {}\n", escape(&item.kind), escape(message)) + &hints::line(Some(&item.advice), settings)
+        format!("FAIL  {}: {}\n", escape(&item.kind), escape(message)) + &hints::line(Some(&item.hint), settings)
     };
     let mut text = String::new();
     for group in
@@ -75,7 +75,7 @@ fn format_drift(topology: &Topology, items: &[DriftItem], settings: &Settings) -
         }
         let shown = if all { group.len() } else { MAX_ITEMS };
         for item in &group[..shown] {
-            text += &format_item(&item.what, item);
+            text += &format_item(&item.message, item);
         }
         if shown < group.len() {
             let _ = writeln!(text, "      … and {} more like these (-o wide lists all)", group.len() - shown);
@@ -98,7 +98,7 @@ fn by_zone<'a>(topology: &Topology, items: &[DriftItem], candidates: &'a [DriftI
         let unreachable = nodes.iter().filter(|node| unreachable.contains(*node)).count();
         let place = zone.map_or_else(|| "without a zone".to_owned(), |zone| format!("in zone {zone}"));
         Some((
-            format!("{unreachable} of {} {place}, such as {}", plural(nodes.len() as u64, "node"), first.what),
+            format!("{unreachable} of {} {place}, such as {}", plural(nodes.len() as u64, "node"), first.message),
             first,
         ))
     });
@@ -148,8 +148,8 @@ mod tests {
             node: Some(node.parse().unwrap()),
             shard: None,
             ranges: ranges.iter().map(|range| range.parse().unwrap()).collect(),
-            what: format!("{node} is down"),
-            advice: "plan create --repair".to_owned(),
+            message: format!("{node} is down"),
+            hint: "plan create --repair".to_owned(),
         }
     }
 
@@ -160,7 +160,7 @@ mod tests {
         let mut drift = vec![item("unreachable", "p0", &["0-99", "200-299"])];
         drift.extend((0..7).map(|n| item("unreachable", &format!("r{n}"), &[])));
         drift.extend((0..7).map(|n| item("missing-node", &format!("r{n}"), &[])));
-        let drift = DriftView { generation: 7, epoch: 41, asked: 16, answered: 8, drift };
+        let drift = DriftView { generation: 7, epoch: 41, nodes_queried: 16, nodes_reachable: 8, drift };
         let topology = topology();
         let heading = heading(&topology, Some(&drift), &settings.cluster);
         let expected = "cluster prod-07, epoch 41: 8 shards, 1 range, 16384 of 16384 slots assigned; 8 of 16 nodes reachable; \

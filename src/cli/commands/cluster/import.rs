@@ -12,7 +12,7 @@ use crate::cli::shared::prompt::confirm;
 use crate::cli::shared::zones::ZoneArgs;
 use crate::cli::term::output::plural;
 use crate::cli::term::{input, table};
-use crate::domain::{Address, DriverKind, Host};
+use crate::domain::{Address, Host};
 use crate::wire::ImportRequest;
 
 #[derive(Args, Clone, Debug)]
@@ -40,7 +40,7 @@ pub fn import(args: &ImportArgs, api: &Api, settings: &Settings) -> Result<(), C
     let zones = args.zones.read()?;
     let body = ImportRequest {
         nodes_text: args.file.as_deref().map(input::read_utf8).transpose()?,
-        dialled: args.default_host.as_deref().map(Host::new).transpose()?,
+        default_host: args.default_host.as_deref().map(Host::new).transpose()?,
         seed: args.seed.clone(),
         zones: zones.named,
         zone_pattern: zones.pattern,
@@ -64,7 +64,7 @@ pub fn import(args: &ImportArgs, api: &Api, settings: &Settings) -> Result<(), C
         plural(cluster.unassigned, "slot"),
         response.epoch
     );
-    if cluster.driver == DriverKind::Flip && args.file.is_some() {
+    if !cluster.driver.capabilities().moves_data && args.file.is_some() {
         let _ = writeln!(
             text,
             "The flip driver only updates the slot table and sends nothing to the servers. To migrate their \

@@ -16,7 +16,7 @@ use crate::cli::shared::hints;
 use crate::cli::shared::prompt::{confirm, require_interactive};
 use crate::cli::term::output::{escape, plural};
 use crate::cli::term::table::{left, render, right};
-use crate::domain::{ClusterName, DriverKind, Topology, Window};
+use crate::domain::{ClusterName, Topology, Window};
 use crate::nodes_text;
 use crate::wire::{ClusterCreate, ClusterPatch, ClusterView, StatusView, TopologyBody};
 
@@ -124,7 +124,8 @@ pub fn run(command: ClusterCommand, settings: &Settings) -> Result<(), CliError>
         ClusterCommand::Check(args) => {
             let cluster = select(args.name);
             let topology = api.call(cluster.topology_linearizable())?;
-            let is_monitored = api.call(cluster.show())?.driver == DriverKind::Redis && !topology.shards.is_empty();
+            let is_monitored =
+                api.call(cluster.show())?.driver.capabilities().observes_nodes && !topology.shards.is_empty();
             let drift = if is_monitored { Some(api.call(cluster.drift())?) } else { None };
             check::check(&topology, drift.as_ref(), &settings.for_cluster(cluster.name()))
         }
@@ -190,15 +191,15 @@ pub fn list(clusters: &[ClusterView], status: &StatusView, settings: &Settings) 
 
 /// Formats node problems with their hints. Only the leader monitors nodes, so other members print a notice instead.
 fn nodes(clusters: &[ClusterView], status: &StatusView, settings: &Settings) -> String {
-    let is_monitored = |cluster: &ClusterView| cluster.driver == DriverKind::Redis && cluster.nodes > 0;
+    let is_monitored = |cluster: &ClusterView| cluster.driver.capabilities().observes_nodes && cluster.nodes > 0;
     if let Some(monitored) = clusters.iter().find(|cluster| is_monitored(cluster)).filter(|_| status.role != "leader") {
         let message = format!("member {} is not the leader and does not monitor node health\n", status.member_id);
         return message + &hints::line(Some("cluster check"), &settings.for_cluster(&monitored.name));
     }
     let mut text = String::new();
     for brief in &status.nodes {
-        text.extend([brief.cluster.as_str(), ": ", &escape(&brief.cause), "\n"]);
-        text += &hints::line(Some(&brief.advice), &settings.for_cluster(&brief.cluster));
+        text.extend([brief.cluster.as_str(), ": ", &escape(&brief.message), "\n"]);
+        text += &hints::line(Some(&brief.hint), &settings.for_cluster(&brief.cluster));
     }
     text
 }
@@ -212,12 +213,14 @@ fn rollout(cluster: &ClusterView) -> Option<String> {
 
 /// Explains why the cluster's rollout is stalled. Returns an empty string if it is not.
 fn cause(cluster: &ClusterView, settings: &Settings) -> String {
-    let stalled = cluster.rollout.as_ref().and_then(|rollout| Some((rollout, rollout.cause.as_ref()?)));
-    let Some((rollout, cause)) = stalled else { return String::new() };
+    let Some(rollout) = &cluster.rollout else { return String::new() };
+    let Some(detail) = hints::reason_and_cause(rollout.reason.as_deref(), rollout.cause.as_ref()) else {
+        return String::new();
+    };
     let settings = settings.for_cluster(&cluster.name);
     let state = rollout.state.as_str().replace('_', " ");
-    let mut text = format!("{}: {state}: {}\n", cluster.name, escape(cause));
-    text += &hints::line(rollout.advice.as_deref(), &settings);
+    let mut text = format!("{}: {state}: {detail}\n", cluster.name);
+    text += &hints::line(rollout.cause.as_ref().and_then(|cause| cause.hint.as_deref()), &settings);
     text.extend(["      slotkeeper", &settings.global_flags(), " rollout show\n"]);
     text
 }
@@ -289,6 +292,7 @@ mod tests {
 
     use super::*;
     use crate::cli::settings::GlobalArgs;
+    use crate::domain::DriverKind;
     use crate::domain::Policy;
     use crate::wire::Revision;
 
@@ -312,7 +316,7 @@ mod tests {
 
     fn status(role: &str, unreachable: &[&str]) -> StatusView {
         let brief =
-            |name: &&str| json!({"cluster": name, "cause": "2 of 4 nodes are unreachable", "advice": "cluster check"});
+            |name: &&str| json!({"cluster": name, "message": "2 of 4 nodes are unreachable", "hint": "cluster check"});
         let status = json!({
             "version": "1", "member_id": 3, "group_id": "g", "leader": 2, "role": role, "term": 1, "committed": 1, "applied": 1,
             "state_hash": "", "state_hash_index": 1, "stale_ms": null, "ready": true, "waiting": 0, "clusters": 2, "members": [],

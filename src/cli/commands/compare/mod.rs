@@ -61,7 +61,8 @@ pub struct CompareArgs {
     /// Change a node's weight, 0..=10000
     #[arg(long, value_name = "NAME=W")]
     pub weight: Vec<String>,
-    /// Only these families: modulo, ring, vnodes, ketama, rendezvous, jump, maglev, bounded-load, anchor, multi-probe, slots
+    /// Families to compare: modulo, ring, vnodes, ketama, rendezvous, jump, maglev, bounded-load, anchor,
+    /// multi-probe, slots
     #[arg(long, value_name = "FAMILY", value_delimiter = ',')]
     pub family: Vec<String>,
     /// Write an SVG chart to this file; - prints it instead of the tables
@@ -272,7 +273,7 @@ fn options(args: &CompareArgs) -> Result<Options, CliError> {
     let families: Vec<Family> = args.family.iter().map(|name| name.parse()).collect::<Result<_, Invalid>>()?;
     let options = &args.options;
     let epsilon = Tolerance::from_percent(&options.epsilon)
-        .map_err(|error| CliError::invalid(format!("--epsilon {:?}: {}", options.epsilon, error.why)))?;
+        .map_err(|error| CliError::invalid(format!("--epsilon {:?}: {}", options.epsilon, error.reason)))?;
     if epsilon.0 < 1000 {
         return Err(CliError::invalid(format!("--epsilon {:?}: expected a percentage in 0.1..=100", options.epsilon)));
     }

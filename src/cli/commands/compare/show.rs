@@ -2,7 +2,7 @@
 
 use crate::cli::term::output::{WIDTH, escape, wrap};
 use crate::cli::term::table::{left, render, right};
-use crate::domain::{Comparison, FamilyFigures, Millionths};
+use crate::domain::{Comparison, FamilyMetrics, Millionths};
 
 pub fn text(comparison: &Comparison) -> String {
     let mut text = String::new();
@@ -59,7 +59,7 @@ fn event_table(comparison: &Comparison) -> String {
         right("MISSES"),
         right("PEAK/s"),
     ];
-    let row = |metrics: &FamilyFigures| {
+    let row = |metrics: &FamilyMetrics| {
         let takeover = metrics.takeover;
         vec![
             metrics.keys_moved.to_string(),
@@ -92,7 +92,7 @@ fn client_table(comparison: &Comparison) -> String {
         right("MEMORY"),
         right("META"),
     ];
-    let row = |metrics: &FamilyFigures| {
+    let row = |metrics: &FamilyMetrics| {
         let copies = metrics.copies;
         vec![
             metrics.views.spread_mean.to_string(),
@@ -110,7 +110,7 @@ fn client_table(comparison: &Comparison) -> String {
 }
 
 /// Builds one row per family, with dashes if the family does not support the event.
-fn rows(comparison: &Comparison, columns: usize, row: impl Fn(&FamilyFigures) -> Vec<String>) -> Vec<Vec<String>> {
+fn rows(comparison: &Comparison, columns: usize, row: impl Fn(&FamilyMetrics) -> Vec<String>) -> Vec<Vec<String>> {
     let family_row = |outcome: &crate::domain::Outcome| {
         let cells = outcome.figures.as_ref().map_or_else(|_| vec!["-".to_owned(); columns - 1], &row);
         [vec![outcome.family.to_string()], cells].concat()

@@ -180,7 +180,7 @@ mod tests {
         for (text, expected) in [
             ("", "line 1: missing header"),
             ("keys,bytes\n", "line 1: missing column slot"),
-            ("slot\n", "line 1: columns: there is none of keys, bytes and ops"),
+            ("slot\n", "line 1: columns: expected at least one of keys, bytes and ops"),
             ("slot,keys,keys\n", "line 1: duplicate column keys"),
             ("slot,hits\n", "line 1: unknown column \"hits\": expected slot, keys, bytes or ops"),
             ("slot,keys\n1,2\n1,3\n", "line 3: slot: 1 is listed twice"),

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
-use super::{format_warning, is_failed, line, outcome};
+use super::{format_warnings, is_failed, line, outcome};
 use crate::cli::api::Api;
 use crate::cli::error::{CliError, Exit};
 use crate::cli::settings::Settings;
@@ -124,15 +124,18 @@ impl<'a> View<'a> {
             if self.reported.insert((action.action.id.0.0, action.attempts)) && self.output.is_human_readable() {
                 self.print(&self.output.shorten_ids(&action_line(action)))?;
                 // Skip the hint if the rollout line repeats it.
-                self.print_hint(action.advice.as_deref().filter(|_| action.advice != rollout.advice))?;
+                self.print_hint(action.hint().filter(|_| action.hint() != rollout.hint()))?;
             }
         }
-        let is_new = |warning: &&String| self.last.as_ref().is_none_or(|last| !last.warnings.contains(warning));
-        for warning in rollout.warnings.iter().filter(|_| self.output.is_human_readable()).filter(is_new) {
-            self.print(self.output.shorten_ids(&format_warning(warning, self.settings)).trim_end())?;
+        let printed = self.last.as_ref().map(|last| format_warnings(last, self.settings)).unwrap_or_default();
+        for warning in format_warnings(rollout, self.settings) {
+            if self.output.is_human_readable() && !printed.contains(&warning) {
+                self.print(self.output.shorten_ids(&warning).trim_end())?;
+            }
         }
-        let eta_ms = rollout.eta_ms.or(self.estimator.eta_ms(rollout, Instant::now()));
-        let timed = RolloutView { eta_ms, ..rollout.clone() };
+        let measured = self.estimator.eta_ms(rollout, Instant::now()).map(|ms| ms.div_ceil(1000));
+        let eta_seconds = rollout.eta_seconds.or(measured.zip(measured));
+        let timed = RolloutView { eta_seconds, ..rollout.clone() };
         if let Some(bar) = &self.bar {
             bar.set_length(u64::from(rollout.progress.slots_total));
             bar.set_position(u64::from(rollout.progress.slots_done));
@@ -146,12 +149,12 @@ impl<'a> View<'a> {
             Format::Json => {}
             Format::Table | Format::Wide if self.bar.is_none() => {
                 self.output.prose(&line(&timed))?;
-                self.print_hint(rollout.advice.as_deref())?;
+                self.print_hint(rollout.hint())?;
             }
             Format::Table | Format::Wide => {
                 if should_announce(self.last.as_ref(), rollout) {
                     self.print(&self.output.shorten_ids(&line(&timed)))?;
-                    self.print_hint(rollout.advice.as_deref())?;
+                    self.print_hint(rollout.hint())?;
                 }
             }
         }
@@ -189,7 +192,7 @@ impl<'a> View<'a> {
         match self.output.format {
             Format::Json => self.output.json(rollout),
             Format::Table | Format::Wide if self.bar.is_some() => {
-                let advice = hints::line(rollout.advice.as_deref(), self.settings);
+                let advice = hints::line(rollout.hint(), self.settings);
                 self.output.prose(&(line(rollout) + "\n" + &advice))
             }
             _ => Ok(()),
@@ -206,7 +209,7 @@ impl EtaEstimator {
     fn eta_ms(&mut self, rollout: &RolloutView, now: Instant) -> Option<u64> {
         let progress = &rollout.progress;
         let left = match rollout.state {
-            _ if rollout.eta_ms.is_some() || rollout.waits_until.is_some() => 0,
+            _ if rollout.eta_seconds.is_some() || rollout.next_window_at.is_some() => 0,
             // A cause means that a running rollout is stalled. A rollback always has a cause.
             RolloutState::Running if rollout.cause.is_some() => 0,
             RolloutState::Running => progress.slots_total.saturating_sub(progress.slots_done),
@@ -230,7 +233,7 @@ impl EtaEstimator {
 /// Returns whether to print a change of state or cause above the bar. [`View::end`] prints the final state.
 fn should_announce(last: Option<&RolloutView>, rollout: &RolloutView) -> bool {
     let differs = |last: &RolloutView| {
-        last.state != rollout.state || last.cause != rollout.cause || last.advice != rollout.advice
+        last.state != rollout.state || last.cause != rollout.cause || last.reason != rollout.reason
     };
     let is_notable = rollout.state != RolloutState::Running || rollout.cause.is_some();
     is_notable && outcome(rollout.state).is_none() && last.is_none_or(differs)
@@ -247,7 +250,7 @@ fn wrap_lines(text: &str) -> String {
 
 /// Formats the status line below the bar, without the slot counts and the cause.
 fn message(rollout: &RolloutView) -> String {
-    let status = line(&RolloutView { cause: None, ..rollout.clone() });
+    let status = line(&RolloutView { cause: None, reason: None, ..rollout.clone() });
     let (state, rest) = status.split_once(", ").unwrap_or((&status, ""));
     let rest = rest.split_once(", ").map_or("", |(_, rest)| rest);
     wrap_lines(&format!("{state}, {rest}"))
@@ -256,10 +259,11 @@ fn message(rollout: &RolloutView) -> String {
 /// Compares only the displayed fields.
 fn displays_same(a: &RolloutView, b: &RolloutView) -> bool {
     a.state == b.state
-        && a.waits_until == b.waits_until
+        && a.next_window_at == b.next_window_at
         && a.progress == b.progress
         && a.cause == b.cause
-        && a.advice == b.advice
+        && a.reason == b.reason
+        && a.data_loss == b.data_loss
         && a.warnings == b.warnings
         && a.slots_per_second == b.slots_per_second
 }
@@ -280,7 +284,7 @@ pub(super) fn action_line(action: &RolloutAction) -> String {
     let state = serde_json::to_value(action.state).ok();
     let state = state.as_ref().and_then(serde_json::Value::as_str).unwrap_or("?").to_owned();
     let attempts = if action.attempts > 1 { format!(", attempt {}", action.attempts) } else { String::new() };
-    let error = action.error.as_ref().map(|error| format!(": {}", escape(error))).unwrap_or_default();
+    let error = action.error.as_ref().map(|error| format!(": {}", escape(&error.message))).unwrap_or_default();
     format!("{} {description}: {state}{attempts}{error}", action.action.id.0)
 }
 
@@ -289,6 +293,11 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::domain::{Cause, CauseCode};
+
+    fn waiting() -> Cause {
+        Cause::new(CauseCode::ActionWaiting, "h:1 is unreachable")
+    }
 
     fn rollout(state: &str, done: u32) -> RolloutView {
         serde_json::from_value(json!({
@@ -312,7 +321,7 @@ mod tests {
         assert_eq!(after(20, &rollout("running", 1600)), Some(78_000));
         assert_eq!(after(21, &rollout("paused", 1600)), None);
         assert_eq!(after(100, &rollout("running", 1600)), None, "a pause resets the estimate");
-        let stalled = RolloutView { cause: Some("h:1 is unreachable".to_owned()), ..rollout("running", 1600) };
+        let stalled = RolloutView { cause: Some((&waiting()).into()), ..rollout("running", 1600) };
         assert_eq!(after(105, &stalled), None);
         assert_eq!(after(110, &rollout("running", 1600)), None);
         // 320 slots in the 10 s since the stall, with 2176 remaining.
@@ -320,14 +329,14 @@ mod tests {
         assert_eq!(after(120, &rollout("rolling_back", 1600)), None);
         // 432 of 1728 slots remain to be rolled back.
         assert_eq!(after(180, &rollout("rolling_back", 304)), Some(20_000));
-        assert_eq!(after(181, &RolloutView { eta_ms: Some(7), ..rollout("rolling_back", 304) }), None);
+        assert_eq!(after(181, &RolloutView { eta_seconds: Some((7, 7)), ..rollout("rolling_back", 304) }), None);
     }
 
     #[test]
     fn new_stall_cause_is_printed_above_the_bar() {
         let runs = rollout("running", 960);
-        let stuck = RolloutView { cause: Some("h:1 is unreachable".to_owned()), ..runs.clone() };
-        let with_hint = RolloutView { advice: Some("start it".to_owned()), ..stuck.clone() };
+        let stuck = RolloutView { cause: Some((&waiting()).into()), ..runs.clone() };
+        let with_hint = RolloutView { cause: Some((&waiting().with_hint("start it")).into()), ..stuck.clone() };
         assert!(!should_announce(None, &runs) && should_announce(None, &stuck) && should_announce(Some(&runs), &stuck));
         assert!(should_announce(Some(&stuck), &with_hint) && !should_announce(Some(&with_hint), &with_hint));
         assert!(!should_announce(Some(&stuck), &runs) && should_announce(Some(&runs), &rollout("paused", 960)));

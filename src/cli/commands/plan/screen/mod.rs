@@ -138,7 +138,7 @@ impl Screen<'_> {
         let shown: Vec<_> =
             self.plan.checks.iter().filter(|check| self.full || self.wide || check.level != CheckLevel::Ok).collect();
         let width = shown.iter().map(|check| check.name.chars().count()).max().unwrap_or(0);
-        let messages = self.plan.checks.iter().map(|check| check.text.as_str());
+        let messages = self.plan.checks.iter().map(|check| check.message.as_str());
         let ids = self.plan.shards.iter().map(|shard| shard.id.as_str());
         let names = if self.full || self.wide { ShortIds::full() } else { ShortIds::within(messages.chain(ids)) };
         for check in shown {
@@ -151,7 +151,7 @@ impl Screen<'_> {
                 if check.needs_ack && !sections::is_acknowledged(self.plan, check) { "  [needs ack]" } else { "" };
             let start = format!(" {} {:width$}  ", escape(&check.code), escape(&check.name));
             let indent = 6 + start.chars().count();
-            let body = format!("{}{needs}", names.shorten(&escape(&check.text)));
+            let body = format!("{}{needs}", names.shorten(&escape(&check.message)));
             let lines = if self.wide { vec![body] } else { wrap(&body, WIDTH - indent) };
             let _ = writeln!(text, "  {}{start}{}", self.output.paint(style, level), lines[0]);
             for line in &lines[1..] {
@@ -185,7 +185,9 @@ const fn state_style(state: PlanState) -> Style {
         PlanState::Approved | PlanState::Succeeded => Style::Good,
         PlanState::Proposed | PlanState::Running => Style::Bold,
         PlanState::Expired | PlanState::Superseded | PlanState::Withdrawn => Style::Warn,
-        PlanState::Rejected | PlanState::Aborted | PlanState::RolledBack => Style::Bad,
+        PlanState::Rejected | PlanState::Aborted | PlanState::RolledBack | PlanState::CompletedWithDataLoss => {
+            Style::Bad
+        }
     }
 }
 

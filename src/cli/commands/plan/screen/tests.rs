@@ -9,7 +9,7 @@ use crate::domain::{
     Principal, Role, Shard, ShardId, SlotTable, Tolerance, Version, Weight,
 };
 use crate::plan::{self, Input};
-use crate::wire::plan::{ApprovalView, CheckView, FreshnessView, PlanLife};
+use crate::wire::plan::{ApprovalView, CheckView, FreshnessView, PlanStatus};
 use crate::wire::timestamp::Timestamp;
 
 mod load;
@@ -88,7 +88,7 @@ fn plan() -> Plan {
 
 fn view() -> PlanView {
     let plan = plan();
-    PlanView::new(&plan, PlanLife::proposed(&plan))
+    PlanView::new(&plan, PlanStatus::proposed(&plan))
 }
 
 fn render(plan: &PlanView, format: Format, full: bool) -> String {
@@ -198,7 +198,7 @@ fn full_lists_every_range_and_wide_shortens_nothing() {
 fn untrusted_text_is_escaped() {
     let mut view = view();
     view.intent.reason = "\u{1b}]0;owned\u{7}\u{202e}".to_owned();
-    view.checks[1].text = "a\u{1b}[2J\u{85}b".to_owned();
+    view.checks[1].message = "a\u{1b}[2J\u{85}b".to_owned();
     view.checks[1].name = "x\r".to_owned();
     let text = render(&view, Format::Wide, true);
     assert!(text.chars().all(|c| c == '\n' || !c.is_control()), "{text:?}");
@@ -233,7 +233,7 @@ fn running_lost_node_suggests_undrain() {
     let mut view = view();
     let text = "10.0.0.2:7000 and [fd00::2]:7000 is drained as lost, and runs: its keys would be gone".to_owned();
     let (name, level) = ("lost-node-runs".to_owned(), CheckLevel::Fail);
-    view.checks[1] = CheckView { name, level, text, ..view.checks[1].clone() };
+    view.checks[1] = CheckView { name, level, message: text, ..view.checks[1].clone() };
     let text = render(&view, Format::Table, false);
     let next = "Next: slotkeeper --cluster prod-eu node undrain 10.0.0.2:7000\n      slotkeeper --cluster prod-eu node undrain [fd00::2]:7000\n";
     assert!(text.ends_with(next), "{text}");

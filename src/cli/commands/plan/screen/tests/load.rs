@@ -29,14 +29,14 @@ fn hot() -> PlanView {
     ]) {
         shard.after = after;
         let (shard, (before, after)) = (shard.id.clone(), load);
-        shards.push(ShardLoadView { shard, before, after, lo, hi, shed: 0, fill: 0 });
+        shards.push(ShardLoadView { shard, before, after, min: lo, max: hi, shed: 0, fill: 0 });
     }
     let slot = Slot::new(7000).unwrap();
     let at = view.shards[1].id.clone();
     view.load = Some(LoadView {
         metric: LoadMetric::Ops,
         total: 32_766,
-        asked_ppm: 50_000,
+        requested_ppm: 50_000,
         before_ppm: 1_519_563,
         reached_ppm: 1_033_328,
         floor_ppm: 1_000_000,
@@ -62,7 +62,7 @@ fn hot() -> PlanView {
         code: "W1".to_owned(),
         name: "not-reached".to_owned(),
         level: CheckLevel::Warn,
-        text: REASON.to_owned(),
+        message: REASON.to_owned(),
         needs_ack: false,
     }];
     view
@@ -81,10 +81,10 @@ fn reached() -> PlanView {
         (862_500_000, 975_000_000),
         (1_050_000_000, 1_030_000_000),
     ]) {
-        (shard.before, shard.after, shard.lo, shard.hi) = (before, after, 974_775_000, 1_075_225_000);
+        (shard.before, shard.after, shard.min, shard.max) = (before, after, 974_775_000, 1_075_225_000);
     }
     view.intent.goal = GoalView::BalanceLoad { metric: LoadMetric::Bytes, tolerance_ppm: 49_000 };
-    load.asked_ppm = 49_000;
+    load.requested_ppm = 49_000;
     (view.summary.slots, view.summary.lower_bound, view.summary.minimal) = (7, 7, true);
     view.curve = points(&[(0, 24), (5_000, 17), (10_000, 13), (50_000, 6), (75_000, 0)]);
     view
@@ -117,7 +117,7 @@ fn shares_follow_the_weights() {
         (300, 197, 190, 210),
         (100, 100, 100, 100),
     ]) {
-        (shard.before, shard.after, shard.lo, shard.hi) = (before, after, lo, hi);
+        (shard.before, shard.after, shard.min, shard.max) = (before, after, lo, hi);
     }
     let text = render(&view, Format::Table, false);
     let row = |name: &str| text.lines().filter(|line| line.starts_with(name)).nth(1).unwrap().to_owned();
@@ -137,7 +137,7 @@ fn long_names_and_amounts_fit_the_width() {
     view.shards[1].id = long.parse().unwrap();
     (load.total, load.shards[2].after) = (u64::MAX, u64::MAX / 2);
     for shard in &mut load.shards {
-        (shard.lo, shard.before) = (u64::MAX / 9, u64::MAX / 3);
+        (shard.min, shard.before) = (u64::MAX / 9, u64::MAX / 3);
     }
     load.hot[0].shard = long.parse().unwrap();
     load.metric = LoadMetric::Bytes;

@@ -1,0 +1,126 @@
+//! The controller's interface to Raft. Tests substitute an in-memory implementation.
+
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use tokio::sync::watch;
+
+use crate::raft::{
+    Backup, Committed, Freshness, GroupChange, GroupError, LeaderCallFn, LeaderStatus, MemberStatus, Raft, RaftError,
+    Status,
+};
+use crate::state::{AuditRecord, Command, State};
+
+/// One member's handle to the replicated state machine. See [`Raft`] for the guarantees of each method.
+pub trait Group: Send + Sync {
+    /// Commits a command through the leader and waits until it is applied locally.
+    fn submit(&self, command: Command) -> BoxFuture<'_, Result<Committed, RaftError>>;
+    /// Commits a command only if this member is the leader in `term`.
+    fn submit_in(&self, term: u64, command: Command) -> BoxFuture<'_, Result<Committed, RaftError>>;
+    /// Calls `reader` once with the applied state. `reader` must not block.
+    fn read(&self, reader: &mut dyn FnMut(&State));
+    /// Waits until everything committed before the call is applied locally.
+    fn catch_up(&self, freshness: Freshness) -> BoxFuture<'_, Result<(), RaftError>>;
+    /// Changes the group's membership or its leader.
+    fn change_group(&self, change: GroupChange) -> BoxFuture<'_, Result<(), GroupError>>;
+    /// Registers the handler for leader calls.
+    fn run_errands(&self, runner: LeaderCallFn);
+    /// Runs a request on the leader, outside the log.
+    fn errand(&self, errand: String, within: Duration) -> BoxFuture<'_, Result<String, RaftError>>;
+    /// Returns the leader's view of the members.
+    fn members(&self) -> BoxFuture<'_, Vec<MemberStatus>>;
+    /// Transfers leadership, if this member is the leader and another member can take over.
+    fn hand_over(&self) -> BoxFuture<'_, ()>;
+    /// Watches the index of the last applied entry.
+    fn applied(&self) -> watch::Receiver<u64>;
+    /// Watches the term in which this member is the leader.
+    fn leading(&self) -> watch::Receiver<Option<u64>>;
+    /// Returns this member's view of the group.
+    fn status(&self) -> Status;
+    /// Returns the subset of the status that is cheap enough to read for every request.
+    fn standing(&self) -> LeaderStatus;
+    /// Returns up to `limit` audit records with a sequence number above `after`, in ascending order.
+    fn audit(&self, after: u64, limit: usize) -> BoxFuture<'_, Result<Vec<AuditRecord>, RaftError>>;
+    /// Returns the applied index and the state's SHA-256 in hex.
+    fn state_hash(&self) -> (u64, String);
+    /// Writes a snapshot of the applied state and returns its index.
+    fn take_snapshot(&self) -> BoxFuture<'_, Result<u64, RaftError>>;
+    /// Exports a snapshot of the applied state.
+    fn backup(&self) -> BoxFuture<'_, Result<Backup, RaftError>>;
+    /// Stops this member.
+    fn shutdown(&self) -> BoxFuture<'_, ()>;
+}
+
+impl Group for Raft {
+    fn submit(&self, command: Command) -> BoxFuture<'_, Result<Committed, RaftError>> {
+        Box::pin(Self::submit(self, command))
+    }
+
+    fn submit_in(&self, term: u64, command: Command) -> BoxFuture<'_, Result<Committed, RaftError>> {
+        Box::pin(Self::submit_in(self, term, command))
+    }
+
+    fn read(&self, reader: &mut dyn FnMut(&State)) {
+        Self::read(self, reader);
+    }
+
+    fn catch_up(&self, freshness: Freshness) -> BoxFuture<'_, Result<(), RaftError>> {
+        Box::pin(Self::catch_up(self, freshness))
+    }
+
+    fn change_group(&self, change: GroupChange) -> BoxFuture<'_, Result<(), GroupError>> {
+        Box::pin(Self::change_group(self, change))
+    }
+
+    fn run_errands(&self, runner: LeaderCallFn) {
+        Self::set_leader_call_handler(self, runner);
+    }
+
+    fn errand(&self, errand: String, within: Duration) -> BoxFuture<'_, Result<String, RaftError>> {
+        Box::pin(Self::call_leader(self, errand, within))
+    }
+
+    fn members(&self) -> BoxFuture<'_, Vec<MemberStatus>> {
+        Box::pin(Self::group_members(self))
+    }
+
+    fn hand_over(&self) -> BoxFuture<'_, ()> {
+        Box::pin(Self::resign(self))
+    }
+
+    fn applied(&self) -> watch::Receiver<u64> {
+        Self::applied(self)
+    }
+
+    fn leading(&self) -> watch::Receiver<Option<u64>> {
+        Self::leading(self)
+    }
+
+    fn status(&self) -> Status {
+        Self::status(self)
+    }
+
+    fn standing(&self) -> LeaderStatus {
+        Self::leader_status(self)
+    }
+
+    fn audit(&self, after: u64, limit: usize) -> BoxFuture<'_, Result<Vec<AuditRecord>, RaftError>> {
+        Box::pin(Self::audit(self, after, limit))
+    }
+
+    fn state_hash(&self) -> (u64, String) {
+        Self::state_hash(self)
+    }
+
+    fn take_snapshot(&self) -> BoxFuture<'_, Result<u64, RaftError>> {
+        Box::pin(Self::take_snapshot(self))
+    }
+
+    fn backup(&self) -> BoxFuture<'_, Result<Backup, RaftError>> {
+        Box::pin(Self::backup(self))
+    }
+
+    fn shutdown(&self) -> BoxFuture<'_, ()> {
+        Box::pin(Self::shutdown(self))
+    }
+}

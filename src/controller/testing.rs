@@ -1,0 +1,254 @@
+//! An in-memory, single-member substitute for Raft, for tests and benchmarks.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use tokio::sync::watch;
+
+use super::consensus::Group;
+use crate::raft::{
+    Backup, CommitLatency, Committed, Freshness, GroupChange, GroupError, LeaderCallFn, LeaderStatus, MemberStatus,
+    RaftError, Status,
+};
+use crate::state::{AuditRecord, Command, State};
+
+/// A group that applies commands immediately and persists nothing. Clones share the same state.
+#[derive(Clone)]
+pub struct InMemoryGroup {
+    inner: Arc<Inner>,
+}
+
+struct Inner {
+    machine: Mutex<Machine>,
+    applied: watch::Sender<u64>,
+    leading: watch::Sender<Option<u64>>,
+    recovered: AtomicBool,
+    stale_ms: AtomicU64,
+    errands: OnceLock<LeaderCallFn>,
+}
+
+#[derive(Default)]
+struct Machine {
+    state: State,
+    audit: Vec<AuditRecord>,
+    log: Vec<Command>,
+    /// Commands to apply just before the next submitted one.
+    ahead: Vec<Command>,
+    /// Committed commands that are applied when this member catches up.
+    behind: Vec<Command>,
+}
+
+impl Machine {
+    fn catch_up(&mut self) -> u64 {
+        for behind in std::mem::take(&mut self.behind) {
+            self.apply(behind);
+        }
+        self.log.len() as u64
+    }
+
+    fn apply(&mut self, command: Command) -> Committed {
+        let applied = self.state.apply(&command);
+        self.audit.extend(applied.audit.clone());
+        self.log.push(command);
+        Committed { index: self.log.len() as u64, applied }
+    }
+}
+
+impl Default for InMemoryGroup {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl InMemoryGroup {
+    /// Creates an empty group whose member is the leader in term 1.
+    #[must_use]
+    pub fn new() -> Self {
+        let (applied, leading) = (watch::Sender::new(0), watch::Sender::new(Some(1)));
+        let (recovered, stale_ms) = (AtomicBool::new(true), AtomicU64::new(0));
+        Self {
+            inner: Arc::new(Inner {
+                machine: Mutex::default(),
+                applied,
+                leading,
+                recovered,
+                stale_ms,
+                errands: OnceLock::new(),
+            }),
+        }
+    }
+
+    /// Makes the member the leader in `term`, or a follower without a leader.
+    pub fn set_leading(&self, term: Option<u64>) {
+        self.inner.leading.send_replace(term);
+    }
+
+    /// Sets whether the member has caught up since it started.
+    pub fn set_recovered(&self, recovered: bool) {
+        self.inner.recovered.store(recovered, Ordering::Relaxed);
+    }
+
+    /// Sets the time since the member's last contact with a quorum.
+    pub fn set_stale_ms(&self, stale_ms: u64) {
+        self.inner.stale_ms.store(stale_ms, Ordering::Relaxed);
+    }
+
+    /// Simulates a concurrent write by applying `command` just before the next submitted command.
+    pub fn inject_before_next(&self, command: Command) {
+        self.machine().ahead.push(command);
+    }
+
+    /// Simulates replication lag by committing `command` without applying it until the member catches up.
+    pub fn commit_without_applying(&self, command: Command) {
+        self.machine().behind.push(command);
+    }
+
+    /// Returns all applied commands.
+    #[must_use]
+    pub fn log(&self) -> Vec<Command> {
+        self.machine().log.clone()
+    }
+
+    fn machine(&self) -> MutexGuard<'_, Machine> {
+        self.inner.machine.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Group for InMemoryGroup {
+    fn submit(&self, command: Command) -> BoxFuture<'_, Result<Committed, RaftError>> {
+        Box::pin(async move {
+            if self.inner.leading.borrow().is_none() {
+                return Err(RaftError::NoLeader);
+            }
+            let committed = {
+                let mut machine = self.machine();
+                machine.catch_up();
+                for ahead in std::mem::take(&mut machine.ahead) {
+                    machine.apply(ahead);
+                }
+                machine.apply(command)
+            };
+            self.inner.applied.send_replace(committed.index);
+            Ok(committed)
+        })
+    }
+
+    fn submit_in(&self, term: u64, command: Command) -> BoxFuture<'_, Result<Committed, RaftError>> {
+        if *self.inner.leading.borrow() == Some(term) {
+            return self.submit(command);
+        }
+        Box::pin(std::future::ready(Err(RaftError::NoLeader)))
+    }
+
+    fn read(&self, reader: &mut dyn FnMut(&State)) {
+        reader(&self.machine().state);
+    }
+
+    fn change_group(&self, change: GroupChange) -> BoxFuture<'_, Result<(), GroupError>> {
+        let reason = format!("the in-memory group does not support membership changes: {change:?}");
+        Box::pin(std::future::ready(Err(GroupError::Refused(reason))))
+    }
+
+    fn run_errands(&self, runner: LeaderCallFn) {
+        drop(self.inner.errands.set(runner));
+    }
+
+    fn errand(&self, errand: String, _: Duration) -> BoxFuture<'_, Result<String, RaftError>> {
+        Box::pin(async move {
+            let runner = self.inner.errands.get().ok_or(RaftError::NoLeader)?;
+            runner(errand).await.ok_or(RaftError::NoLeader)
+        })
+    }
+
+    fn members(&self) -> BoxFuture<'_, Vec<MemberStatus>> {
+        let leader = self.inner.leading.borrow().is_some();
+        let address = "127.0.0.1:1".to_owned();
+        let member =
+            MemberStatus { id: 1, address, voter: true, leader, matched: None, lag: None, last_contact_ms: None };
+        Box::pin(std::future::ready(vec![member]))
+    }
+
+    fn hand_over(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
+    }
+
+    fn catch_up(&self, _: Freshness) -> BoxFuture<'_, Result<(), RaftError>> {
+        let is_leader = self.inner.leading.borrow().is_some();
+        if is_leader {
+            let caught_up = self.machine().catch_up();
+            self.inner.applied.send_if_modified(|applied| {
+                let lagged = *applied < caught_up;
+                *applied = caught_up.max(*applied);
+                lagged
+            });
+        }
+        Box::pin(std::future::ready(if is_leader { Ok(()) } else { Err(RaftError::NoLeader) }))
+    }
+
+    fn applied(&self) -> watch::Receiver<u64> {
+        self.inner.applied.subscribe()
+    }
+
+    fn leading(&self) -> watch::Receiver<Option<u64>> {
+        self.inner.leading.subscribe()
+    }
+
+    fn standing(&self) -> LeaderStatus {
+        let is_leader = self.inner.leading.borrow().is_some();
+        let stale_ms = is_leader.then(|| self.inner.stale_ms.load(Ordering::Relaxed));
+        LeaderStatus {
+            leader: is_leader.then_some(1),
+            role: if is_leader { "leader" } else { "follower" },
+            stale_ms,
+            silent_ms: stale_ms,
+            recovered: self.inner.recovered.load(Ordering::Relaxed),
+        }
+    }
+
+    fn status(&self) -> Status {
+        let term = *self.inner.leading.borrow();
+        let LeaderStatus { leader, role, stale_ms, silent_ms, recovered } = self.standing();
+        let applied = *self.inner.applied.borrow();
+        Status {
+            id: 1,
+            group_id: "local".to_owned(),
+            leader,
+            role,
+            term: term.unwrap_or(0),
+            committed: applied,
+            applied,
+            members: vec![(1, "127.0.0.1:1".to_owned())],
+            voters: [1].into(),
+            stale_ms,
+            silent_ms,
+            recovered,
+            commit_times: CommitLatency::default(),
+        }
+    }
+
+    fn audit(&self, after: u64, limit: usize) -> BoxFuture<'_, Result<Vec<AuditRecord>, RaftError>> {
+        let found = self.machine().audit.iter().filter(|record| record.seq > after).take(limit).cloned().collect();
+        Box::pin(std::future::ready(Ok(found)))
+    }
+
+    fn state_hash(&self) -> (u64, String) {
+        let machine = self.machine();
+        (machine.log.len() as u64, machine.state.hash())
+    }
+
+    fn take_snapshot(&self) -> BoxFuture<'_, Result<u64, RaftError>> {
+        Box::pin(std::future::ready(Ok(self.machine().log.len() as u64)))
+    }
+
+    fn backup(&self) -> BoxFuture<'_, Result<Backup, RaftError>> {
+        let machine = self.machine();
+        let backup = Backup::of_state(machine.log.len() as u64, &machine.state, &machine.audit);
+        Box::pin(std::future::ready(backup.map_err(|error| RaftError::Fatal(error.to_string()))))
+    }
+
+    fn shutdown(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
+    }
+}

@@ -1,0 +1,139 @@
+//! Informational plan metrics: costs, the tolerance curve and shard loads.
+//!
+//! The plan digest does not cover these values. The verifier recomputes them.
+
+use serde::{Deserialize, Serialize};
+
+use super::{LoadMetric, ShardId, Slot, Tolerance};
+
+/// What to minimize when selecting slots, once the number of moves is fixed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Objective {
+    /// Minimize the number of contiguous ranges.
+    #[default]
+    Ranges,
+    /// Minimize the bytes moved. Requires slot statistics.
+    Bytes,
+}
+
+impl Objective {
+    /// Returns the name used in the API.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Ranges => "ranges",
+            Self::Bytes => "bytes",
+        }
+    }
+}
+
+/// The cost of a slot selection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cost {
+    /// Contiguous ranges after the rollout.
+    pub ranges: u32,
+    /// Bytes in the moved slots.
+    pub bytes: u64,
+}
+
+/// The cost of a plan compared with the cost under the other objective.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Costs {
+    /// The objective that the plan uses.
+    pub objective: Objective,
+    /// The cost of this plan.
+    pub chosen: Cost,
+    /// The cost of the same number of moves under the other objective.
+    pub other: Cost,
+}
+
+/// The number of moves needed to bring every shard within a tolerance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CurvePoint {
+    /// Allowed deviation from a shard's share.
+    pub tolerance: Tolerance,
+    /// The minimum number of moves. For a load plan, this is a lower bound.
+    pub moves: u32,
+}
+
+/// One shard's load before and after.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardLoad {
+    /// The shard.
+    pub shard: ShardId,
+    /// Current load.
+    pub before: u64,
+    /// Load after the rollout.
+    pub after: u64,
+    /// Minimum target load.
+    pub lo: u64,
+    /// Maximum target load.
+    pub hi: u64,
+    /// This shard's term in the lower bound on outgoing moves, including slot prices.
+    pub shed: u32,
+    /// This shard's term in the lower bound on incoming moves, including slot prices.
+    pub fill: u32,
+}
+
+/// A slot whose load exceeds the maximum target load of every eligible shard.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HotSlot {
+    /// The slot.
+    pub slot: Slot,
+    /// The load.
+    pub load: u64,
+    /// The owner after the rollout.
+    pub shard: ShardId,
+}
+
+/// The result of load balancing and the proof of its lower bound. The bound is `max(Σ shed, Σ fill − unassigned)`
+/// unless branch and bound improved it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LoadReport {
+    /// The balanced metric.
+    pub metric: LoadMetric,
+    /// Total load of the cluster.
+    pub total: u64,
+    /// The requested tolerance.
+    pub asked: Tolerance,
+    /// Largest deviation of a shard from its share before the rollout, rounded up.
+    pub before: Tolerance,
+    /// Largest deviation after the rollout.
+    pub reached: Tolerance,
+    /// Lower bound on the largest deviation under any slot assignment.
+    pub floor: Tolerance,
+    /// Explains why the requested tolerance was not reached and what would help.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unreached: Option<String>,
+    /// Slots that are too hot, hottest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub hot: Vec<HotSlot>,
+    /// Number of branch-and-bound cases explored. Zero if the bound follows from `shards` alone.
+    #[serde(default)]
+    pub cases: u32,
+    /// Every shard, sorted by id.
+    pub shards: Vec<ShardLoad>,
+}
+
+/// Optional metrics attached to a plan.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlanMetrics {
+    /// Present if slot sizes are known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub costs: Option<Costs>,
+    /// Minimum moves for increasing tolerances, starting at 0.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub curve: Vec<CurvePoint>,
+    /// Present if the goal is to balance load.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub load: Option<LoadReport>,
+}
+
+impl PlanMetrics {
+    /// Whether no metrics are present.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.costs.is_none() && self.curve.is_empty() && self.load.is_none()
+    }
+}

@@ -1,0 +1,151 @@
+//! JSON body parsing. Syntax errors return 400; invalid values return 422 with the field path.
+
+use serde::de::DeserializeOwned;
+
+use crate::server::error::ApiError;
+
+/// Maximum nesting depth.
+const DEPTH_MAX: usize = 64;
+
+/// Parses a JSON object.
+pub fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
+    let text = std::str::from_utf8(bytes)
+        .map_err(|error| ApiError::malformed(format!("the body is not UTF-8 after byte {}", error.valid_up_to())))?;
+    check_depth(text)?;
+    // Check the syntax first, so that an invalid field does not mask a later syntax error.
+    if let Err(error) = serde_json::from_str::<serde::de::IgnoredAny>(text) {
+        return Err(ApiError::malformed(format!("the body is not JSON: {error}")));
+    }
+    // serde would also accept an array for a struct.
+    if !text.trim_start().starts_with('{') {
+        return Err(ApiError::invalid("body", "must be a JSON object"));
+    }
+    let mut deserializer = serde_json::Deserializer::from_str(text);
+    serde_path_to_error::deserialize(&mut deserializer).map_err(|error| {
+        let path = error.path().to_string();
+        // The syntax is valid, so this is an invalid value.
+        let message = error.into_inner().to_string();
+        let reason = match without_position(&message) {
+            "trailing characters" | "trailing comma" => "has too many elements",
+            reason => reason,
+        };
+        ApiError::invalid(field(&path, &message), reason)
+    })
+}
+
+/// Returns the path of the invalid field. serde reports missing, unknown and duplicate fields only in the message.
+fn field(path: &str, message: &str) -> String {
+    let named = ["unknown field `", "missing field `", "duplicate field `"]
+        .iter()
+        .find_map(|start| message.strip_prefix(start))
+        .and_then(|rest| rest.split('`').next());
+    match (path, named) {
+        ("." | "", Some(name)) => name.to_owned(),
+        (".", None) => "body".to_owned(),
+        (path, Some(name)) if path == name || path.ends_with(&format!(".{name}")) => path.to_owned(),
+        (path, Some(name)) => format!("{path}.{name}"),
+        (path, None) => path.to_owned(),
+    }
+}
+
+fn without_position(message: &str) -> &str {
+    message.rsplit_once(" at line ").map_or(message, |(message, _)| message)
+}
+
+fn check_depth(text: &str) -> Result<(), ApiError> {
+    let (mut depth, mut in_string, mut escaped) = (0_usize, false, false);
+    for byte in text.bytes() {
+        match byte {
+            _ if escaped => escaped = false,
+            b'\\' if in_string => escaped = true,
+            b'"' => in_string = !in_string,
+            b'[' | b'{' if !in_string => {
+                depth += 1;
+                if depth > DEPTH_MAX {
+                    return Err(ApiError::malformed(format!("the body nests deeper than {DEPTH_MAX} levels")));
+                }
+            }
+            b']' | b'}' if !in_string => depth = depth.saturating_sub(1),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::{ClusterCreate, NodeAdd, PlanRequest, ShardPatch};
+
+    fn parse_error<T: DeserializeOwned + std::fmt::Debug>(body: &[u8]) -> (u16, Option<String>) {
+        let error = read::<T>(body).expect_err("the body should be rejected");
+        (error.status().as_u16(), error.problem().field.clone())
+    }
+
+    #[test]
+    fn malformed_json_returns_400() {
+        let nested = |open: &str, n: usize| format!(r#"{{"host":"h","port":1,"zone":{}"#, open.repeat(n));
+        for body in [
+            &b""[..],
+            b"{",
+            br#"{"host":"h""#,
+            br#"{"host":"h","port":NaN}"#,
+            br#"{"host":"h","port":1} x"#,
+            br#"{"host":"h","port":1}{"#,
+            b"{\"host\":\"\xff\",\"port\":1}",
+            b"\xef\xbb\xbf{}",
+            "[".repeat(100_000).as_bytes(),
+            nested("[", 100_000).as_bytes(),
+            nested("{\"a\":", 100_000).as_bytes(),
+            br#"{"zone":5,"host":"#,
+        ] {
+            assert_eq!(
+                (400, None),
+                parse_error::<NodeAdd>(body),
+                "{}",
+                String::from_utf8_lossy(&body[..body.len().min(60)])
+            );
+        }
+    }
+
+    #[test]
+    fn invalid_value_returns_422_with_the_field_path() {
+        let node = |body: &str| parse_error::<NodeAdd>(body.as_bytes());
+        let named = |field: &str| (422, Some(field.to_owned()));
+        assert_eq!(named("hots"), node(r#"{"hots":"h","port":1}"#));
+        assert_eq!(named("port"), node(r#"{"host":"h"}"#));
+        assert_eq!(named("host"), node(r#"{"host":"h","host":"h","port":1}"#));
+        assert_eq!(named("port"), node(r#"{"host":"h","port":0}"#));
+        assert_eq!(named("port"), node(r#"{"host":"h","port":1.0}"#));
+        assert_eq!(named("port"), node(r#"{"host":"h","port":"1"}"#));
+        assert_eq!(named("port"), node(r#"{"host":"h","port":65536}"#));
+        assert_eq!(named("name"), node("{\"name\":\"a\u{202e}b\",\"host\":\"h\",\"port\":1}"));
+        assert_eq!(named("name"), node(r#"{"name":"a\u0007","host":"h","port":1}"#));
+        assert_eq!(named("weight"), node(r#"{"host":"h","port":1,"weight":-1}"#));
+        assert_eq!(named("body"), node("[1]"));
+        assert_eq!(named("body"), node("null"));
+        let plan = |body: &str| parse_error::<PlanRequest>(body.as_bytes());
+        assert_eq!(named("add[1].port"), plan(r#"{"add":[{"host":"a","port":1},{"host":"b","port":-1}]}"#));
+        assert_eq!(named("add[0].hots"), plan(r#"{"add":[{"hots":"a","port":1}]}"#));
+        assert_eq!(named("goal.max_moves"), plan(r#"{"goal":{"kind":"budget"}}"#));
+        let shard = |body: &str| parse_error::<ShardPatch>(body.as_bytes());
+        for bad in [
+            "[[1,2,3]]",
+            "[[1,2,[]]]",
+            "[[1,2,{}]]",
+            "[[0,16384]]",
+            "[[-1,3]]",
+            "[[1.0,3]]",
+            r#"[["5",7]]"#,
+            "[[7,5]]",
+            "[[1]]",
+        ] {
+            let (status, field) = shard(&format!(r#"{{"pinned":{bad}}}"#));
+            assert!(status == 422 && field.as_deref().is_some_and(|f| f.starts_with("pinned[0]")), "{bad}: {field:?}");
+        }
+        let cluster = |body: &str| parse_error::<ClusterCreate>(body.as_bytes());
+        let limits = r#"{"name":"c","driver":"flip","policy":{"limits":{"slots":1}}}"#;
+        assert_eq!(named("policy.limits.slots"), cluster(limits));
+        assert_eq!(named("driver"), cluster(r#"{"name":"c","driver":"teleport"}"#));
+    }
+}

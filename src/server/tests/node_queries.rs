@@ -1,0 +1,84 @@
+//! The concurrency limit on reads that query data nodes.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::stream::{FuturesUnordered, StreamExt};
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::fixture::Server;
+use crate::domain::{DriverKind, Role, SlotSet, Topology};
+use crate::driver::Driver;
+use crate::driver::looked::Looked;
+use crate::driver::nodes::{Sample, Survey};
+use crate::server::ServerConfig;
+
+/// A driver whose queries block until `open` is set.
+#[derive(Default)]
+struct GatedDriver {
+    queries: AtomicUsize,
+    open: watch::Sender<bool>,
+}
+
+impl GatedDriver {
+    async fn wait_for_gate(&self) {
+        self.queries.fetch_add(1, Ordering::Relaxed);
+        let mut open = self.open.subscribe();
+        let _ = open.wait_for(|open| *open).await;
+    }
+
+    async fn wait_for_queries(&self, times: usize) {
+        let queries = async {
+            while self.queries.load(Ordering::Relaxed) < times {
+                sleep(Duration::from_millis(2)).await;
+            }
+        };
+        timeout(Duration::from_secs(20), queries).await.expect("the nodes should be queried");
+    }
+}
+
+impl Looked for GatedDriver {
+    fn survey<'a>(&'a self, _: &'a Topology) -> BoxFuture<'a, Survey> {
+        Box::pin(async move {
+            self.wait_for_gate().await;
+            Survey::default()
+        })
+    }
+
+    fn sample<'a>(&'a self, _: &'a SlotSet) -> BoxFuture<'a, Sample> {
+        Box::pin(async move {
+            self.wait_for_gate().await;
+            Sample::default()
+        })
+    }
+}
+
+#[tokio::test]
+async fn node_query_limit_holds_after_client_disconnect() {
+    const PATHS: [&str; 2] = ["/v1/clusters/default/drift", "/v1/clusters/default/statistics"];
+    let server = Server::start_with(ServerConfig::default(), DriverKind::Redis).await;
+    let nodes = Arc::new(GatedDriver::default());
+    server.controller.set_drivers([(DriverKind::Redis, Arc::clone(&nodes) as Arc<dyn Driver>)].into());
+    let mut abandoned = TcpStream::connect(server.address).await.unwrap();
+    abandoned.write_all(&server.request(Role::Viewer, "GET", PATHS[1], &[], b"")).await.unwrap();
+    nodes.wait_for_queries(1).await;
+    drop(abandoned);
+    // Let the server notice the disconnect while the query is still running.
+    sleep(Duration::from_millis(50)).await;
+    let reads = PATHS.iter().cycle().take(10).map(|path| server.send(Role::Viewer, "GET", path, &[], b""));
+    let mut reads: FuturesUnordered<_> = reads.collect();
+    for _ in 0..9 {
+        let rejected = reads.next().await.unwrap();
+        assert_eq!("unavailable", rejected.problem(503));
+        assert_eq!(Some("1"), rejected.header("retry-after"));
+    }
+    assert_eq!(2, nodes.queries.load(Ordering::Relaxed));
+    nodes.open.send_replace(true);
+    assert_eq!(200, reads.next().await.unwrap().status);
+    assert_eq!(200, server.get(PATHS[0]).await.status, "the permit should be released");
+}
