@@ -1,4 +1,4 @@
-//! For caches: ownership changes and nothing is moved, so there is nothing to do on a node and nothing to verify.
+//! The driver for caches. It changes slot ownership in the table and moves no data.
 
 use futures::future::{BoxFuture, ready};
 
@@ -15,8 +15,9 @@ impl Driver for Flip {
     }
 
     fn execute<'a>(&'a self, job: &'a Job) -> BoxFuture<'a, Result<(), DriverError>> {
-        let refused = || DriverError::Pause(format!("driver flip cannot carry out action {}", job.action.id));
-        Box::pin(ready(if self.supports(&job.action.kind) { Ok(()) } else { Err(refused()) }))
+        let unsupported =
+            || DriverError::Pause(format!("the flip driver cannot execute action {}", job.action.id).into());
+        Box::pin(ready(if self.supports(&job.action.kind) { Ok(()) } else { Err(unsupported()) }))
     }
 
     fn verify<'a>(&'a self, _topology: &'a Topology) -> BoxFuture<'a, Result<(), DriverError>> {

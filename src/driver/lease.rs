@@ -1,4 +1,4 @@
-//! Whether a member still leads, as the drivers ask it before every batch of commands.
+//! The leader lease, which drivers check before every batch of commands.
 
 use std::fmt;
 use std::sync::Arc;
@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-/// Pause between two looks at a lease that is not held.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A leader's lease in one term.
 #[derive(Clone)]
@@ -17,27 +16,27 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// The lease of a term; `holds` tells whether it is held at this moment.
+    /// Creates a lease for `term`. `holds` returns whether the lease is currently valid.
     pub fn new(term: u64, holds: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         Self { term, holds: Arc::new(holds) }
     }
 
-    /// The term of the leader.
+    /// Returns the leader's term.
     #[must_use]
     pub const fn term(&self) -> u64 {
         self.term
     }
 
-    /// Whether it is held at this moment.
+    /// Returns whether the lease is currently valid.
     #[must_use]
     pub fn holds(&self) -> bool {
         (self.holds)()
     }
 
-    /// Returns when it is held. A leader that lost it for good is dropped while it waits.
+    /// Waits until the lease is valid. If leadership is lost, the executor drops the waiting future.
     pub async fn held(&self) {
         while !self.holds() {
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Somebody outside moves the slots: takes actions over REST and acknowledges them. The executor only ends the rollout.
+//! The driver for external movers, which begin and finish actions through the API. The executor only completes the
+//! rollout.
 
 use futures::future::{BoxFuture, ready};
 
@@ -14,13 +15,13 @@ impl Driver for Manual {
         DriverKind::Manual
     }
 
-    fn is_ours(&self) -> bool {
+    fn is_executor_driven(&self) -> bool {
         false
     }
 
     fn execute<'a>(&'a self, job: &'a Job) -> BoxFuture<'a, Result<(), DriverError>> {
         let id = job.action.id;
-        Box::pin(ready(Err(DriverError::Pause(format!("action {id} is for an outside mover to carry out")))))
+        Box::pin(ready(Err(DriverError::Pause(format!("action {id} must be executed by an external mover").into()))))
     }
 
     fn verify<'a>(&'a self, _topology: &'a Topology) -> BoxFuture<'a, Result<(), DriverError>> {

@@ -1,5 +1,7 @@
-//! What carries out the actions of a plan on real nodes: one driver per kind of cluster. A driver knows nothing of
-//! raft, plans or pace; the executor commits the intent before it calls and the outcome after.
+//! Drivers execute plan actions on data nodes. There is one driver per kind of cluster.
+//!
+//! A driver knows nothing about Raft or scheduling. The executor commits the intent before it calls the driver, and the
+//! outcome afterwards.
 
 pub mod drift;
 mod flip;
@@ -10,7 +12,8 @@ mod manual;
 pub mod nodes;
 pub mod redis;
 mod scripted;
-mod waits;
+mod progress;
+mod reason;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,49 +27,50 @@ pub use self::flip::Flip;
 pub use self::lease::Lease;
 pub use self::manual::Manual;
 pub use self::nodes::{Mandate, Nodes};
+pub use self::progress::ProgressReporter;
+pub use self::reason::{Hint, Reason};
 pub use self::scripted::{Script, Scripted};
-pub use self::waits::Waits;
 
-/// One action to carry out, or to take back.
+/// One action to execute or roll back.
 #[derive(Clone, Debug)]
 pub struct Job {
     /// The cluster.
     pub cluster: ClusterName,
-    /// The plan it belongs to.
+    /// The plan that contains the action.
     pub plan: PlanId,
-    /// What to do.
+    /// The action as planned.
     pub action: Action,
-    /// Which way.
+    /// Whether to execute the action or roll it back.
     pub direction: Direction,
-    /// The cluster as it was when the intent was committed: addresses of the nodes.
+    /// The topology at the time the intent was committed.
     pub topology: Arc<Topology>,
-    /// Of a `SetReplicaOf` that is taken back: the shard that the node had left.
+    /// For the rollback of a `SetReplicaOf`, the node's original shard.
     pub came_from: Option<ShardId>,
-    /// The ends of the action that have failed over since it was begun: their data may be older than what was acknowledged.
+    /// The action's shards that have failed over since it began. They may have lost acknowledged writes.
     pub failed_over: BTreeSet<ShardId>,
-    /// How fast the plan may go.
+    /// The plan's rate and concurrency limits.
     pub limits: Limits,
     /// Names of the checks that were acknowledged when the plan was approved.
     pub acks: Arc<BTreeSet<String>>,
-    /// Whether the rollout is being ended or taken back: what cannot go on goes back to where it was.
+    /// Whether the rollout was aborting or rolling back at dispatch. If so, a stuck action is reverted.
     pub ending: bool,
-    /// Whether this member may still command nodes: asked before every batch of commands.
+    /// The leader lease. The driver checks it before every batch of commands.
     pub lease: Lease,
-    /// Where the driver says what it waits for, and what it warns of.
-    pub waits: Waits,
+    /// The channel for wait reasons, warnings and data loss reports.
+    pub progress: ProgressReporter,
 }
 
 impl Job {
-    /// Whether the rollout is being ended by now, and this action would go on as planned.
+    /// Returns whether this is a forward action of a rollout that is now aborting or rolling back.
     #[must_use]
     pub fn is_ending(&self) -> bool {
-        self.direction == Direction::Forward && (self.ending || self.waits.has_ended())
+        self.direction == Direction::Forward && (self.ending || self.progress.is_ending())
     }
 
     /// Attaches a permanent warning to the rollout. The executor commits it before the action's outcome.
     pub fn warn(&self, message: &str) {
         warn!(cluster = %self.cluster, action = %self.action.id, warning = message, "action reported a warning");
-        self.waits.warn(self.action.id, message);
+        self.progress.warn(self.action.id, message);
     }
 
     /// Reports evidence that keys in `slots` were lost.
@@ -76,57 +80,69 @@ impl Job {
     /// should still return `Ok` if its slots moved.
     pub fn report_data_loss(&self, slots: &SlotSet, message: &str) {
         error!(cluster = %self.cluster, action = %self.action.id, %slots, evidence = message, "data loss detected");
-        self.waits.report_data_loss(self.action.id, slots, message);
+        self.progress.report_data_loss(self.action.id, slots, message);
     }
 }
 
-/// Which way an action is carried out.
+/// The direction in which an action is executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
     /// As planned.
     Forward,
-    /// Taken back: the rollout is rolled back.
+    /// Reversed, for a rollback.
     Back,
 }
 
-/// Why a driver did not do it, and what that means for the rollout.
+/// A driver failure. The variant determines how the executor reacts.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DriverError {
-    /// It may work later: tried again with a growing pause, then given up.
+    /// A transient failure. The executor retries with backoff a limited number of times.
     #[error("{0}")]
-    Retry(String),
-    /// A person has to look: the rollout is blocked.
+    Retry(Reason),
+    /// An operator must intervene. The rollout is blocked.
     #[error("{0}")]
-    Pause(String),
-    /// Going on would do harm: the rollout ends after what is in flight.
+    Pause(Reason),
+    /// Continuing is unsafe. The rollout ends after the actions in flight.
     #[error("{0}")]
-    Abort(String),
-    /// This one cannot be done, and what it is about is as it was before: it is given up, the rest goes on.
+    Abort(Reason),
+    /// The action failed and left the nodes in their previous state. Other actions continue.
     #[error("{0}")]
-    Halt(String),
-    /// The nodes are between two states, and cannot be brought to either now: it stays in flight and is tried again, and
-    /// the rollout is blocked, so that a person looks.
+    Failed(Reason),
+    /// The action is partly applied. It stays in flight and is retried, and the rollout is blocked.
     #[error("{0}")]
-    Open(String),
+    Incomplete(Reason),
 }
 
-/// Carries out actions. Every call may come again for the same job after a change of leader: observe first.
+impl DriverError {
+    /// Returns the message and hint.
+    #[must_use]
+    pub const fn reason(&self) -> &Reason {
+        let (Self::Retry(reason)
+        | Self::Pause(reason)
+        | Self::Abort(reason)
+        | Self::Failed(reason)
+        | Self::Incomplete(reason)) = self;
+        reason
+    }
+}
+
+/// Executes actions. Every method must be idempotent, because a new leader repeats unfinished calls.
 pub trait Driver: Send + Sync {
-    /// Which kind of cluster it is for.
+    /// Returns the kind of cluster that this driver supports.
     fn kind(&self) -> DriverKind;
 
-    /// Whether the executor begins and finishes actions; if not, somebody outside does, over REST.
-    fn is_ours(&self) -> bool {
+    /// Returns whether the executor begins and finishes actions. Otherwise an external mover does so through the API.
+    fn is_executor_driven(&self) -> bool {
         true
     }
 
-    /// Whether it can do actions of this kind.
+    /// Returns whether the driver can execute `action`.
     fn supports(&self, action: &ActionKind) -> bool {
         self.kind().can(action)
     }
 
-    /// Makes sure that nothing of an earlier term reaches the nodes any more. Called once in a term for each cluster,
-    /// before the first action; tried again until it succeeds.
+    /// Prevents leaders of earlier terms from sending commands to the nodes. Called once per term and cluster before
+    /// the first action, and retried until it succeeds.
     fn fence<'a>(
         &'a self,
         _cluster: &'a ClusterName,
@@ -136,22 +152,26 @@ pub trait Driver: Send + Sync {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Forgets everything that belongs to a term that is over: its connections above all.
+    /// Drops the connections and other state of the term that has ended.
     fn step_down(&self) {}
 
-    /// Carries out one action, whole. Cancelled when the member stops leading.
+    /// Executes one action to completion. The future is dropped if this member loses leadership.
     fn execute<'a>(&'a self, job: &'a Job) -> BoxFuture<'a, Result<(), DriverError>>;
 
-    /// The nodes themselves, where they can be asked.
+    /// Returns the node administration interface, if the driver has one.
     fn nodes(&self) -> Option<&dyn Nodes> {
         None
     }
 
-    /// Whether none of these slots is open on a node that answers: asked before a rollout ends that was not carried out whole.
-    fn closed<'a>(&'a self, _topology: &'a Topology, _slots: &'a SlotSet) -> BoxFuture<'a, Result<(), DriverError>> {
+    /// Checks that none of the slots is open on a reachable node. Called before an abort or a rollback completes.
+    fn verify_slots_closed<'a>(
+        &'a self,
+        _topology: &'a Topology,
+        _slots: &'a SlotSet,
+    ) -> BoxFuture<'a, Result<(), DriverError>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Whether the nodes agree with the table, and no slot is open.
+    /// Checks that the nodes agree with the slot table and that no slot is open.
     fn verify<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Result<(), DriverError>>;
 }

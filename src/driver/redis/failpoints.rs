@@ -1,4 +1,4 @@
-//! Places in a move at which tests stop, to kill whatever they want to see killed there.
+//! Named points in a migration at which tests inject faults.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,22 +7,26 @@ use futures::future::BoxFuture;
 
 type Hook = Arc<dyn Fn(&'static str) -> BoxFuture<'static, ()> + Send + Sync>;
 
-/// What happens at each place: nothing, but in tests. The places are `before-` and `after-` one of `import`, `migrate`,
-/// `drain`, `own`, `release`, `announce`, `close-source`, `close-target`, `in-drain` after each batch of keys, and `after-compare` of those that are at both ends; where
-/// servers move slots by themselves `before-` and `after-ask`, `in-task` at every look at what is under way, `after-task`.
+/// An optional hook that runs at every failpoint.
+///
+/// Classic migration has `before-` and `after-` points for `import`, `migrate`, `drain`, `own`, `release`, `announce`,
+/// `close-source` and `close-target`. It also has `in-drain` after each round of keys, and `after-compare` after
+/// comparing keys that exist on both nodes.
+///
+/// Atomic migration has `before-ask` and `after-ask` around the start command, `in-task` at every poll, and
+/// `after-task`.
 #[derive(Clone, Default)]
 pub struct Failpoints(Option<Hook>);
 
 impl Failpoints {
-    /// Calls the hook at every place and waits for it.
+    /// Installs a hook. The driver passes it the failpoint's name and awaits the result.
     pub fn new(hook: impl Fn(&'static str) -> BoxFuture<'static, ()> + Send + Sync + 'static) -> Self {
         Self(Some(Arc::new(hook)))
     }
 
-    /// A place is reached.
-    pub(super) async fn reach(&self, place: &'static str) {
+    pub(crate) async fn reach(&self, name: &'static str) {
         if let Some(hook) = &self.0 {
-            hook(place).await;
+            hook(name).await;
         }
     }
 }

@@ -1,39 +1,24 @@
-//! Redis and Valkey servers: what is sent to them, in which order, and what their answers mean.
+//! The driver for Redis Cluster and Valkey.
 //!
-//! [`protocol`] decides, from what both ends of a move say, what comes next; it is pure, and the model in its tests
-//! drives it through every crash. The other files do what it says.
+//! [`protocol`] is the pure state machine for migrating one slot. `actions` executes plan actions, `keys` sends
+//! `MIGRATE`, and `conn` manages connections. `docs/internals/redis-protocol.md` explains the safety rules.
 
-mod access;
-mod account;
-mod advice;
-pub mod atomic;
-mod claim;
-mod classic;
-mod copied;
-mod drain;
+mod actions;
+mod config;
+mod conn;
+mod deadline;
 mod failpoints;
 mod fence;
-mod former_primary;
-mod handover;
-mod hold;
+mod hints;
 mod keys;
-mod link;
-mod links;
-mod loss_check;
 mod method;
+mod migration_state;
 mod nodes;
 mod ownership;
-mod pace;
-mod portion;
+mod probe;
 pub mod protocol;
-mod roles;
-mod settings;
-mod sight;
-mod soon;
-mod steps;
-mod stream;
-mod tasks;
-mod value;
+mod setslot;
+mod throttle;
 mod verify;
 
 use std::collections::BTreeMap;
@@ -43,92 +28,93 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use futures::future::BoxFuture;
 use tracing::info;
 
-use self::claim::{Claim, What};
-use self::classic::{Mover, Past};
-use self::former_primary::Recovery;
-use self::loss_check::LossCheck;
-use self::pace::Bucket;
-use self::tasks::{Busy, Ran, Spoken, Whole};
+use self::actions::assign::{AssignmentKind, SlotAssignment};
+use self::actions::atomic::capability::DialectCache;
+use self::actions::atomic::{AtomicMigration, BusyShards, Outcome};
+use self::actions::classic::{ClassicMigration, RetryState};
+use self::actions::former_primary::Recovery;
+use self::actions::loss_check::LossCheck;
+use self::actions::roles;
+use self::throttle::ByteRateLimiter;
 use crate::domain::{
     ActionId, ActionKind, ClusterName, DriverKind, PlanId, ShardId, Slot, SlotRange, SlotSet, Topology, TopologyShard,
-    advised, split_advice,
 };
-use crate::driver::{Direction, Driver, DriverError, Job, Lease, Nodes};
+use crate::driver::{Direction, Driver, DriverError, Hint, Job, Lease, Nodes, Reason};
 
-pub use self::access::{Access, Addresses};
+pub use self::config::{Access, Addresses, Credentials, MethodSetting, Network, Networks, Secret, Settings, Tls};
+pub use self::conn::connection::Connection;
+pub use self::conn::error::{ConnectionError, ErrorReply, Reply};
+pub use self::conn::pool::{ConnectionPool, PooledConnection};
 pub use self::failpoints::Failpoints;
-pub use self::link::{Link, LinkError, Refusal, Reply};
-pub use self::links::{Links, Own};
 pub use self::nodes::Servers;
-pub use self::settings::{Credentials, MethodSetting, Network, Networks, Secret, Settings, Tls};
-pub use self::sight::{Fault, Sight, member_ids, members, primaries, primary};
+pub use self::probe::{NodeError, NodeProbe, member_ids, members, probe_primaries, probe_primary};
 
 /// Moves slots with their data between Redis or Valkey servers.
 #[derive(Debug)]
 pub struct Redis {
-    links: Arc<Links>,
+    pool: Arc<ConnectionPool>,
     servers: Servers,
-    spoken: Spoken,
-    busy: Arc<Busy>,
-    /// What is known of the plan that a cluster ran last.
-    plans: Mutex<BTreeMap<ClusterName, Running>>,
+    dialects: DialectCache,
+    busy: Arc<BusyShards>,
+    /// The state of each cluster's most recent plan.
+    plans: Mutex<BTreeMap<ClusterName, PlanState>>,
 }
 
-/// What the jobs of one plan share.
+/// State shared by the jobs of one plan.
 #[derive(Debug)]
-struct Running {
+struct PlanState {
     plan: PlanId,
-    /// Its pace.
-    bucket: Arc<Bucket>,
-    /// Its actions that stay open, as planned or taken back.
-    open: BTreeMap<(ActionId, bool), Past>,
+    limiter: Arc<ByteRateLimiter>,
+    /// The state of incomplete actions, keyed by action and whether it is a rollback.
+    retries: BTreeMap<(ActionId, bool), RetryState>,
     /// The evidence for each unfinished action.
     loss_checks: BTreeMap<ActionId, Arc<LossCheck>>,
 }
 
 impl Redis {
-    /// A driver with these connections.
+    /// Creates a driver that uses `pool`.
     #[must_use]
-    pub fn new(links: Arc<Links>) -> Self {
+    pub fn new(pool: Arc<ConnectionPool>) -> Self {
         Self {
-            servers: Servers::new(Arc::clone(&links)),
-            links,
-            spoken: Spoken::default(),
+            servers: Servers::new(Arc::clone(&pool)),
+            pool,
+            dialects: DialectCache::default(),
             busy: Arc::default(),
             plans: Mutex::new(BTreeMap::new()),
         }
     }
 
-    async fn carry_out(&self, job: &Job) -> Result<(), DriverError> {
-        let named = |id: &ShardId| shard(&job.topology, id);
-        let back = job.direction == Direction::Back;
+    async fn execute_action(&self, job: &Job) -> Result<(), DriverError> {
+        let find_shard = |id: &ShardId| shard(&job.topology, id);
+        let is_rollback = job.direction == Direction::Back;
         match &job.action.kind {
             ActionKind::MoveSlots { from, to, ranges } => {
-                let (from, to) = if back { (to, from) } else { (from, to) };
-                self.move_slots(job, named(from)?, named(to)?, &slots_of(ranges)).await
+                let (from, to) = if is_rollback { (to, from) } else { (from, to) };
+                self.move_slots(job, find_shard(from)?, find_shard(to)?, &slots_of(ranges)).await
             }
-            // The table has had the owner all the time.
-            ActionKind::RepairSlot { .. } if back => Ok(()),
-            ActionKind::AssignSlots { .. } if back => Err(DriverError::Halt(advised(
-                "what it replaced is not there any more",
-                "rollout abort ends it, and keeps what has come home",
+            // A repair does not change the slot table, so there is nothing to roll back.
+            ActionKind::RepairSlot { .. } if is_rollback => Ok(()),
+            ActionKind::AssignSlots { .. } if is_rollback => Err(DriverError::Failed(Reason::new(
+                "cannot roll back a slot assignment: the previous owner no longer exists",
+                Hint::alternative("rollout abort, which keeps the actions that were already rolled back"),
             ))),
             ActionKind::AssignSlots { from, to, ranges } => {
-                let lost = from.as_ref().map(named).transpose()?;
-                self.claim(job, named(to)?, lost).run(What::Assign(&slots_of(ranges))).await
+                let lost = from.as_ref().map(find_shard).transpose()?;
+                self.assignment(job, find_shard(to)?, lost).run(AssignmentKind::Assign(&slots_of(ranges))).await
             }
             ActionKind::RepairSlot { slot, owner } => {
-                self.claim(job, named(owner)?, None).run(What::Repair(*slot)).await?;
-                self.verify_keys(job, named(owner)?).await
+                self.assignment(job, find_shard(owner)?, None).run(AssignmentKind::Repair(*slot)).await?;
+                self.verify_keys(job, find_shard(owner)?).await
             }
             ActionKind::Promote { shard: id, from, to } => {
-                roles::promote(&self.links, job, named(id)?, if back { from } else { to }).await
+                roles::promote(&self.pool, job, find_shard(id)?, if is_rollback { from } else { to }).await
             }
             ActionKind::SetReplicaOf { node, shard: id } => {
-                let home = if back { job.came_from.as_ref() } else { Some(id) };
-                let home =
-                    home.ok_or_else(|| DriverError::Halt(format!("whose replica {node} was before is not known")))?;
-                roles::follow(&self.links, job, node, named(home)?).await
+                let destination = if is_rollback { job.came_from.as_ref() } else { Some(id) };
+                let destination = destination.ok_or_else(|| {
+                    DriverError::Failed(format!("the previous shard of node {node} is unknown").into())
+                })?;
+                roles::set_replica_of(&self.pool, job, node, find_shard(destination)?).await
             }
         }
     }
@@ -151,7 +137,7 @@ impl Redis {
         match result {
             Ok(()) => return self.verify_keys(job, to).await,
             // The slots are back on the source. An abort must be able to finish even if the source is unreachable.
-            Err(DriverError::Halt(_)) => drop(loss_check.compare(&self.links, job, from).await),
+            Err(DriverError::Failed(_)) => drop(loss_check.compare(&self.pool, job, from).await),
             Err(_) => {}
         }
         result
@@ -165,20 +151,21 @@ impl Redis {
         to: &TopologyShard,
         slots: &[Slot],
     ) -> Result<bool, DriverError> {
-        let Some(recovery) = Recovery::find(&self.links, job, from, to, slots).await else { return Ok(false) };
+        let Some(recovery) = Recovery::find(&self.pool, job, from, to, slots).await else { return Ok(false) };
         let node = &recovery.from.primary;
         info!(cluster = %job.cluster, action = %job.action.id, %node, "recovering slots from a former primary");
         // Like a rollback, a recovery cannot be cancelled: the slots must not stay on the former primary.
         let job = &Job { direction: Direction::Back, ending: false, ..job.clone() };
-        let incomplete =
-            |reason: &str| DriverError::Open(format!("cannot recover slots from former primary {node}: {reason}"));
+        let incomplete = |reason: &Reason| {
+            DriverError::Incomplete(reason.context(format_args!("cannot recover slots from former primary {node}")))
+        };
         let loss_check = LossCheck::default();
-        recovery.redirect_imports(&self.links, job).await.map_err(|error| incomplete(error.why()))?;
+        recovery.redirect_imports(&self.pool, job).await.map_err(|error| incomplete(error.reason()))?;
         let result = self.migrate(job, (&recovery.from, &recovery.to), &recovery.slots, &loss_check).await;
-        result.map_err(|error| incomplete(&error.to_string()))?;
-        loss_check.verify(&self.links, job, &recovery.to).await.map_err(|error| incomplete(error.why()))?;
-        if let Err(error) = recovery.reattach(&self.links, job).await {
-            info!(cluster = %job.cluster, %node, reason = error.why(), "former primary was not reattached as a replica");
+        result.map_err(|error| incomplete(error.reason()))?;
+        loss_check.verify(&self.pool, job, &recovery.to).await.map_err(|error| incomplete(error.reason()))?;
+        if let Err(error) = recovery.reattach(&self.pool, job).await {
+            info!(cluster = %job.cluster, %node, reason = %error.reason(), "could not reattach the former primary");
         }
         Ok(true)
     }
@@ -187,46 +174,60 @@ impl Redis {
     async fn migrate(
         &self,
         job: &Job,
-        ends: (&TopologyShard, &TopologyShard),
+        shards: (&TopologyShard, &TopologyShard),
         slots: &[Slot],
         loss_check: &LossCheck,
     ) -> Result<(), DriverError> {
-        let ran = if let Some(dialect) = self.spoken.dialect(&self.links, job, ends, slots).await {
-            let (links, (from, to)) = (&self.links, ends);
-            let whole = Whole { links, job, from, to, dialect, bucket: self.bucket(job), busy: &self.busy, loss_check };
-            whole.run(slots).await
+        let outcome = if let Some(dialect) = self.dialects.dialect(&self.pool, job, shards, slots).await {
+            let (pool, (from, to)) = (&self.pool, shards);
+            let migration = AtomicMigration {
+                pool,
+                job,
+                from,
+                to,
+                dialect,
+                limiter: self.limiter(job),
+                busy: &self.busy,
+                loss_check,
+            };
+            migration.run(slots).await
         } else {
-            Ok(Ran::Classic)
+            Ok(Outcome::Classic)
         };
-        let moved = match ran {
-            Ok(Ran::Whole) => Ok(()),
-            Ok(Ran::Classic) => self.move_by_key(job, ends, slots, loss_check).await,
+        let result = match outcome {
+            Ok(Outcome::Migrated) => Ok(()),
+            Ok(Outcome::Classic) => self.move_by_key(job, shards, slots, loss_check).await,
             Err(error) => Err(error),
         };
-        let Err(DriverError::Halt(why)) = moved else { return moved };
-        let withdrawn = self.spoken.withdraw(&self.links, job, ends, slots).await;
-        let Err(also) = withdrawn else { return Err(DriverError::Halt(why)) };
-        let (why, advice) = split_advice(&why);
-        Err(DriverError::Open(advised(&format!("{why}; {also}"), advice.unwrap_or_default())))
+        let Err(DriverError::Failed(reason)) = result else { return result };
+        let Err(error) = self.dialects.cancel_tasks(&self.pool, job, shards, slots).await else {
+            return Err(DriverError::Failed(reason));
+        };
+        Err(DriverError::Incomplete(Reason::new(format!("{}; {error}", reason.message), reason.hint)))
     }
 
     fn loss_check(&self, job: &Job) -> Arc<LossCheck> {
-        self.of_plan(job, |running| Arc::clone(running.loss_checks.entry(job.action.id).or_default()))
+        self.with_plan(job, |state| Arc::clone(state.loss_checks.entry(job.action.id).or_default()))
     }
 
     async fn verify_keys(&self, job: &Job, owner: &TopologyShard) -> Result<(), DriverError> {
-        let result = self.loss_check(job).verify(&self.links, job, owner).await;
-        result.map_err(|error| DriverError::Open(format!("cannot verify that the keys arrived: {}", error.why())))
+        let result = self.loss_check(job).verify(&self.pool, job, owner).await;
+        result.map_err(|error| DriverError::Incomplete(error.reason().context("cannot verify that the keys arrived")))
     }
 
-    fn claim<'a>(&'a self, job: &'a Job, to: &'a TopologyShard, lost: Option<&'a TopologyShard>) -> Claim<'a> {
-        Claim {
-            links: &self.links,
+    fn assignment<'a>(
+        &'a self,
+        job: &'a Job,
+        to: &'a TopologyShard,
+        lost: Option<&'a TopologyShard>,
+    ) -> SlotAssignment<'a> {
+        SlotAssignment {
+            pool: &self.pool,
             job,
             to,
             lost,
-            bucket: self.bucket(job),
-            unheard: OnceLock::new(),
+            limiter: self.limiter(job),
+            propagation_started: OnceLock::new(),
             sent: AtomicU64::new(0),
             loss_check: self.loss_check(job),
         }
@@ -235,36 +236,38 @@ impl Redis {
     async fn move_by_key(
         &self,
         job: &Job,
-        ends: (&TopologyShard, &TopologyShard),
+        shards: (&TopologyShard, &TopologyShard),
         slots: &[Slot],
         loss_check: &LossCheck,
     ) -> Result<(), DriverError> {
         let key = (job.action.id, job.direction == Direction::Back);
-        let mut past = self.of_plan(job, |running| running.open.remove(&key)).unwrap_or_default();
-        let moved = Mover::new(&self.links, job, ends, self.bucket(job), &mut past, loss_check).run(slots).await;
-        if matches!(moved, Err(DriverError::Open(_))) {
-            self.of_plan(job, |running| running.open.insert(key, past));
+        let mut retry_state = self.with_plan(job, |state| state.retries.remove(&key)).unwrap_or_default();
+        let result = ClassicMigration::new(&self.pool, job, shards, self.limiter(job), &mut retry_state, loss_check)
+            .run(slots)
+            .await;
+        if matches!(result, Err(DriverError::Incomplete(_))) {
+            self.with_plan(job, |state| state.retries.insert(key, retry_state));
         }
-        moved
+        result
     }
 
-    fn bucket(&self, job: &Job) -> Arc<Bucket> {
-        self.of_plan(job, |running| Arc::clone(&running.bucket))
+    fn limiter(&self, job: &Job) -> Arc<ByteRateLimiter> {
+        self.with_plan(job, |state| Arc::clone(&state.limiter))
     }
 
-    fn of_plan<T>(&self, job: &Job, f: impl FnOnce(&mut Running) -> T) -> T {
+    fn with_plan<T>(&self, job: &Job, f: impl FnOnce(&mut PlanState) -> T) -> T {
         let mut plans = self.plans.lock().unwrap_or_else(PoisonError::into_inner);
-        let new = || Running {
+        let new = || PlanState {
             plan: job.plan.clone(),
-            bucket: Arc::new(Bucket::new()),
-            open: BTreeMap::new(),
+            limiter: Arc::new(ByteRateLimiter::new()),
+            retries: BTreeMap::new(),
             loss_checks: BTreeMap::new(),
         };
-        let running = plans.entry(job.cluster.clone()).or_insert_with(new);
-        if running.plan != job.plan {
-            *running = new();
+        let state = plans.entry(job.cluster.clone()).or_insert_with(new);
+        if state.plan != job.plan {
+            *state = new();
         }
-        f(running)
+        f(state)
     }
 }
 
@@ -279,20 +282,20 @@ impl Driver for Redis {
         topology: &'a Topology,
         lease: &'a Lease,
     ) -> BoxFuture<'a, Result<(), DriverError>> {
-        Box::pin(fence::fence(&self.links, cluster, topology, lease))
+        Box::pin(fence::fence(&self.pool, cluster, topology, lease))
     }
 
     fn step_down(&self) {
-        self.links.step_down();
+        self.pool.step_down();
     }
 
     fn execute<'a>(&'a self, job: &'a Job) -> BoxFuture<'a, Result<(), DriverError>> {
         Box::pin(async move {
-            let result = self.carry_out(job).await;
-            if !matches!(result, Err(DriverError::Open(_))) {
-                self.of_plan(job, |running| running.loss_checks.remove(&job.action.id));
+            let result = self.execute_action(job).await;
+            if !matches!(result, Err(DriverError::Incomplete(_))) {
+                self.with_plan(job, |state| state.loss_checks.remove(&job.action.id));
             }
-            result.map_err(|error| advice::and_then(job, error))
+            result.map_err(|error| hints::add_follow_up(job, error))
         })
     }
 
@@ -300,18 +303,22 @@ impl Driver for Redis {
         Some(&self.servers)
     }
 
-    fn closed<'a>(&'a self, topology: &'a Topology, slots: &'a SlotSet) -> BoxFuture<'a, Result<(), DriverError>> {
-        Box::pin(async move { Ok(verify::closed(&self.links, topology, slots).await?) })
+    fn verify_slots_closed<'a>(
+        &'a self,
+        topology: &'a Topology,
+        slots: &'a SlotSet,
+    ) -> BoxFuture<'a, Result<(), DriverError>> {
+        Box::pin(async move { Ok(verify::slots_closed(&self.pool, topology, slots).await?) })
     }
 
     fn verify<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Result<(), DriverError>> {
-        Box::pin(async move { Ok(verify::verify(&self.links, topology).await?) })
+        Box::pin(async move { Ok(verify::verify(&self.pool, topology).await?) })
     }
 }
 
 fn shard<'a>(topology: &'a Topology, id: &ShardId) -> Result<&'a TopologyShard, DriverError> {
     let found = topology.shards.iter().find(|shard| shard.id == *id);
-    found.ok_or_else(|| DriverError::Halt(format!("the cluster has no shard {id}")))
+    found.ok_or_else(|| DriverError::Failed(format!("the cluster has no shard {id}").into()))
 }
 
 fn slots_of(ranges: &[SlotRange]) -> Vec<Slot> {

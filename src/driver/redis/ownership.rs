@@ -11,19 +11,19 @@ use std::collections::BTreeSet;
 
 use futures::future::join_all;
 
-use super::links::Links;
-use super::protocol::End;
-use super::sight::{Fault, Sight, members};
-use super::soon::{self, until_ms};
-use super::steps::{Set, set_slot};
-use super::value::command;
-use crate::domain::{ActionKind, LOST_NODE_ACK, Node, NodeId, NodeState, Slot, SlotSet, advised};
-use crate::driver::Job;
+use super::conn::pool::ConnectionPool;
+use super::conn::reply::command;
+use super::deadline::{self, deadline_ms};
+use super::probe::{NodeError, NodeProbe, members};
+use super::protocol::SlotState;
+use super::setslot::{SetSlot, set_slot};
+use crate::domain::{ActionKind, LOST_NODE_ACK, Node, NodeId, NodeState, Slot, SlotSet};
+use crate::driver::{Hint, Job, Reason};
 use crate::nodes_text::{Flag, Role};
 
 /// The reason why claiming a slot could delete keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum UnsafeClaim<N> {
+pub(crate) enum UnsafeClaim<N> {
     /// This node owns the slot and holds keys in it, or still accepts new keys.
     NotMigrated(N),
     /// Another node reports this node as the owner, and it was not probed.
@@ -32,9 +32,9 @@ pub(super) enum UnsafeClaim<N> {
 
 /// Checks that `claimant` can take a slot without deleting keys. `states` holds the state of the slot on every probed
 /// node. `is_exempt` selects the nodes that need no probe.
-pub(super) fn check_claim<N: Clone + Eq>(
+pub(crate) fn check_claim<N: Clone + Eq>(
     claimant: &N,
-    states: &[End<N>],
+    states: &[SlotState<N>],
     is_exempt: impl Fn(&N) -> bool,
 ) -> Result<(), UnsafeClaim<N>> {
     for state in states {
@@ -54,19 +54,19 @@ pub(super) fn check_claim<N: Clone + Eq>(
 ///
 /// # Errors
 /// Returns a transient error that names the node whose keys are at risk.
-pub(super) async fn authorize_claim(
-    links: &Links,
+pub(crate) async fn authorize_claim(
+    pool: &ConnectionPool,
     job: &Job,
-    claimant: &Sight,
-    others: &[&Sight],
+    claimant: &NodeProbe,
+    others: &[&NodeProbe],
     slots: &[Slot],
-) -> Result<(), Fault> {
+) -> Result<(), NodeError> {
     let mut probes = [&[claimant], others].concat();
-    let owners = probe_reported_owners(links, job, &probes, slots).await;
+    let owners = probe_reported_owners(pool, job, &probes, slots).await;
     probes.extend(&owners);
     let mut abandoned = SlotSet::new();
     for &slot in slots {
-        let states: Vec<_> = probes.iter().map(|probe| probe.end(slot)).collect();
+        let states: Vec<_> = probes.iter().map(|probe| probe.slot_state(slot)).collect();
         let is_exempt = |node: &NodeId| is_loss_acknowledged(job, node) || is_superseded(&probes, node, slot);
         check_claim(&claimant.id, &states, is_exempt).map_err(|error| describe(job, claimant, slot, &error))?;
         let is_planned = |node: &NodeId| is_declared_lost(job, node) || is_superseded(&probes, node, slot);
@@ -82,34 +82,42 @@ pub(super) async fn authorize_claim(
 
 /// Makes `loser` import `slots` from `winner` instead of claiming them. `DELSLOTS` keeps the keys, and an importing node
 /// ignores the gossip that would make it delete them.
-pub(super) async fn withdraw_claim(
-    links: &Links,
+pub(crate) async fn withdraw_claim(
+    pool: &ConnectionPool,
     job: &Job,
-    loser: &Sight,
-    winner: &Sight,
+    loser: &NodeProbe,
+    winner: &NodeProbe,
     slots: &[Slot],
-) -> Result<(), Fault> {
+) -> Result<(), NodeError> {
     if loser.view.node(&winner.id).is_none_or(|entry| entry.role != Role::Master) {
         // `SETSLOT NODE` would fail and leave the slots unassigned.
-        return Err(Fault::Passing(format!("{} does not know {} as a primary yet", loser.node, winner.node)));
+        return Err(NodeError::Transient(
+            format!("{} does not know {} as a primary yet", loser.node, winner.node).into(),
+        ));
     }
     let mut commands = Vec::new();
     for &slot in slots {
         commands.push(command(&["CLUSTER", "DELSLOTS", &slot.to_string()]));
         commands.extend(
-            [Set::Node(&winner.id), Set::Stable, Set::Importing(&winner.id)].map(|state| set_slot(slot, state)),
+            [SetSlot::Node(&winner.id), SetSlot::Stable, SetSlot::Importing(&winner.id)]
+                .map(|state| set_slot(slot, state)),
         );
     }
-    let link = links.shared(&job.cluster, &loser.node).await?;
+    let conn = pool.shared(&job.cluster, &loser.node).await?;
     job.lease.held().await;
-    for reply in soon::ask(&link, loser, until_ms(loser), commands).await? {
-        reply.map_err(|error| Fault::Passing(link.answered(error).to_string()))?;
+    for reply in deadline::pipeline_with_deadline(&conn, loser, deadline_ms(loser), commands).await? {
+        reply.map_err(|error| NodeError::Transient(conn.reply_error(error).to_string().into()))?;
     }
     Ok(())
 }
 
 /// Probes the nodes that `probes` report as owners of `slots` but do not include. Omits unreachable and lost nodes.
-pub(super) async fn probe_reported_owners(links: &Links, job: &Job, probes: &[&Sight], slots: &[Slot]) -> Vec<Sight> {
+pub(crate) async fn probe_reported_owners(
+    pool: &ConnectionPool,
+    job: &Job,
+    probes: &[&NodeProbe],
+    slots: &[Slot],
+) -> Vec<NodeProbe> {
     let mut owners = BTreeSet::new();
     for &slot in slots {
         for owner in probes.iter().filter_map(|probe| probe.view.owner(slot)) {
@@ -121,20 +129,20 @@ pub(super) async fn probe_reported_owners(links: &Links, job: &Job, probes: &[&S
     let mut pending = Vec::new();
     for id in owners {
         if let Some(node) = find_node(job, id).filter(|_| !is_declared_lost(job, id)) {
-            pending.push(probe_node(links, job, node, slots));
+            pending.push(probe_node(pool, job, node, slots));
         }
     }
     join_all(pending).await.into_iter().flatten().collect()
 }
 
-async fn probe_node(links: &Links, job: &Job, node: &Node, slots: &[Slot]) -> Option<Sight> {
-    let link = links.shared(&job.cluster, node).await.ok()?;
-    Sight::take(&link, node, slots).await.ok().filter(|probe| probe.id == node.id)
+async fn probe_node(pool: &ConnectionPool, job: &Job, node: &Node, slots: &[Slot]) -> Option<NodeProbe> {
+    let conn = pool.shared(&job.cluster, node).await.ok()?;
+    NodeProbe::fetch(&conn, node, slots).await.ok().filter(|probe| probe.id == node.id)
 }
 
 /// Returns whether `node` has already lost the slot to a probed node with a higher config epoch. A node that imports
 /// a slot ignores gossip about it, so it keeps reporting a failed primary as the owner.
-fn is_superseded(probes: &[&Sight], node: &NodeId, slot: Slot) -> bool {
+fn is_superseded(probes: &[&NodeProbe], node: &NodeId, slot: Slot) -> bool {
     let epoch = probes.iter().filter_map(|probe| probe.view.node(node)).map(|entry| entry.config_epoch).max();
     probes.iter().any(|probe| probe.owns(slot) && Some(probe.config_epoch()) > epoch)
 }
@@ -159,18 +167,16 @@ fn find_node<'a>(job: &'a Job, id: &NodeId) -> Option<&'a Node> {
     job.topology.shards.iter().flat_map(members).find(|node| node.id == *id)
 }
 
-fn describe(job: &Job, claimant: &Sight, slot: Slot, error: &UnsafeClaim<NodeId>) -> Fault {
+fn describe(job: &Job, claimant: &NodeProbe, slot: Slot, error: &UnsafeClaim<NodeId>) -> NodeError {
     let (UnsafeClaim::NotMigrated(id) | UnsafeClaim::Unchecked(id)) = error;
     let owner = find_node(job, id).map_or_else(|| id.to_string(), ToString::to_string);
     let prefix = format!("cannot assign slot {slot} to {}: its owner {owner}", claimant.node);
-    Fault::Passing(match error {
-        UnsafeClaim::NotMigrated(_) => format!("{prefix} has not migrated its keys"),
-        UnsafeClaim::Unchecked(_) => advised(
-            &format!("{prefix} is unreachable and may hold the only copy of its keys"),
-            &format!(
-                "start {owner} with its data, then rollout resume; if that data is gone, accept the loss with \
-                 rollout resume --ack {LOST_NODE_ACK}{id}"
-            ),
+    NodeError::Transient(match error {
+        UnsafeClaim::NotMigrated(_) => format!("{prefix} has not migrated its keys").into(),
+        UnsafeClaim::Unchecked(_) => Reason::new(
+            format!("{prefix} is unreachable and may hold the only copy of its keys"),
+            Hint::fix(format!("start {owner} with its data"))
+                .or(format!("accept the loss with rollout resume --ack {LOST_NODE_ACK}{id} if that data is gone")),
         ),
     })
 }
@@ -179,8 +185,8 @@ fn describe(job: &Job, claimant: &Sight, slot: Slot, error: &UnsafeClaim<NodeId>
 mod tests {
     use super::*;
 
-    fn state(me: char, owner: char, migrating_to: Option<char>, keys: u64) -> End<char> {
-        End { me, owner: Some(owner), flag: migrating_to.map(Flag::Migrating), keys }
+    fn state(me: char, owner: char, migrating_to: Option<char>, keys: u64) -> SlotState<char> {
+        SlotState { me, owner: Some(owner), flag: migrating_to.map(Flag::Migrating), keys }
     }
 
     #[test]

@@ -1,136 +1,139 @@
-//! The classic way to move one slot between two servers, as a pure function: from what both ends say of the slot to the
-//! next step. Whoever starts anew, after any crash of anybody, looks at both ends and goes on from there; nothing but the
-//! intent (which slot, from which shard to which) is remembered.
+//! The classic migration protocol for one slot, as pure functions from observed state to the next step.
 //!
-//! Source: the documentation of `CLUSTER SETSLOT`, and `cluster.c` of Redis 7.0. The order of the steps is what keeps keys:
-//! the target owns the slot only after the source has none of its keys, and the source lets go only after that.
+//! Only the intent is stored: the slot, the source shard and the target shard. After any crash, the driver probes both
+//! nodes and continues from their state.
+//!
+//! The order of the steps protects the keys. The target claims the slot only after the source is empty, and the source
+//! releases it only after that. See the `CLUSTER SETSLOT` documentation and `cluster.c` in Redis 7.0.
 
 use std::fmt::{self, Display};
 
 use crate::nodes_text::Flag;
 
-/// What one end says of the slot, all of it read in one go.
+/// The state of a slot on one node. `N` identifies nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct End<N> {
-    /// The server that was asked: the primary of its shard.
+pub struct SlotState<N> {
+    /// The probed node.
     pub me: N,
-    /// Who owns the slot, by what this server knows.
+    /// The owner in this node's view.
     pub owner: Option<N>,
-    /// What this server has set on the slot.
+    /// The node's `MIGRATING` or `IMPORTING` flag.
     pub flag: Option<Flag<N>>,
-    /// How many keys of the slot it holds.
+    /// The number of keys that the node holds in the slot.
     pub keys: u64,
 }
 
-impl<N: PartialEq> End<N> {
-    /// Nothing has begun, by what the source says.
-    pub(super) fn is_home(&self) -> bool {
+impl<N: PartialEq> SlotState<N> {
+    /// Returns whether the node owns the slot and has not opened it.
+    pub(crate) fn is_stable_owner(&self) -> bool {
         self.owner.as_ref() == Some(&self.me) && self.flag.is_none()
     }
 
-    /// Nothing has begun, by what the target says.
-    pub(super) fn is_untouched(&self) -> bool {
+    /// Returns whether the node has no claim, flag or keys for the slot.
+    pub(crate) fn is_untouched(&self) -> bool {
         self.owner.as_ref() != Some(&self.me) && self.flag.is_none() && self.keys == 0
     }
 }
 
-/// Both ends of a move, and who belongs to the shards: after a failover a flag may name a node that was primary before.
+/// The state of a slot on the source and the target. It includes the shards' members, because a flag can name a former
+/// primary.
 #[derive(Clone, Debug)]
-pub struct Ends<'a, N> {
-    /// Where the slot comes from.
-    pub source: &'a End<N>,
-    /// Where it goes to.
-    pub target: &'a End<N>,
+pub struct SlotPair<'a, N> {
+    /// The state on the source's primary.
+    pub source: &'a SlotState<N>,
+    /// The state on the target's primary.
+    pub target: &'a SlotState<N>,
     /// Every node of the source's shard.
     pub from: &'a [N],
     /// Every node of the target's shard.
     pub to: &'a [N],
 }
 
-/// Which way a slot goes.
+/// How the protocol is applied to a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Way {
-    /// From source to target.
-    Straight,
-    /// The target owns it already: from target to source.
-    Exchanged,
-    /// The source owns it and the target has keys of it: those come home.
-    Homeward,
+pub(crate) enum Mode {
+    /// Migrate from the source to the target.
+    Forward,
+    /// Roll back a slot that the target already owns, by migrating it with the roles swapped.
+    Reverse,
+    /// Roll back a slot that the source still owns, by returning the keys that have moved.
+    ReturnKeys,
 }
 
-impl<N: PartialEq> Ends<'_, N> {
-    /// Which way a slot goes that is taken back.
-    pub(super) fn way_home(&self) -> Way {
+impl<N: PartialEq> SlotPair<'_, N> {
+    /// Selects how to roll the slot back.
+    pub(crate) fn rollback_mode(&self) -> Mode {
         let (source, target) = (self.source, self.target);
         if target.owner.as_ref() == Some(&target.me) {
-            return Way::Exchanged;
+            return Mode::Reverse;
         }
-        let is_of = |end: &End<N>, shard: &[N]| end.owner.as_ref().is_some_and(|owner| shard.contains(owner));
-        if !is_of(source, self.to) || !is_of(target, self.from) {
-            return Way::Homeward;
+        let is_owned_by =
+            |state: &SlotState<N>, shard: &[N]| state.owner.as_ref().is_some_and(|owner| shard.contains(owner));
+        if !is_owned_by(source, self.to) || !is_owned_by(target, self.from) {
+            return Mode::ReturnKeys;
         }
-        // Each says that it is the other's: who had taken it lost that with its power, or died before its replica had heard. It is
-        // taken once more by who has the keys.
-        let was_home = source.keys > 0 || matches!(source.flag, Some(Flag::Importing(_)));
-        if was_home && target.keys == 0 { Way::Exchanged } else { Way::Straight }
+        // Each node names the other as the owner: a claim was lost in a power failure or a failover. The node that has
+        // the keys claims the slot again.
+        let was_returned = source.keys > 0 || matches!(source.flag, Some(Flag::Importing(_)));
+        if was_returned && target.keys == 0 { Mode::Reverse } else { Mode::Forward }
     }
 }
 
-/// What to do next with a slot. Steps that name no end are sent to the target first.
+/// The next step for a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Step {
     /// Target: `SETSLOT s IMPORTING source`.
     Import,
     /// Source: `SETSLOT s MIGRATING target`.
     Migrate,
-    /// Source: move every key of the slot with `MIGRATE`, then look again.
-    Drain,
-    /// Target: `SETSLOT s NODE target`. Only straight after a look that allowed it.
+    /// Move every key with `MIGRATE`, then probe again.
+    MoveKeys,
+    /// Target: `SETSLOT s NODE target`. Requires a recent probe.
     Own,
     /// Source: `SETSLOT s NODE target`.
     Release,
-    /// Source: `SETSLOT s STABLE`: it does not own the slot, or owns it and imports it from somebody.
+    /// Source: `SETSLOT s STABLE`.
     CloseSource,
-    /// Target: `SETSLOT s STABLE`: it owns the slot, holds no key of it, or gives it away no more.
+    /// Target: `SETSLOT s STABLE`.
     CloseTarget,
-    /// The move is complete at both ends.
+    /// Both nodes are in the final state.
     Done,
 }
 
-/// Why a slot cannot go on by itself: somebody else did something with it.
+/// An unexpected slot state, usually caused by another tool, that prevents the migration from continuing.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Obstacle<N> {
-    /// An end has the slot open to or from a node that is not part of this move.
+    /// The slot is open to or from a node outside this migration.
     OpenElsewhere {
-        /// Who has it open.
-        at: N,
-        /// What it has set.
+        /// The node that has the flag.
+        node: N,
+        /// The unexpected flag.
         flag: Flag<N>,
     },
-    /// A node that is not part of this move owns it.
+    /// A node outside this migration owns the slot.
     OwnedElsewhere {
-        /// Who says so.
-        at: N,
+        /// The reporting node.
+        node: N,
         /// The owner.
         owner: N,
     },
-    /// Nobody owns it, by what the source knows.
+    /// The slot is unassigned in the source's view.
     Unowned {
-        /// Who says so.
-        at: N,
+        /// The reporting node.
+        node: N,
     },
-    /// Neither end owns the slot, and one still imports it and holds keys of it.
+    /// Neither node owns the slot, but one still imports it and holds keys.
     Imported {
-        /// Who holds them.
-        at: N,
-        /// How many.
+        /// The importing node.
+        node: N,
+        /// Its key count.
         keys: u64,
     },
-    /// The target owns the slot and the source still holds keys of it, which nobody can reach.
+    /// The source no longer owns the slot but holds keys that clients cannot reach.
     Stray {
-        /// Who holds them.
-        at: N,
-        /// How many.
+        /// The source.
+        node: N,
+        /// Its key count.
         keys: u64,
     },
 }
@@ -138,176 +141,181 @@ pub enum Obstacle<N> {
 impl<N: Display> Display for Obstacle<N> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::OpenElsewhere { at, flag: Flag::Migrating(to) } => write!(f, "{at} has it migrating to {to}"),
-            Self::OpenElsewhere { at, flag: Flag::Importing(from) } => write!(f, "{at} has it importing from {from}"),
-            Self::OwnedElsewhere { at, owner } => write!(f, "{at} says that {owner} owns it"),
-            Self::Unowned { at } => write!(f, "{at} says that nobody owns it"),
-            Self::Imported { at, keys } => {
-                write!(f, "{at} imports it and holds {keys} keys of it, and neither end owns it")
+            Self::OpenElsewhere { node, flag: Flag::Migrating(to) } => {
+                write!(f, "{node} is migrating the slot to {to}")
             }
-            Self::Stray { at, keys } => write!(f, "{at} does not own it any more and still holds {keys} keys of it"),
+            Self::OpenElsewhere { node, flag: Flag::Importing(from) } => {
+                write!(f, "{node} is importing the slot from {from}")
+            }
+            Self::OwnedElsewhere { node, owner } => write!(f, "{node} reports that {owner} owns the slot"),
+            Self::Unowned { node } => write!(f, "{node} reports the slot as unassigned"),
+            Self::Imported { node, keys } => {
+                write!(f, "{node} has imported {keys} keys, but neither the source nor the target owns the slot")
+            }
+            Self::Stray { node, keys } => write!(f, "{node} no longer owns the slot but still holds {keys} keys"),
         }
     }
 }
 
 impl<N> Obstacle<N> {
-    /// The same with nodes named otherwise.
-    pub fn named<M>(&self, name: impl Fn(&N) -> M) -> Obstacle<M> {
-        let flagged = |flag: &Flag<N>| match flag {
+    /// Converts the node identifiers, for example to addresses.
+    pub fn map_nodes<M>(&self, name: impl Fn(&N) -> M) -> Obstacle<M> {
+        let map_flag = |flag: &Flag<N>| match flag {
             Flag::Migrating(to) => Flag::Migrating(name(to)),
             Flag::Importing(from) => Flag::Importing(name(from)),
         };
         match self {
-            Self::OpenElsewhere { at, flag } => Obstacle::OpenElsewhere { at: name(at), flag: flagged(flag) },
-            Self::OwnedElsewhere { at, owner } => Obstacle::OwnedElsewhere { at: name(at), owner: name(owner) },
-            Self::Unowned { at } => Obstacle::Unowned { at: name(at) },
-            Self::Stray { at, keys } => Obstacle::Stray { at: name(at), keys: *keys },
-            Self::Imported { at, keys } => Obstacle::Imported { at: name(at), keys: *keys },
+            Self::OpenElsewhere { node, flag } => Obstacle::OpenElsewhere { node: name(node), flag: map_flag(flag) },
+            Self::OwnedElsewhere { node, owner } => Obstacle::OwnedElsewhere { node: name(node), owner: name(owner) },
+            Self::Unowned { node } => Obstacle::Unowned { node: name(node) },
+            Self::Stray { node, keys } => Obstacle::Stray { node: name(node), keys: *keys },
+            Self::Imported { node, keys } => Obstacle::Imported { node: name(node), keys: *keys },
         }
     }
 }
 
-/// The next step of a move from source to target.
+/// Returns the next step of a migration from the source to the target.
 ///
 /// # Errors
-/// [`Obstacle`] when only a person can tell what is right.
-pub fn forward<N: Clone + Eq>(ends: &Ends<'_, N>) -> Result<Step, Obstacle<N>> {
-    let (source, target) = (ends.source, ends.target);
+/// Returns an [`Obstacle`] if no step is safe.
+pub fn forward<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obstacle<N>> {
+    let (source, target) = (pair.source, pair.target);
     let source_owns = source.owner.as_ref() == Some(&source.me);
     if target.owner.as_ref() == Some(&target.me) {
         if !source_owns {
-            return after_hand_over(ends);
+            return after_hand_over(pair);
         }
-        // Both claim it: what the source accepted meanwhile must reach the target before it lets go.
+        // Both nodes claim the slot. Writes that the source accepted must reach the target before the release.
         return Ok(match (&source.flag, source.keys) {
             (Some(Flag::Migrating(to)), 0) if *to == target.me => Step::Release,
-            (Some(Flag::Migrating(to)), _) if *to == target.me => Step::Drain,
+            (Some(Flag::Migrating(to)), _) if *to == target.me => Step::MoveKeys,
             (None | Some(Flag::Migrating(_)), _) => Step::Migrate,
             (Some(Flag::Importing(_)), _) => Step::CloseSource,
         });
     }
     if let Some(owner) = &target.owner
-        && !ends.from.contains(owner)
-        && !ends.to.contains(owner)
+        && !pair.from.contains(owner)
+        && !pair.to.contains(owner)
     {
-        return Err(Obstacle::OwnedElsewhere { at: target.me.clone(), owner: owner.clone() });
+        return Err(Obstacle::OwnedElsewhere { node: target.me.clone(), owner: owner.clone() });
     }
     match &source.owner {
-        Some(_) if source_owns => before_hand_over(ends),
-        // The source let go before the target had it, or a new primary of the target lost what it had.
-        Some(owner) if ends.to.contains(owner) => match (&target.flag, source.keys) {
-            (_, 1..) => Err(Obstacle::Stray { at: source.me.clone(), keys: source.keys }),
-            (Some(Flag::Importing(from)), 0) if ends.from.contains(from) => Ok(Step::Own),
+        Some(_) if source_owns => before_hand_over(pair),
+        // The source has released the slot, but the target has not claimed it or lost the claim in a failover.
+        Some(owner) if pair.to.contains(owner) => match (&target.flag, source.keys) {
+            (_, 1..) => Err(Obstacle::Stray { node: source.me.clone(), keys: source.keys }),
+            (Some(Flag::Importing(from)), 0) if pair.from.contains(from) => Ok(Step::Own),
             (None, 0) => Ok(Step::Import),
-            (Some(flag), 0) if is_left_over(ends, flag) => Ok(Step::CloseTarget),
-            (Some(flag), 0) => Err(elsewhere(target, flag)),
+            (Some(flag), 0) if is_stale_flag(pair, flag) => Ok(Step::CloseTarget),
+            (Some(flag), 0) => Err(open_elsewhere(target, flag)),
         },
-        Some(owner) => Err(Obstacle::OwnedElsewhere { at: source.me.clone(), owner: owner.clone() }),
-        None => Err(Obstacle::Unowned { at: source.me.clone() }),
+        Some(owner) => Err(Obstacle::OwnedElsewhere { node: source.me.clone(), owner: owner.clone() }),
+        None => Err(Obstacle::Unowned { node: source.me.clone() }),
     }
 }
 
-/// The next step of taking a move back that has not come to its end: the source keeps the slot, and the keys that have
-/// moved come home. A slot that the target owns already is moved back with [`forward`], the ends exchanged.
+/// Returns the next step of rolling back a slot that the source still owns. If the target owns it, use [`forward`] with
+/// the roles swapped.
 ///
 /// # Errors
-/// [`Obstacle`] when only a person can tell what is right.
-pub fn back<N: Clone + Eq>(ends: &Ends<'_, N>) -> Result<Step, Obstacle<N>> {
-    let (source, target) = (ends.source, ends.target);
-    debug_assert!(target.owner.as_ref() != Some(&target.me), "what is owned is moved back");
+/// Returns an [`Obstacle`] if no step is safe.
+pub fn back<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obstacle<N>> {
+    let (source, target) = (pair.source, pair.target);
+    debug_assert!(target.owner.as_ref() != Some(&target.me), "a slot that the target owns needs a reverse migration");
     if source.owner.as_ref() != Some(&source.me) {
         return Err(match &source.owner {
-            Some(owner) => Obstacle::OwnedElsewhere { at: source.me.clone(), owner: owner.clone() },
-            None => Obstacle::Unowned { at: source.me.clone() },
+            Some(owner) => Obstacle::OwnedElsewhere { node: source.me.clone(), owner: owner.clone() },
+            None => Obstacle::Unowned { node: source.me.clone() },
         });
     }
     match (&source.flag, &target.flag) {
-        // Another tool's: closed here, what it has moved of the slot would be out of reach.
-        (Some(Flag::Migrating(to)), _) if !ends.to.contains(to) => Err(elsewhere(source, &Flag::Migrating(to.clone()))),
+        // Another tool opened the slot. Closing it would hide the keys that the tool has moved.
+        (Some(Flag::Migrating(to)), _) if !pair.to.contains(to) => {
+            Err(open_elsewhere(source, &Flag::Migrating(to.clone())))
+        }
         (Some(_), _) => Ok(Step::CloseSource),
-        // `MIGRATE` works on what a server does not own only while the slot is open there.
+        // A node can run `MIGRATE` for a slot that it does not own only while the slot is open.
         (None, None) if target.keys > 0 => Ok(Step::Import),
-        (None, Some(Flag::Importing(from))) if ends.from.contains(from) => Ok(match target.keys {
+        (None, Some(Flag::Importing(from))) if pair.from.contains(from) => Ok(match target.keys {
             0 => Step::CloseTarget,
-            // It takes no news of the owner, and may have the cluster for down because of a dead one: it would send nothing.
+            // An importing node ignores gossip about the owner. If it names a failed one, `MIGRATE` returns
+            // `CLUSTERDOWN`.
             _ if target.owner.as_ref() != Some(&source.me) => Step::Import,
-            _ => Step::Drain,
+            _ => Step::MoveKeys,
         }),
-        (None, Some(flag)) if is_left_over(ends, flag) => Ok(Step::CloseTarget),
-        (None, Some(flag)) => Err(elsewhere(target, flag)),
+        (None, Some(flag)) if is_stale_flag(pair, flag) => Ok(Step::CloseTarget),
+        (None, Some(flag)) => Err(open_elsewhere(target, flag)),
         (None, None) => Ok(Step::Done),
     }
 }
 
-/// Whether the target, which owns the slot no more, still has it open to where it has gone: it was down when that was told, and heard of it
-/// from the new owner, which closes nothing.
-fn is_left_over<N: PartialEq>(ends: &Ends<'_, N>, flag: &Flag<N>) -> bool {
-    matches!(flag, Flag::Migrating(to) if ends.from.contains(to))
+/// Returns whether the target's flag remains from an earlier migration to the source. A node that missed the release
+/// learns the new owner through gossip, which does not clear the flag.
+fn is_stale_flag<N: PartialEq>(pair: &SlotPair<'_, N>, flag: &Flag<N>) -> bool {
+    matches!(flag, Flag::Migrating(to) if pair.from.contains(to))
 }
 
-/// The next step of leaving a slot to whoever has it, where that is neither end, or nobody: no end keeps it open. Not where one
-/// holds keys that it imported: closed there, nobody could reach them.
+/// Returns the next step of closing a slot that is unassigned or owned by a third node.
 ///
 /// # Errors
-/// [`Obstacle`] when an end owns it, or only a person can tell what is right.
-pub fn let_go<N: Clone + Eq>(ends: &Ends<'_, N>) -> Result<Step, Obstacle<N>> {
-    let (source, target) = (ends.source, ends.target);
-    for (end, its_own, other) in [(source, ends.from, ends.to), (target, ends.to, ends.from)] {
-        // A server that imports a slot takes no news of its owner.
-        let deaf = matches!(end.flag, Some(Flag::Importing(_)));
-        if let Some(owner) = &end.owner
-            && (its_own.contains(owner) || other.contains(owner) && !deaf)
+/// Returns an [`Obstacle`] if the source or target owns the slot, another tool has opened it, or closing it would hide
+/// imported keys.
+pub fn abandon<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obstacle<N>> {
+    let (source, target) = (pair.source, pair.target);
+    for (state, own_shard, other) in [(source, pair.from, pair.to), (target, pair.to, pair.from)] {
+        // An importing node ignores gossip about the owner.
+        let ignores_gossip = matches!(state.flag, Some(Flag::Importing(_)));
+        if let Some(owner) = &state.owner
+            && (own_shard.contains(owner) || other.contains(owner) && !ignores_gossip)
         {
-            return Err(Obstacle::OwnedElsewhere { at: end.me.clone(), owner: owner.clone() });
+            return Err(Obstacle::OwnedElsewhere { node: state.me.clone(), owner: owner.clone() });
         }
     }
-    let unless_it_has_keys = |end: &End<N>, close: Step| match end.keys {
+    let close_if_empty = |state: &SlotState<N>, close: Step| match state.keys {
         0 => Ok(close),
-        keys => Err(Obstacle::Imported { at: end.me.clone(), keys }),
+        keys => Err(Obstacle::Imported { node: state.me.clone(), keys }),
     };
     match (&source.flag, &target.flag) {
-        (Some(Flag::Migrating(to)), _) if ends.to.contains(to) => Ok(Step::CloseSource),
-        (Some(Flag::Importing(from)), _) if ends.to.contains(from) => unless_it_has_keys(source, Step::CloseSource),
-        (Some(flag), _) => Err(elsewhere(source, flag)),
-        (None, Some(Flag::Importing(from))) if ends.from.contains(from) => {
-            unless_it_has_keys(target, Step::CloseTarget)
-        }
-        (None, Some(flag)) if is_left_over(ends, flag) => Ok(Step::CloseTarget),
-        (None, Some(flag)) => Err(elsewhere(target, flag)),
+        (Some(Flag::Migrating(to)), _) if pair.to.contains(to) => Ok(Step::CloseSource),
+        (Some(Flag::Importing(from)), _) if pair.to.contains(from) => close_if_empty(source, Step::CloseSource),
+        (Some(flag), _) => Err(open_elsewhere(source, flag)),
+        (None, Some(Flag::Importing(from))) if pair.from.contains(from) => close_if_empty(target, Step::CloseTarget),
+        (None, Some(flag)) if is_stale_flag(pair, flag) => Ok(Step::CloseTarget),
+        (None, Some(flag)) => Err(open_elsewhere(target, flag)),
         (None, None) => Ok(Step::Done),
     }
 }
 
-fn before_hand_over<N: Clone + Eq>(ends: &Ends<'_, N>) -> Result<Step, Obstacle<N>> {
-    let (source, target) = (ends.source, ends.target);
-    // Before anything is opened here: what another tool has moved of it would be left behind, or deleted once that tool is done.
+fn before_hand_over<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obstacle<N>> {
+    let (source, target) = (pair.source, pair.target);
+    // Check this before opening anything. Keys that another tool has moved would be stranded or deleted.
     if let Some(Flag::Migrating(to)) = &source.flag
-        && !ends.to.contains(to)
+        && !pair.to.contains(to)
     {
-        return Err(elsewhere(source, &Flag::Migrating(to.clone())));
+        return Err(open_elsewhere(source, &Flag::Migrating(to.clone())));
     }
     match &target.flag {
         Some(Flag::Importing(from)) if *from == source.me => {}
-        // A primary before this one is named, or the flag went with a restart: once more.
-        Some(Flag::Importing(from)) if !ends.from.contains(from) => {
-            return Err(elsewhere(target, &Flag::Importing(from.clone())));
+        // A flag that is missing or names a former primary of the source is set again below.
+        Some(Flag::Importing(from)) if !pair.from.contains(from) => {
+            return Err(open_elsewhere(target, &Flag::Importing(from.clone())));
         }
         None | Some(Flag::Importing(_)) => return Ok(Step::Import),
-        Some(flag) if is_left_over(ends, flag) => return Ok(Step::CloseTarget),
-        Some(flag) => return Err(elsewhere(target, flag)),
+        Some(flag) if is_stale_flag(pair, flag) => return Ok(Step::CloseTarget),
+        Some(flag) => return Err(open_elsewhere(target, flag)),
     }
     match &source.flag {
         Some(Flag::Migrating(to)) if *to == target.me => {}
         None | Some(Flag::Migrating(_)) => return Ok(Step::Migrate),
         Some(Flag::Importing(_)) => return Ok(Step::CloseSource),
     }
-    Ok(if source.keys > 0 { Step::Drain } else { Step::Own })
+    Ok(if source.keys > 0 { Step::MoveKeys } else { Step::Own })
 }
 
-fn after_hand_over<N: Clone + Eq>(ends: &Ends<'_, N>) -> Result<Step, Obstacle<N>> {
-    let (source, target) = (ends.source, ends.target);
+fn after_hand_over<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obstacle<N>> {
+    let (source, target) = (pair.source, pair.target);
     if source.keys > 0 {
-        return Err(Obstacle::Stray { at: source.me.clone(), keys: source.keys });
+        return Err(Obstacle::Stray { node: source.me.clone(), keys: source.keys });
     }
     Ok(match (&source.flag, &target.flag) {
         (Some(Flag::Importing(_)), _) => Step::CloseSource,
@@ -318,8 +326,8 @@ fn after_hand_over<N: Clone + Eq>(ends: &Ends<'_, N>) -> Result<Step, Obstacle<N
     })
 }
 
-fn elsewhere<N: Clone>(at: &End<N>, flag: &Flag<N>) -> Obstacle<N> {
-    Obstacle::OpenElsewhere { at: at.me.clone(), flag: flag.clone() }
+fn open_elsewhere<N: Clone>(node: &SlotState<N>, flag: &Flag<N>) -> Obstacle<N> {
+    Obstacle::OpenElsewhere { node: node.me.clone(), flag: flag.clone() }
 }
 
 #[cfg(test)]

@@ -9,14 +9,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt as _, stream};
 
+use self::select::{Capabilities, Unmet};
+use super::actions::atomic::protocol::Dialect;
+use super::config::MethodSetting;
+use super::conn::connection::Connection;
+use super::conn::error::ConnectionError;
+use super::conn::pool::ConnectionPool;
+use crate::domain::{Address, ClusterName, MethodChoice, Node, Route, RouteError, RouteMethods, ShardId, Topology};
+
 pub(super) use self::probe::{CapabilityCache, count_databases, parse_dialect};
 pub(super) use self::select::check_single_database;
-use self::select::{Capabilities, Unmet};
-use super::atomic::Dialect;
-use super::link::{Link, LinkError};
-use super::links::Links;
-use super::settings::MethodSetting;
-use crate::domain::{Address, ClusterName, MethodChoice, Node, Route, RouteError, RouteMethods, ShardId, Topology};
 
 const CONCURRENT_PROBES: usize = 64;
 
@@ -31,30 +33,30 @@ struct ProbedServer {
 }
 
 impl ProbedServer {
-    async fn read(links: &Links, link: &Link, address: Address) -> Result<Self, LinkError> {
-        Ok(Self { address, capabilities: probe::capabilities(link, &links.capabilities).await? })
+    async fn read(pool: &ConnectionPool, conn: &Connection, address: Address) -> Result<Self, ConnectionError> {
+        Ok(Self { address, capabilities: probe::capabilities(conn, &pool.capabilities).await? })
     }
 
     /// Probes a server on a dedicated connection, including whether it accepts writes.
-    async fn connect(links: &Links, address: &Address) -> Result<Self, LinkError> {
-        let link = links.dial_as_configured(&address.host, address.port).await?;
-        let mut server = Self::read(links, &link, address.clone()).await?;
-        probe::probe_writes(&link, &mut server.capabilities).await?;
+    async fn connect(pool: &ConnectionPool, address: &Address) -> Result<Self, ConnectionError> {
+        let conn = pool.dial_as_configured(&address.host, address.port).await?;
+        let mut server = Self::read(pool, &conn, address.clone()).await?;
+        probe::probe_writes(&conn, &mut server.capabilities).await?;
         Ok(server)
     }
 
-    async fn check_login(&self, links: &Links, server: &Address, commands: &[&str]) -> Result<(), Unmet> {
-        let link = links.dial_as_configured(&self.address.host, self.address.port).await;
-        let link = link.map_err(|error| Unmet::Unknown(error.to_string()))?;
-        probe::check_login(links.settings(), &link, &self.address, server, commands).await
+    async fn check_login(&self, pool: &ConnectionPool, server: &Address, commands: &[&str]) -> Result<(), Unmet> {
+        let conn = pool.dial_as_configured(&self.address.host, self.address.port).await;
+        let conn = conn.map_err(|error| Unmet::Unknown(error.to_string()))?;
+        probe::check_login(pool.settings(), &conn, &self.address, server, commands).await
     }
 
-    async fn select_method(&self, links: &Links, target: &Self) -> Result<MethodChoice, String> {
-        let setting = links.settings().migration_method;
+    async fn select_method(&self, pool: &ConnectionPool, target: &Self) -> Result<MethodChoice, String> {
+        let setting = pool.settings().migration_method;
         // Redis servers authenticate to each other with an internal secret, and ACLs do not apply.
         let logs_in = [self, target].iter().all(|server| server.capabilities.dialect == Some(Dialect::Valkey));
         let login = if logs_in && setting != MethodSetting::Classic {
-            self.check_login(links, &target.address, &probe::IMPORT_PERMISSIONS).await
+            self.check_login(pool, &target.address, &probe::IMPORT_PERMISSIONS).await
         } else {
             Ok(())
         };
@@ -66,29 +68,33 @@ impl ProbedServer {
 ///
 /// Writes are not probed: the selected method reports a rejected write, and the driver retries it.
 pub(super) async fn select_for_action(
-    links: &Links,
+    pool: &ConnectionPool,
     cluster: &ClusterName,
     source: &Node,
     target: &Node,
-) -> Result<Result<MethodChoice, String>, LinkError> {
-    let (source_link, target_link) = (links.shared(cluster, source).await?, links.shared(cluster, target).await?);
+) -> Result<Result<MethodChoice, String>, ConnectionError> {
+    let (source_conn, target_conn) = (pool.shared(cluster, source).await?, pool.shared(cluster, target).await?);
     let (source, target) = futures::join!(
-        ProbedServer::read(links, &source_link, source.into()),
-        ProbedServer::read(links, &target_link, target.into())
+        ProbedServer::read(pool, &source_conn, source.into()),
+        ProbedServer::read(pool, &target_conn, target.into())
     );
-    Ok(source?.select_method(links, &target?).await)
+    Ok(source?.select_method(pool, &target?).await)
 }
 
 /// Selects the method for each route between shards of `topology`.
-pub(super) async fn select_for_routes(links: &Links, topology: &Topology, routes: &BTreeSet<Route>) -> RouteMethods {
+pub(super) async fn select_for_routes(
+    pool: &ConnectionPool,
+    topology: &Topology,
+    routes: &BTreeSet<Route>,
+) -> RouteMethods {
     let shards = routes.iter().flat_map(|(from, to)| [from.clone(), to.clone()]).collect();
-    let servers = probe_primaries(links, topology, &shards).await;
+    let servers = probe_primaries(pool, topology, &shards).await;
     let mut selections = Vec::new();
     for route in routes {
         let (Some(source), Some(target)) = (servers.get(&route.0), servers.get(&route.1)) else { continue };
         selections.push(async move {
             let choice = match (source, target) {
-                (Ok(source), Ok(target)) => source.select_method(links, target).await.map_err(RouteError::Unsupported),
+                (Ok(source), Ok(target)) => source.select_method(pool, target).await.map_err(RouteError::Unsupported),
                 (Err(error), _) | (_, Err(error)) => Err(RouteError::ProbeFailed(error.to_string())),
             };
             (route.clone(), choice)
@@ -100,12 +106,12 @@ pub(super) async fn select_for_routes(links: &Links, topology: &Topology, routes
 /// Returns the reasons why a repair cannot run. A repair counts keys on the primaries of all `shards` and migrates
 /// them key by key along `routes`.
 pub(super) async fn check_repair(
-    links: &Links,
+    pool: &ConnectionPool,
     topology: &Topology,
     shards: &BTreeSet<ShardId>,
     routes: &BTreeSet<Route>,
 ) -> Vec<String> {
-    let servers = probe_primaries(links, topology, shards).await;
+    let servers = probe_primaries(pool, topology, shards).await;
     for server in servers.values() {
         let server = match server {
             Ok(server) => &server.capabilities,
@@ -121,14 +127,14 @@ pub(super) async fn check_repair(
 }
 
 async fn probe_primaries(
-    links: &Links,
+    pool: &ConnectionPool,
     topology: &Topology,
     shards: &BTreeSet<ShardId>,
-) -> BTreeMap<ShardId, Result<ProbedServer, LinkError>> {
+) -> BTreeMap<ShardId, Result<ProbedServer, ConnectionError>> {
     let mut probes = Vec::new();
     for shard in topology.shards.iter().filter(|shard| shards.contains(&shard.id)) {
         let address = Address::from(&shard.primary);
-        probes.push(async move { (shard.id.clone(), ProbedServer::connect(links, &address).await) });
+        probes.push(async move { (shard.id.clone(), ProbedServer::connect(pool, &address).await) });
     }
     stream::iter(probes).buffer_unordered(CONCURRENT_PROBES).collect().await
 }
@@ -136,22 +142,22 @@ async fn probe_primaries(
 /// Checks that `candidate` can join a cluster, as a replica if `primary` is given. `members` has at least one node
 /// of each server version in the cluster. The inner error describes the incompatibility.
 pub(super) async fn check_join(
-    links: &Links,
+    pool: &ConnectionPool,
     candidate: &Address,
     members: &[Address],
     primary: Option<&Address>,
-) -> Result<Result<(), String>, LinkError> {
-    let candidate = ProbedServer::connect(links, candidate).await?;
+) -> Result<Result<(), String>, ConnectionError> {
+    let candidate = ProbedServer::connect(pool, candidate).await?;
     let mut peers = Vec::new();
     for member in members {
-        peers.push(ProbedServer::connect(links, member).await?.capabilities);
+        peers.push(ProbedServer::connect(pool, member).await?.capabilities);
     }
     let compatible = select::check_membership(&candidate.capabilities, &peers);
     let Some(primary) = primary.filter(|_| compatible.is_ok()) else { return Ok(compatible) };
     // A login that cannot be checked risks no data: plans report a replica that has no link to its primary.
-    if let Err(Unmet::Failed(reason)) = candidate.check_login(links, primary, &["PSYNC ? -1"]).await {
+    if let Err(Unmet::Failed(reason)) = candidate.check_login(pool, primary, &["PSYNC ? -1"]).await {
         return Ok(Err(reason));
     }
-    let primary = ProbedServer::connect(links, primary).await?;
+    let primary = ProbedServer::connect(pool, primary).await?;
     Ok(select::check_data(&primary.capabilities, &candidate.capabilities))
 }

@@ -6,12 +6,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use redis::Value;
 use tokio::sync::watch;
 
-use super::super::atomic::Dialect;
-use super::super::link::{Link, LinkError, Reply};
-use super::super::settings::{Credentials, Secret, Settings};
-use super::super::value::{bytes, command, field, list, text};
 use super::select::{CLASSIC_SOURCE_COMMANDS, CLASSIC_TARGET_COMMANDS, Capabilities, GENERATED_COMMANDS, Unmet};
 use crate::domain::{Address, RdbVersion, ServerVersion};
+use crate::driver::redis::actions::atomic::protocol::Dialect;
+use crate::driver::redis::config::{Credentials, Secret, Settings};
+use crate::driver::redis::conn::connection::Connection;
+use crate::driver::redis::conn::error::{ConnectionError, Reply};
+use crate::driver::redis::conn::reply::{bytes, command, field, list, text};
 
 /// Write commands that are never part of an import. Operators often disable or rename them.
 const NEVER_IMPORTED: [&str; 6] = ["flushall", "flushdb", "swapdb", "migrate", "restore-asking", "pfdebug"];
@@ -35,7 +36,7 @@ const CACHE_ENTRIES_MAX: usize = 1024;
 /// Capabilities by `run_id`. Only the command table and the data format are reused: they are expensive to read and
 /// change only with a restart or a change of modules.
 #[derive(Debug, Default)]
-pub(in super::super) struct CapabilityCache(Mutex<BTreeMap<String, Capabilities>>);
+pub(crate) struct CapabilityCache(Mutex<BTreeMap<String, Capabilities>>);
 
 impl CapabilityCache {
     fn get(&self, run_id: &str) -> Option<Capabilities> {
@@ -51,37 +52,37 @@ impl CapabilityCache {
     }
 }
 
-async fn query(link: &Link, words: &[&str]) -> Result<Reply, LinkError> {
-    link.ask(&command(words), link.timeout()).await
+async fn query(conn: &Connection, words: &[&str]) -> Result<Reply, ConnectionError> {
+    conn.request(&command(words), conn.timeout()).await
 }
 
 /// Reads all capabilities except those that need [`probe_writes`].
-pub(super) async fn capabilities(link: &Link, cache: &CapabilityCache) -> Result<Capabilities, LinkError> {
-    let info = link.call(&command(&["INFO"])).await?;
-    let info = text(&info).ok_or_else(|| link.unexpected("INFO"))?;
+pub(super) async fn capabilities(conn: &Connection, cache: &CapabilityCache) -> Result<Capabilities, ConnectionError> {
+    let info = conn.call(&command(&["INFO"])).await?;
+    let info = text(&info).ok_or_else(|| conn.unexpected("INFO"))?;
     let is_valkey = field(info, "valkey_version").is_some();
     let product = if is_valkey { "valkey" } else { "redis" };
     let mut server = Capabilities {
-        address: link.at().to_owned(),
+        address: conn.address().to_owned(),
         version: field(info, &format!("{product}_version")).and_then(|number| ServerVersion::parse(product, number)),
-        dialect: query(link, &["CLUSTER", "HELP"]).await?.ok().as_ref().and_then(parse_dialect),
-        databases: if is_valkey { count_databases(link).await? } else { Some(1) },
+        dialect: query(conn, &["CLUSTER", "HELP"]).await?.ok().as_ref().and_then(parse_dialect),
+        databases: if is_valkey { count_databases(conn).await? } else { Some(1) },
         // The replication section has this field exactly when the setting is in effect, so CONFIG is not needed.
         requires_replicas: field(info, "connected_slaves").map(|_| field(info, "min_slaves_good_slaves").is_some()),
         // Valkey lists its script engine as a module, but that module stores no keys.
         modules: info.lines().filter_map(parse_module).filter(|(name, _)| name != "lua").collect(),
         ..Capabilities::default()
     };
-    let run_id = field(info, "run_id").ok_or_else(|| link.unexpected("run_id"))?;
+    let run_id = field(info, "run_id").ok_or_else(|| conn.unexpected("run_id"))?;
     if let Some(cached) = cache.get(run_id).filter(|cached| cached.modules == server.modules) {
         let Capabilities { rdb_version, import_commands, disabled_commands, .. } = cached;
         return Ok(Capabilities { rdb_version, import_commands, disabled_commands, ..server });
     }
-    let dump = query(link, &["FUNCTION", "DUMP"]).await?.ok();
+    let dump = query(conn, &["FUNCTION", "DUMP"]).await?.ok();
     server.rdb_version = dump.as_ref().and_then(parse_rdb_version).or_else(|| server.version?.rdb_version());
-    server.disabled_commands = disabled_commands(link).await?;
+    server.disabled_commands = disabled_commands(conn).await?;
     if server.dialect.is_some() {
-        server.import_commands = import_commands(link).await?.map(Arc::new);
+        server.import_commands = import_commands(conn).await?.map(Arc::new);
     }
     if server.rdb_version.is_some() && server.import_commands.is_some() {
         cache.insert(run_id, server.clone());
@@ -90,7 +91,7 @@ pub(super) async fn capabilities(link: &Link, cache: &CapabilityCache) -> Result
 }
 
 /// Detects the atomic migration protocol in the reply to `CLUSTER HELP`.
-pub(in super::super) fn parse_dialect(help: &Value) -> Option<Dialect> {
+pub(crate) fn parse_dialect(help: &Value) -> Option<Dialect> {
     list(help)?.iter().filter_map(text).find_map(|line| match line.split_whitespace().next()? {
         "MIGRATESLOTS" => Some(Dialect::Valkey),
         "MIGRATION" => Some(Dialect::Redis),
@@ -110,8 +111,8 @@ fn parse_rdb_version(dump: &Value) -> Option<RdbVersion> {
 }
 
 /// Returns for each name whether the server resolves it to that command, or `None` if `COMMAND` is unavailable.
-async fn look_up(link: &Link, names: &[&str]) -> Result<Option<Vec<bool>>, LinkError> {
-    let reply = query(link, &[&["COMMAND", "INFO"], names].concat()).await?.ok();
+async fn look_up(conn: &Connection, names: &[&str]) -> Result<Option<Vec<bool>>, ConnectionError> {
+    let reply = query(conn, &[&["COMMAND", "INFO"], names].concat()).await?.ok();
     let entries = reply.as_ref().and_then(list).filter(|entries| entries.len() == names.len());
     let resolves = |(entry, name): (&Value, &&str)| {
         list(entry).and_then(|fields| text(fields.first()?)).is_some_and(|found| found.eq_ignore_ascii_case(name))
@@ -119,32 +120,32 @@ async fn look_up(link: &Link, names: &[&str]) -> Result<Option<Vec<bool>>, LinkE
     Ok(entries.map(|entries| entries.iter().zip(names).map(resolves).collect()))
 }
 
-async fn import_commands(link: &Link) -> Result<Option<BTreeMap<String, bool>>, LinkError> {
+async fn import_commands(conn: &Connection) -> Result<Option<BTreeMap<String, bool>>, ConnectionError> {
     // COMMAND LIST shows a renamed command under its original name, so each name is also looked up.
-    let reply = query(link, &["COMMAND", "LIST", "FILTERBY", "ACLCAT", "write"]).await?.ok();
+    let reply = query(conn, &["COMMAND", "LIST", "FILTERBY", "ACLCAT", "write"]).await?.ok();
     let Some(writes) = reply.as_ref().and_then(list) else { return Ok(None) };
     let writes = writes.iter().filter_map(text).filter(|name| !name.contains('|') && !NEVER_IMPORTED.contains(name));
     let names: Vec<&str> = writes.chain(GENERATED_COMMANDS.split(' ')).collect();
-    let available = look_up(link, &names).await?;
+    let available = look_up(conn, &names).await?;
     Ok(available.map(|available| names.iter().map(|name| name.to_lowercase()).zip(available).collect()))
 }
 
-async fn disabled_commands(link: &Link) -> Result<BTreeSet<&'static str>, LinkError> {
+async fn disabled_commands(conn: &Connection) -> Result<BTreeSet<&'static str>, ConnectionError> {
     let names = [&CLASSIC_SOURCE_COMMANDS[..], &CLASSIC_TARGET_COMMANDS[..]].concat();
-    let available = if let Some(available) = look_up(link, &names).await? {
+    let available = if let Some(available) = look_up(conn, &names).await? {
         available
     } else {
         // None of these commands takes two arguments, so the server only reports whether it knows the name.
         let calls = names.iter().map(|name| command(&[name, "0", "0"])).collect();
-        let replies = link.pipeline(calls, link.timeout()).await?;
+        let replies = conn.pipeline(calls, conn.timeout()).await?;
         replies.into_iter().map(|reply| reply.is_err_and(|error| error.text().contains("wrong number"))).collect()
     };
     Ok(names.into_iter().zip(available).filter(|(_, available)| !available).map(|(name, _)| name).collect())
 }
 
 /// Returns the number of databases of a Valkey server, or `None` if neither `CONFIG GET` nor `SELECT` reveals it.
-pub(in super::super) async fn count_databases(link: &Link) -> Result<Option<u32>, LinkError> {
-    match query(link, &["CONFIG", "GET", "cluster-databases"]).await?.ok().as_ref().and_then(list) {
+pub(crate) async fn count_databases(conn: &Connection) -> Result<Option<u32>, ConnectionError> {
+    match query(conn, &["CONFIG", "GET", "cluster-databases"]).await?.ok().as_ref().and_then(list) {
         // Before Valkey 9 the setting does not exist.
         Some([]) => return Ok(Some(1)),
         Some([_, count]) => return Ok(text(count).and_then(|count| count.parse().ok())),
@@ -155,12 +156,12 @@ pub(in super::super) async fn count_databases(link: &Link) -> Result<Option<u32>
         let index = (2 * valid + 1).min(valid.midpoint(invalid));
         // One pipeline, so that other users of a shared connection always find database 0 selected.
         let selects = vec![command(&["SELECT", &index.to_string()]), command(&["SELECT", "0"])];
-        match link.pipeline(selects, link.timeout()).await?.remove(0) {
+        match conn.pipeline(selects, conn.timeout()).await?.remove(0) {
             Ok(_) => valid = index,
             Err(error) if ["out of range", "in cluster mode"].iter().any(|part| error.text().contains(part)) => {
                 invalid = index;
             }
-            Err(error) if error.passes() => return Err(link.answered(error)),
+            Err(error) if error.is_transient() => return Err(conn.reply_error(error)),
             Err(_) => return Ok(None),
         }
     }
@@ -169,15 +170,15 @@ pub(in super::super) async fn count_databases(link: &Link) -> Result<Option<u32>
 
 /// Tests whether the server accepts writes. `MIGRATE` without keys passes the same checks as any write and then does
 /// nothing. It blocks while writes are paused, so `link` must not be shared.
-pub(super) async fn probe_writes(link: &Link, server: &mut Capabilities) -> Result<(), LinkError> {
-    let mut reply = query(link, &["MIGRATE", "127.0.0.1", "0", "", "0", "1", "KEYS"]).await?;
-    if reply.as_ref().is_err_and(|error| error.denies() || error.text().contains("unknown command")) {
+pub(super) async fn probe_writes(conn: &Connection, server: &mut Capabilities) -> Result<(), ConnectionError> {
+    let mut reply = query(conn, &["MIGRATE", "127.0.0.1", "0", "", "0", "1", "KEYS"]).await?;
+    if reply.as_ref().is_err_and(|error| error.is_denied() || error.text().contains("unknown command")) {
         server.disabled_commands.insert("migrate");
     }
     let rejects_writes = |code: &str| matches!(code, "NOREPLICAS" | "MISCONF");
     if reply.as_ref().is_err_and(|error| !rejects_writes(error.code())) {
         // Redis 8 redirects that command to the owner of slot 0. A script without `no-writes` also counts as a write.
-        reply = query(link, &["EVAL", "#!lua flags=allow-oom\nreturn 0", "0"]).await?;
+        reply = query(conn, &["EVAL", "#!lua flags=allow-oom\nreturn 0", "0"]).await?;
     }
     server.write_error = match reply {
         Err(error) if rejects_writes(error.code()) => Some(error.to_string()),
@@ -194,7 +195,7 @@ pub(super) async fn probe_writes(link: &Link, server: &mut Capabilities) -> Resu
 /// `link` is a connection to `client`.
 pub(super) async fn check_login(
     settings: &Settings,
-    link: &Link,
+    conn: &Connection,
     client: &Address,
     server: &Address,
     commands: &[&str],
@@ -202,7 +203,7 @@ pub(super) async fn check_login(
     let unknown = |reason: &dyn std::fmt::Display| {
         Unmet::Unknown(format!("cannot check the replication credentials of {client} at {server}: {reason}"))
     };
-    let credentials = replication_credentials(link).await.map_err(|error| unknown(&error))?;
+    let credentials = replication_credentials(conn).await.map_err(|error| unknown(&error))?;
     let configured = settings.access(&server.host, server.port).0;
     // Send the password only to a server that is already given the credentials needed to read it.
     if credentials.is_some() && configured != settings.access(&client.host, client.port).0 {
@@ -210,12 +211,12 @@ pub(super) async fn check_login(
     }
     let (_keep_open, closed) = watch::channel(false);
     let endpoint = (&server.host, server.port);
-    let accepted = match Link::dial(settings, credentials.as_ref(), endpoint, closed.clone()).await {
+    let accepted = match Connection::dial(settings, credentials.as_ref(), endpoint, closed.clone()).await {
         Ok(session) => {
             let reply = query(&session, &["PING"]).await.map_err(|error| unknown(&error))?;
             !reply.is_err_and(|error| error.code() == "NOAUTH")
         }
-        Err(LinkError::Denied { .. }) => false,
+        Err(ConnectionError::Denied { .. }) => false,
         Err(error) => return Err(unknown(&error)),
     };
     if !accepted {
@@ -227,7 +228,7 @@ pub(super) async fn check_login(
     let dry_run =
         |call: &&str| command(&["ACL", "DRYRUN", user].into_iter().chain(call.split(' ')).collect::<Vec<_>>());
     let dry_runs = commands.iter().map(dry_run).collect();
-    let admin = Link::dial(settings, configured, endpoint, closed).await.map_err(|error| unknown(&error))?;
+    let admin = Connection::dial(settings, configured, endpoint, closed).await.map_err(|error| unknown(&error))?;
     for reply in admin.pipeline(dry_runs, admin.timeout()).await.map_err(|error| unknown(&error))? {
         match text(&reply.map_err(|error| unknown(&error))?) {
             Some("OK") => {}
@@ -238,19 +239,19 @@ pub(super) async fn check_login(
     Ok(())
 }
 
-async fn replication_credentials(link: &Link) -> Result<Option<Credentials>, LinkError> {
-    let Some(password) = optional_setting(link, "masterauth").await? else { return Ok(None) };
-    Ok(Some(Credentials { username: optional_setting(link, "masteruser").await?, password: Secret::new(&password) }))
+async fn replication_credentials(conn: &Connection) -> Result<Option<Credentials>, ConnectionError> {
+    let Some(password) = optional_setting(conn, "masterauth").await? else { return Ok(None) };
+    Ok(Some(Credentials { username: optional_setting(conn, "masteruser").await?, password: Secret::new(&password) }))
 }
 
 /// Returns `None` if the setting is empty or does not exist in this release.
-async fn optional_setting(link: &Link, name: &str) -> Result<Option<String>, LinkError> {
-    let reply = link.call(&command(&["CONFIG", "GET", name])).await?;
+async fn optional_setting(conn: &Connection, name: &str) -> Result<Option<String>, ConnectionError> {
+    let reply = conn.call(&command(&["CONFIG", "GET", name])).await?;
     let value = match list(&reply) {
         Some([] | [_, Value::Nil]) => Some(""),
         Some([_, value]) => text(value),
         _ => None,
     };
-    let value = value.ok_or_else(|| link.unexpected(name))?;
+    let value = value.ok_or_else(|| conn.unexpected(name))?;
     Ok((!value.is_empty()).then(|| value.to_owned()))
 }

@@ -5,9 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::super::atomic::Dialect;
-use super::super::settings::MethodSetting;
 use crate::domain::{MethodChoice, MigrationMethod, RdbVersion, ServerVersion};
+use crate::driver::redis::actions::atomic::protocol::Dialect;
+use crate::driver::redis::config::MethodSetting;
 
 /// Commands that the source of a key-by-key migration must support.
 pub(super) const CLASSIC_SOURCE_COMMANDS: [&str; 1] = ["migrate"];
@@ -201,7 +201,7 @@ fn check_classic(source: &Capabilities, target: &Capabilities) -> Result<(), Str
 }
 
 /// Key counts and `MIGRATE` cover one database, so closing a slot would hide its keys in the others.
-pub(in super::super) fn check_single_database(address: &str, databases: Option<u32>) -> Result<(), String> {
+pub(crate) fn check_single_database(address: &str, databases: Option<u32>) -> Result<(), String> {
     match databases {
         Some(1) => Ok(()),
         Some(count) => Err(format!("{address} has {count} databases, and key-by-key migration covers only database 0")),

@@ -1,14 +1,13 @@
-//! The protocol under every interleaving: two coordinators one after the other, a client that writes, gossip, servers that
-//! die and come back or fail over, between any two steps. One slot with two keys tells all that a key can suffer.
+//! A model of the protocol, checked under every interleaving of two successive coordinators, client writes, gossip,
+//! crashes and failovers. It has one slot with two keys.
 //!
-//! What the servers do with each command is that of `cluster.c` in Redis 7.0. They are durable (`appendfsync always`), and
-//! a replica has what its primary acknowledged; it has no flags of open slots, for those are not replicated. It may still have the last
-//! key that its primary gave away.
+//! Servers follow `cluster.c` in Redis 7.0 and use `appendfsync always`. A replica has every acknowledged write but no
+//! slot flags. It may still have the last key that its primary migrated.
 
 use stateright::{Model, Property};
 
-use super::super::ownership::check_claim;
-use super::{End, Ends, Flag, Step, back, forward};
+use super::{Flag, SlotPair, SlotState, Step, back, forward};
+use crate::driver::redis::ownership::check_claim;
 
 type Id = usize;
 /// One key may have moved while the other has not.
@@ -18,25 +17,25 @@ const SOURCE: Id = 0;
 const SOURCE_REPLICA: Id = 1;
 const TARGET: Id = 2;
 const TARGET_REPLICA: Id = 3;
-/// Some other master, to which a source that holds the slot sends its clients: it sends them back.
-const ELSEWHERE: Id = 4;
+/// The third primary to which an in-doubt slot is redirected.
+const THIRD_PRIMARY: Id = 4;
 const FROM: [Id; 2] = [SOURCE, SOURCE_REPLICA];
 const TO: [Id; 2] = [TARGET, TARGET_REPLICA];
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Server {
     up: bool,
-    master: bool,
-    /// The owner of the slot by what it knows, and the config epoch of that claim.
+    is_primary: bool,
+    /// The owner in this server's view. `claim` is the config epoch of that claim.
     owner: Id,
     claim: u8,
-    /// Its own config epoch.
+    /// This server's config epoch.
     epoch: u8,
     flag: Option<Flag<Id>>,
     /// Version of each key's value.
     values: [Option<u8>; KEYS],
-    /// It was a replica: what it has is never taken for newer than what the other end has.
-    took_over: bool,
+    /// Whether the server was promoted. If so, its copies are never assumed to be newer.
+    was_promoted: bool,
 }
 
 impl Server {
@@ -44,18 +43,18 @@ impl Server {
         self.owner == me
     }
 
-    /// Whether a client that was sent here by `ASK` is answered.
-    fn answers_asking(&self, me: Id) -> bool {
+    /// Returns whether the server accepts a command after `ASKING`.
+    fn accepts_asking(&self, me: Id) -> bool {
         self.up && (self.owns(me) || matches!(self.flag, Some(Flag::Importing(_))))
     }
 }
 
-/// A controller in its term: what it saw, and the command it is about to send.
+/// A leader, with its last probe and the command that it is about to send.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Coordinator {
     ending: bool,
-    source: Option<(Id, End<Id>)>,
-    hand: Option<(Step, Id, Id)>,
+    source: Option<(Id, SlotState<Id>)>,
+    pending: Option<(Step, Id, Id)>,
     done: bool,
 }
 
@@ -65,14 +64,14 @@ struct State {
     /// The newest acknowledged version of each key, and whether its deletion was acknowledged since.
     acknowledged: [u8; KEYS],
     deleted: [bool; KEYS],
-    /// A key with its value on its way to a target that did not answer in time.
+    /// The key, value and receiver of a `MIGRATE` that timed out but may still arrive.
     late: Option<(usize, u8, Id)>,
-    /// The last key that a server gave away, as its replica may still have it.
+    /// The server, key and value of the last migration. The server's replica may still have the key.
     behind: Option<(Id, usize, u8)>,
-    /// Keys that were left when that happened, as the coordinator knows.
-    unsettled: [bool; KEYS],
+    /// The keys that the coordinator knows to be in doubt.
+    in_doubt: [bool; KEYS],
     current_epoch: u8,
-    /// The leader of the second term comes after that of the first, whose command may still be on its way.
+    /// The leaders of two successive terms. The first may still have a command in flight.
     coordinators: [Coordinator; 2],
     leader: usize,
     writes: u8,
@@ -80,25 +79,25 @@ struct State {
     failovers: u8,
     deletes: u8,
     stalls: u8,
-    /// What was lost of itself: the model says so where it happens.
-    looked_wrong: bool,
+    /// Whether a coordinator reported completion in an incomplete state.
+    finished_early: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum Happens {
+enum Event {
     /// The coordinator reads the source, and then the target and decides.
-    LookAtSource(usize),
-    LookAtTarget(usize),
-    /// Its command reaches the server.
+    ProbeSource(usize),
+    ProbeTarget(usize),
+    /// The coordinator's command reaches the server.
     Send(usize),
-    /// `MIGRATE` has copied the key, and the server dies before it deletes its own.
+    /// `MIGRATE` copies a key, and the sender crashes before deleting it.
     SendAndDie(usize),
-    /// `MIGRATE` has sent a key, and the target does not answer in time.
-    SendInVain(usize),
-    /// The target reads what was sent then.
+    /// `MIGRATE` sends a key and times out.
+    SendAndTimeOut(usize),
+    /// The target executes the restore that timed out.
     Late,
     Delete(usize),
-    /// The leader is deposed; the next one goes on, or takes back.
+    /// A new leader takes over and either continues or rolls back.
     Depose {
         ending: bool,
     },
@@ -111,14 +110,14 @@ enum Happens {
     FailOverAtHandOver {
         source_notified: bool,
     },
-    /// The replica may not have heard of the last key that went.
+    /// A replica is promoted. If `behind`, it still has the last migrated key.
     FailOver {
         id: Id,
         behind: bool,
     },
 }
 
-/// What is wrong with the protocol, to see that the model finds it.
+/// A deliberate protocol bug that the model must detect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Flaw {
     #[default]
@@ -127,9 +126,9 @@ enum Flaw {
     SourceFirst,
     DirtyAbort,
     NoFence,
-    /// The source goes on sending clients to a target that did not answer.
-    NoHold,
-    /// A replica that took over is believed like its primary.
+    /// The source keeps redirecting clients to the target after a timeout.
+    NoGuard,
+    /// A promoted replica's copies are assumed to be newer.
     TrustedReplica,
     /// The coordinator treats every node of a shard as its primary and skips the ownership invariant.
     NoOwnershipCheck,
@@ -149,22 +148,23 @@ struct Move {
 }
 
 impl State {
-    /// What clients were told last of a key.
+    /// Returns the last acknowledged value of a key.
     fn newest(&self, key: usize) -> Option<u8> {
         (!self.deleted[key]).then_some(self.acknowledged[key])
     }
 }
 
 impl Move {
-    /// The primary of a shard: the one that says it is.
+    /// Returns the shard's current primary if it is up.
     fn primary(state: &State, shard: [Id; 2]) -> Option<Id> {
-        shard.into_iter().rfind(|&id| state.servers[id].master).filter(|&id| state.servers[id].up)
+        shard.into_iter().rfind(|&id| state.servers[id].is_primary).filter(|&id| state.servers[id].up)
     }
 
     /// Returns the former primary of the target if it still owns the slot, under the conditions of `Recovery::find`.
     fn former_primary(&self, state: &State) -> Option<Id> {
         let server = &state.servers[TARGET];
-        let is_split = server.up && server.master && server.owns(TARGET) && state.servers[TARGET_REPLICA].master;
+        let is_split =
+            server.up && server.is_primary && server.owns(TARGET) && state.servers[TARGET_REPLICA].is_primary;
         let primaries = [SOURCE, TARGET_REPLICA].map(|id| (id, &state.servers[id]));
         let is_reported = primaries.iter().any(|(_, primary)| primary.up && primary.owner == TARGET);
         let is_superseded =
@@ -174,13 +174,13 @@ impl Move {
     }
 
     /// Applies the ownership invariant as `authorize_claim` does.
-    fn is_authorized(&self, state: &State, (step, at, peer): (Step, Id, Id), mut probes: Vec<End<Id>>) -> bool {
+    fn is_authorized(&self, state: &State, (step, node, peer): (Step, Id, Id), mut probes: Vec<SlotState<Id>>) -> bool {
         // These flaws show what an unchecked claim does.
         if matches!(self.flaw, Flaw::NoOwnershipCheck | Flaw::EarlyFinalise) {
             return true;
         }
         let claimant = match step {
-            Step::Own => at,
+            Step::Own => node,
             Step::Release => peer,
             _ => return true,
         };
@@ -189,22 +189,27 @@ impl Move {
         let is_superseded = |id: &Id| newest > Some(state.servers[*id].epoch);
         for owner in [probes[0].owner, probes[1].owner].into_iter().flatten() {
             if state.servers[owner].up && !is_superseded(&owner) && probes.iter().all(|probe| probe.me != owner) {
-                probes.push(Self::end(state, owner));
+                probes.push(Self::slot_state(state, owner));
             }
         }
         check_claim(&claimant, &probes, is_superseded).is_ok()
     }
 
-    fn end(state: &State, me: Id) -> End<Id> {
+    fn slot_state(state: &State, me: Id) -> SlotState<Id> {
         let Server { owner, flag, values, .. } = &state.servers[me];
-        End { me, owner: Some(*owner), flag: flag.clone(), keys: values.iter().flatten().count() as u64 }
+        SlotState { me, owner: Some(*owner), flag: flag.clone(), keys: values.iter().flatten().count() as u64 }
     }
 
-    /// What the coordinator is to do after both looks: the step, the server it goes to, and its peer.
-    fn decide(&self, coordinator: &Coordinator, source: &End<Id>, target: &End<Id>) -> Option<(Step, Id, Id)> {
+    /// Returns the next step, the server that executes it, and that server's peer.
+    fn decide(
+        &self,
+        coordinator: &Coordinator,
+        source: &SlotState<Id>,
+        target: &SlotState<Id>,
+    ) -> Option<(Step, Id, Id)> {
         let as_unopened;
-        let source = if source.flag == Some(Flag::Migrating(ELSEWHERE)) && !coordinator.ending {
-            as_unopened = End { flag: None, ..source.clone() };
+        let source = if source.flag == Some(Flag::Migrating(THIRD_PRIMARY)) && !coordinator.ending {
+            as_unopened = SlotState { flag: None, ..source.clone() };
             &as_unopened
         } else {
             source
@@ -217,25 +222,25 @@ impl Move {
             (source, target, &FROM, &TO)
         };
         let handed_over = target.owner == Some(target.me);
-        let ends = Ends { source, target, from, to };
-        let taken_back = coordinator.ending && from == FROM;
+        let pair = SlotPair { source, target, from, to };
+        let is_rollback = coordinator.ending && from == FROM;
         let step = match self.flaw {
-            Flaw::DirtyAbort if taken_back && source.flag.is_none() => {
+            Flaw::DirtyAbort if is_rollback && source.flag.is_none() => {
                 if target.flag.is_some() {
                     Step::CloseTarget
                 } else {
                     Step::Done
                 }
             }
-            _ if taken_back => back(&ends).ok()?,
-            Flaw::EarlyFinalise if forward(&ends) == Ok(Step::Drain) && !handed_over => Step::Own,
-            Flaw::SourceFirst if forward(&ends) == Ok(Step::Own) && source.owner == Some(source.me) => Step::Release,
-            _ => forward(&ends).ok()?,
+            _ if is_rollback => back(&pair).ok()?,
+            Flaw::EarlyFinalise if forward(&pair) == Ok(Step::MoveKeys) && !handed_over => Step::Own,
+            Flaw::SourceFirst if forward(&pair) == Ok(Step::Own) && source.owner == Some(source.me) => Step::Release,
+            _ => forward(&pair).ok()?,
         };
         Some(match step {
-            Step::Drain if taken_back => (step, target.me, source.me),
+            Step::MoveKeys if is_rollback => (step, target.me, source.me),
             Step::Import | Step::Own | Step::CloseTarget => (step, target.me, source.me),
-            Step::Migrate | Step::Drain | Step::Release | Step::CloseSource | Step::Done => {
+            Step::Migrate | Step::MoveKeys | Step::Release | Step::CloseSource | Step::Done => {
                 (step, source.me, target.me)
             }
         })
@@ -245,25 +250,25 @@ impl Move {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Route {
     Served(Id),
-    /// Redirected in a circle, or sent to who refuses.
-    Nobody,
+    /// The client is caught in a redirect loop or rejected.
+    Unserved,
     Down,
 }
 
 impl Model for Move {
     type State = State;
-    type Action = Happens;
+    type Action = Event;
 
     fn init_states(&self) -> Vec<State> {
-        let server = |master, epoch, value| Server {
+        let server = |is_primary, epoch, value| Server {
             up: true,
-            master,
+            is_primary,
             owner: SOURCE,
             claim: 2,
             epoch,
             flag: None,
             values: [value; KEYS],
-            took_over: false,
+            was_promoted: false,
         };
         let servers = [server(true, 2, Some(1)), server(false, 2, None), server(true, 1, None), server(false, 1, None)];
         vec![State {
@@ -272,7 +277,7 @@ impl Model for Move {
             deleted: [false; KEYS],
             late: None,
             behind: None,
-            unsettled: [false; KEYS],
+            in_doubt: [false; KEYS],
             current_epoch: 2,
             coordinators: Default::default(),
             leader: 0,
@@ -281,87 +286,86 @@ impl Model for Move {
             failovers: self.failovers,
             deletes: self.deletes,
             stalls: self.stalls,
-            looked_wrong: false,
+            finished_early: false,
         }]
     }
 
-    fn actions(&self, state: &State, happens: &mut Vec<Happens>) {
-        if self.interrupted_hand_over && !state.servers[TARGET_REPLICA].master {
-            return happens
-                .extend([false, true].map(|source_notified| Happens::FailOverAtHandOver { source_notified }));
+    fn actions(&self, state: &State, events: &mut Vec<Event>) {
+        if self.interrupted_hand_over && !state.servers[TARGET_REPLICA].is_primary {
+            return events.extend([false, true].map(|source_notified| Event::FailOverAtHandOver { source_notified }));
         }
         for (n, coordinator) in state.coordinators.iter().enumerate().take(state.leader + 1) {
             let leads = n == state.leader;
-            match (&coordinator.hand, &coordinator.source) {
+            match (&coordinator.pending, &coordinator.source) {
                 (Some((step, ..)), _) => {
-                    happens.push(Happens::Send(n));
-                    // A key that is at both ends when a dead source is back, and is deleted before anybody looks: nothing tells
-                    // the target's copy from one that the source had given away.
-                    if *step == Step::Drain && state.crashes > 0 && self.deletes == 0 {
-                        happens.push(Happens::SendAndDie(n));
+                    events.push(Event::Send(n));
+                    // Known limitation: if a duplicated key is deleted right after the source restarts, the target's
+                    // copy is indistinguishable from a migrated key.
+                    if *step == Step::MoveKeys && state.crashes > 0 && self.deletes == 0 {
+                        events.push(Event::SendAndDie(n));
                     }
-                    if *step == Step::Drain && state.stalls > 0 {
-                        happens.push(Happens::SendInVain(n));
+                    if *step == Step::MoveKeys && state.stalls > 0 {
+                        events.push(Event::SendAndTimeOut(n));
                     }
                 }
-                (None, None) if leads && !coordinator.done => happens.push(Happens::LookAtSource(n)),
-                (None, Some(_)) if leads => happens.push(Happens::LookAtTarget(n)),
+                (None, None) if leads && !coordinator.done => events.push(Event::ProbeSource(n)),
+                (None, Some(_)) if leads => events.push(Event::ProbeTarget(n)),
                 _ => {}
             }
         }
-        // The next leader does not know which keys were left: those that are deleted until it leads may be back.
-        if state.leader == 0 && state.unsettled == [false; KEYS] {
-            happens.push(Happens::Depose { ending: false });
+        // Known limitation: a new leader does not know the in-doubt keys, so deleted ones may reappear.
+        if state.leader == 0 && state.in_doubt == [false; KEYS] {
+            events.push(Event::Depose { ending: false });
             if self.aborts {
-                happens.push(Happens::Depose { ending: true });
+                events.push(Event::Depose { ending: true });
             }
         }
         if state.writes > 0 {
-            happens.extend((0..KEYS).map(Happens::Write));
+            events.extend((0..KEYS).map(Event::Write));
         }
         if state.deletes > 0 {
-            happens.extend((0..KEYS).map(Happens::Delete));
+            events.extend((0..KEYS).map(Event::Delete));
         }
         if state.late.is_some() {
-            happens.push(Happens::Late);
+            events.push(Event::Late);
         }
         for (id, server) in state.servers.iter().enumerate() {
-            if server.up && server.master && server.owns(id) {
+            if server.up && server.is_primary && server.owns(id) {
                 let others =
-                    (0..4).filter(|&other| other != id && state.servers[other].up && state.servers[other].master);
-                happens.extend(others.map(|other| Happens::Gossip(id, other)));
+                    (0..4).filter(|&other| other != id && state.servers[other].up && state.servers[other].is_primary);
+                events.extend(others.map(|other| Event::Gossip(id, other)));
             }
-            if server.up && server.master && state.crashes > 0 {
-                happens.push(Happens::Crash(id));
+            if server.up && server.is_primary && state.crashes > 0 {
+                events.push(Event::Crash(id));
             }
-            if !server.up && server.master {
-                happens.push(Happens::Restart(id));
+            if !server.up && server.is_primary {
+                events.push(Event::Restart(id));
                 if state.failovers > 0 && id % 2 == 0 {
-                    happens.push(Happens::FailOver { id, behind: false });
-                    if state.behind.is_some_and(|(at, ..)| at == id) {
-                        happens.push(Happens::FailOver { id, behind: true });
+                    events.push(Event::FailOver { id, behind: false });
+                    if state.behind.is_some_and(|(node, ..)| node == id) {
+                        events.push(Event::FailOver { id, behind: true });
                     }
                 }
             }
         }
     }
 
-    fn next_state(&self, last: &State, happens: Happens) -> Option<State> {
+    fn next_state(&self, last: &State, events: Event) -> Option<State> {
         let mut state = last.clone();
-        match happens {
-            Happens::LookAtSource(n) => {
+        match events {
+            Event::ProbeSource(n) => {
                 let source = self.former_primary(&state).or(Self::primary(&state, FROM))?;
-                state.coordinators[n].source = Some((source, Self::end(&state, source)));
+                state.coordinators[n].source = Some((source, Self::slot_state(&state, source)));
             }
-            Happens::LookAtTarget(n) => {
+            Event::ProbeTarget(n) => {
                 let target = Self::primary(&state, TO)?;
-                let target = Self::end(&state, target);
+                let target = Self::slot_state(&state, target);
                 let (_, source) = state.coordinators[n].source.take()?;
                 let decided = self.decide(&state.coordinators[n], &source, &target)?;
                 if !self.is_authorized(&state, decided, vec![source, target]) {
                     return None;
                 }
-                if let (Step::Migrate | Step::Drain, sender, receiver) = decided
+                if let (Step::Migrate | Step::MoveKeys, sender, receiver) = decided
                     && Self::withdraw_losing_claim(&mut state, sender, receiver)
                 {
                     return Some(state);
@@ -369,109 +373,108 @@ impl Model for Move {
                 if decided.0 == Step::Done {
                     state.coordinators[n].done = true;
                     let ending = state.coordinators[n].ending;
-                    state.looked_wrong |= !is_complete(&state, ending);
+                    state.finished_early |= !is_complete(&state, ending);
                 } else {
-                    state.coordinators[n].hand = Some(decided);
+                    state.coordinators[n].pending = Some(decided);
                 }
             }
-            Happens::Send(n) | Happens::SendAndDie(n) => {
-                let (step, at, peer) = state.coordinators[n].hand.take()?;
-                let dies = matches!(happens, Happens::SendAndDie(_));
+            Event::Send(n) | Event::SendAndDie(n) => {
+                let (step, node, peer) = state.coordinators[n].pending.take()?;
+                let dies = matches!(events, Event::SendAndDie(_));
                 state.crashes -= u8::from(dies);
-                Self::obey(&mut state, step, at, peer, dies);
+                Self::execute(&mut state, step, node, peer, dies);
             }
-            Happens::SendInVain(n) => {
-                let (_, at, peer) = state.coordinators[n].hand.take()?;
+            Event::SendAndTimeOut(n) => {
+                let (_, node, peer) = state.coordinators[n].pending.take()?;
                 state.stalls -= 1;
-                self.migrate_in_vain(&mut state, at, peer);
+                self.migrate_with_timeout(&mut state, node, peer);
             }
-            Happens::Late => {
-                let (key, value, at) = state.late.take()?;
-                if state.servers[at].answers_asking(at) {
-                    // `BUSYKEY` where there is one.
-                    state.servers[at].values[key].get_or_insert(value);
+            Event::Late => {
+                let (key, value, node) = state.late.take()?;
+                if state.servers[node].accepts_asking(node) {
+                    // An existing key causes `BUSYKEY`.
+                    state.servers[node].values[key].get_or_insert(value);
                 }
             }
-            Happens::Depose { ending } => {
+            Event::Depose { ending } => {
                 state.leader = 1;
                 state.coordinators[1].ending = ending;
                 state.coordinators[0].source = None;
-                // The fence: what the deposed one had in hand reaches nobody.
+                // Fencing discards the former leader's pending command.
                 if self.flaw != Flaw::NoFence {
-                    state.coordinators[0].hand = None;
+                    state.coordinators[0].pending = None;
                 }
             }
-            Happens::Write(key) => {
-                let Route::Served(at) = Self::route(&state, key) else { return None };
+            Event::Write(key) => {
+                let Route::Served(node) = Self::route(&state, key) else { return None };
                 state.writes -= 1;
                 state.acknowledged[key] += 1;
                 state.deleted[key] = false;
-                state.servers[at].values[key] = Some(state.acknowledged[key]);
+                state.servers[node].values[key] = Some(state.acknowledged[key]);
             }
-            Happens::Delete(key) => {
-                let Route::Served(at) = Self::route(&state, key) else { return None };
+            Event::Delete(key) => {
+                let Route::Served(node) = Self::route(&state, key) else { return None };
                 state.deletes -= 1;
                 state.deleted[key] = true;
-                state.servers[at].values[key].take()?;
+                state.servers[node].values[key].take()?;
             }
-            Happens::Gossip(from, to) => Self::gossip(&mut state, from, to),
-            Happens::Crash(id) => {
+            Event::Gossip(from, to) => Self::gossip(&mut state, from, to),
+            Event::Crash(id) => {
                 state.crashes -= 1;
                 state.servers[id].up = false;
             }
-            Happens::Restart(id) => state.servers[id].up = true,
-            Happens::FailOverAtHandOver { source_notified } => {
-                Self::fail_over_at_hand_over(&mut state, source_notified)
+            Event::Restart(id) => state.servers[id].up = true,
+            Event::FailOverAtHandOver { source_notified } => {
+                Self::fail_over_at_hand_over(&mut state, source_notified);
             }
-            Happens::FailOver { id, behind } => self.fail_over(&mut state, id, behind),
+            Event::FailOver { id, behind } => self.fail_over(&mut state, id, behind),
         }
         (state != *last).then_some(state)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always("an acknowledged write is held", |_, state: &State| {
-                let masters = || state.servers.iter().filter(|server| server.master);
-                let held = |key: usize| masters().filter_map(|server| server.values[key]).max();
+            Property::always("acknowledged writes survive", |_, state: &State| {
+                let primaries = || state.servers.iter().filter(|server| server.is_primary);
+                let held = |key: usize| primaries().filter_map(|server| server.values[key]).max();
                 (0..KEYS).all(|key| state.deleted[key] || held(key) == Some(state.acknowledged[key]))
             }),
-            Property::always("who serves has the newest value", |model: &Self, state: &State| {
-                // While a move is taken back, keys that had left are missed until they are home; a replica that takes
-                // over without the flags of its primary misses those that had left.
+            Property::always("reads return the latest value", |model: &Self, state: &State| {
+                // Migrated keys are temporarily hidden during a rollback, and after a failover loses the flags.
                 if model.failovers > 0 || model.interrupted_hand_over || state.coordinators[1].ending {
                     return true;
                 }
                 (0..KEYS).all(|key| match Self::route(state, key) {
-                    Route::Served(at) => state.servers[at].values[key] == state.newest(key),
-                    Route::Nobody | Route::Down => true,
+                    Route::Served(node) => state.servers[node].values[key] == state.newest(key),
+                    Route::Unserved | Route::Down => true,
                 })
             }),
-            Property::always("somebody serves", |model: &Self, state: &State| {
+            Property::always("every key is served", |model: &Self, state: &State| {
                 model.failovers > 0
                     || model.interrupted_hand_over
-                    || (0..KEYS).all(|key| Self::route(state, key) != Route::Nobody)
+                    || (0..KEYS).all(|key| Self::route(state, key) != Route::Unserved)
             }),
-            Property::always("done is done", |_, state: &State| !state.looked_wrong),
-            Property::sometimes("a move comes to its end", |_, state: &State| state.coordinators[0].done),
-            Property::sometimes("a successor brings it to its end", |_, state: &State| {
+            Property::always("completion is reported correctly", |_, state: &State| !state.finished_early),
+            Property::sometimes("the migration completes", |_, state: &State| state.coordinators[0].done),
+            Property::sometimes("a new leader completes the migration", |_, state: &State| {
                 state.coordinators[1].done && !state.coordinators[1].ending && state.acknowledged != [1; KEYS]
             }),
         ]
     }
 }
 
-/// The slot is where it belongs, closed, with its key, and nowhere else.
+/// Returns whether the slot is closed and only its intended owner has it and its keys.
 fn is_complete(state: &State, ending: bool) -> bool {
-    let (home, other) = if ending { (FROM, TO) } else { (TO, FROM) };
-    let [home, other] = [home, other].map(|shard| Move::primary(state, shard));
-    let (Some(home), Some(other)) = (home, other) else { return true };
-    let (at, away) = (&state.servers[home], &state.servers[other]);
-    at.owns(home)
-        && at.flag.is_none()
-        && at.values == [0, 1].map(|key| state.newest(key))
-        && away.flag.is_none()
-        && away.values == [None; KEYS]
-        && !away.owns(other)
+    let (owner, other) = if ending { (FROM, TO) } else { (TO, FROM) };
+    let [owner, other] = [owner, other].map(|shard| Move::primary(state, shard));
+    let (Some(owner), Some(other)) = (owner, other) else { return true };
+    let (node, other_server) = (&state.servers[owner], &state.servers[other]);
+    node.owns(owner)
+        && node.flag.is_none()
+        && node.values == [0, 1].map(|key| state.newest(key))
+        && other_server.flag.is_none()
+        && other_server.values == [None; KEYS]
+        && !other_server.owns(other)
 }
 
 mod servers;

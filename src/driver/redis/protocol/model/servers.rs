@@ -1,149 +1,153 @@
-//! What the servers of the model do with each command, and where they send clients: as `cluster.c` of Redis 7.0.
+//! Command execution and client redirection in the model, following `cluster.c` in Redis 7.0.
 
-use super::{ELSEWHERE, FROM, Flag, Flaw, Id, KEYS, Move, Route, SOURCE, Server, State, Step, TARGET, TARGET_REPLICA};
+use super::{
+    FROM, Flag, Flaw, Id, KEYS, Move, Route, SOURCE, Server, State, Step, TARGET, TARGET_REPLICA, THIRD_PRIMARY,
+};
 
 impl Move {
-    /// The server carries a command out, or refuses it.
-    pub(super) fn obey(state: &mut State, step: Step, at: Id, peer: Id, dies: bool) {
-        if !state.servers[at].up || !state.servers[at].master {
+    /// Executes a step on a server, unless the server would reject it.
+    pub(super) fn execute(state: &mut State, step: Step, node: Id, peer: Id, dies: bool) {
+        if !state.servers[node].up || !state.servers[node].is_primary {
             return;
         }
-        let owns = state.servers[at].owns(at);
-        let holds = state.servers[at].values.iter().any(Option::is_some);
+        let owns = state.servers[node].owns(node);
+        let holds = state.servers[node].values.iter().any(Option::is_some);
         if matches!(step, Step::Migrate | Step::CloseSource)
-            && state.servers[at].flag == Some(Flag::Migrating(ELSEWHERE))
+            && state.servers[node].flag == Some(Flag::Migrating(THIRD_PRIMARY))
         {
-            // The target has read what it reads, and none of those keys, before anybody is sent to it.
+            // The driver discards pending restores and stale copies before ending the redirect.
             state.late = None;
-            for key in (0..KEYS).filter(|&key| std::mem::take(&mut state.unsettled[key])) {
+            for key in (0..KEYS).filter(|&key| std::mem::take(&mut state.in_doubt[key])) {
                 state.servers[peer].values[key] = None;
             }
         }
         match step {
             Step::Import if !owns => {
-                state.servers[at].flag = Some(Flag::Importing(peer));
-                // Who takes another one for the owner is told.
-                if state.servers[at].owner != peer {
-                    state.servers[at].owner = peer;
-                    state.servers[at].claim = state.servers[peer].epoch;
+                state.servers[node].flag = Some(Flag::Importing(peer));
+                // The driver corrects an outdated owner.
+                if state.servers[node].owner != peer {
+                    state.servers[node].owner = peer;
+                    state.servers[node].claim = state.servers[peer].epoch;
                 }
             }
-            Step::Migrate if owns => state.servers[at].flag = Some(Flag::Migrating(peer)),
+            Step::Migrate if owns => state.servers[node].flag = Some(Flag::Migrating(peer)),
             Step::Own => {
-                if matches!(state.servers[at].flag, Some(Flag::Importing(_))) {
+                if matches!(state.servers[node].flag, Some(Flag::Importing(_))) {
                     state.current_epoch += 1;
-                    state.servers[at].epoch = state.current_epoch;
-                    state.servers[at].flag = None;
+                    state.servers[node].epoch = state.current_epoch;
+                    state.servers[node].flag = None;
                 }
-                state.servers[at].owner = at;
-                state.servers[at].claim = state.servers[at].epoch;
+                state.servers[node].owner = node;
+                state.servers[node].claim = state.servers[node].epoch;
             }
             Step::Release if !(owns && holds) => {
                 // The driver first sends `CLUSTER BUMPEPOCH` to a new owner whose claim would lose.
-                if state.servers[peer].owns(peer) && state.servers[peer].epoch <= state.servers[at].epoch {
+                if state.servers[peer].owns(peer) && state.servers[peer].epoch <= state.servers[node].epoch {
                     state.current_epoch += 1;
                     (state.servers[peer].epoch, state.servers[peer].claim) = (state.current_epoch, state.current_epoch);
                 }
-                if matches!(state.servers[at].flag, Some(Flag::Migrating(_))) && !holds {
-                    state.servers[at].flag = None;
+                if matches!(state.servers[node].flag, Some(Flag::Migrating(_))) && !holds {
+                    state.servers[node].flag = None;
                 }
-                state.servers[at].owner = peer;
-                state.servers[at].claim = state.servers[peer].epoch;
+                state.servers[node].owner = peer;
+                state.servers[node].claim = state.servers[peer].epoch;
             }
-            Step::CloseSource | Step::CloseTarget => state.servers[at].flag = None,
-            Step::Drain => Self::migrate(state, at, peer, dies),
+            Step::CloseSource | Step::CloseTarget => state.servers[node].flag = None,
+            Step::MoveKeys => Self::migrate(state, node, peer, dies),
             Step::Import | Step::Migrate | Step::Release | Step::Done => {}
         }
     }
 
-    /// `MIGRATE` of one key, with `REPLACE` while the sender is where clients write.
-    pub(super) fn migrate(state: &mut State, at: Id, peer: Id, dies: bool) {
-        let open = state.servers[at].flag.is_some() || state.servers[at].owns(at);
-        let Some(key) = (0..KEYS).find(|&key| state.servers[at].values[key].is_some()) else { return };
-        let receives = state.servers[peer].answers_asking(peer)
-            // A server that is migrating the slot away answers `ASK` for a key that it does not have.
+    /// Migrates one key, with `REPLACE` if the sender's copy is authoritative.
+    pub(super) fn migrate(state: &mut State, node: Id, peer: Id, dies: bool) {
+        let open = state.servers[node].flag.is_some() || state.servers[node].owns(node);
+        let Some(key) = (0..KEYS).find(|&key| state.servers[node].values[key].is_some()) else { return };
+        let receives = state.servers[peer].accepts_asking(peer)
+            // A migrating server replies with `ASK` for a key that it does not have.
             && !(state.servers[peer].values[key].is_none()
                 && matches!(state.servers[peer].flag, Some(Flag::Migrating(_))));
-        let Some(value) = state.servers[at].values[key].filter(|_| open && receives) else { return };
-        let authoritative = matches!(state.servers[at].flag, Some(Flag::Migrating(_))) && !state.servers[at].took_over;
+        let Some(value) = state.servers[node].values[key].filter(|_| open && receives) else { return };
+        let authoritative =
+            matches!(state.servers[node].flag, Some(Flag::Migrating(_))) && !state.servers[node].was_promoted;
         match state.servers[peer].values[key] {
-            // Two values, and nothing to tell which is right: halted for a person, unless they are the same.
+            // Conflicting values block the slot until an operator intervenes.
             Some(other) if other != value && !authoritative => return,
             _ => state.servers[peer].values[key] = Some(value),
         }
         if dies {
-            state.servers[at].up = false;
+            state.servers[node].up = false;
         } else {
-            state.servers[at].values[key] = None;
+            state.servers[node].values[key] = None;
             if state.failovers > 0 {
-                state.behind = Some((at, key, value));
+                state.behind = Some((node, key, value));
             }
         }
     }
 
-    /// `MIGRATE` of one key ends without an answer. In the same instant the source stops sending clients to the target.
-    pub(super) fn migrate_in_vain(&self, state: &mut State, at: Id, peer: Id) {
-        let Some(key) = (0..KEYS).find(|&key| state.servers[at].values[key].is_some()) else { return };
-        let value = state.servers[at].values[key].expect("it is there");
+    /// Models a `MIGRATE` timeout, after which the guard atomically redirects the slot.
+    pub(super) fn migrate_with_timeout(&self, state: &mut State, node: Id, peer: Id) {
+        let Some(key) = (0..KEYS).find(|&key| state.servers[node].values[key].is_some()) else { return };
+        let value = state.servers[node].values[key].expect("the key exists");
         state.late = Some((key, value, peer));
-        if self.flaw != Flaw::NoHold && matches!(state.servers[at].flag, Some(Flag::Migrating(_))) {
-            state.servers[at].flag = Some(Flag::Migrating(ELSEWHERE));
-            state.unsettled[key] = true;
+        if self.flaw != Flaw::NoGuard && matches!(state.servers[node].flag, Some(Flag::Migrating(_))) {
+            state.servers[node].flag = Some(Flag::Migrating(THIRD_PRIMARY));
+            state.in_doubt[key] = true;
         }
     }
 
-    /// Where a client's command on the key ends up, by the rules of redirection.
+    /// Follows redirects to the server that handles a command for `key`.
     pub(super) fn route(state: &State, key: usize) -> Route {
-        let Some(mut at) = Self::primary(state, FROM) else { return Route::Down };
+        let Some(mut node) = Self::primary(state, FROM) else { return Route::Down };
         for _ in 0..4 {
-            let server = &state.servers[at];
+            let server = &state.servers[node];
             if !server.up {
                 return Route::Down;
             }
-            if !server.owns(at) {
-                at = server.owner;
+            if !server.owns(node) {
+                node = server.owner;
                 continue;
             }
             return match &server.flag {
-                // In a circle, for as long as the target does not answer.
-                Some(Flag::Migrating(ELSEWHERE)) if server.values[key].is_none() => Route::Down,
+                // Clients loop until the target is reachable again.
+                Some(Flag::Migrating(THIRD_PRIMARY)) if server.values[key].is_none() => Route::Down,
                 Some(Flag::Migrating(to)) if server.values[key].is_none() => {
                     if !state.servers[*to].up {
                         Route::Down
-                    } else if state.servers[*to].answers_asking(*to) {
+                    } else if state.servers[*to].accepts_asking(*to) {
                         Route::Served(*to)
                     } else {
-                        Route::Nobody
+                        Route::Unserved
                     }
                 }
-                _ => Route::Served(at),
+                _ => Route::Served(node),
             };
         }
-        Route::Nobody
+        Route::Unserved
     }
 
-    /// The replica takes over what its primary owned, by what the replica knows. A server that takes a slot tells everybody
-    /// at once, and a replica takes over only after the node timeout: it has heard of every hand-over by then. (One that
-    /// has not would win the slot back with its newer epoch, and the keys with it: what no coordinator can prevent.)
+    /// Promotes a replica. It is assumed to know of every hand-over, because claims are broadcast immediately and a
+    /// failover takes at least the node timeout. Otherwise it would win the slot back, which no coordinator can
+    /// prevent.
     pub(super) fn fail_over(&self, state: &mut State, id: Id, behind: bool) {
-        // What a look allowed is done within a fraction of the node timeout, or looked at anew (`soon.rs`).
+        // Probes and commands expire well within the node timeout (see `deadline.rs`).
         for coordinator in &mut state.coordinators {
-            (coordinator.hand, coordinator.source) = (None, None);
+            (coordinator.pending, coordinator.source) = (None, None);
         }
         let mut values = state.servers[id].values;
         if let Some((_, key, value)) = state.behind.take().filter(|_| behind) {
             values[key].get_or_insert(value);
         }
-        let claims = |at: &Id| state.servers[*at].master && state.servers[*at].owns(*at);
-        let heard = (0..4).filter(claims).max_by_key(|&at| state.servers[at].epoch);
-        let owner = heard.unwrap_or(state.servers[id].owner);
+        let claims = |node: &Id| state.servers[*node].is_primary && state.servers[*node].owns(*node);
+        let newest_claimant = (0..4).filter(claims).max_by_key(|&node| state.servers[node].epoch);
+        let owner = newest_claimant.unwrap_or(state.servers[id].owner);
         state.failovers -= 1;
         state.current_epoch += 1;
         let epoch = state.current_epoch;
         let (owner, claim) = if owner == id { (id + 1, epoch) } else { (owner, state.servers[owner].epoch) };
-        state.servers[id].master = false;
-        let took_over = self.flaw != Flaw::TrustedReplica;
-        state.servers[id + 1] = Server { up: true, master: true, owner, claim, epoch, flag: None, values, took_over };
+        state.servers[id].is_primary = false;
+        let was_promoted = self.flaw != Flaw::TrustedReplica;
+        state.servers[id + 1] =
+            Server { up: true, is_primary: true, owner, claim, epoch, flag: None, values, was_promoted };
     }
 
     pub(super) fn fail_over_at_hand_over(state: &mut State, source_notified: bool) {
@@ -155,7 +159,7 @@ impl Move {
         }
         state.current_epoch = epoch + 1;
         let replica = &mut state.servers[TARGET_REPLICA];
-        (replica.master, replica.took_over, replica.epoch) = (true, true, epoch + 1);
+        (replica.is_primary, replica.was_promoted, replica.epoch) = (true, true, epoch + 1);
     }
 
     /// Models `withdraw_losing_claims`. Returns whether the receiver had such a claim.
@@ -171,16 +175,16 @@ impl Move {
 
     pub(super) fn gossip(state: &mut State, from: Id, to: Id) {
         let epoch = state.servers[from].epoch;
-        let hearer = &mut state.servers[to];
-        // A slot that is being imported is changed by commands only.
-        if matches!(hearer.flag, Some(Flag::Importing(_))) || hearer.claim >= epoch {
+        let receiver = &mut state.servers[to];
+        // An importing node ignores gossip about the slot.
+        if matches!(receiver.flag, Some(Flag::Importing(_))) || receiver.claim >= epoch {
             return;
         }
-        if hearer.owns(to) {
-            // What it held of the slot is deleted; its flag stays.
-            hearer.values = [None; KEYS];
+        if receiver.owns(to) {
+            // Losing the slot deletes its keys but keeps the flag.
+            receiver.values = [None; KEYS];
         }
-        hearer.owner = from;
-        hearer.claim = epoch;
+        receiver.owner = from;
+        receiver.claim = epoch;
     }
 }

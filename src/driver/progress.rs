@@ -1,0 +1,128 @@
+//! Reports from running actions to the executor: wait reasons, warnings and data loss.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::{Notify, watch};
+
+use super::Reason;
+use crate::domain::{ActionId, SlotSet};
+
+/// The reports of one rollout's actions. Clones share state.
+#[derive(Clone, Debug, Default)]
+pub struct ProgressReporter(Arc<Inner>);
+
+#[derive(Debug, Default)]
+struct Inner {
+    waiting: Mutex<BTreeMap<ActionId, Reason>>,
+    reports: Mutex<Reports>,
+    changed: Notify,
+    ending: watch::Sender<bool>,
+}
+
+/// Permanent reports, and how many of them the executor has committed.
+#[derive(Debug, Default)]
+struct Reports {
+    warnings: Vec<(ActionId, String)>,
+    warnings_committed: usize,
+    /// Data loss reports, oldest first.
+    data_loss: Vec<(ActionId, SlotSet, String)>,
+    data_loss_committed: usize,
+}
+
+impl ProgressReporter {
+    /// Sets or clears the reason why an action is waiting.
+    pub fn set_waiting(&self, action: ActionId, reason: Option<Reason>) {
+        let mut waiting = self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let previous = match reason {
+            Some(reason) => waiting.insert(action, reason),
+            None => waiting.remove(&action),
+        };
+        if previous.is_some() != waiting.contains_key(&action) {
+            self.0.changed.notify_one();
+        }
+    }
+
+    /// Returns the waiting action with the lowest id, and its reason.
+    #[must_use]
+    pub fn first_waiting(&self) -> Option<(ActionId, Reason)> {
+        let waiting = self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        waiting.iter().next().map(|(action, reason)| (*action, reason.clone()))
+    }
+
+    /// Queues evidence of lost keys for the executor to commit. Duplicates are ignored.
+    pub fn report_data_loss(&self, action: ActionId, slots: &SlotSet, message: &str) {
+        let report = (action, slots.clone(), message.to_owned());
+        let mut state = self.reports();
+        if !state.data_loss.contains(&report) {
+            state.data_loss.push(report);
+            self.0.changed.notify_one();
+        }
+    }
+
+    /// Returns the action, slots and message of the oldest uncommitted data loss report.
+    #[must_use]
+    pub fn pending_data_loss(&self) -> Option<(ActionId, SlotSet, String)> {
+        let state = self.reports();
+        state.data_loss.get(state.data_loss_committed).cloned()
+    }
+
+    /// Removes the oldest data loss report, after it was committed.
+    pub fn pop_data_loss(&self) {
+        self.reports().data_loss_committed += 1;
+    }
+
+    /// Queues a warning for the executor to commit. Duplicates are ignored.
+    pub fn warn(&self, action: ActionId, message: &str) {
+        let warning = (action, message.to_owned());
+        let mut reports = self.reports();
+        if !reports.warnings.contains(&warning) {
+            reports.warnings.push(warning);
+            self.0.changed.notify_one();
+        }
+    }
+
+    /// Returns the oldest uncommitted warning as one line.
+    #[cfg(test)]
+    pub(crate) fn warning(&self) -> Option<String> {
+        self.pending_warning().map(|(action, message)| format!("action {action}: {message}"))
+    }
+
+    /// Returns the action and message of the oldest uncommitted warning.
+    #[must_use]
+    pub fn pending_warning(&self) -> Option<(ActionId, String)> {
+        let reports = self.reports();
+        reports.warnings.get(reports.warnings_committed).cloned()
+    }
+
+    /// Removes the oldest warning, after it was committed.
+    pub fn pop_warning(&self) {
+        self.reports().warnings_committed += 1;
+    }
+
+    fn reports(&self) -> MutexGuard<'_, Reports> {
+        self.0.reports.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until an action starts or stops waiting, or a report is queued.
+    pub async fn changed(&self) {
+        self.0.changed.notified().await;
+    }
+
+    /// Notifies running actions that the rollout is aborting or rolling back.
+    pub fn mark_ending(&self) {
+        self.0.ending.send_if_modified(|ending| !std::mem::replace(ending, true));
+    }
+
+    /// Returns whether the rollout is aborting or rolling back.
+    #[must_use]
+    pub fn is_ending(&self) -> bool {
+        *self.0.ending.borrow()
+    }
+
+    /// Waits until the rollout is aborting or rolling back.
+    pub async fn wait_until_ending(&self) {
+        // This cannot fail, because `self` owns the sender.
+        drop(self.0.ending.subscribe().wait_for(|ending| *ending).await);
+    }
+}

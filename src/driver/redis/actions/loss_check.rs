@@ -1,0 +1,277 @@
+//! Detects lost keys by comparing server statistics from before and after an action.
+//!
+//! There are two kinds of evidence:
+//!
+//! - The target's `unexpected_error_replies` counter rose, so it rejected writes from an import stream.
+//! - The slots hold fewer keys than before, and expiry, eviction and client commands cannot account for the difference.
+//!
+//! The servers count deletions per node, not per slot, so the second test is a lower bound. It raises no false alarms
+//! while the servers keep running, but heavy write traffic can hide a loss from it.
+
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use futures::future::join_all;
+use redis::Value;
+use tokio::time::{Instant, sleep};
+
+use crate::domain::{Node, NodeId, Slot, SlotSet, TopologyShard};
+use crate::driver::Job;
+use crate::driver::redis::conn::connection::Connection;
+use crate::driver::redis::conn::pool::ConnectionPool;
+use crate::driver::redis::conn::reply::{command, field, list, text};
+use crate::driver::redis::hints;
+use crate::driver::redis::probe::{NodeError, NodeProbe, probe_primary};
+use crate::nodes_text::Flag;
+
+/// How long the check waits for the owner of the slots to become reachable.
+const OWNER_TIMEOUT: Duration = Duration::from_secs(25);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// `INFO stats` counters of which each increment removes at most one key.
+const REMOVAL_COUNTERS: [&str; 4] = ["expired_keys", "evicted_keys", "expired_subkeys", "expired_fields"];
+
+/// Write commands that do not reduce the number of keys in the cluster. Any other write command is assumed to.
+const NON_DELETING_WRITES: &str = "append decr decrby function|restore geoadd getset hincrby hincrbyfloat hmset hset \
+    hsetnx incr incrby incrbyfloat linsert lpush lset migrate mset msetnx pfadd psetex restore restore-asking rpush \
+    sadd set setbit setex setnx setrange xadd zadd zincrby";
+
+/// The evidence for one action. It outlives retries of the action, but not a change of leader.
+#[derive(Debug, Default)]
+pub(crate) struct LossCheck(OnceLock<Baseline>);
+
+#[derive(Debug)]
+struct Baseline {
+    keys: BTreeMap<Slot, u64>,
+    nodes: Vec<(Node, Counters)>,
+}
+
+/// Cumulative statistics of one server process.
+#[derive(Clone, Debug, Default)]
+struct Counters {
+    run_id: String,
+    /// Keys removed by expiry or eviction.
+    removed: u64,
+    rejected_writes: u64,
+    /// Calls by command name.
+    calls: BTreeMap<String, u64>,
+}
+
+/// An upper bound on the keys that were removed in normal operation.
+#[derive(Clone, Copy, Debug, Default)]
+struct Allowance {
+    /// Single keys, in any slot.
+    keys: u64,
+    /// Commands that can delete keys. In a cluster, each affects one slot but any number of keys.
+    commands: u64,
+}
+
+impl LossCheck {
+    /// Records the baseline on `nodes` unless it exists. Must succeed before any key of `slots` moves.
+    pub(crate) async fn record(
+        &self,
+        pool: &ConnectionPool,
+        job: &Job,
+        nodes: &[&Node],
+        slots: &[Slot],
+    ) -> Result<(), NodeError> {
+        if self.0.get().is_some() {
+            return Ok(());
+        }
+        let mut baseline = Baseline { keys: BTreeMap::new(), nodes: Vec::new() };
+        for &node in nodes {
+            let conn = pool.shared(&job.cluster, node).await?;
+            // Counters are read first here and last in `compare`, so that they cover every deletion between the counts.
+            baseline.nodes.push((node.clone(), Counters::read(&conn).await?));
+            let probe = NodeProbe::fetch(&conn, node, slots).await?;
+            for &slot in slots {
+                if probe.owns(slot) || matches!(probe.view.flag(slot), Some(Flag::Importing(_))) {
+                    // A partly migrated slot can have the same key on two nodes, so the sum could be too high.
+                    let keys = baseline.keys.entry(slot).or_default();
+                    *keys = probe.slot_state(slot).keys.max(*keys);
+                }
+            }
+        }
+        self.0.get_or_init(|| baseline);
+        Ok(())
+    }
+
+    /// Runs [`Self::compare`], waiting for `owner` if it is unreachable.
+    pub(crate) async fn verify(
+        &self,
+        pool: &ConnectionPool,
+        job: &Job,
+        owner: &TopologyShard,
+    ) -> Result<(), NodeError> {
+        let started = Instant::now();
+        loop {
+            job.lease.held().await;
+            match self.compare(pool, job, owner).await {
+                Err(NodeError::Transient(reason)) if started.elapsed() < OWNER_TIMEOUT => {
+                    hints::report_wait(job, started, || reason);
+                }
+                result => return result,
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Compares the slots that `owner` now has with the baseline and reports any evidence of loss to the rollout.
+    pub(crate) async fn compare(
+        &self,
+        pool: &ConnectionPool,
+        job: &Job,
+        owner: &TopologyShard,
+    ) -> Result<(), NodeError> {
+        let Some(baseline) = self.0.get() else { return Ok(()) };
+        let slots: Vec<Slot> = baseline.keys.keys().copied().collect();
+        let owner = probe_primary(pool, Some(&job.cluster), owner, &owner.primary.id, &slots).await?;
+        let mut missing = BTreeMap::new();
+        for (&slot, &before) in baseline.keys.iter().filter(|(slot, _)| owner.owns(**slot)) {
+            let after = owner.slot_state(slot).keys;
+            if after < before {
+                missing.insert(slot, before - after);
+            }
+        }
+        let (shrunk, total): (SlotSet, u64) = (missing.keys().copied().collect(), missing.values().sum());
+        let conn = pool.shared(&job.cluster, &owner.node).await?;
+        let increase = Counters::read(&conn).await?.since(baseline.counters(&owner.id));
+        let rejected = increase.map_or(0, |increase| increase.rejected_writes);
+        // Valkey fails an import in which a write is rejected, and the next attempt may succeed.
+        if rejected > 0 && (total > 0 || !owner.is_valkey) {
+            let message = format!(
+                "{} rejected {rejected} imported writes (unexpected_error_replies), and the slots hold {total} fewer \
+                 keys than before",
+                owner.node
+            );
+            job.report_data_loss(&slots.into_iter().collect(), &message);
+        } else if total > 0 {
+            let (allowance, is_complete) = baseline.allowance(pool, job, &owner.node).await;
+            let message = format!("{} holds {total} fewer keys than the slots had before the action", owner.node);
+            let gap = if is_complete { "" } else { "; a server restarted, failed over or did not report statistics" };
+            if allowance.unexplained(missing.into_values().collect()) > 0 {
+                let message = format!("{message}, which deletes, expiry and eviction do not explain{gap}");
+                job.report_data_loss(&shrunk, &message);
+            } else if !is_complete {
+                job.warn(&format!("slots {shrunk}: key counts could not be verified: {message}{gap}"));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Baseline {
+    fn counters(&self, id: &NodeId) -> Option<&Counters> {
+        self.nodes.iter().find(|(node, _)| node.id == *id).map(|(_, counters)| counters)
+    }
+
+    /// Returns the removals on all nodes since the baseline, and whether their counters cover that entire time.
+    async fn allowance(&self, pool: &ConnectionPool, job: &Job, owner: &Node) -> (Allowance, bool) {
+        let mut pending = vec![self.node_allowance(pool, job, owner)];
+        for (node, _) in &self.nodes {
+            if node.id != owner.id {
+                pending.push(self.node_allowance(pool, job, node));
+            }
+        }
+        let (mut sum, mut all_complete) = (Allowance::default(), true);
+        for result in join_all(pending).await {
+            // Counters that cannot be read explain nothing.
+            let (allowance, is_complete) = result.unwrap_or_default();
+            sum.keys = sum.keys.saturating_add(allowance.keys);
+            sum.commands = sum.commands.saturating_add(allowance.commands);
+            all_complete &= is_complete;
+        }
+        (sum, all_complete)
+    }
+
+    async fn node_allowance(
+        &self,
+        pool: &ConnectionPool,
+        job: &Job,
+        node: &Node,
+    ) -> Result<(Allowance, bool), NodeError> {
+        let conn = pool.shared(&job.cluster, node).await?;
+        let current = Counters::read(&conn).await?;
+        let increase = current.since(self.counters(&node.id));
+        let mut is_complete = increase.is_some();
+        let Counters { removed, mut calls, .. } = increase.unwrap_or(current);
+        calls.retain(|name, calls| *calls > 0 && !NON_DELETING_WRITES.split(' ').any(|write| write == name));
+        let queries = calls.keys().map(|name| command(&["COMMAND", "INFO", name])).collect();
+        let mut commands = 0_u64;
+        for ((name, calls), reply) in calls.iter().zip(conn.pipeline(queries, conn.timeout()).await?) {
+            let is_write = reply.ok().as_ref().and_then(has_write_flag);
+            is_complete &= is_write.is_some();
+            if is_write != Some(false) {
+                commands = if name.contains("flush") { u64::MAX } else { commands.saturating_add(*calls) };
+            }
+        }
+        Ok((Allowance { keys: removed, commands }, is_complete))
+    }
+}
+
+/// Reads the reply to `COMMAND INFO` for one command.
+fn has_write_flag(reply: &Value) -> Option<bool> {
+    let flags = list(list(list(reply)?.first()?)?.get(2)?)?;
+    Some(flags.iter().any(|flag| text(flag) == Some("write")))
+}
+
+impl Counters {
+    async fn read(conn: &Connection) -> Result<Self, NodeError> {
+        let queries = ["server", "stats", "commandstats"].map(|section| command(&["INFO", section]));
+        let mut info = String::new();
+        for reply in conn.pipeline(queries.into(), conn.timeout()).await? {
+            let reply = reply.map_err(|error| conn.reply_error(error))?;
+            info.push_str(text(&reply).ok_or_else(|| conn.unexpected("INFO"))?);
+        }
+        // A server omits the counters of features that it does not have.
+        let counter = |name| field(&info, name).and_then(|value| value.parse().ok()).unwrap_or(0);
+        let calls = info.lines().filter_map(|line| {
+            let (name, stats) = line.strip_prefix("cmdstat_")?.split_once(":calls=")?;
+            Some((name.to_owned(), stats.split(',').next()?.parse().ok()?))
+        });
+        Ok(Self {
+            run_id: field(&info, "run_id").ok_or_else(|| conn.unexpected("run_id"))?.to_owned(),
+            removed: REMOVAL_COUNTERS.into_iter().map(counter).fold(0, u64::saturating_add),
+            rejected_writes: counter("unexpected_error_replies"),
+            calls: calls.collect(),
+        })
+    }
+
+    /// Returns the increase since `earlier`, or `None` if the server has restarted or reset its statistics.
+    fn since(&self, earlier: Option<&Self>) -> Option<Self> {
+        let earlier = earlier.filter(|earlier| earlier.run_id == self.run_id)?;
+        let mut increase = self.clone();
+        increase.removed = self.removed.checked_sub(earlier.removed)?;
+        increase.rejected_writes = self.rejected_writes.checked_sub(earlier.rejected_writes)?;
+        for (name, before) in &earlier.calls {
+            let calls = increase.calls.get_mut(name)?;
+            *calls = calls.checked_sub(*before)?;
+        }
+        Some(increase)
+    }
+}
+
+impl Allowance {
+    /// Returns how many keys are lost at least, given the decrease in the key count of each slot.
+    fn unexplained(self, mut decreases: Vec<u64>) -> u64 {
+        decreases.sort_unstable();
+        let emptied = usize::try_from(self.commands).unwrap_or(usize::MAX);
+        decreases.iter().rev().skip(emptied).sum::<u64>().saturating_sub(self.keys)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn command_explains_one_slot_and_expiry_one_key() {
+        let unexplained = |keys, commands| Allowance { keys, commands }.unexplained(vec![5, 100, 2]);
+        assert_eq!(unexplained(0, 0), 107);
+        assert_eq!(unexplained(0, 1), 7);
+        assert_eq!(unexplained(6, 1), 1);
+        assert_eq!(unexplained(107, 0), 0);
+        assert_eq!(unexplained(0, u64::MAX), 0);
+    }
+}

@@ -1,0 +1,8 @@
+//! Executes each kind of plan action and checks that no keys were lost.
+
+pub(super) mod assign;
+pub(super) mod atomic;
+pub(super) mod classic;
+pub(super) mod former_primary;
+pub(super) mod loss_check;
+pub(super) mod roles;

@@ -1,0 +1,8 @@
+//! Connections to Redis and Valkey servers.
+
+pub(super) mod acl;
+pub(super) mod connection;
+pub(super) mod error;
+pub(super) mod pool;
+pub(super) mod reply;
+mod stream;

@@ -1,0 +1,300 @@
+//! A connection pool that is emptied when the leader's term ends.
+
+use std::collections::BTreeMap;
+use std::ops::Deref;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::acl::{TermUser, install_user};
+use super::connection::{Connection, format_address};
+use super::error::ConnectionError;
+use crate::domain::{ClusterName, Host, Node, NodeId};
+use crate::driver::redis::config::{Credentials, Settings};
+use crate::driver::redis::method::CapabilityCache;
+use crate::driver::redis::migration_state::InDoubtSlots;
+use crate::driver::redis::throttle::BatchSizer;
+
+/// The cluster and the server's `host:port`.
+type Key = (Option<ClusterName>, String);
+
+/// Connections, by cluster and address.
+#[derive(Debug)]
+pub struct ConnectionPool {
+    settings: Settings,
+    term: Mutex<Term>,
+    pub(crate) in_doubt: InDoubtSlots,
+    pub(crate) capabilities: CapabilityCache,
+    /// The learned batch size for each source.
+    sizers: Mutex<BTreeMap<NodeId, BatchSizer>>,
+    /// For each unreachable address, the times of the first and the latest failed probe.
+    outages: Mutex<BTreeMap<String, (Instant, Instant)>>,
+}
+
+/// The state of one leader term.
+#[derive(Debug)]
+struct Term {
+    ended: watch::Sender<bool>,
+    shared: BTreeMap<Key, Arc<Connection>>,
+    idle: BTreeMap<Key, Vec<Connection>>,
+    /// The ACL user for each fenced cluster.
+    users: BTreeMap<ClusterName, TermUser>,
+    /// The ACL user for each cluster whose fencing has started.
+    pending_users: BTreeMap<ClusterName, TermUser>,
+    /// Per-cluster locks that serialize the claims of repairs. Each holds the time of the last claim.
+    claims: BTreeMap<ClusterName, Arc<tokio::sync::Mutex<Instant>>>,
+}
+
+impl Term {
+    fn new() -> Self {
+        Self {
+            ended: watch::Sender::new(false),
+            shared: BTreeMap::new(),
+            idle: BTreeMap::new(),
+            users: BTreeMap::new(),
+            pending_users: BTreeMap::new(),
+            claims: BTreeMap::new(),
+        }
+    }
+}
+
+/// An outage is forgotten if the server has not been probed for this long.
+const OUTAGE_TTL: Duration = Duration::from_secs(10);
+/// The maximum number of idle connections per server.
+const IDLE_MAX: usize = 8;
+
+impl ConnectionPool {
+    /// Creates an empty pool.
+    #[must_use]
+    pub fn new(settings: Settings) -> Self {
+        Self {
+            settings,
+            term: Mutex::new(Term::new()),
+            in_doubt: InDoubtSlots::default(),
+            capabilities: CapabilityCache::default(),
+            sizers: Mutex::default(),
+            outages: Mutex::default(),
+        }
+    }
+
+    /// Returns the driver settings.
+    #[must_use]
+    pub const fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    /// Returns the batch sizer from earlier migrations of `source`, or a conservative new one.
+    pub(crate) fn sizer(&self, source: &NodeId) -> BatchSizer {
+        let sizers = self.sizers.lock().unwrap_or_else(PoisonError::into_inner);
+        sizers.get(source).cloned().unwrap_or_else(|| BatchSizer::new(self.settings.max_block_time))
+    }
+
+    pub(crate) fn store_sizer(&self, source: &NodeId, sizer: BatchSizer) {
+        self.sizers.lock().unwrap_or_else(PoisonError::into_inner).insert(source.clone(), sizer);
+    }
+
+    /// Returns the lock that serializes repair claims in `cluster`. It holds the time of the last claim.
+    pub(crate) fn claims(&self, cluster: &ClusterName) -> Arc<tokio::sync::Mutex<Instant>> {
+        let new_lock = || Arc::new(tokio::sync::Mutex::new(Instant::now()));
+        self.locked(|term| Arc::clone(term.claims.entry(cluster.clone()).or_insert_with(new_lock)))
+    }
+
+    /// Returns when the node became unreachable, or the current time if it is reachable. This keeps each action from
+    /// waiting for the full timeout again.
+    pub(crate) fn unreachable_since(&self, node: &Node) -> Instant {
+        let outages = self.outages.lock().unwrap_or_else(PoisonError::into_inner);
+        let outage = outages
+            .get(&format_address(&node.host, node.port))
+            .filter(|(_, last_probe)| last_probe.elapsed() < OUTAGE_TTL);
+        outage.map_or_else(Instant::now, |(since, _)| *since)
+    }
+
+    pub(crate) fn record_probe(&self, node: &Node, is_reachable: bool) {
+        let (mut outages, now) = (self.outages.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let key = format_address(&node.host, node.port);
+        if is_reachable {
+            outages.remove(&key);
+            return;
+        }
+        let (since, last_probe) = outages.entry(key).or_insert((now, now));
+        if last_probe.elapsed() >= OUTAGE_TTL {
+            *since = now;
+        }
+        *last_probe = now;
+    }
+
+    /// Returns a shared connection, for commands that do not block.
+    ///
+    /// # Errors
+    /// Fails if a new connection is needed and cannot be established.
+    pub async fn shared(&self, cluster: &ClusterName, node: &Node) -> Result<Arc<Connection>, ConnectionError> {
+        self.shared_at(Some(cluster), &node.host, node.port).await
+    }
+
+    /// Like [`Self::shared`], for a server that need not belong to a cluster.
+    ///
+    /// # Errors
+    /// Fails if a new connection is needed and cannot be established.
+    pub async fn shared_at(
+        &self,
+        cluster: Option<&ClusterName>,
+        host: &Host,
+        port: u16,
+    ) -> Result<Arc<Connection>, ConnectionError> {
+        let key = (cluster.cloned(), format_address(host, port));
+        if let Some(conn) = self.locked(|term| term.shared.get(&key).filter(|conn| !conn.is_broken()).cloned()) {
+            return Ok(conn);
+        }
+        let conn = Arc::new(self.dial(cluster, host, port).await?);
+        self.locked(|term| {
+            // The term may have ended while connecting.
+            if !conn.is_broken() {
+                term.shared.insert(key, Arc::clone(&conn));
+            }
+        });
+        Ok(conn)
+    }
+
+    /// Returns a connection for exclusive use, for blocking commands such as `MIGRATE`.
+    ///
+    /// # Errors
+    /// Fails if a new connection is needed and cannot be established.
+    pub async fn exclusive(
+        self: &Arc<Self>,
+        cluster: &ClusterName,
+        node: &Node,
+    ) -> Result<PooledConnection, ConnectionError> {
+        let key = (Some(cluster.clone()), format_address(&node.host, node.port));
+        let reused = self.locked(|term| {
+            let idle = term.idle.get_mut(&key)?;
+            while let Some(conn) = idle.pop() {
+                if !conn.is_broken() {
+                    return Some(conn);
+                }
+            }
+            None
+        });
+        let conn = match reused {
+            Some(conn) => conn,
+            None => self.dial(Some(cluster), &node.host, node.port).await?,
+        };
+        Ok(PooledConnection { conn: Some(conn), key, pool: Arc::clone(self) })
+    }
+
+    /// Opens a new connection outside the pool.
+    pub(crate) async fn connect(&self, cluster: &ClusterName, node: &Node) -> Result<Connection, ConnectionError> {
+        self.dial(Some(cluster), &node.host, node.port).await
+    }
+
+    /// Returns the credentials for `node`: the term's user if the cluster is fenced, otherwise the configured ones.
+    #[must_use]
+    pub fn credentials(&self, cluster: &ClusterName, node: &Node) -> Option<Credentials> {
+        let user = self.user(cluster).map(|user| user.credentials);
+        user.or_else(|| self.settings.access(&node.host, node.port).0.cloned())
+    }
+
+    /// Returns whether the driver uses a per-term ACL user in `cluster`.
+    pub(crate) fn is_fenced(&self, cluster: &ClusterName) -> bool {
+        self.user(cluster).is_some()
+    }
+
+    /// Returns the ACL user for a cluster and term, generating its password on first use.
+    pub(crate) fn term_user(&self, cluster: &ClusterName, in_term: u64) -> TermUser {
+        self.locked(|term| {
+            let existing = term.pending_users.get(cluster).filter(|user| user.is_of(in_term)).cloned();
+            existing.unwrap_or_else(|| {
+                let user = TermUser::new(cluster, in_term);
+                term.pending_users.insert(cluster.clone(), user.clone());
+                user
+            })
+        })
+    }
+
+    /// Authenticates as `user` in `cluster` for the rest of the term.
+    pub(crate) fn switch_user(&self, cluster: &ClusterName, user: TermUser) {
+        self.locked(|term| {
+            let name = user.credentials.username.clone();
+            let before = term.users.insert(cluster.clone(), user);
+            if before.is_some_and(|before| before.credentials.username == name) {
+                return;
+            }
+            term.shared.retain(|(owner, _), _| owner.as_ref() != Some(cluster));
+            term.idle.retain(|(owner, _), _| owner.as_ref() != Some(cluster));
+        });
+    }
+
+    /// Opens a connection outside the pool with the configured credentials, even if the cluster is fenced.
+    ///
+    /// # Errors
+    /// Fails if the connection cannot be established.
+    pub async fn dial_as_configured(&self, host: &Host, port: u16) -> Result<Connection, ConnectionError> {
+        let ended = self.locked(|term| term.ended.subscribe());
+        Connection::dial(&self.settings, self.settings.access(host, port).0, (host, port), ended).await
+    }
+
+    /// Drops every connection. Pending calls fail with [`ConnectionError::SteppedDown`].
+    pub fn step_down(&self) {
+        let previous = self.locked(|term| std::mem::replace(term, Term::new()));
+        previous.ended.send_replace(true);
+        self.in_doubt.clear();
+        self.sizers.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.outages.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    }
+
+    async fn dial(&self, cluster: Option<&ClusterName>, host: &Host, port: u16) -> Result<Connection, ConnectionError> {
+        let ended = self.locked(|term| term.ended.subscribe());
+        let Some(user) = cluster.and_then(|cluster| self.user(cluster)) else {
+            return Connection::dial(&self.settings, self.settings.access(host, port).0, (host, port), ended).await;
+        };
+        match Connection::dial(&self.settings, Some(&user.credentials), (host, port), ended.clone()).await {
+            // The server was unreachable during fencing, or lost its users in a restart.
+            Err(ConnectionError::Denied { .. }) => {
+                install_user(&self.dial_as_configured(host, port).await?, &user).await?;
+                Connection::dial(&self.settings, Some(&user.credentials), (host, port), ended).await
+            }
+            result => result,
+        }
+    }
+
+    fn user(&self, cluster: &ClusterName) -> Option<TermUser> {
+        self.locked(|term| term.users.get(cluster).cloned())
+    }
+
+    fn locked<T>(&self, f: impl FnOnce(&mut Term) -> T) -> T {
+        f(&mut self.term.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+/// An exclusive connection. On drop, it returns to the pool unless it is broken or a reply is outstanding.
+#[derive(Debug)]
+pub struct PooledConnection {
+    conn: Option<Connection>,
+    key: Key,
+    pool: Arc<ConnectionPool>,
+}
+
+impl Deref for PooledConnection {
+    type Target = Connection;
+
+    fn deref(&self) -> &Connection {
+        self.conn.as_ref().expect("the connection is present until drop")
+    }
+}
+
+impl Drop for PooledConnection {
+    fn drop(&mut self) {
+        let Some(conn) = self.conn.take() else { return };
+        if conn.is_broken() || conn.is_waiting() {
+            return;
+        }
+        let key = std::mem::take(&mut self.key);
+        self.pool.locked(|term| {
+            let idle = term.idle.entry(key).or_default();
+            if idle.len() < IDLE_MAX {
+                idle.push(conn);
+            }
+        });
+    }
+}

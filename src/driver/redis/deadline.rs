@@ -1,0 +1,131 @@
+//! Server-side deadlines for commands.
+//!
+//! Closing a connection does not cancel commands that the server has already received. A stalled primary can therefore
+//! claim slots after its replica was promoted. Their config epochs then collide, and if the old primary wins, all
+//! writes since the failover are lost. See `clusterBumpConfigEpochWithoutConsensus` and
+//! `clusterHandleConfigEpochCollision` in Redis 7.0.
+//!
+//! Each command therefore runs in a Lua script that returns `TRYAGAIN` if it starts too late. No deadline applies if
+//! the server rejects scripts or does not report its clock, or to `SETSLOT` on Valkey.
+
+use std::time::Duration;
+
+use redis::{Arg, Cmd};
+
+use super::conn::connection::Connection;
+use super::conn::error::{ConnectionError, ErrorReply, Reply};
+use super::conn::reply::command;
+use super::probe::NodeProbe;
+
+/// How long after sending a command may still start. This is far shorter than a failover.
+const MAX_START_DELAY: Duration = Duration::from_millis(400);
+
+/// Expands to Lua that fails if the server's clock is past the given `ARGV` element, in Unix milliseconds.
+macro_rules! deadline_check {
+    ($argument:literal) => {
+        concat!(
+            "local now = redis.pcall('TIME')\n",
+            "if now[1] and now[1] * 1000 + now[2] / 1000 > tonumber(ARGV[",
+            $argument,
+            "]) then\n  return redis.error_reply('TRYAGAIN command arrived too late')\nend\n"
+        )
+    };
+}
+pub(crate) use deadline_check;
+
+/// Returns whether the reply reports a missed deadline.
+pub(crate) fn is_late(error_reply: &ErrorReply) -> bool {
+    error_reply.code() == "TRYAGAIN"
+}
+
+/// `ARGV` holds the deadline, followed by the command.
+const SCRIPT: &str = concat!(deadline_check!("1"), "return redis.pcall(unpack(ARGV, 2))");
+
+/// Returns the deadline for a command sent now, in Unix milliseconds on the server's clock. Servers before Redis 6.0 do
+/// not report their clock and get no deadline.
+pub(crate) fn deadline_ms(server: &NodeProbe) -> u64 {
+    let offset_ms = u64::try_from((server.probed_at.elapsed() + MAX_START_DELAY).as_millis()).unwrap_or(u64::MAX);
+    server.clock_ms.map_or(u64::MAX, |probed_ms| probed_ms.saturating_add(offset_ms))
+}
+
+/// Sends cluster commands that must start by `deadline_ms`. Lua limits each to a few thousand arguments.
+pub(crate) async fn pipeline_with_deadline(
+    conn: &Connection,
+    server: &NodeProbe,
+    deadline_ms: u64,
+    commands: Vec<Cmd>,
+) -> Result<Vec<Reply>, ConnectionError> {
+    // Valkey's `SETSLOT` blocks until replicas acknowledge it, which is not allowed in a script.
+    if server.is_valkey {
+        return conn.pipeline(commands, conn.timeout()).await;
+    }
+    pipeline_in_scripts(conn, deadline_ms, commands).await
+}
+
+/// Sends one cluster command with a deadline and fails on an error reply.
+pub(crate) async fn exec_with_deadline(
+    conn: &Connection,
+    server: &NodeProbe,
+    command: Cmd,
+) -> Result<(), ConnectionError> {
+    for reply in pipeline_with_deadline(conn, server, deadline_ms(server), vec![command]).await? {
+        reply.map_err(|error_reply| conn.reply_error(error_reply))?;
+    }
+    Ok(())
+}
+
+/// Like [`pipeline_with_deadline`], for commands that Valkey also allows in scripts. A server that has paused writes
+/// delays scripts until the pause ends.
+pub(crate) async fn pipeline_in_scripts(
+    conn: &Connection,
+    deadline_ms: u64,
+    commands: Vec<Cmd>,
+) -> Result<Vec<Reply>, ConnectionError> {
+    send(conn, deadline_ms, commands, false).await
+}
+
+/// Like [`pipeline_in_scripts`], with `ASKING` before each command so that it can access an importing slot.
+pub(crate) async fn pipeline_asking(
+    conn: &Connection,
+    deadline_ms: u64,
+    commands: Vec<Cmd>,
+) -> Result<Vec<Reply>, ConnectionError> {
+    send(conn, deadline_ms, commands, true).await
+}
+
+async fn send(
+    conn: &Connection,
+    deadline_ms: u64,
+    commands: Vec<Cmd>,
+    asking: bool,
+) -> Result<Vec<Reply>, ConnectionError> {
+    let wrapped = commands.iter().map(|command| wrap(command, deadline_ms)).collect();
+    let replies = pipeline(conn, wrapped, asking).await?;
+    // Before Redis 7, a replica that has lost its primary rejects all scripts.
+    let needs_fallback =
+        |error_reply: &ErrorReply| error_reply.is_script_rejection() || error_reply.code() == "MASTERDOWN";
+    let is_rejected = |reply: &Reply| reply.as_ref().is_err_and(needs_fallback);
+    if !replies.iter().any(is_rejected) {
+        return Ok(replies);
+    }
+    pipeline(conn, commands, asking).await
+}
+
+async fn pipeline(conn: &Connection, commands: Vec<Cmd>, asking: bool) -> Result<Vec<Reply>, ConnectionError> {
+    if !asking {
+        return conn.pipeline(commands, conn.timeout()).await;
+    }
+    let prefixed = commands.into_iter().flat_map(|inner| [command(&["ASKING"]), inner]).collect();
+    Ok(conn.pipeline(prefixed, conn.timeout()).await?.into_iter().skip(1).step_by(2).collect())
+}
+
+fn wrap(inner: &Cmd, deadline_ms: u64) -> Cmd {
+    let mut eval = command(&["EVAL", SCRIPT, "0"]);
+    eval.arg(deadline_ms);
+    for word in inner.args_iter() {
+        if let Arg::Simple(word) = word {
+            eval.arg(word);
+        }
+    }
+    eval
+}

@@ -1,0 +1,464 @@
+//! Prevents deleted keys from reappearing after a `MIGRATE` with an unknown outcome.
+//!
+//! After an `IOERR`, the target may have copies of keys that the source still holds, or may receive them later. If a
+//! client then deletes such a key on the source, `ASK` sends the next client to the stale copy. A rejected `AUTH` or
+//! `SELECT` has the same effect on a cached connection, except that no copies arrive later.
+//!
+//! `MIGRATE` therefore runs in a script. On such an error, the script atomically redirects the slot to a third primary,
+//! which sends clients back, and reports which keys remain on the source. The slot is then *in doubt*. The driver
+//! points it at the target again after discarding pending restores and deleting the stale copies.
+//!
+//! See `docs/internals/redis-protocol.md` and `migrateCommand` in Redis 7.0.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use redis::{Arg, Cmd};
+use tracing::info;
+
+use crate::domain::{ClusterName, NodeId, Slot, SlotSet};
+use crate::driver::Job;
+use crate::driver::redis::conn::connection::Connection;
+use crate::driver::redis::conn::error::{ConnectionError, ErrorReply};
+use crate::driver::redis::conn::pool::ConnectionPool;
+use crate::driver::redis::conn::reply::{command, number, text};
+use crate::driver::redis::deadline::{deadline_check, deadline_ms, pipeline_asking};
+use crate::driver::redis::hints::format_slots;
+use crate::driver::redis::migration_state::{InDoubtSlot, locked};
+use crate::driver::redis::probe::{NodeError, NodeProbe, member_ids, members};
+use crate::driver::redis::setslot::{SetSlot, set_slot};
+use crate::nodes_text::{Flag, Health, Role};
+
+/// `ARGV` holds the slot, the redirect node, the index of the first key, the index of the command and the deadline,
+/// followed by optional padding and the command.
+const SCRIPT: &str = concat!(
+    deadline_check!("5"),
+    "\
+local sent = redis.pcall(unpack(ARGV, tonumber(ARGV[4])))
+if type(sent) ~= 'table' or not sent.err then return sent end
+local says = function(word) return string.find(sent.err, word, 1, true) end
+if not (says('IOERR') or says('password') or says('select')) then return sent end
+local held = redis.pcall('CLUSTER', 'SETSLOT', ARGV[1], 'MIGRATING', ARGV[2])
+local left = ''
+for at = tonumber(ARGV[3]), #ARGV do
+  left = left .. (type(redis.pcall('MEMORY', 'USAGE', ARGV[at], 'SAMPLES', '1')) == 'number' and '1' or '0')
+end
+return redis.error_reply(sent.err .. ' held=' .. (held.ok and '1' or '0') .. ' left=' .. left)"
+);
+/// Starts the status fields that the script appends to an error.
+const STATUS_MARKER: &str = " held=";
+/// The number of arguments that the slow log keeps. Padding puts the password beyond them, because the server redacts
+/// it only in a plain `MIGRATE`.
+const SLOWLOG_ARGS: usize = 31;
+/// `EVAL`, the script, the key count and the script's five parameters.
+const PREFIX_ARGS: usize = 8;
+/// How often to scan the target's clients. A connection accepted before the first scan has been read by the second.
+const CLIENT_SCANS: usize = 2;
+
+/// The meaning of an error reply to a guarded `MIGRATE`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum GuardOutcome {
+    /// The slot is redirected until the target is reachable again.
+    InDoubt,
+    /// The slot is redirected, but the target has replied. The caller must call [`resume`].
+    Rejected,
+    /// The server rejected the script. The caller must resend the batch without it.
+    Unguarded,
+    /// The guard did not intervene.
+    Other,
+}
+
+/// Wraps `MIGRATE` in the guard script and records the slots that become in doubt.
+pub(crate) struct MigrateGuard<'a> {
+    pool: &'a ConnectionPool,
+    cluster: &'a ClusterName,
+    node: &'a NodeId,
+    redirect: Option<&'a NodeId>,
+    deadline_ms: u64,
+    /// The source's current [`NodeProbe::history`].
+    history: &'a str,
+    trusted: &'a BTreeMap<Slot, Option<String>>,
+}
+
+impl<'a> MigrateGuard<'a> {
+    /// Creates a guard. It is inactive on Valkey, which cannot run `SETSLOT` in a script, and without a third primary.
+    /// It is also inactive when returning keys, because the receiver already serves the slot.
+    ///
+    /// `trusted` holds the source's history from when the target had no keys in each slot. If the history has changed,
+    /// the source's keys may be outdated, so the target's copies are never deleted.
+    pub(crate) fn new(
+        pool: &'a ConnectionPool,
+        job: &'a Job,
+        source: &'a NodeProbe,
+        target: &'a NodeProbe,
+        returns_keys: bool,
+        trusted: &'a BTreeMap<Slot, Option<String>>,
+    ) -> Self {
+        let can_guard =
+            !returns_keys && !source.is_valkey && !locked(&pool.in_doubt.without_scripts).contains(&source.id);
+        let third = source.view.nodes.iter().find(|node| {
+            node.role == Role::Master
+                && node.health == Health::Good
+                && ![&source.id, &target.id].contains(&&node.id)
+                && node.connected
+        });
+        let redirect = third.filter(|_| can_guard).map(|node| &node.id);
+        // Without a deadline, each queued `MIGRATE` to an unresponsive target would block the source again, until the
+        // cluster marks the source as failed.
+        let deadline_ms = deadline_ms(source);
+        let (cluster, node, history) = (&job.cluster, &source.id, &source.history);
+        Self { pool, cluster, node, redirect, deadline_ms, history, trusted }
+    }
+
+    /// Wraps a `MIGRATE` whose last `keys` arguments are key names.
+    pub(crate) fn wrap(&self, migrate: Cmd, slot: Slot, keys: usize) -> Cmd {
+        let Some(redirect) = self.redirect else { return migrate };
+        let words: Vec<&[u8]> = migrate
+            .args_iter()
+            .filter_map(|word| if let Arg::Simple(word) = word { Some(word) } else { None })
+            .collect();
+        let has_password = words.iter().any(|word| [&b"AUTH"[..], b"AUTH2"].contains(word));
+        let padding = if has_password { SLOWLOG_ARGS - PREFIX_ARGS } else { 0 };
+        let command_start = 6 + padding;
+        let mut eval = command(&["EVAL", SCRIPT, "0"]);
+        eval.arg(slot.get())
+            .arg(redirect.as_str())
+            .arg(command_start + words.len() - keys)
+            .arg(command_start)
+            .arg(self.deadline_ms);
+        for _ in 0..padding {
+            eval.arg("");
+        }
+        eval.arg(words);
+        eval
+    }
+
+    /// Classifies an error reply and records the slot if it is now in doubt.
+    pub(crate) fn record_error<'k>(
+        &self,
+        slot: Slot,
+        keys: impl Iterator<Item = &'k [u8]>,
+        error_reply: &ErrorReply,
+    ) -> GuardOutcome {
+        let Some(redirect) = self.redirect else { return GuardOutcome::Other };
+        if error_reply.is_script_rejection() {
+            locked(&self.pool.in_doubt.without_scripts).insert(self.node.clone());
+            return GuardOutcome::Unguarded;
+        }
+        let Some(remaining) = parse_remaining(error_reply.text()) else { return GuardOutcome::Other };
+        let is_newer = self.trusted.get(&slot).is_some_and(|history| history.as_deref() == Some(self.history));
+        let remaining = keys.zip(remaining.bytes()).filter(|(_, exists)| is_newer && *exists == b'1');
+        let remaining = remaining.map(|(key, _)| key.to_vec());
+        let new = || InDoubtSlot {
+            node: self.node.clone(),
+            redirect: redirect.clone(),
+            keys: BTreeSet::new(),
+            may_arrive: false,
+            complete: true,
+        };
+        let mut slots = locked(&self.pool.in_doubt.slots);
+        let record = slots.entry((self.cluster.clone(), slot)).or_insert_with(new);
+        if record.node != *self.node || record.redirect != *redirect {
+            *record = new();
+        }
+        record.keys.extend(remaining);
+        record.complete &= is_newer;
+        let may_arrive = error_reply.text().contains("IOERR");
+        record.may_arrive |= may_arrive;
+        if may_arrive { GuardOutcome::InDoubt } else { GuardOutcome::Rejected }
+    }
+}
+
+/// Returns the server's error without the script's status fields.
+pub(crate) fn server_message(error_reply: &ErrorReply) -> String {
+    let message = error_reply.to_string();
+    message.split(STATUS_MARKER).next().unwrap_or_default().to_owned()
+}
+
+/// If the slot was redirected, returns one digit per key: `1` if the key remains on the source.
+fn parse_remaining(message: &str) -> Option<&str> {
+    message.split_once(STATUS_MARKER)?.1.strip_prefix("1 left=")
+}
+
+/// Finds the slots that `owner` redirects because they are in doubt.
+///
+/// Such a slot is `MIGRATING` to a third node that has neither a flag nor keys for it. Another tool's migration would
+/// have left one of them. If the third node is unreachable, an `IMPORTING` flag on `other` identifies the slot instead.
+pub(crate) async fn find_redirected(
+    pool: &ConnectionPool,
+    job: &Job,
+    owner: &NodeProbe,
+    other: &NodeProbe,
+    shards: [&[NodeId]; 2],
+    slots: &[Slot],
+) -> BTreeSet<Slot> {
+    let mut open: BTreeMap<&NodeId, Vec<Slot>> = BTreeMap::new();
+    for slot in slots {
+        if let Some(Flag::Migrating(to)) = owner.view.flag(*slot)
+            && !shards.iter().any(|shard| shard.contains(to))
+        {
+            open.entry(to).or_default().push(*slot);
+        }
+    }
+    let mut redirected = BTreeSet::new();
+    for (to, slots) in open {
+        let is_known = |record: InDoubtSlot| record.node == owner.id && record.redirect == *to;
+        let known = |slot: &Slot| pool.in_doubt.get(job, *slot).is_some_and(is_known);
+        let (recorded, others): (Vec<Slot>, Vec<Slot>) = slots.into_iter().partition(known);
+        redirected.extend(recorded);
+        let node = job.topology.shards.iter().flat_map(members).find(|node| node.id == *to);
+        if others.is_empty() {
+            continue;
+        }
+        let probe_third = async {
+            let conn = pool.shared(&job.cluster, node?).await.ok()?;
+            NodeProbe::fetch(&conn, node?, &others).await.ok()
+        };
+        let third = probe_third.await;
+        let is_owner_shard =
+            |from: &NodeId| shards.iter().any(|shard| shard.contains(&owner.id) && shard.contains(from));
+        redirected.extend(others.into_iter().filter(|slot| match &third {
+            Some(third) => third.view.flag(*slot).is_none() && third.slot_state(*slot).keys == 0,
+            None => matches!(other.view.flag(*slot), Some(Flag::Importing(from)) if is_owner_shard(from)),
+        }));
+    }
+    redirected
+}
+
+/// Removes the target's stale copies in those `slots` that the source redirects to a third node. Must run before
+/// clients are sent to the target again, and before keys are returned.
+pub(crate) async fn resolve_in_doubt(
+    pool: &ConnectionPool,
+    job: &Job,
+    source: &NodeProbe,
+    target: &NodeProbe,
+    slots: &[Slot],
+) -> Result<(), NodeError> {
+    let redirect = |slot: &Slot| match source.view.flag(*slot) {
+        Some(Flag::Migrating(to)) if *to != target.id => Some(to.clone()),
+        _ => None,
+    };
+    let redirected: Vec<(Slot, NodeId)> = slots.iter().filter_map(|slot| Some((*slot, redirect(slot)?))).collect();
+    // A record is obsolete if something else has ended the redirect.
+    for slot in slots.iter().filter(|slot| !redirected.iter().any(|(redirected, _)| redirected == *slot)) {
+        locked(&pool.in_doubt.slots).remove(&(job.cluster.clone(), *slot));
+    }
+    clear(pool, job, source, target, &redirected).await
+}
+
+/// Resolves slots whose batch the target rejected and points them at the target again. This must happen immediately:
+/// the migration may stop here, and clients need the keys that have already moved.
+pub(crate) async fn resume(
+    pool: &ConnectionPool,
+    job: &Job,
+    source: &NodeProbe,
+    target: &NodeProbe,
+    slots: &BTreeSet<Slot>,
+) -> Result<(), NodeError> {
+    let redirect = |slot: &Slot| Some((*slot, pool.in_doubt.get(job, *slot)?.redirect));
+    let redirected: Vec<(Slot, NodeId)> = slots.iter().filter_map(redirect).collect();
+    if redirected.is_empty() {
+        return Ok(());
+    }
+    clear(pool, job, source, target, &redirected).await?;
+    let conn = pool.shared(&job.cluster, &source.node).await?;
+    let open = redirected.iter().map(|(slot, _)| set_slot(*slot, SetSlot::Migrating(&target.id))).collect();
+    for reply in conn.pipeline(open, conn.timeout()).await? {
+        reply.map_err(|error_reply| conn.reply_error(error_reply))?;
+    }
+    Ok(())
+}
+
+/// Discards pending restores and deletes stale copies on the target. Missing permissions cause only a warning, because
+/// a permanent redirect would make the migrated keys unreachable.
+async fn clear(
+    pool: &ConnectionPool,
+    job: &Job,
+    source: &NodeProbe,
+    target: &NodeProbe,
+    redirected: &[(Slot, NodeId)],
+) -> Result<(), NodeError> {
+    if redirected.is_empty() {
+        return Ok(());
+    }
+    job.lease.held().await;
+    let (slots, node) = (format_slots(&redirected.iter().map(|(slot, _)| *slot).collect::<Vec<_>>()), &target.node);
+    let remaining = |(slot, redirect): &(Slot, NodeId)| {
+        // Ignore a record from an earlier redirect. Clients may have written those keys on the target since.
+        let is_current = |record: &InDoubtSlot| record.node == source.id && record.redirect == *redirect;
+        (*slot, pool.in_doubt.get(job, *slot).filter(is_current))
+    };
+    let remaining: Vec<(Slot, Option<InDoubtSlot>)> = redirected.iter().map(remaining).collect();
+    if remaining.iter().any(|(_, record)| record.as_ref().is_none_or(|record| record.may_arrive)) {
+        match discard_pending_restores(pool, job, source, target).await {
+            Err(NodeError::Permanent(reason)) => job.warn(&format!(
+                "{slots}: keys sent to {node} earlier may still arrive, so keys that clients delete may \
+             reappear: {reason}"
+            )),
+            result => result?,
+        }
+    }
+    // A flag that names a former primary of the target stems from a failover, not from an interrupted `MIGRATE`.
+    let target_shard = job.topology.shards.iter().map(member_ids).find(|ids| ids.contains(&target.id));
+    let unknown = redirected.iter().zip(&remaining).filter(|((_, redirect), (_, record))| match record {
+        Some(record) => !record.complete,
+        None => target_shard.as_ref().is_none_or(|ids| !ids.contains(redirect)),
+    });
+    warn_of_stale_copies(job, target, &unknown.map(|((slot, _), _)| *slot).collect());
+    for (slot, record) in remaining {
+        let keys = record.map(|record| record.keys).unwrap_or_default();
+        match remove_stale_copies(pool, job, source, target, slot, &keys).await {
+            Err(error @ ConnectionError::Denied { .. }) => job.warn(&format!(
+                "{slots}: cannot remove stale copies from {node}, so keys that clients delete may reappear: \
+             {error}"
+            )),
+            result => result?,
+        }
+        locked(&pool.in_doubt.slots).remove(&(job.cluster.clone(), slot));
+    }
+    Ok(())
+}
+
+/// Warns that the target may keep copies from an interrupted `MIGRATE` that the driver cannot identify and remove.
+pub(crate) fn warn_of_stale_copies(job: &Job, target: &NodeProbe, slots: &SlotSet) {
+    if !slots.is_empty() {
+        job.warn(&format!(
+            "slots {slots}: a MIGRATE to {} was interrupted and its outcome is unknown; keys that clients deleted \
+             during the interruption may reappear",
+            target.node
+        ));
+    }
+}
+
+/// Ensures that the target executes no further commands from earlier `MIGRATE` calls.
+async fn discard_pending_restores(
+    pool: &ConnectionPool,
+    job: &Job,
+    source: &NodeProbe,
+    target: &NodeProbe,
+) -> Result<(), NodeError> {
+    // Servers accept connections in order, so a new connection proves that the source's has been accepted.
+    let conn = pool.connect(&job.cluster, &target.node).await?;
+    let from = pool.shared(&job.cluster, &source.node).await.ok().map(|conn| conn.ip().to_string());
+    for _ in 0..CLIENT_SCANS {
+        kill_restore_clients(&conn, from.as_deref()).await?;
+    }
+    Ok(())
+}
+
+/// Deletes `keys` on the target. Uses the existing connection, because a new one may be rejected like the source's.
+async fn remove_stale_copies(
+    pool: &ConnectionPool,
+    job: &Job,
+    source: &NodeProbe,
+    target: &NodeProbe,
+    slot: Slot,
+    keys: &BTreeSet<Vec<u8>>,
+) -> Result<(), ConnectionError> {
+    let state = target.slot_state(slot);
+    // If the target owns the slot, its keys may contain client writes.
+    if keys.is_empty() || state.owner.as_ref() == Some(&state.me) {
+        return Ok(());
+    }
+    let conn = pool.shared(&job.cluster, &target.node).await?;
+    if state.flag.is_none() {
+        // A promoted replica has the keys but not the `IMPORTING` flag.
+        conn.call(&set_slot(slot, SetSlot::Importing(&source.id))).await?;
+    }
+    remove(&conn, target, keys).await?;
+    info!(cluster = %job.cluster, %slot, keys = keys.len(), target = %target.node,
+        "removed possible stale copies from the target after a failed MIGRATE");
+    Ok(())
+}
+
+/// Kills the restore connections from the IP address `from` that are older than `conn`, discarding their unread input.
+/// If none matches, the source may use another address, so all are killed. Sources reconnect automatically.
+async fn kill_restore_clients(conn: &Connection, from: Option<&str>) -> Result<(), NodeError> {
+    // `CLIENT ID` requires Redis 5.
+    let newest = conn.request(&command(&["CLIENT", "ID"]), conn.timeout()).await?.ok().and_then(|id| number(&id));
+    let clients = conn.call(&command(&["CLIENT", "LIST"])).await?;
+    let clients = text(&clients).ok_or_else(|| conn.unexpected("list of clients"))?;
+    let is_older = |line: &&str| {
+        let id = field_of(line, "id").and_then(|id| id.parse::<u64>().ok());
+        newest.is_none_or(|newest| id.is_some_and(|id| id < newest))
+    };
+    let is_from =
+        |line: &&str| field_of(line, "addr").and_then(|address| address.rsplit_once(':')).map(|(ip, _)| ip) == from;
+    let restoring: Vec<&str> = clients.lines().filter(|line| is_restore_client(line)).filter(is_older).collect();
+    let is_known = restoring.iter().any(is_from);
+    let kills: Vec<Cmd> = restoring
+        .into_iter()
+        .filter(|line| !is_known || is_from(line))
+        .filter_map(|line| field_of(line, "id"))
+        .map(|id| command(&["CLIENT", "KILL", "ID", id]))
+        .collect();
+    for reply in conn.pipeline(kills, conn.timeout()).await? {
+        // Other errors mean that the connection is already closed.
+        if let Err(error_reply) = reply
+            && error_reply.is_denied()
+        {
+            return Err(conn.reply_error(error_reply).into());
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether a `CLIENT LIST` line belongs to a `MIGRATE` connection. Either its last command was a restore, or it
+/// has buffered input and has run nothing except `AUTH` and `SELECT`.
+fn is_restore_client(line: &str) -> bool {
+    let last = field_of(line, "cmd").unwrap_or_default().to_lowercase();
+    let is_starting = ["null", "auth", "select"].contains(&last.as_str());
+    last == "restore-asking" || is_starting && field_of(line, "qbuf").is_some_and(|bytes| bytes != "0")
+}
+
+fn field_of<'a>(line: &'a str, name: &str) -> Option<&'a str> {
+    line.split(' ').find_map(|field| field.strip_prefix(name)?.strip_prefix('='))
+}
+
+/// Deletes keys in an open slot. A deadline keeps a delayed delete from removing later client writes.
+pub(crate) async fn remove(
+    conn: &Connection,
+    node: &NodeProbe,
+    keys: &BTreeSet<Vec<u8>>,
+) -> Result<(), ConnectionError> {
+    let unlink = |key: &Vec<u8>| {
+        let mut unlink = command(&["UNLINK"]);
+        unlink.arg(key.as_slice());
+        unlink
+    };
+    for reply in pipeline_asking(conn, deadline_ms(node), keys.iter().map(unlink).collect()).await? {
+        reply.map_err(|error_reply| conn.reply_error(error_reply))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn remaining_keys_are_parsed_only_after_redirect() {
+        let error = "IOERR error or timeout reading to target instance";
+        assert_eq!(parse_remaining(&format!("{error} held=1 left=0110")), Some("0110"));
+        assert_eq!(parse_remaining(&format!("{error} held=0 left=0110")), None, "the redirect failed");
+        assert_eq!(parse_remaining(error), None);
+    }
+
+    #[test]
+    fn restore_connections_are_distinguished_from_clients() {
+        let line = |last: &str, buffered: u32| {
+            format!("id=9 addr=10.0.0.1:5 name=cmd=get idle=0 qbuf={buffered} cmd={last} user=default")
+        };
+        for (last, buffered, expected) in [
+            ("restore-asking", 0, true),
+            ("RESTORE-ASKING", 9, true),
+            ("NULL", 70_000, true),
+            ("auth", 70_000, true),
+            ("NULL", 0, false),
+            ("select", 0, false),
+            ("get", 70_000, false),
+            ("client|list", 26, false),
+        ] {
+            assert_eq!(is_restore_client(&line(last, buffered)), expected, "{last} {buffered}");
+        }
+    }
+}

@@ -1,0 +1,45 @@
+//! The leader's in-memory record of in-doubt slots. See `keys::in_doubt` for the mechanism.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, PoisonError};
+
+use crate::domain::{ClusterName, NodeId, Slot};
+use crate::driver::Job;
+
+/// A slot whose last `MIGRATE` had an unknown outcome.
+#[derive(Clone, Debug)]
+pub(crate) struct InDoubtSlot {
+    /// The source.
+    pub(crate) node: NodeId,
+    /// The third primary to which the source redirects clients.
+    pub(crate) redirect: NodeId,
+    /// The keys that remained on the source.
+    pub(crate) keys: BTreeSet<Vec<u8>>,
+    /// Whether the target may still have unread restore commands.
+    pub(crate) may_arrive: bool,
+    /// Whether `keys` lists every key of which the target may have a stale copy.
+    pub(crate) complete: bool,
+}
+
+/// The in-doubt slots of all clusters. A new leader can detect such slots, but not their keys.
+#[derive(Debug, Default)]
+pub(crate) struct InDoubtSlots {
+    pub(crate) slots: Mutex<BTreeMap<(ClusterName, Slot), InDoubtSlot>>,
+    /// Servers that reject the guard script.
+    pub(crate) without_scripts: Mutex<BTreeSet<NodeId>>,
+}
+
+pub(crate) fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl InDoubtSlots {
+    /// Forgets all slots at the end of a term.
+    pub(crate) fn clear(&self) {
+        locked(&self.slots).clear();
+    }
+
+    pub(crate) fn get(&self, job: &Job, slot: Slot) -> Option<InDoubtSlot> {
+        locked(&self.slots).get(&(job.cluster.clone(), slot)).cloned()
+    }
+}

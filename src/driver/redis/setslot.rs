@@ -1,0 +1,177 @@
+//! Builds `CLUSTER SETSLOT` commands and claims slots in batches.
+//!
+//! Claiming an importing slot broadcasts a `PONG`, and every receiver then scans all slots and syncs `nodes.conf`. That
+//! costs 130 µs of CPU per slot in a four-node cluster. Broadcasting once per batch reduces it to 10 to 30 µs. See
+//! `clusterCommand` and `clusterUpdateSlotsConfigWith` in Redis 6.2 to 8.
+
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use redis::Cmd;
+use tokio::time::{Instant, sleep};
+
+use super::conn::connection::Connection;
+use super::conn::error::{ConnectionError, Reply};
+use super::conn::reply::command;
+use super::deadline::{self, deadline_check, deadline_ms, is_late};
+use super::probe::NodeProbe;
+use super::throttle::pipeline_size;
+use crate::domain::{Node, NodeId, SLOT_COUNT, Slot};
+use crate::driver::Lease;
+
+/// How long to wait for the source to learn the new owner through gossip. It redirects clients in the meantime.
+const GOSSIP_TIMEOUT: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Bumps the epoch and claims the slots. Only the last is still importing when claimed, so only it causes a broadcast.
+/// A transaction would not work, because a server above `maxmemory` rejects all commands in one.
+const SCRIPT: &str = concat!(
+    deadline_check!("2"),
+    "\
+redis.call('CLUSTER', 'BUMPEPOCH')
+for at = 3, #ARGV - 1 do
+  redis.call('CLUSTER', 'SETSLOT', ARGV[at], 'STABLE')
+  redis.call('CLUSTER', 'SETSLOT', ARGV[at], 'NODE', ARGV[1])
+end
+return redis.call('CLUSTER', 'SETSLOT', ARGV[#ARGV], 'NODE', ARGV[1])"
+);
+
+/// The estimated server time for one `SETSLOT`.
+pub(crate) const SETSLOT_COST: Duration = Duration::from_micros(3);
+/// The estimated server time for a `SETSLOT` that broadcasts a claim.
+const CLAIM_COST: Duration = Duration::from_micros(25);
+
+/// A `CLUSTER SETSLOT` subcommand.
+#[derive(Clone, Copy)]
+pub(crate) enum SetSlot<'a> {
+    Importing(&'a NodeId),
+    Migrating(&'a NodeId),
+    Node(&'a NodeId),
+    Stable,
+}
+
+pub(crate) fn set_slot(slot: Slot, state: SetSlot<'_>) -> Cmd {
+    let mut set = command(&["CLUSTER", "SETSLOT"]);
+    set.arg(slot.get());
+    match state {
+        SetSlot::Importing(node) => set.arg("IMPORTING").arg(node.as_str()),
+        SetSlot::Migrating(node) => set.arg("MIGRATING").arg(node.as_str()),
+        SetSlot::Node(node) => set.arg("NODE").arg(node.as_str()),
+        SetSlot::Stable => set.arg("STABLE"),
+    };
+    set
+}
+
+/// Makes a server the owner of slots that it imports. Returns one reply per slot.
+pub(crate) async fn claim_slots(
+    conn: &Connection,
+    server: &NodeProbe,
+    slots: &[Slot],
+    max_block_time: Duration,
+) -> Result<Vec<Reply>, ConnectionError> {
+    // Claim an empty server's first slot separately. A primary that loses all its slots at once to a node without
+    // others becomes its replica, regardless of `cluster-allow-replica-migration`.
+    let owns_nothing = server.view.myself().is_none_or(|me| me.ranges.is_empty());
+    let (first, rest) = slots.split_at(usize::from(owns_nothing).min(slots.len()));
+    // All chunks share one deadline, because they rely on the same probe.
+    let deadline_ms = deadline_ms(server);
+    let mut replies = claim_each(conn, server, deadline_ms, first, max_block_time).await?;
+    for chunk in rest.chunks(pipeline_size(max_block_time, 2 * SETSLOT_COST)) {
+        replies.extend(match claim_in_script(conn, server, deadline_ms, chunk).await? {
+            Some(reply) => vec![reply; chunk.len()],
+            // Separate commands work without scripting and report errors per slot.
+            None => claim_each(conn, server, deadline_ms, chunk, max_block_time).await?,
+        });
+    }
+    Ok(replies)
+}
+
+/// Waits briefly until the source has learned from `owner` that it claims `slot`.
+///
+/// If the source releases the slot earlier, an older gossip message can arrive afterwards. Redis 7.0.13 to 7.0.15 and
+/// 7.2.0 to 7.2.3 then set `owner_not_claiming_slot` permanently. If the slot later returns, one delayed message makes
+/// them delete its keys (<https://github.com/redis/redis/pull/12564>).
+pub(crate) async fn wait_for_gossip(
+    conn: &Connection,
+    lease: &Lease,
+    slot: Slot,
+    owner: &NodeId,
+) -> Result<(), ConnectionError> {
+    let started = Instant::now();
+    while still_owns(conn, slot, owner).await? && started.elapsed() < GOSSIP_TIMEOUT {
+        // Gossip usually arrives within a round trip, so do not sleep at first.
+        if started.elapsed() > POLL_INTERVAL {
+            sleep(POLL_INTERVAL).await;
+        }
+        lease.held().await;
+    }
+    lease.held().await;
+    Ok(())
+}
+
+/// Returns whether the source still claims a migrating slot. A key lookup is much cheaper than `CLUSTER NODES`.
+async fn still_owns(conn: &Connection, slot: Slot, owner: &NodeId) -> Result<bool, ConnectionError> {
+    let mut usage = command(&["MEMORY", "USAGE"]);
+    usage.arg(&PROBE_KEYS[usize::from(slot.get())]);
+    match conn.request(&usage, conn.timeout()).await? {
+        Ok(_) => Ok(true),
+        Err(error_reply) if error_reply.code() == "ASK" => Ok(true),
+        Err(error_reply) if error_reply.code() == "MOVED" => Ok(false),
+        // The lookup is denied or the cluster is down. Setting the existing flag again succeeds only on the owner.
+        Err(_) => Ok(conn.request(&set_slot(slot, SetSlot::Migrating(owner)), conn.timeout()).await?.is_ok()),
+    }
+}
+
+/// One key name for each slot.
+static PROBE_KEYS: LazyLock<Vec<[u8; 2]>> = LazyLock::new(|| {
+    let mut names = vec![[0; 2]; SLOT_COUNT];
+    for name in (0..=u16::MAX).map(u16::to_be_bytes) {
+        names[usize::from(Slot::of_key(&name).get())] = name;
+    }
+    names
+});
+
+/// Returns `None` if the slots must be claimed individually.
+async fn claim_in_script(
+    conn: &Connection,
+    server: &NodeProbe,
+    deadline_ms: u64,
+    slots: &[Slot],
+) -> Result<Option<Reply>, ConnectionError> {
+    // Valkey's `SETSLOT` blocks until replicas acknowledge it, which is not allowed in a script.
+    if slots.len() < 2 || server.is_valkey {
+        return Ok(None);
+    }
+    let mut eval = command(&["EVAL", SCRIPT, "0", server.id.as_str()]);
+    eval.arg(deadline_ms);
+    for slot in slots {
+        eval.arg(slot.get());
+    }
+    let reply = conn.request(&eval, conn.timeout()).await?;
+    Ok(Some(reply).filter(|reply| reply.as_ref().err().is_none_or(is_late)))
+}
+
+async fn claim_each(
+    conn: &Connection,
+    server: &NodeProbe,
+    deadline_ms: u64,
+    slots: &[Slot],
+    max_block_time: Duration,
+) -> Result<Vec<Reply>, ConnectionError> {
+    let mut replies = Vec::with_capacity(slots.len());
+    for chunk in slots.chunks(pipeline_size(max_block_time, CLAIM_COST)) {
+        let commands = chunk.iter().map(|slot| set_slot(*slot, SetSlot::Node(&server.id))).collect();
+        replies.extend(deadline::pipeline_with_deadline(conn, server, deadline_ms, commands).await?);
+    }
+    Ok(replies)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_slot_has_a_probe_key() {
+        assert!(Slot::all().all(|slot| Slot::of_key(&PROBE_KEYS[usize::from(slot.get())]) == slot));
+    }
+}
