@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{AuditEvent, AuditHead, IdempotencyCache, Members, Nodes, Shards, StagedChanges, Versioned};
 use crate::domain::{
-    ActionId, Check, ClusterId, ClusterName, Digest, DriverKind, Epoch, Generation, Instant, Moving, NodeId, Plan,
-    PlanId, PlanState, Policy, Principal, PrincipalName, Role, Rollout, Shard, ShardId, SharedMap, SlotTable, TokenId,
-    Version,
+    ActionId, Check, ClusterId, ClusterName, Digest, DriverKind, Epoch, Generation, Instant, LOST_NODE_ACK, Moving,
+    NodeId, Plan, PlanId, PlanState, Policy, Principal, PrincipalName, Role, Rollout, Shard, ShardId, SharedMap,
+    SlotTable, TokenId, Version,
 };
 
 /// Maximum number of clusters.
@@ -206,11 +206,12 @@ impl Cluster {
 }
 
 impl PlanRecord {
-    /// Returns the names of the acknowledged checks. Drivers match on names because codes differ between plans.
+    /// Returns the acknowledged checks and lost nodes. Checks are given by name, because codes differ between plans.
     #[must_use]
     pub fn acknowledged(&self) -> BTreeSet<String> {
         let is_acknowledged = |check: &&Check| self.acks.contains(&check.code) || self.acks.contains(&check.name);
-        self.plan.checks.iter().filter(is_acknowledged).map(|check| check.name.clone()).collect()
+        let checks = self.plan.checks.iter().filter(is_acknowledged).map(|check| &check.name);
+        checks.chain(self.acks.iter().filter(|ack| ack.starts_with(LOST_NODE_ACK))).cloned().collect()
     }
 }
 

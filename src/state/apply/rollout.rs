@@ -7,7 +7,8 @@ use super::review::plan_outcome;
 use super::staleness::{check_startable, invalid_plan_state};
 use super::{Context, Outcome, TEXT_MAX_BYTES};
 use crate::domain::{
-    ActionState, Cause, DataLossReport, PlanId, PlanState, PlanVerb, Rejection, Rollout, RolloutState, RolloutVerb,
+    ActionState, Cause, DataLossReport, LOST_NODE_ACK, NodeId, PlanId, PlanState, PlanVerb, Rejection, Rollout,
+    RolloutState, RolloutVerb,
 };
 use crate::state::{AuditEvent, Cluster, Event, PlanRecord, SteerVerb};
 
@@ -51,7 +52,10 @@ pub(super) fn steer(
         SteerVerb::RollBack => (RolloutVerb::RollBack, "roll back"),
     };
     let rollout = active_rollout(cluster, id, name)?;
-    let state = next_state(rollout, verb).ok_or_else(|| invalid_rollout_state(rollout, name))?;
+    let lost = lost_nodes(cluster, acks)?;
+    // An abort or a rollback can also be waiting for a lost node, although it is not blocked.
+    let unchanged = (verb == RolloutVerb::Resume && !lost.is_empty()).then_some(rollout.state);
+    let state = next_state(rollout, verb).or(unchanged).ok_or_else(|| invalid_rollout_state(rollout, name))?;
     let has_progress =
         rollout.in_state(&[ActionState::Begun, ActionState::Done, ActionState::Reverting]).next().is_some();
     let exposes_stale_cache = has_progress && !cluster.driver.capabilities().moves_data;
@@ -81,7 +85,24 @@ pub(super) fn steer(
         rollout.actions.forget_failed();
     }
     let in_flight = rollout.in_flight().count();
-    Ok(end_when_idle(cluster, context, id, vec![AuditEvent::RolloutControlled { command, in_flight }]))
+    let mut events = vec![AuditEvent::RolloutControlled { command, in_flight }];
+    for node in lost {
+        cluster.record_mut(id)?.acks.insert(format!("{LOST_NODE_ACK}{node}"));
+        events.push(AuditEvent::NodeLossAcknowledged { node });
+    }
+    Ok(end_when_idle(cluster, context, id, events))
+}
+
+/// Returns the nodes that `acks` declares lost. Each may be given as an unambiguous prefix of its id.
+fn lost_nodes(cluster: &Cluster, acks: &BTreeSet<String>) -> Result<Vec<NodeId>, Rejection> {
+    let resolve = |prefix: &str| {
+        let mut matches = cluster.nodes.keys().filter(|node| node.as_str().starts_with(prefix));
+        match (matches.next(), matches.next()) {
+            (Some(node), None) => Ok(node.clone()),
+            _ => Err(Rejection::invalid("acks", &format!("expected the id of one node after `{LOST_NODE_ACK}`"))),
+        }
+    };
+    acks.iter().filter_map(|ack| ack.strip_prefix(LOST_NODE_ACK)).map(resolve).collect()
 }
 
 /// Returns the state after an operator command. A rollout restored during an abort or rollback continues it on resume

@@ -48,6 +48,7 @@ pub enum AuditEvent {
 
     RolloutStarted { actions: usize, slots: usize },
     RolloutControlled { command: SteerVerb, in_flight: usize },
+    NodeLossAcknowledged { node: NodeId },
     RolloutBlocked { cause: Cause },
     RolloutWaiting { cause: Option<Cause> },
     RolloutWarning { warning: Cause },

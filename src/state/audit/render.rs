@@ -80,6 +80,7 @@ impl Display for AuditEvent {
             Self::RolloutStarted { actions, slots } => {
                 write!(f, "rollout started: {}, {}", pluralize(*actions, "action"), pluralize(*slots, "slot"))
             }
+            Self::NodeLossAcknowledged { node } => write!(f, "loss of node {node} acknowledged"),
             Self::RolloutControlled { command, in_flight } => {
                 let state = match command {
                     SteerVerb::Pause => "paused",

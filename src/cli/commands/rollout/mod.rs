@@ -65,7 +65,7 @@ pub struct SteerArgs {
     /// Plan id [default: the active rollout]
     #[arg(value_name = "PLAN")]
     pub plan: Option<PlanId>,
-    /// Acknowledge a warning by its name, such as stale-cache
+    /// Acknowledge a risk by its name, such as stale-cache or lost-node:ID
     #[arg(long, value_name = "NAME")]
     pub ack: Vec<String>,
     #[command(flatten)]
