@@ -86,6 +86,7 @@ fmt-check:
 .PHONY: clippy
 clippy:
 	cargo clippy $(CARGO_FLAGS) --all-targets -- -D warnings
+	cargo clippy $(CARGO_FLAGS) -- -D warnings # without test-util
 
 .PHONY: doc
 doc:

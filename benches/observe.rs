@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
+use slotkeeper::cluster_nodes::{adopt, view};
 use slotkeeper::domain::{Address, ClusterId, Node, NodeId, ShardState, Topology, TopologyShard, Version, Weight};
-use slotkeeper::driver::drift::{Settled, drift, failovers};
-use slotkeeper::driver::nodes::{Answer, Facts, Survey, Surveyed};
-use slotkeeper::nodes_text::{adopt, view};
+use slotkeeper::driver::drift::{ExpectedChanges, drift, failovers};
+use slotkeeper::driver::nodes::{Facts, NodeReport, NodeSurvey, Survey};
 
 const ROUNDS: usize = 5;
 
@@ -31,9 +31,9 @@ fn text(shards: usize, me: usize) -> String {
 }
 
 fn topology(text: &str) -> Topology {
-    let adopted = adopt(text.as_bytes(), None).unwrap();
-    let nodes: BTreeMap<NodeId, Node> = adopted.nodes.into_iter().map(|node| (node.id.clone(), node)).collect();
-    let shards = adopted.shards.iter().map(|shard| TopologyShard {
+    let imported = adopt(text.as_bytes(), None).unwrap();
+    let nodes: BTreeMap<NodeId, Node> = imported.nodes.into_iter().map(|node| (node.id.clone(), node)).collect();
+    let shards = imported.shards.iter().map(|shard| TopologyShard {
         id: shard.id.clone(),
         weight: Weight::ONE,
         state: ShardState::Active,
@@ -44,7 +44,7 @@ fn topology(text: &str) -> Topology {
         cluster_id: ClusterId::new("c").unwrap(),
         version: "7.41".parse::<Version>().unwrap(),
         shards: shards.collect(),
-        table: adopted.table,
+        table: imported.table,
         moving: Vec::new(),
     }
 }
@@ -67,13 +67,13 @@ fn main() {
             let answers = views.into_iter().map(|view| {
                 let id = view.myself().unwrap().id.clone();
                 let node = nodes.iter().find(|node| node.id == id).unwrap();
-                let answer = Ok(Answer { view, facts: Facts::default() });
-                (id, Surveyed { address: Address::from(*node), answer, denies: false, loading: false })
+                let report = Ok(NodeReport { view, facts: Facts::default() });
+                (id, NodeSurvey { address: Address::from(*node), report })
             });
             let survey = Survey { nodes: answers.collect() };
             let begun = Instant::now();
-            assert_eq!(drift(&topology, &survey, &Settled::default()), []);
-            assert_eq!(failovers(&topology, &survey, &Settled::default()), []);
+            assert_eq!(drift(&topology, &survey, &ExpectedChanges::default()), []);
+            assert_eq!(failovers(&topology, &survey, &ExpectedChanges::default()), []);
             comparing = comparing.min(begun.elapsed());
         }
         println!(

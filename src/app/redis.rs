@@ -186,7 +186,7 @@ fn secret(section: &str, key: &str, path: &Path) -> Result<String, ConfigError> 
 
 /// Reads the crash test failpoint from `SLOTKEEPER_FAILPOINT`. The N-th time that `PLACE` is reached, `PLACE[:N]:die`
 /// kills the process, and `PLACE[:N]:hold=FILE` creates a file and waits for its removal.
-#[cfg(debug_assertions)]
+#[cfg(feature = "test-util")]
 fn failpoints() -> Failpoints {
     use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -215,7 +215,7 @@ fn failpoints() -> Failpoints {
     })
 }
 
-#[cfg(debug_assertions)]
+#[cfg(feature = "test-util")]
 async fn hold(file: &Path) {
     std::fs::write(file, "").expect("failed to create the failpoint file");
     while file.exists() {
@@ -223,7 +223,7 @@ async fn hold(file: &Path) {
     }
 }
 
-#[cfg(not(debug_assertions))]
+#[cfg(not(feature = "test-util"))]
 fn failpoints() -> Failpoints {
     Failpoints::default()
 }

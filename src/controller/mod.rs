@@ -9,6 +9,7 @@ mod ids;
 mod members;
 mod nodes;
 mod planning;
+#[cfg(feature = "test-util")]
 mod testing;
 mod tokens;
 
@@ -35,6 +36,7 @@ pub use self::nodes::import::{ImportOptions, ImportResult};
 pub use self::nodes::slot_stats::{LiveSlotStats, SlotStats};
 pub use self::nodes::survey::{DriftReport, Drivers};
 pub use self::planning::explain::Subject;
+#[cfg(feature = "test-util")]
 pub use self::testing::InMemoryGroup;
 pub use self::tokens::Bearer;
 pub use crate::driver::nodes::Candidate;

@@ -5,10 +5,11 @@ pub mod drift;
 mod flip;
 mod lease;
 #[cfg(test)]
-pub mod looked;
+pub mod observe_only;
 mod manual;
 pub mod nodes;
 pub mod redis;
+#[cfg(feature = "test-util")]
 mod scripted;
 mod waits;
 
@@ -23,7 +24,8 @@ use crate::domain::{Action, ActionKind, ClusterName, DriverKind, Limits, PlanId,
 pub use self::flip::Flip;
 pub use self::lease::Lease;
 pub use self::manual::Manual;
-pub use self::nodes::{Mandate, Nodes};
+pub use self::nodes::{LeaseGuard, NodeAdmin};
+#[cfg(feature = "test-util")]
 pub use self::scripted::{Script, Scripted};
 pub use self::waits::Waits;
 
@@ -143,7 +145,7 @@ pub trait Driver: Send + Sync {
     fn execute<'a>(&'a self, job: &'a Job) -> BoxFuture<'a, Result<(), DriverError>>;
 
     /// The nodes themselves, where they can be asked.
-    fn nodes(&self) -> Option<&dyn Nodes> {
+    fn nodes(&self) -> Option<&dyn NodeAdmin> {
         None
     }
 

@@ -1,5 +1,4 @@
-//! What is asked of real nodes beside moving slots: who they are, what each of them sees, how it stands, and that it
-//! comes and goes. A driver whose nodes can be asked answers [`super::Driver::nodes`].
+//! Node administration: discovery, inspection and membership changes. See [`super::Driver::nodes`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,24 +8,24 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::Lease;
+use crate::cluster_nodes::{ImportedCluster, View};
 use crate::domain::{Address, ClusterName, NodeId, Route, RouteMethods, ShardId, SlotSet, Topology};
-use crate::nodes_text::{Adopted, View};
 
-/// Real nodes, as far as they can be asked. Every call has a bound on its time and on what it reads.
-pub trait Nodes: Send + Sync {
-    /// From this size on a key is a big one: its move blocks both its servers.
+/// Inspects, adds and removes data nodes. Every call has a timeout and a reply size limit.
+pub trait NodeAdmin: Send + Sync {
+    /// Returns the size above which migrating a key requires an acknowledgement, because it blocks both servers.
     fn big_key_bytes(&self) -> u64;
 
-    /// Whether a leader that was deposed is shut out of them: what it still sends is refused.
+    /// Returns whether the nodes reject commands from a former leader.
     fn are_fenced(&self) -> bool;
 
-    /// A running cluster, from the address of any of its nodes: the views of all its masters must agree.
+    /// Discovers the cluster that `seed` belongs to. All primaries must agree on the topology.
     fn discover<'a>(&'a self, seed: &'a Address) -> BoxFuture<'a, Result<Discovery, NodesError>>;
 
-    /// What every node of a cluster says. A node that does not answer is part of the answer.
+    /// Queries every node of the cluster. Errors are recorded per node.
     fn survey<'a>(&'a self, topology: &'a Topology, depth: Depth) -> BoxFuture<'a, Survey>;
 
-    /// What keys the slots hold at the primaries of their shards, as far as a sample tells.
+    /// Counts the keys in `slots` on their primaries and samples key sizes.
     fn sample<'a>(&'a self, topology: &'a Topology, slots: &'a SlotSet) -> BoxFuture<'a, Sample>;
 
     /// Probes the primaries of each route and selects its migration method. Changes nothing.
@@ -41,8 +40,8 @@ pub trait Nodes: Send + Sync {
         routes: &'a BTreeSet<Route>,
     ) -> BoxFuture<'a, Vec<String>>;
 
-    /// A server that is to join the cluster: it must be empty, in cluster mode, and know nobody else but those that join
-    /// `together` with it. Changes nothing.
+    /// Checks that a server can join. It must be empty, be in cluster mode, and know only this cluster's nodes and the
+    /// servers that join `together` with it. Changes nothing.
     fn inspect<'a>(
         &'a self,
         topology: &'a Topology,
@@ -50,182 +49,182 @@ pub trait Nodes: Send + Sync {
         together: &'a [Address],
     ) -> BoxFuture<'a, Result<Candidate, NodesError>>;
 
-    /// Makes a server that was inspected a member, and waits until every node knows it. Safe to repeat.
+    /// Adds an inspected server to the cluster and waits until every node knows it. Idempotent.
     fn admit<'a>(
         &'a self,
-        mandate: &'a Mandate,
+        guard: &'a LeaseGuard,
         topology: &'a Topology,
         candidate: &'a Candidate,
         replica_of: Option<&'a NodeId>,
     ) -> BoxFuture<'a, Result<(), NodesError>>;
 
-    /// Waits until servers that were admitted answer clients: each takes seconds for it, all of them at the same time.
-    fn serve<'a>(
+    /// Waits until the admitted servers accept client commands, which takes a few seconds after joining.
+    fn wait_until_serving<'a>(
         &'a self,
         topology: &'a Topology,
         candidates: &'a [Candidate],
     ) -> BoxFuture<'a, Result<(), NodesError>>;
 
-    /// Makes every node forget one, and that one forget the others where it can be reached. Safe to repeat.
+    /// Resets `node` if it is reachable and makes all other nodes forget it. Idempotent.
     fn forget<'a>(
         &'a self,
-        mandate: &'a Mandate,
+        guard: &'a LeaseGuard,
         topology: &'a Topology,
         node: &'a NodeId,
-    ) -> BoxFuture<'a, Result<Forgotten, NodesError>>;
+    ) -> BoxFuture<'a, Result<Removal, NodesError>>;
 }
 
-/// By whose right nodes are commanded: the leader's of a term, as long as it leads.
+/// The leader's authority to change a cluster's nodes during one term.
 #[derive(Clone, Debug)]
-pub struct Mandate {
+pub struct LeaseGuard {
     /// The cluster.
     pub cluster: ClusterName,
-    /// Asked before every command that changes something.
+    /// Checked before every command that changes a node.
     pub lease: Lease,
 }
 
-/// How long a lease that is not held is waited for: a majority is late, or there is a new leader.
-const HELD_WITHIN: Duration = Duration::from_secs(2);
+/// How long to wait for an expired lease to be renewed.
+const LEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Mandate {
-    /// Waits until it holds, for a moment.
+impl LeaseGuard {
+    /// Waits up to two seconds for a valid lease.
     ///
     /// # Errors
-    /// [`NodesError::Unavailable`] when it does not.
-    pub async fn holds(&self) -> Result<(), NodesError> {
-        let late = |_| {
-            let why = "this member leads no more, or no majority says that it does: nothing more was sent; ask again";
-            NodesError::Unavailable(why.to_owned())
-        };
-        timeout(HELD_WITHIN, self.lease.held()).await.map_err(late)
+    /// Returns [`NodesError::Unavailable`] if the lease is not renewed in time.
+    pub async fn confirm(&self) -> Result<(), NodesError> {
+        timeout(LEASE_TIMEOUT, self.lease.held()).await.map_err(|_| {
+            NodesError::Unavailable(format!(
+                "could not confirm the leader lease within {LEASE_TIMEOUT:?}; no further commands were sent to the nodes; retry the request"
+            ))
+        })
     }
 }
 
-/// Why nodes did not do what was asked.
+/// An error from querying or changing nodes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NodesError {
-    /// What was asked cannot be done with the server at this address, or the cluster as it is.
+    /// The state of the server or the cluster does not allow the operation.
     #[error("{0}")]
     Refused(String),
-    /// A server runs, and does not let this controller in.
+    /// The server rejected the controller's credentials or permissions.
     #[error("{0}")]
     Denied(String),
-    /// A server runs, and is still reading its data: it will work later.
+    /// The server is still loading its data. Transient.
     #[error("{0}")]
     Loading(String),
-    /// A server does not answer, or nodes did not come to agree in time: it may work later.
+    /// The server accepts connections but did not reply in time. Transient.
+    #[error("{0}")]
+    Unresponsive(String),
+    /// The server is unreachable, or the nodes did not converge in time. Transient.
     #[error("{0}")]
     Unavailable(String),
 }
 
-/// How much is asked of each node.
+/// How much a survey reads from each node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Depth {
-    /// Only what it sees: of the [`Facts`] only whether it serves.
+    /// Only the cluster view and [`Facts::serves`].
     Views,
-    /// How it stands as well.
-    Whole,
+    /// The cluster view and all [`Facts`].
+    Full,
 }
 
-/// A running cluster, as its nodes tell it.
+/// A running cluster, as reported by its primaries.
 #[derive(Clone, Debug)]
 pub struct Discovery {
-    /// Nodes, shards and slots, with remarks.
-    pub adopted: Adopted,
-    /// Keys of all masters together.
+    /// The nodes, shards and slots.
+    pub imported: ImportedCluster,
+    /// The total number of keys on all primaries.
     pub keys: u64,
 }
 
-/// What every node of a cluster says.
+/// The results of querying every node of a cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Survey {
-    /// One of each node of the topology.
-    pub nodes: BTreeMap<NodeId, Surveyed>,
+    /// One entry per node of the topology.
+    pub nodes: BTreeMap<NodeId, NodeSurvey>,
 }
 
-/// What one node says.
+/// The result of querying one node.
 #[derive(Clone, Debug)]
-pub struct Surveyed {
-    /// Where it was asked.
+pub struct NodeSurvey {
+    /// The address that was queried.
     pub address: Address,
-    /// What it says, or why nothing was heard of it.
-    pub answer: Result<Answer, String>,
-    /// Whether it runs and does not let this controller in.
-    pub denies: bool,
-    /// Whether it runs and answers nothing yet: it is reading its data.
-    pub loading: bool,
+    /// The node's report, or the reason why the query failed.
+    pub report: Result<NodeReport, NodesError>,
 }
 
-/// The answer of a node.
+/// The state that a node reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
-    /// The cluster as it sees it.
+pub struct NodeReport {
+    /// The parsed `CLUSTER NODES` output.
     pub view: View,
-    /// How it stands.
+    /// The server's status and configuration.
     pub facts: Facts,
 }
 
-/// For how many seconds a primary was heard of after its replica had lost the link to it: what was written then is not in the
-/// copy. By the replica's own view and clock: it may have heard of the primary up to half of `cluster-node-timeout` before that died, and
-/// so much may be missing besides. None when it was in step to the end, [`u64::MAX`] when nobody knows since when.
+/// Estimates how many seconds of writes a replica missed: the time from losing its replication link to its last pong
+/// from the primary. The true gap can be up to half of `cluster-node-timeout` longer.
+///
+/// Returns `None` if no gap is known, and [`u64::MAX`] if the replica has had no link since it started.
 #[must_use]
 pub fn missed_s(replica: &View, primary: &NodeId, link_lost_ms: Option<u64>) -> Option<u64> {
-    let (heard_ms, lost_ms) = (replica.node(primary)?.heard_ms, link_lost_ms?);
-    let missed_s = if lost_ms == 0 { u64::MAX } else { heard_ms.saturating_sub(lost_ms) / 1000 };
-    // A link that ends with its primary was lost after the last word of that, and is told to be lost up to a second later.
+    let (pong_received_ms, lost_ms) = (replica.node(primary)?.pong_received_ms, link_lost_ms?);
+    let missed_s = if lost_ms == 0 { u64::MAX } else { pong_received_ms.saturating_sub(lost_ms) / 1000 };
+    // If the primary's crash broke the link, the reported link loss is later than the last pong.
     (missed_s > 0).then_some(missed_s)
 }
 
-/// How a server stands.
+/// A server's status and configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "facts that have nothing to do with each other")]
+#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
 pub struct Facts {
-    /// Random, new with every start of the server.
+    /// A random ID that changes on every restart.
     pub run_id: String,
     /// `redis` or `valkey`.
     pub server: String,
-    /// Its version.
+    /// The server version.
     pub version: String,
-    /// Whether it is in cluster mode.
+    /// Whether cluster mode is enabled.
     pub cluster: bool,
-    /// Whether it calls the cluster whole (`cluster_state`), and so answers clients; none where it does not tell. Told at every
-    /// depth.
+    /// Whether `cluster_state` is `ok`, if known. Read at every [`Depth`].
     pub serves: Option<bool>,
-    /// Whether it is still reading its data from disk.
+    /// Whether the server is loading its data from disk.
     pub loading: bool,
-    /// Keys it holds.
+    /// The number of keys in all databases.
     pub keys: u64,
     /// Bytes in use.
     pub used_bytes: u64,
-    /// Most bytes it may use; 0 without a bound.
+    /// `maxmemory` in bytes, or 0 if unlimited.
     pub max_bytes: u64,
-    /// What its host has; 0 where it does not tell.
+    /// The host's memory in bytes, or 0 if unknown.
     pub host_bytes: u64,
-    /// Whether it drops any key where more would be used (`maxmemory-policy allkeys-…`).
+    /// Whether `maxmemory-policy` is one of the `allkeys-*` policies.
     pub evicts: bool,
-    /// How far its replication has come.
+    /// The replication offset in bytes.
     pub offset: u64,
-    /// Whether its link to its primary is up; none of a primary.
+    /// Whether the replication link is up. `None` for a primary.
     pub link_up: Option<bool>,
-    /// When it lost that link, in Unix milliseconds by its clock, 0 when it has had none since it was started; none while it is up.
+    /// When the replication link went down, in Unix milliseconds on the server's clock. `None` while it is up, and 0 if
+    /// it was never up.
     pub link_lost_ms: Option<u64>,
-    /// What a crash can lose.
+    /// The persistence level.
     pub durability: Durability,
-    /// `cluster-allow-replica-migration`; none where it cannot be told.
+    /// `cluster-allow-replica-migration`, if known.
     pub replica_migration: Option<bool>,
-    /// `cluster-node-timeout`; none where it cannot be told.
+    /// `cluster-node-timeout`, if known.
     pub node_timeout_ms: Option<u64>,
-    /// The user it takes this controller for.
+    /// The controller's ACL user.
     pub user: Option<String>,
-    /// Commands that a move needs and this user may not give.
+    /// Required commands that the user is not allowed to run.
     pub denied: Vec<String>,
-    /// Whether this user may not ask what he may do.
+    /// Whether the user's permissions could not be checked.
     pub acl_hidden: bool,
     /// The settings and `INFO` fields that could not be read.
     pub unknown: Vec<&'static str>,
 }
 
-/// What a crash of a server can lose of what it acknowledged.
+/// A server's persistence level, from weakest to strongest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Durability {
     /// The persistence settings could not be read.
@@ -233,18 +232,18 @@ pub enum Durability {
     Unknown,
     /// Nothing is written to disk.
     None,
-    /// Everything since the last snapshot.
+    /// A crash loses the writes since the last snapshot.
     Snapshots,
-    /// What the system had not written yet.
+    /// A crash loses the writes that the operating system has not flushed.
     System,
-    /// The last second.
+    /// A crash loses about one second of writes.
     EverySecond,
-    /// Nothing.
+    /// A crash loses no acknowledged write.
     Always,
 }
 
 impl Durability {
-    /// As the server's configuration says it.
+    /// Describes the level in terms of the server configuration.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -258,93 +257,93 @@ impl Durability {
     }
 }
 
-/// What a sample tells of keys.
+/// Key counts and sampled key sizes for a set of slots.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sample {
-    /// Keys in each slot asked for.
+    /// The key count of each requested slot.
     pub keys: BTreeMap<u16, u64>,
-    /// About how many bytes the keys of each slot take, where any was measured on their server.
+    /// The estimated size of each slot in bytes, if available.
     pub slot_bytes: BTreeMap<u16, u64>,
-    /// Microseconds of processor time that each slot took since its server counts them, where it does.
+    /// The cumulative CPU time of each slot in microseconds, if the server tracks it.
     pub slot_busy_us: BTreeMap<u16, u64>,
-    /// Keys whose size was asked.
+    /// The number of keys whose size was measured.
     pub measured: u64,
-    /// Their bytes.
+    /// The total size of the measured keys.
     pub bytes: u64,
-    /// The largest ones, the largest first.
+    /// The largest measured keys, in descending order of size.
     pub largest: Vec<LargeKey>,
-    /// Why a shard could not be sampled, a sentence each.
-    pub faults: Vec<String>,
+    /// One message per shard that could not be sampled.
+    pub errors: Vec<String>,
 }
 
 /// A key and its size.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LargeKey {
-    /// Its slot.
+    /// The key's slot.
     pub slot: u16,
-    /// Its name, escaped and cut.
+    /// The key name, escaped and truncated.
     pub name: String,
-    /// Its bytes.
+    /// The size reported by `MEMORY USAGE`.
     pub bytes: u64,
 }
 
-/// A server that may become a member.
+/// A server that passed inspection and can join the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Candidate {
-    /// The id it gave itself.
+    /// The server's node ID.
     pub id: NodeId,
-    /// Where clients reach it.
+    /// The client address.
     pub address: Address,
-    /// Where other nodes reach its bus, when that is not the default.
+    /// The cluster bus port, unless it is the default.
     pub bus_port: Option<u16>,
-    /// What a person should know of it, a sentence each.
+    /// Warnings for the operator.
     pub notes: Vec<String>,
 }
 
-/// How a node was forgotten.
+/// The result of removing a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Forgotten {
-    /// What a person should know, a sentence each.
+pub struct Removal {
+    /// Warnings for the operator.
     pub notes: Vec<String>,
 }
 
 impl Survey {
-    /// The answers, by node.
-    pub fn answers(&self) -> impl Iterator<Item = (&NodeId, &Answer)> {
-        self.nodes.iter().filter_map(|(id, node)| Some((id, node.answer.as_ref().ok()?)))
+    /// Returns the successful reports, ordered by node ID.
+    pub fn reports(&self) -> impl Iterator<Item = (&NodeId, &NodeReport)> {
+        self.nodes.iter().filter_map(|(id, node)| Some((id, node.report.as_ref().ok()?)))
     }
 
-    /// What a node answered.
+    /// Returns a node's report if its query succeeded.
     #[must_use]
-    pub fn answer(&self, node: &NodeId) -> Option<&Answer> {
-        self.nodes.get(node)?.answer.as_ref().ok()
+    pub fn report(&self, node: &NodeId) -> Option<&NodeReport> {
+        self.nodes.get(node)?.report.as_ref().ok()
     }
 
-    /// The nodes that were not heard of.
+    /// Returns the nodes whose query failed.
     #[must_use]
-    pub fn silent(&self) -> BTreeSet<&NodeId> {
-        self.nodes.iter().filter(|(_, node)| node.answer.is_err()).map(|(id, _)| id).collect()
+    pub fn unreachable(&self) -> BTreeSet<&NodeId> {
+        self.nodes.iter().filter(|(_, node)| node.report.is_err()).map(|(id, _)| id).collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::nodes_text::view;
+    use crate::cluster_nodes::view;
 
     #[test]
-    fn a_replica_has_missed_what_came_after_its_link_was_lost() {
+    fn replication_gap_runs_from_link_loss_to_last_pong() {
         let (old, new) = ("a".repeat(40), "b".repeat(40));
         let text = format!(
             "{new} h:2@2 myself,slave {old} 0 0 1 connected\n{old} h:1@1 master,fail - 1699999999000 1700000000000 1 disconnected 0-16383\n"
         );
-        let seen = view(text.as_bytes(), None).unwrap();
-        let missed = |lost_ms| missed_s(&seen, &NodeId::new(&old).unwrap(), lost_ms);
-        assert_eq!(missed(None), None, "it has the link");
-        assert_eq!(missed(Some(1_700_000_000_400)), None, "lost with the primary");
+        let view = view(text.as_bytes(), None).unwrap();
+        let missed = |lost_ms| missed_s(&view, &NodeId::new(&old).unwrap(), lost_ms);
+        assert_eq!(missed(None), None, "the link is up");
+        assert_eq!(missed(Some(1_700_000_000_400)), None, "the link went down with the primary");
         assert_eq!(missed(Some(1_699_999_998_500)), Some(1));
         assert_eq!(missed(Some(1_699_999_967_000)), Some(33));
         assert_eq!(missed(Some(0)), Some(u64::MAX));
-        assert_eq!(missed_s(&seen, &NodeId::new("c").unwrap(), Some(0)), None, "nobody it knows");
+        assert_eq!(missed_s(&view, &NodeId::new("c").unwrap(), Some(0)), None, "unknown primary");
     }
 }

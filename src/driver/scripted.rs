@@ -1,4 +1,4 @@
-//! A driver that does what a test tells it, and keeps what it was asked.
+//! A test driver that runs a script and records its calls.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -7,43 +7,43 @@ use futures::future::BoxFuture;
 use super::{Direction, Driver, DriverError, Job};
 use crate::domain::{ActionId, DriverKind, SlotSet, Topology};
 
-/// What a call answers; called with the job and the number of earlier calls for the same action and direction.
+/// Computes a call's result from the job and the number of earlier calls for the same action and direction.
 pub type Script = dyn Fn(&Job, usize) -> BoxFuture<'static, Result<(), DriverError>> + Send + Sync;
 
-/// The driver. Cheap to clone; clones share the script and what was asked.
+/// A driver controlled by a [`Script`]. Clones share their state.
 #[derive(Clone)]
 pub struct Scripted {
     kind: DriverKind,
     script: Arc<Script>,
-    asked: Arc<Mutex<Vec<(ActionId, Direction)>>>,
-    verdict: Arc<Mutex<Result<(), DriverError>>>,
+    calls: Arc<Mutex<Vec<(ActionId, Direction)>>>,
+    verify_result: Arc<Mutex<Result<(), DriverError>>>,
     closed: Arc<Mutex<Result<(), DriverError>>>,
 }
 
 impl Scripted {
-    /// A driver that stands in for one of this kind and answers by the script.
+    /// Creates a driver that reports itself as `kind`.
     pub fn new(
         kind: DriverKind,
         script: impl Fn(&Job, usize) -> BoxFuture<'static, Result<(), DriverError>> + Send + Sync + 'static,
     ) -> Self {
-        let verdict = || Arc::new(Mutex::new(Ok(())));
-        Self { kind, script: Arc::new(script), asked: Arc::default(), verdict: verdict(), closed: verdict() }
+        let ok = || Arc::new(Mutex::new(Ok(())));
+        Self { kind, script: Arc::new(script), calls: Arc::default(), verify_result: ok(), closed: ok() }
     }
 
-    /// What `verify` answers from now on.
-    pub fn set_verdict(&self, verdict: Result<(), DriverError>) {
-        *self.verdict.lock().unwrap_or_else(PoisonError::into_inner) = verdict;
+    /// Sets the result of future `verify` calls.
+    pub fn set_verify_result(&self, verify_result: Result<(), DriverError>) {
+        *self.verify_result.lock().unwrap_or_else(PoisonError::into_inner) = verify_result;
     }
 
-    /// What `closed` answers from now on.
+    /// Sets the result of future checks for open slots.
     pub fn set_closed(&self, closed: Result<(), DriverError>) {
         *self.closed.lock().unwrap_or_else(PoisonError::into_inner) = closed;
     }
 
-    /// Every call so far.
+    /// Returns all `execute` calls so far.
     #[must_use]
-    pub fn asked(&self) -> Vec<(ActionId, Direction)> {
-        self.asked.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub fn calls(&self) -> Vec<(ActionId, Direction)> {
+        self.calls.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
@@ -55,9 +55,9 @@ impl Driver for Scripted {
     fn execute<'a>(&'a self, job: &'a Job) -> BoxFuture<'a, Result<(), DriverError>> {
         let call = (job.action.id, job.direction);
         let earlier = {
-            let mut asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
-            asked.push(call);
-            asked.iter().filter(|earlier| **earlier == call).count() - 1
+            let mut calls = self.calls.lock().unwrap_or_else(PoisonError::into_inner);
+            calls.push(call);
+            calls.iter().filter(|earlier| **earlier == call).count() - 1
         };
         (self.script)(job, earlier)
     }
@@ -68,7 +68,7 @@ impl Driver for Scripted {
     }
 
     fn verify<'a>(&'a self, _topology: &'a Topology) -> BoxFuture<'a, Result<(), DriverError>> {
-        let verdict = self.verdict.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        Box::pin(std::future::ready(verdict))
+        let verify_result = self.verify_result.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        Box::pin(std::future::ready(verify_result))
     }
 }

@@ -14,6 +14,8 @@ mod peer;
 mod recovery;
 mod rpc;
 mod runtime;
+#[cfg(feature = "test-util")]
+mod seeding;
 mod state_machine;
 mod status;
 mod store;
@@ -33,9 +35,13 @@ pub use leader::membership::{GroupChange, GroupError};
 pub use peer::transport::{Lane, Transport, TransportError};
 pub use recovery::backup::Backup;
 pub use recovery::restore::{RestoreContext, RestoreReport, SnapshotSummary, force_new_group, inspect, restore};
-pub use runtime::{off_thread, seeded};
+pub use runtime::off_thread;
+#[cfg(feature = "test-util")]
+pub use seeding::seeded;
 pub use status::MemberStatus;
-pub use store::{BOUNDS_US, CommitLatency, Disk, has_member, make_directory};
+#[cfg(feature = "test-util")]
+pub use store::Disk;
+pub use store::{BOUNDS_US, CommitLatency, has_member, make_directory};
 pub use types::Freshness;
 
 use crate::domain::MemberId;

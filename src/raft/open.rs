@@ -21,7 +21,7 @@ use super::peer::client::PeerClient;
 use super::peer::transport::{Http, Transport};
 use super::runtime::random_id;
 use super::state_machine::{AppliedState, Core, StateMachine};
-use super::store::{DATABASE, Disk, Store, StoredData, marker};
+use super::store::{DATABASE, Store, StoredData, marker};
 use super::types::{SnapshotMeta, Vote};
 use super::{OpenError, Raft, compaction, rpc};
 use crate::domain::{MemberId, hex};
@@ -136,9 +136,10 @@ impl Raft {
     ///
     /// # Errors
     /// Returns [`OpenError`] if the configuration or store is unusable.
+    #[cfg(feature = "test-util")]
     pub async fn open_simulated(
         config: Config,
-        disk: Disk,
+        disk: super::Disk,
         transport: Arc<dyn Transport>,
     ) -> Result<(Self, Router), OpenError> {
         let id = config.member_id()?;

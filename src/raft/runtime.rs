@@ -1,8 +1,6 @@
 //! The openraft runtime: tokio with extendable timeouts and seedable randomness, which makes simulations repeatable.
 
 use std::cell::Cell;
-use std::convert::Infallible;
-use std::fmt::{self, Debug};
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
@@ -10,42 +8,14 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use openraft::{AsyncRuntime, Instant as _, OptionalSend, TokioRuntime};
-use rand::rngs::{SmallRng, ThreadRng};
-use rand::{Rng as _, SeedableRng, TryRng};
+use rand::Rng as _;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::spawn_blocking;
-use tokio::task_local;
 use tokio::time::{Instant, Sleep, sleep_until};
 
+#[cfg(feature = "test-util")]
+use super::seeding;
 use crate::domain::hex;
-
-task_local! {
-    /// Seed for this task's next random draw. Set only in simulations.
-    static SEED: Cell<u64>;
-}
-
-/// Runs `future`, and the Raft tasks that it spawns, with randomness derived from `seed`.
-pub async fn seeded<F: Future>(seed: u64, future: F) -> F::Output {
-    SEED.scope(Cell::new(seed), future).await
-}
-
-/// Returns and advances this task's seed, if it has one.
-fn take_seed() -> Option<u64> {
-    SEED.try_with(|cell| {
-        let seed = cell.get();
-        cell.set(mix(seed, 0x6a09_e667_f3bc_c908));
-        seed
-    })
-    .ok()
-}
-
-/// `SplitMix64`. Each `gamma` gives a different sequence.
-fn mix(seed: u64, gamma: u64) -> u64 {
-    let z = seed.wrapping_add(gamma);
-    let z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
-}
 
 pub(crate) fn random_bits() -> [u8; 16] {
     let mut bits = [0; 16];
@@ -65,46 +35,9 @@ pub async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'st
     spawn_blocking(work).await.map_err(io::Error::other)
 }
 
-/// Tokio with [`Rng`] and [`ExtendableTimeout`].
+/// Tokio with [`ExtendableTimeout`] and, with the `test-util` feature, seedable randomness.
 #[derive(Debug)]
 pub(crate) struct Runtime(TokioRuntime);
-
-/// The thread's generator, or one from the task's seed.
-pub(crate) enum Rng {
-    Thread(ThreadRng),
-    Seeded(SmallRng),
-}
-
-impl TryRng for Rng {
-    type Error = Infallible;
-
-    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
-        match self {
-            Self::Thread(rng) => rng.try_next_u32(),
-            Self::Seeded(rng) => rng.try_next_u32(),
-        }
-    }
-
-    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
-        match self {
-            Self::Thread(rng) => rng.try_next_u64(),
-            Self::Seeded(rng) => rng.try_next_u64(),
-        }
-    }
-
-    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
-        match self {
-            Self::Thread(rng) => rng.try_fill_bytes(bytes),
-            Self::Seeded(rng) => rng.try_fill_bytes(bytes),
-        }
-    }
-}
-
-impl fmt::Debug for Rng {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Rng")
-    }
-}
 
 impl AsyncRuntime for Runtime {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
@@ -113,7 +46,10 @@ impl AsyncRuntime for Runtime {
     type Instant = <TokioRuntime as AsyncRuntime>::Instant;
     type TimeoutError = Elapsed;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = ExtendableTimeout<T>;
-    type ThreadLocalRng = Rng;
+    #[cfg(feature = "test-util")]
+    type ThreadLocalRng = seeding::Rng;
+    #[cfg(not(feature = "test-util"))]
+    type ThreadLocalRng = rand::rngs::ThreadRng;
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
     type Watch = <TokioRuntime as AsyncRuntime>::Watch;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
@@ -124,10 +60,11 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        match take_seed() {
-            None => TokioRuntime::spawn(future),
-            Some(seed) => TokioRuntime::spawn(SEED.scope(Cell::new(mix(seed, 0x9e37_79b9_7f4a_7c15)), future)),
+        #[cfg(feature = "test-util")]
+        if let Some(seed) = seeding::child_seed() {
+            return TokioRuntime::spawn(seeding::seeded(seed, future));
         }
+        TokioRuntime::spawn(future)
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
@@ -150,11 +87,14 @@ impl AsyncRuntime for Runtime {
         TokioRuntime::is_panic(join_error)
     }
 
-    fn thread_rng() -> Rng {
-        match take_seed() {
-            None => Rng::Thread(rand::rng()),
-            Some(seed) => Rng::Seeded(SmallRng::seed_from_u64(seed)),
-        }
+    #[cfg(feature = "test-util")]
+    fn thread_rng() -> Self::ThreadLocalRng {
+        seeding::rng()
+    }
+
+    #[cfg(not(feature = "test-util"))]
+    fn thread_rng() -> Self::ThreadLocalRng {
+        rand::rng()
     }
 
     fn new(threads: usize) -> Self {
@@ -221,6 +161,7 @@ impl<F: Future> Future for ExtendableTimeout<F> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::raft::seeded;
 
     async fn draws() -> (Vec<[u8; 16]>, [u8; 16]) {
         let own = (0..3).map(|_| random_bits()).collect();

@@ -7,19 +7,19 @@ use std::path::{Path, PathBuf};
 /// Room, then the rooms it may name.
 const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("domain", &[]),
-    ("nodes_text", &["domain"]),
+    ("cluster_nodes", &["domain"]),
     ("plan", &["domain"]),
     ("hashing", &["domain", "plan"]),
     ("state", &["domain"]),
     ("wire", &["domain"]),
     ("publish", &["domain", "wire"]),
-    ("driver", &["domain", "nodes_text"]),
+    ("driver", &["domain", "cluster_nodes"]),
     ("raft", &["domain", "state"]),
-    ("controller", &["domain", "plan", "state", "raft", "publish", "nodes_text", "driver"]),
+    ("controller", &["domain", "plan", "state", "raft", "publish", "cluster_nodes", "driver"]),
     ("executor", &["domain", "driver", "controller"]),
     ("server", &["domain", "wire", "controller", "publish", "hashing"]),
     ("client", &["domain", "wire"]),
-    ("cli", &["domain", "nodes_text", "plan", "hashing", "wire", "client"]),
+    ("cli", &["domain", "cluster_nodes", "plan", "hashing", "wire", "client"]),
     ("app", &["domain", "raft", "controller", "executor", "driver", "server", "publish", "client"]),
 ];
 
@@ -39,7 +39,7 @@ const IMPURE: &[&str] = &[
     "HashSet",
     "async fn",
 ];
-const PURE_ROOMS: &[&str] = &["domain", "nodes_text", "plan", "hashing", "state"];
+const PURE_ROOMS: &[&str] = &["domain", "cluster_nodes", "plan", "hashing", "state"];
 
 /// Pure files that may have floats, since what they implement is defined with them.
 const FLOATS: &[&str] = &["hashing/families/rendezvous.rs", "hashing/families/jump.rs"];

@@ -19,7 +19,7 @@ mod test_support;
 #[cfg(feature = "server")]
 mod network;
 #[cfg(feature = "server")]
-mod nodes_text;
+mod cluster_nodes;
 #[cfg(feature = "server")]
 mod openapi;
 #[cfg(feature = "server")]

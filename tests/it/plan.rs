@@ -2,19 +2,19 @@
 
 use std::collections::BTreeSet;
 
+use slotkeeper::cluster_nodes::{ImportedCluster, adopt};
 use slotkeeper::domain::{DriverKind, Goal, NodeId, Shard, ShardId, ShardState, Tolerance, Weight};
-use slotkeeper::nodes_text::{Adopted, adopt};
 use slotkeeper::plan::{Input, check, check_revert, plan, revert};
 
 const HEALTHY: &[u8] = include_bytes!("../fixtures/redis/01-3m3r.nodes.txt");
 const BALANCE: Goal = Goal::Balance { tolerance: Tolerance(0) };
 
-fn three_primaries() -> Adopted {
+fn three_primaries() -> ImportedCluster {
     adopt(HEALTHY, None).expect("the fixture is valid")
 }
 
 /// Adds an empty shard whose id sorts after all node ids.
-fn add(cluster: &mut Adopted, name: &str) {
+fn add(cluster: &mut ImportedCluster, name: &str) {
     let id = ShardId::new(name).expect("valid");
     assert!(cluster.table.insert_shard(id.clone()));
     cluster.shards.push(Shard::new(id, NodeId::new(name).expect("valid"), Weight::ONE));

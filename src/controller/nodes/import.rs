@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use crate::cluster_nodes::{self, ImportedCluster, ParseError};
 use crate::controller::{Caller, Change, Cluster, ControlError, Controller, Op, Receipt, Versioned};
 use crate::domain::{
     Address, ClusterName, DriverKind, Host, Node, NodeId, NodeState, Rejection, Shard, ShardId, SlotTable, Zones,
 };
 use crate::driver::nodes::Discovery;
-use crate::nodes_text::{self, Adopted, NodesTextError};
 
 /// Options for importing a cluster.
 #[derive(Clone, Debug, Default)]
@@ -51,11 +51,11 @@ impl Controller {
             }
             replaced = Some(self.cluster(cluster)?);
         }
-        let adopted = nodes_text::adopt(text, default_host).map_err(|error| match error {
-            NodesTextError::Malformed { .. } => Rejection::invalid("nodes_text", &error),
-            NodesTextError::OpenSlot { .. } => Rejection::conflict(error.to_string()),
+        let imported = cluster_nodes::adopt(text, default_host).map_err(|error| match error {
+            ParseError::Malformed { .. } => Rejection::invalid("nodes_text", &error),
+            ParseError::OpenSlot { .. } => Rejection::conflict(error.to_string()),
         })?;
-        self.adopt(caller, cluster, adopted, options, replaced).await
+        self.adopt(caller, cluster, imported, options, replaced).await
     }
 
     /// Imports the cluster that `seed` belongs to. All primaries must agree on the topology. An empty cluster is
@@ -88,15 +88,15 @@ impl Controller {
         let Some(inspector) = self.inspector(DriverKind::Redis) else {
             return Err(Rejection::conflict("cannot import from a seed: the redis driver is not available").into());
         };
-        let Discovery { mut adopted, keys } = inspector.nodes().discover(seed).await?;
-        adopted.notes.push(format!("the primaries hold {keys} keys"));
+        let Discovery { mut imported, keys } = inspector.nodes().discover(seed).await?;
+        imported.notes.push(format!("the primaries hold {keys} keys"));
         if before.driver != DriverKind::Redis {
-            adopted.notes.push(format!("changed the driver from {} to redis", before.driver.as_str()));
+            imported.notes.push(format!("changed the driver from {} to redis", before.driver.as_str()));
             let caller = Caller { idempotency: None, ..caller.clone() };
             self.submit(&caller, switch_to_redis(&before)).await?;
         }
         let replaced = options.replace.then_some(before);
-        self.adopt(caller, cluster, adopted, options, replaced).await
+        self.adopt(caller, cluster, imported, options, replaced).await
     }
 
     /// Returns the result of an earlier request with the same idempotency key.
@@ -114,11 +114,11 @@ impl Controller {
         &self,
         caller: &Caller,
         cluster: &ClusterName,
-        adopted: Adopted,
+        imported: ImportedCluster,
         options: &ImportOptions,
         before: Option<Arc<Cluster>>,
     ) -> Result<ImportResult, ControlError> {
-        let Adopted { mut nodes, names, mut shards, table, mut notes } = adopted;
+        let ImportedCluster { mut nodes, names, mut shards, table, mut notes } = imported;
         // An empty table is replaced by any import.
         let before = before.filter(|before| !before.shards.is_empty());
         if let Some(before) = &before {

@@ -14,7 +14,7 @@ use super::survey::NodeInspector;
 use crate::controller::{Caller, Change, ChangeResult, Cluster, ControlError, Controller, Op, Place};
 use crate::domain::{Address, ClusterName, Node, NodeId, Principal, Rejection, Topology, split_advice};
 use crate::driver::DriverError;
-use crate::driver::nodes::{Candidate, Mandate, NodesError};
+use crate::driver::nodes::{Candidate, LeaseGuard, NodesError};
 use crate::raft::LeaderCallFn;
 
 /// Must exceed the time that the driver waits for the nodes to meet or forget a node.
@@ -72,7 +72,9 @@ impl From<NodesError> for ControlError {
     fn from(error: NodesError) -> Self {
         match error {
             NodesError::Refused(reason) | NodesError::Denied(reason) => Rejection::conflict(reason).into(),
-            NodesError::Unavailable(reason) | NodesError::Loading(reason) => Self::NodeUnreachable(reason),
+            NodesError::Unavailable(reason) | NodesError::Unresponsive(reason) | NodesError::Loading(reason) => {
+                Self::NodeUnreachable(reason)
+            }
         }
     }
 }
@@ -206,9 +208,9 @@ impl Controller {
             NodeOp::Forget { node, if_match } => vec![Change::RemoveNode { node: node.clone(), if_match: *if_match }],
         };
         self.dry_run_op(&caller, Op::Change { cluster: cluster.clone(), changes, plan: None })?;
-        let mandate = Mandate { cluster, lease: self.lease(term) };
-        mandate.holds().await?;
-        inspector.fence(&mandate, &current.topology()).await?;
+        let guard = LeaseGuard { cluster, lease: self.lease(term) };
+        guard.confirm().await?;
+        inspector.fence(&guard, &current.topology()).await?;
         match op {
             NodeOp::Admit { changes, candidates } => {
                 let after = current.with_changes(&changes)?;
@@ -216,13 +218,13 @@ impl Controller {
                     // Each candidate also meets those that joined before it.
                     let topology = without_candidates(after.topology(), &candidates[done..]);
                     let primary = primary_of(&after, &changes, candidate);
-                    inspector.nodes().admit(&mandate, &topology, candidate, primary).await?;
+                    inspector.nodes().admit(&guard, &topology, candidate, primary).await?;
                 }
-                inspector.nodes().serve(&current.topology(), &candidates).await?;
+                inspector.nodes().wait_until_serving(&current.topology(), &candidates).await?;
                 Ok(Vec::new())
             }
             NodeOp::Forget { node, .. } => {
-                Ok(inspector.nodes().forget(&mandate, &current.topology(), &node).await?.notes)
+                Ok(inspector.nodes().forget(&guard, &current.topology(), &node).await?.notes)
             }
         }
     }
@@ -230,8 +232,8 @@ impl Controller {
 
 impl NodeInspector {
     /// Fences former leaders, if the driver supports fencing.
-    async fn fence(&self, mandate: &Mandate, topology: &Topology) -> Result<(), ControlError> {
-        let fenced = self.driver().fence(&mandate.cluster, topology, &mandate.lease).await;
+    async fn fence(&self, guard: &LeaseGuard, topology: &Topology) -> Result<(), ControlError> {
+        let fenced = self.driver().fence(&guard.cluster, topology, &guard.lease).await;
         fenced.map_err(|error| match error {
             DriverError::Retry(reason) => ControlError::NodeUnreachable(reason),
             other => Rejection::conflict(split_advice(&other.to_string()).0).into(),
@@ -269,7 +271,7 @@ mod tests {
     use super::*;
     use crate::controller::{Group as _, InMemoryGroup};
     use crate::domain::{DriverKind, Role};
-    use crate::driver::{Driver, Job, Nodes};
+    use crate::driver::{Driver, Job, NodeAdmin};
     use crate::state::fixture::{create, id, principal};
 
     /// Records the threads that call `Driver::nodes`.
@@ -285,7 +287,7 @@ mod tests {
             unreachable!("nothing is moved")
         }
 
-        fn nodes(&self) -> Option<&dyn Nodes> {
+        fn nodes(&self) -> Option<&dyn NodeAdmin> {
             self.0.lock().unwrap().push(thread::current().id());
             None
         }

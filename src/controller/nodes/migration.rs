@@ -6,7 +6,7 @@ use crate::controller::{Caller, Cluster, ControlError, Controller, Op, Receipt};
 use crate::domain::{
     ActionKind, ActionState, PlanBody, Rejection, RolloutState, Route, RouteError, ShardId, Slot, SlotSet,
 };
-use crate::driver::Nodes;
+use crate::driver::NodeAdmin;
 use crate::plan::{Facts, NO_ROLLBACK_CHECK};
 use crate::state::SteerVerb;
 
@@ -54,7 +54,7 @@ impl Controller {
 }
 
 /// Adds the facts that the migration checks need for the moves and repairs of `body`.
-pub(super) async fn probe_plan(nodes: &dyn Nodes, cluster: &Cluster, body: &PlanBody, facts: &mut Facts) {
+pub(super) async fn probe_plan(nodes: &dyn NodeAdmin, cluster: &Cluster, body: &PlanBody, facts: &mut Facts) {
     let reachable = reachable_shards(cluster, facts);
     let mut routes = BTreeSet::new();
     for (from, to) in body.routes() {
@@ -75,7 +75,7 @@ pub(super) async fn probe_plan(nodes: &dyn Nodes, cluster: &Cluster, body: &Plan
 
 /// Adds the reasons why the slots in `repairs` cannot be returned to their owners.
 pub(super) async fn probe_repairs(
-    nodes: &dyn Nodes,
+    nodes: &dyn NodeAdmin,
     cluster: &Cluster,
     repairs: &BTreeMap<Slot, ShardId>,
     facts: &mut Facts,
@@ -98,7 +98,7 @@ pub(super) async fn probe_repairs(
 fn reachable_shards(cluster: &Cluster, facts: &Facts) -> BTreeSet<ShardId> {
     let shards = cluster.shards.values().map(|shard| &shard.value);
     shards
-        .filter(|shard| facts.nodes.get(&shard.primary).is_some_and(|node| node.silent.is_none()))
+        .filter(|shard| facts.nodes.get(&shard.primary).is_some_and(|node| node.unreachable.is_none()))
         .map(|shard| shard.id.clone())
         .collect()
 }

@@ -39,10 +39,10 @@ impl Controller {
         let survey = inspector.nodes().survey(&before.topology(), Depth::Views).await;
         let Ok(after) = self.cluster(cluster) else { return Ok(()) };
         let topology = after.topology();
-        let settled = survey::settled_between(&before, &after);
+        let expected_changes = survey::expected_changes_between(&before, &after);
         let compared = off_thread(move || {
-            let drift = drift::drift(&topology, &survey, &settled);
-            (drift, drift::failovers(&topology, &survey, &settled))
+            let drift = drift::drift(&topology, &survey, &expected_changes);
+            (drift, drift::failovers(&topology, &survey, &expected_changes))
         });
         // The task is only cancelled at shutdown.
         let Ok((drift, failovers)) = compared.await else { return Ok(()) };
@@ -99,9 +99,9 @@ impl Controller {
             persists
         });
         for drift in drift.iter().filter(|drift| observed.last.contains(&key(drift))) {
-            if observed.reported.insert(key(drift), drift.what.clone()).is_none() {
-                let (kind, hint) = (drift.kind.as_str(), &drift.advice);
-                warn!(%cluster, kind, detail = drift.what, %hint, "topology drift detected");
+            if observed.reported.insert(key(drift), drift.message.clone()).is_none() {
+                let (kind, hint) = (drift.kind.as_str(), &drift.hint);
+                warn!(%cluster, kind, detail = drift.message, %hint, "topology drift detected");
             }
         }
         observed.last = current;

@@ -38,8 +38,8 @@ impl Controller {
         let owned: SlotSet = Slot::all().filter(|slot| current.table.owner(*slot).is_some()).collect();
         let taken_at = self.now();
         let sample = inspector.nodes().sample(&current.topology(), &owned).await;
-        if !sample.faults.is_empty() {
-            return Err(ControlError::Unavailable(sample.faults.join("; ")));
+        if !sample.errors.is_empty() {
+            return Err(ControlError::Unavailable(sample.errors.join("; ")));
         }
         let uncounted = owned.iter().filter(|slot| !sample.keys.contains_key(&slot.get()));
         if let [first, ..] = ranges_of(uncounted).as_slice() {

@@ -14,9 +14,9 @@ use crate::domain::{
     Action, ActionKind, ClusterName, DriverKind, Goal, Instant, LoadMetric, NodeId, NodeState, PlanId, Rejection,
     Rollout, ShardId, Slot, SlotSet, Statistics, Topology, Version,
 };
-use crate::driver::drift::{self, Drift, DriftKind, Settled};
-use crate::driver::nodes::{Depth, Durability, Sample, Survey, Surveyed, missed_s};
-use crate::driver::{Driver, Nodes};
+use crate::driver::drift::{self, Drift, DriftKind, ExpectedChanges};
+use crate::driver::nodes::{Depth, Durability, NodeSurvey, Sample, Survey, missed_s};
+use crate::driver::{Driver, NodeAdmin};
 use crate::plan::{self, DriftFact, Facts, NodeFacts, SampleFacts};
 use crate::raft::off_thread;
 
@@ -36,7 +36,7 @@ impl NodeInspector {
         &*self.0
     }
 
-    pub fn nodes(&self) -> &dyn Nodes {
+    pub fn nodes(&self) -> &dyn NodeAdmin {
         self.0.nodes().expect("checked on construction")
     }
 }
@@ -83,9 +83,9 @@ impl Controller {
         let inspector = self.require_inspector(&before)?;
         let survey = inspector.nodes().survey(&before.topology(), Depth::Views).await;
         let after = self.cluster(cluster)?;
-        let (topology, settled) = (after.topology(), settled_between(&before, &after));
-        let nodes = (survey.nodes.len(), survey.answers().count());
-        let drift = compare_off_thread(move || drift::drift(&topology, &survey, &settled)).await;
+        let (topology, expected_changes) = (after.topology(), expected_changes_between(&before, &after));
+        let nodes = (survey.nodes.len(), survey.reports().count());
+        let drift = compare_off_thread(move || drift::drift(&topology, &survey, &expected_changes)).await;
         Ok(DriftReport { version: after.version(), nodes, drift })
     }
 
@@ -170,16 +170,16 @@ async fn collect_observations(
     slots: &SlotSet,
     repairs: bool,
 ) -> Observations {
-    let (topology, settled) = (Arc::new(cluster.topology()), Arc::new(settled(cluster)));
+    let (topology, expected_changes) = (Arc::new(cluster.topology()), Arc::new(expected_changes(cluster)));
     let sampled =
         async { if slots.is_empty() { Sample::default() } else { inspector.nodes().sample(&topology, slots).await } };
     // Run both concurrently, because each may wait for unreachable nodes.
-    let ((survey, drift), sample) = join(survey(inspector, &topology, &settled), sampled).await;
+    let ((survey, drift), sample) = join(survey(inspector, &topology, &expected_changes), sampled).await;
     let cluster = cluster.clone();
     let (nodes, repairs) = compare_off_thread(move || {
         let runs = drift::runs(&topology, &survey);
-        let facts = |(id, node): (&NodeId, &Surveyed)| (id.clone(), node_facts(&cluster, id, node, &runs));
-        let repairs = if repairs { drift::repairs(&topology, &survey, &settled) } else { BTreeMap::new() };
+        let facts = |(id, node): (&NodeId, &NodeSurvey)| (id.clone(), node_facts(&cluster, id, node, &runs));
+        let repairs = if repairs { drift::repairs(&topology, &survey, &expected_changes) } else { BTreeMap::new() };
         (survey.nodes.iter().map(facts).collect(), repairs)
     })
     .await;
@@ -192,13 +192,17 @@ async fn collect_observations(
 }
 
 /// Surveys the nodes until no drift can be explained by gossip delay, or until [`GOSSIP_TIMEOUT`].
-async fn survey(inspector: &NodeInspector, topology: &Arc<Topology>, settled: &Arc<Settled>) -> (Survey, Vec<Drift>) {
+async fn survey(
+    inspector: &NodeInspector,
+    topology: &Arc<Topology>,
+    expected_changes: &Arc<ExpectedChanges>,
+) -> (Survey, Vec<Drift>) {
     let started = time::Instant::now();
     loop {
-        let survey = inspector.nodes().survey(topology, Depth::Whole).await;
-        let (topology, settled) = (Arc::clone(topology), Arc::clone(settled));
+        let survey = inspector.nodes().survey(topology, Depth::Full).await;
+        let (topology, expected_changes) = (Arc::clone(topology), Arc::clone(expected_changes));
         let (survey, drift) = compare_off_thread(move || {
-            let drift = drift::drift(&topology, &survey, &settled);
+            let drift = drift::drift(&topology, &survey, &expected_changes);
             (survey, drift)
         })
         .await;
@@ -219,31 +223,31 @@ const fn may_be_gossip_delay(kind: DriftKind) -> bool {
 }
 
 /// Returns the expected differences that are not drift: actions in flight and removed nodes.
-fn settled(cluster: &Cluster) -> Settled {
-    Settled {
+fn expected_changes(cluster: &Cluster) -> ExpectedChanges {
+    ExpectedChanges {
         busy: busy(cluster),
         removed: cluster.removed.iter().cloned().collect(),
         roles: in_flight(cluster).flat_map(|action| action.kind.nodes()).cloned().collect(),
     }
 }
 
-/// Like [`settled`], but also excludes everything that changed while the survey was running.
-pub(in crate::controller) fn settled_between(before: &Cluster, after: &Cluster) -> Settled {
-    let mut settled = settled(after);
+/// Like [`expected_changes`], but also excludes everything that changed while the survey was running.
+pub(in crate::controller) fn expected_changes_between(before: &Cluster, after: &Cluster) -> ExpectedChanges {
+    let mut expected_changes = expected_changes(after);
     for (slot, shards) in busy(before) {
-        settled.busy.entry(slot).or_default().extend(shards);
+        expected_changes.busy.entry(slot).or_default().extend(shards);
     }
     for slot in before.table.differing_slots(&after.table) {
         let owners = [before, after].into_iter().filter_map(|cluster| cluster.table.owner(slot).cloned());
-        settled.busy.entry(slot).or_default().extend(owners);
+        expected_changes.busy.entry(slot).or_default().extend(owners);
     }
-    settled.roles.extend(in_flight(before).flat_map(|action| action.kind.nodes()).cloned());
+    expected_changes.roles.extend(in_flight(before).flat_map(|action| action.kind.nodes()).cloned());
     let previous = node_roles(before);
     let changed = node_roles(after)
         .into_iter()
         .filter(|(node, place)| previous.get(node).is_some_and(|previous| previous != place));
-    settled.roles.extend(changed.map(|(node, _)| node.clone()));
-    settled
+    expected_changes.roles.extend(changed.map(|(node, _)| node.clone()));
+    expected_changes
 }
 
 /// Returns each node's shard and whether the node is its primary.
@@ -278,25 +282,27 @@ fn busy(cluster: &Cluster) -> BTreeMap<Slot, BTreeSet<ShardId>> {
 /// Converts a sample to per-slot statistics. Returns `None` if any server could not be sampled.
 fn statistics(sample: &Sample, now: Instant) -> Option<Statistics> {
     let mut statistics = Statistics::new(&[LoadMetric::Keys, LoadMetric::Bytes], Some(now)).ok()?;
-    for (number, keys) in sample.keys.iter().filter(|_| sample.faults.is_empty()) {
+    for (number, keys) in sample.keys.iter().filter(|_| sample.errors.is_empty()) {
         let bytes = sample.slot_bytes.get(number)?;
         statistics.add(Slot::at(usize::from(*number)), &[*keys, *bytes]).ok()?;
     }
     (!statistics.listed().is_empty()).then_some(statistics)
 }
 
-fn node_facts(cluster: &Cluster, id: &NodeId, node: &Surveyed, runs: impl Fn(&NodeId) -> bool) -> NodeFacts {
+fn node_facts(cluster: &Cluster, id: &NodeId, node: &NodeSurvey, runs: impl Fn(&NodeId) -> bool) -> NodeFacts {
     let lost = cluster.nodes.get(id).is_some_and(|node| node.value.state == NodeState::Lost);
     let alive = lost && runs(id);
     let address = node.address.to_string();
-    let (view, facts) = match &node.answer {
+    let (view, facts) = match &node.report {
         Ok(answer) => (&answer.view, &answer.facts),
-        Err(reason) => return NodeFacts { address, silent: Some(reason.clone()), lost, alive, ..NodeFacts::default() },
+        Err(reason) => {
+            return NodeFacts { address, unreachable: Some(reason.to_string()), lost, alive, ..NodeFacts::default() };
+        }
     };
     let replicated_shard = cluster.shards.values().map(|shard| &shard.value).find(|shard| shard.replicas.contains(id));
     NodeFacts {
         address,
-        silent: facts.loading.then(|| "the node is still loading its data".to_owned()),
+        unreachable: facts.loading.then(|| "the node is still loading its data".to_owned()),
         lost,
         alive,
         server: facts.server.clone(),
@@ -321,7 +327,7 @@ fn node_facts(cluster: &Cluster, id: &NodeId, node: &Surveyed, runs: impl Fn(&No
 fn drift_fact(drift: &Drift) -> DriftFact {
     DriftFact {
         kind: drift.kind.as_str().to_owned(),
-        what: drift.what.clone(),
+        message: drift.message.clone(),
         node: drift.node.clone(),
         slots: drift.slots.iter().collect(),
     }
@@ -333,7 +339,7 @@ fn sample_facts(sample: Sample) -> SampleFacts {
         keys: sample.keys.into_iter().map(|(number, keys)| (slot(number), keys)).collect(),
         measured: (sample.measured, sample.bytes),
         largest: sample.largest.into_iter().map(|key| (slot(key.slot), key.name, key.bytes)).collect(),
-        faults: sample.faults,
+        errors: sample.errors,
     }
 }
 

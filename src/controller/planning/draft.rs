@@ -12,7 +12,7 @@ use crate::domain::{
     Action, ActionKind, ActionState, Base, Instant, Intent, Invalid, Limits, NodeId, NodeState, Plan, PlanBody, PlanId,
     PlanState, Rejection, Shard, ShardId, ShardState, Slot, Statistics, Weight,
 };
-use crate::plan::{self, Facts, Input, Looked, PlacementInput, PlanError};
+use crate::plan::{self, Facts, Input, PlacementInput, PlanError, ReviewInput};
 
 /// Maximum size of a plan as JSON, so that it fits in one Raft entry.
 const PLAN_BYTES_MAX: usize = 512 * 1024;
@@ -65,7 +65,7 @@ pub fn draft(
     estimate(&mut body, observations);
     body.summary.eta_seconds = plan::eta_seconds(&body, &limits, cluster.driver);
     let nodes: BTreeMap<_, _> = cluster.nodes.iter().map(|(id, node)| (id, &node.value)).collect();
-    let checks = plan::checks(&Looked {
+    let checks = plan::checks(&ReviewInput {
         input,
         nodes: &nodes,
         moving: cluster.moving.len(),
@@ -183,7 +183,7 @@ fn repair(
     let mut body = plan::repair(input, &slots, limits)?;
     let slot_drift = observations.facts.drift.iter().find(|drift| !drift.slots.is_empty());
     if let Some(drift) = slot_drift.filter(|_| body.actions.is_empty()) {
-        body.empty_because = Some(format!("a repair cannot fix this drift, see cluster check: {}", drift.what));
+        body.empty_because = Some(format!("a repair cannot fix this drift, see cluster check: {}", drift.message));
     }
     plan::check_repair(input, limits, &body).map_err(ControlError::PlanDefect)?;
     Ok(body)
@@ -371,7 +371,7 @@ fn rank(cluster: &Cluster, node: &NodeId) -> u8 {
 
 /// Returns whether a replica is reachable and connected to its primary, and its replication offset.
 fn sync_status(facts: Option<&Facts>, node: &NodeId) -> (bool, u64) {
-    let replica = facts.and_then(|facts| facts.nodes.get(node)).filter(|replica| replica.silent.is_none());
+    let replica = facts.and_then(|facts| facts.nodes.get(node)).filter(|replica| replica.unreachable.is_none());
     replica.map_or((false, 0), |replica| (replica.link_up == Some(true), replica.offset))
 }
 

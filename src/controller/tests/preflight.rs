@@ -7,11 +7,11 @@ use futures::future::BoxFuture;
 use tokio::time::{self, sleep};
 
 use super::*;
+use crate::cluster_nodes::view;
 use crate::domain::{Address, CheckLevel, SlotRange, SlotSet, Topology, TopologyShard};
 use crate::driver::Driver;
-use crate::driver::looked::Looked;
-use crate::driver::nodes::{Answer, Facts, LargeKey, Sample, Survey, Surveyed};
-use crate::nodes_text::view;
+use crate::driver::nodes::{Facts, LargeKey, NodeReport, NodeSurvey, NodesError, Sample, Survey};
+use crate::driver::observe_only::ObserveOnlyDriver;
 
 const NODES: &str = include_str!("../../../tests/fixtures/redis/01-3m3r.nodes.txt");
 /// The primary of slots 5461-10922.
@@ -39,16 +39,19 @@ struct DisagreeingNodes {
     sampled: Mutex<Vec<Vec<SlotRange>>>,
 }
 
-impl Looked for DisagreeingNodes {
+impl ObserveOnlyDriver for DisagreeingNodes {
     fn survey<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Survey> {
         let query = |node: &Node| {
-            let answer = match node.id.as_str() {
-                id if id == DOWN || !NODES.contains(id) => Err("no answer within 1500 ms".to_owned()),
-                id => {
-                    Ok(Answer { view: view(cluster_nodes_of(id).as_bytes(), None).unwrap(), facts: Facts::default() })
+            let report = match node.id.as_str() {
+                id if id == DOWN || !NODES.contains(id) => {
+                    Err(NodesError::Unavailable("no answer within 1500 ms".to_owned()))
                 }
+                id => Ok(NodeReport {
+                    view: view(cluster_nodes_of(id).as_bytes(), None).unwrap(),
+                    facts: Facts::default(),
+                }),
             };
-            (node.id.clone(), Surveyed { address: Address::from(node), answer, denies: false, loading: false })
+            (node.id.clone(), NodeSurvey { address: Address::from(node), report })
         };
         let nodes = topology.shards.iter().flat_map(|shard| std::iter::once(&shard.primary).chain(&shard.replicas));
         let survey = Survey { nodes: nodes.map(query).collect() };
@@ -71,7 +74,7 @@ impl Looked for DisagreeingNodes {
 /// A driver whose nodes match the table, except for one empty node that has not met the others.
 struct IsolatedNode(NodeId);
 
-impl Looked for IsolatedNode {
+impl ObserveOnlyDriver for IsolatedNode {
     fn survey<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Survey> {
         let line = |shard: &TopologyShard, at: &NodeId| {
             let Node { id, host, port, .. } = &shard.primary;
@@ -83,8 +86,8 @@ impl Looked for IsolatedNode {
             let knows = |shard: &&TopologyShard| (shard.primary.id == self.0) == (at.id == self.0);
             let text: String = topology.shards.iter().filter(knows).map(|shard| line(shard, &at.id)).collect();
             let facts = Facts { version: "7.0.15".to_owned(), ..Facts::default() };
-            let answer = Ok(Answer { view: view(text.as_bytes(), None).unwrap(), facts });
-            (at.id.clone(), Surveyed { address: Address::from(at), answer, denies: false, loading: false })
+            let report = Ok(NodeReport { view: view(text.as_bytes(), None).unwrap(), facts });
+            (at.id.clone(), NodeSurvey { address: Address::from(at), report })
         };
         let nodes = topology.shards.iter().map(|shard| query(&shard.primary)).collect();
         Box::pin(std::future::ready(Survey { nodes }))

@@ -1,33 +1,33 @@
-//! Who says of which slots that it owns them, as runs of slots: there are few, and thousands of slots in them.
+//! Run-length encoded slot ownership claims.
 
 use std::collections::BTreeSet;
 
 use crate::domain::{NodeId, SLOT_COUNT, Slot, SlotRange};
 
-/// For every slot those who say that they own it.
+/// The nodes that claim each slot.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Claims<'a> {
-    /// Neighbours, ascending, that cover all slots; the nodes ascending.
+    /// Adjacent ascending ranges that cover all slots, each with its sorted claimants.
     runs: Vec<(SlotRange, Vec<&'a NodeId>)>,
 }
 
 impl<'a> Claims<'a> {
-    /// Of claims in any order; those of one node do not overlap.
+    /// Builds the runs from claims in any order. The claims of one node must not overlap.
     pub fn new(claims: impl IntoIterator<Item = (&'a NodeId, SlotRange)>) -> Self {
-        // Where claims begin and end; those that end there come first.
-        let ends = |(node, range): (&'a NodeId, SlotRange)| {
+        // Sweep over the range boundaries. At the same position, ends sort before starts.
+        let boundaries = |(node, range): (&'a NodeId, SlotRange)| {
             [(range.first().index(), true, node), (range.last().index() + 1, false, node)]
         };
-        let mut edges: Vec<(usize, bool, &NodeId)> = claims.into_iter().flat_map(ends).collect();
-        edges.sort_by_key(|(at, begins, _)| (*at, *begins));
+        let mut edges: Vec<(usize, bool, &NodeId)> = claims.into_iter().flat_map(boundaries).collect();
+        edges.sort_by_key(|(position, begins, _)| (*position, *begins));
         let (mut runs, mut first, mut claimants) = (Vec::new(), 0, BTreeSet::new());
-        for here in edges.chunk_by(|one, other| one.0 == other.0) {
-            let at = here[0].0;
-            if at > first {
-                runs.push((run(first, at), claimants.iter().copied().collect()));
-                first = at;
+        for group in edges.chunk_by(|one, other| one.0 == other.0) {
+            let position = group[0].0;
+            if position > first {
+                runs.push((run(first, position), claimants.iter().copied().collect()));
+                first = position;
             }
-            for (_, begins, node) in here {
+            for (_, begins, node) in group {
                 if *begins {
                     claimants.insert(*node)
                 } else {
@@ -41,12 +41,11 @@ impl<'a> Claims<'a> {
         Self { runs }
     }
 
-    /// Runs of slots with those who claim them.
     pub fn runs(&self) -> impl Iterator<Item = (SlotRange, &[&'a NodeId])> {
         self.runs.iter().map(|(range, claimants)| (*range, claimants.as_slice()))
     }
 
-    /// Those who claim one slot.
+    /// Returns the nodes that claim `slot`.
     pub fn of(&self, slot: Slot) -> &[&'a NodeId] {
         &self.runs[self.runs.partition_point(|(range, _)| range.last() < slot)].1
     }
@@ -57,9 +56,9 @@ impl<'a> Claims<'a> {
     }
 }
 
-/// From the first slot up to the one before the end.
+/// Returns the slots `first..end`.
 fn run(first: usize, end: usize) -> SlotRange {
-    SlotRange::new(Slot::at(first), Slot::at(end - 1)).expect("a run is not empty")
+    SlotRange::new(Slot::position(first), Slot::position(end - 1)).expect("a run is not empty")
 }
 
 #[cfg(test)]
@@ -69,28 +68,27 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// As if every slot were asked by itself.
         #[test]
-        fn every_slot_has_those_who_claim_it(
+        fn runs_match_per_slot_claims(
             lengths in proptest::collection::vec(proptest::collection::vec((0_usize..3000, 1_usize..6000), 0..6), 0..5),
         ) {
             let ids: Vec<NodeId> = (0..lengths.len()).map(|n| NodeId::new(&format!("n{n}")).unwrap()).collect();
             let mut claims = Vec::new();
             for (id, own) in ids.iter().zip(&lengths) {
-                let mut at = 0;
+                let mut position = 0;
                 for (gap, length) in own {
-                    let end = (at + gap + length).min(SLOT_COUNT);
-                    if at + gap < end {
-                        claims.push((id, run(at + gap, end)));
+                    let end = (position + gap + length).min(SLOT_COUNT);
+                    if position + gap < end {
+                        claims.push((id, run(position + gap, end)));
                     }
-                    at = end;
+                    position = end;
                 }
             }
             let all = Claims::new(claims.iter().rev().copied());
             prop_assert_eq!(all.runs().map(|(range, _)| range.count()).sum::<usize>(), SLOT_COUNT);
             for slot in Slot::all() {
-                let its = |id: &&NodeId| claims.iter().any(|(node, range)| node == id && range.contains(slot));
-                let expected: Vec<&NodeId> = ids.iter().filter(its).collect();
+                let is_claimant = |id: &&NodeId| claims.iter().any(|(node, range)| node == id && range.contains(slot));
+                let expected: Vec<&NodeId> = ids.iter().filter(is_claimant).collect();
                 prop_assert_eq!(all.of(slot), expected.as_slice());
             }
             for id in &ids {

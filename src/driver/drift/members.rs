@@ -1,52 +1,55 @@
-//! Who of the table is a member of its cluster still, by what the nodes say themselves.
+//! Determines which nodes of the topology still belong to the cluster.
 
 use crate::domain::{Node, NodeId, NodeState, Topology, TopologyShard};
-use crate::driver::nodes::{Answer, Survey};
+use crate::driver::nodes::{NodeReport, Survey};
 
-/// What nodes say that answer as themselves and know most of the cluster's shards, or a node that does, ascending: a shard may be gone, and
-/// only some told to forget it. Another server at such an address may be of another cluster, and so may the node itself, which keeps its id
-/// when it moves there: made to meet anybody, it would join the two.
-pub(in crate::driver) fn members<'a>(topology: &Topology, survey: &'a Survey) -> Vec<(&'a NodeId, &'a Answer)> {
-    let shards: Vec<Vec<&NodeId>> = shards(topology).into_iter().map(|shard| known_by(shard, survey)).collect();
-    // No further than to one more than half: there may be a thousand of them, and as many nodes.
-    let knows_most = |answer: &Answer| {
-        let knows = |nodes: &&Vec<&NodeId>| nodes.iter().any(|id| answer.view.node(id).is_some());
+/// Returns the nodes, ordered by ID, that report their own ID and know either a majority of the shards or a node that
+/// does. The second case covers a dead shard that only some nodes have forgotten.
+///
+/// The ID alone is not enough, because a node keeps it when it joins another cluster. Sending that node `CLUSTER MEET`
+/// would merge the two clusters.
+pub(in crate::driver) fn members<'a>(topology: &Topology, survey: &'a Survey) -> Vec<(&'a NodeId, &'a NodeReport)> {
+    let shards: Vec<Vec<&NodeId>> = shards(topology).into_iter().map(|shard| representatives(shard, survey)).collect();
+    // Stop counting at the majority: this is quadratic in the cluster size.
+    let knows_most = |report: &NodeReport| {
+        let knows = |nodes: &&Vec<&NodeId>| nodes.iter().any(|id| report.view.node(id).is_some());
         shards.iter().filter(knows).nth(shards.len() / 2).is_some()
     };
-    let mut there: Vec<(&NodeId, &Answer)> = survey.answers().filter(|(id, answer)| is_itself(id, answer)).collect();
-    let sure: Vec<&NodeId> = there.iter().filter(|(_, answer)| knows_most(answer)).map(|(id, _)| *id).collect();
-    there.retain(|(_, answer)| sure.iter().any(|id| answer.view.node(id).is_some()));
-    there
+    let mut members: Vec<(&NodeId, &NodeReport)> =
+        survey.reports().filter(|(id, report)| has_expected_id(id, report)).collect();
+    let confirmed: Vec<&NodeId> = members.iter().filter(|(_, report)| knows_most(report)).map(|(id, _)| *id).collect();
+    members.retain(|(_, report)| confirmed.iter().any(|id| report.view.node(id).is_some()));
+    members
 }
 
-/// Whether a node answers at its address, and no other one.
-pub(in crate::driver) fn is_itself(id: &NodeId, answer: &Answer) -> bool {
-    answer.view.myself().is_some_and(|me| me.id == *id)
+/// Returns whether the report comes from the node with this ID.
+pub(in crate::driver) fn has_expected_id(id: &NodeId, report: &NodeReport) -> bool {
+    report.view.myself().is_some_and(|me| me.id == *id)
 }
 
-/// The shards whose primaries are not given up.
-pub(in crate::driver) fn not_given_up(topology: &Topology) -> impl Iterator<Item = &TopologyShard> {
+/// Returns the shards whose primary is not marked as lost.
+pub(in crate::driver) fn live_shards(topology: &Topology) -> impl Iterator<Item = &TopologyShard> {
     topology.shards.iter().filter(|shard| shard.primary.state != NodeState::Lost)
 }
 
-/// The shards that a cluster is known by: those with slots. Where all of these are given up, those without; else the lost ones.
+/// Returns the shards that identify the cluster: live shards with slots, or else all live shards, or else all shards.
 fn shards(topology: &Topology) -> Vec<&TopologyShard> {
     let with_slots = |shard: &&TopologyShard| topology.table.count_of(&shard.id) > 0;
-    let owners = not_given_up(topology).filter(with_slots).collect();
-    let others = not_given_up(topology).collect();
+    let owners = live_shards(topology).filter(with_slots).collect();
+    let others = live_shards(topology).collect();
     let lost: Vec<&TopologyShard> = topology.shards.iter().collect();
     [owners, others, lost].into_iter().find(|shards| !shards.is_empty()).unwrap_or_default()
 }
 
-/// The nodes any of which makes a shard known: its primary. Where that does not answer, another one may have taken over, and everybody
-/// have forgotten it; where it was reset, that one alone stands for the shard.
-fn known_by<'a>(shard: &'a TopologyShard, survey: &Survey) -> Vec<&'a NodeId> {
+/// Returns the nodes that represent a shard, normally just its primary. Replicas also count if the primary is
+/// unreachable, because it may have been replaced and forgotten. Only replicas count if the primary was reset.
+fn representatives<'a>(shard: &'a TopologyShard, survey: &Survey) -> Vec<&'a NodeId> {
     let primary = &shard.primary.id;
-    let answer = survey.answer(primary).filter(|answer| is_itself(primary, answer));
-    let owns_nothing = |answer: &&Answer| answer.view.myself().is_none_or(|me| me.ranges.is_empty());
-    if !shard.replicas.is_empty() && answer.filter(owns_nothing).is_some_and(|answer| answer.view.nodes.len() == 1) {
+    let report = survey.report(primary).filter(|report| has_expected_id(primary, report));
+    let owns_nothing = |report: &&NodeReport| report.view.myself().is_none_or(|me| me.ranges.is_empty());
+    if !shard.replicas.is_empty() && report.filter(owns_nothing).is_some_and(|report| report.view.nodes.len() == 1) {
         return shard.replicas.iter().map(|node| &node.id).collect();
     }
-    let others: &[Node] = if answer.is_some() { &[] } else { &shard.replicas };
+    let others: &[Node] = if report.is_some() { &[] } else { &shard.replicas };
     std::iter::once(&shard.primary).chain(others).map(|node| &node.id).collect()
 }

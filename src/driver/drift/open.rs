@@ -1,57 +1,62 @@
-//! Slots that are open, and no action in flight is about them.
+//! Finds open slots that belong to no action in flight.
 
 use std::collections::BTreeMap;
 
-use super::seen::Seen;
-use super::{Drift, DriftKind, Settled, advised_for, finding, kind, named};
+use super::index::SurveyIndex;
+use super::{Drift, DriftKind, ExpectedChanges, format_slots, hint_for_slots, hints, new_drift};
+use crate::cluster_nodes::{Flag, Role};
 use crate::domain::{NodeId, Slot, SlotSet};
-use crate::nodes_text::{Flag, Role};
 
-/// Flags of masters that no action in flight has set.
-pub(super) fn at_masters(seen: &Seen<'_>, settled: &Settled) -> Vec<Drift> {
+/// Finds unexpected migrating and importing flags on primaries.
+pub(super) fn on_primaries(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Drift> {
     let mut found: BTreeMap<(&NodeId, &Flag), SlotSet> = BTreeMap::new();
-    for (node, view) in seen.masters() {
+    for (node, view) in index.primaries() {
         let flags = view.myself().into_iter().flat_map(|me| &me.open);
-        for open in flags.filter(|open| !settled.busy.contains_key(&open.slot)) {
+        for open in flags.filter(|open| !expected_changes.busy.contains_key(&open.slot)) {
             found.entry((node, &open.flag)).or_default().insert(open.slot);
         }
     }
     if found.is_empty() {
         return Vec::new();
     }
-    let strange = seen.out_of_reach();
-    let tell = |((node, flag), slots): ((&NodeId, &Flag), SlotSet)| {
-        let (way, other) = match flag {
+    let unrepairable = index.unrepairable_slots();
+    let to_drift = |((node, flag), slots): ((&NodeId, &Flag), SlotSet)| {
+        let (direction, other) = match flag {
             Flag::Migrating(other) => ("migrating to", other),
             Flag::Importing(other) => ("importing from", other),
         };
-        let what = format!("{}: {} has them {way} {}", named(&slots), seen.name(node), seen.name(other));
-        let shard = seen.shard_of(node).cloned();
-        let is_given_up = |slot: Slot| seen.topology.table.owner(slot).is_some_and(|owner| seen.is_given_up(owner));
-        let advice = if slots.iter().any(is_given_up) { kind::ADOPT_CLOSED } else { DriftKind::OpenSlot.advice() };
-        let advice = advised_for(seen, &strange, &slots, advice).into();
-        Drift { node: Some(node.clone()), shard, slots, advice, ..finding(DriftKind::OpenSlot, what) }
+        let message = format!("{}: {} is {direction} {}", format_slots(&slots), index.name(node), index.name(other));
+        let shard = index.shard_of(node).cloned();
+        let is_shard_lost =
+            |slot: Slot| index.topology.table.owner(slot).is_some_and(|owner| index.is_shard_lost(owner));
+        let hint = if slots.iter().any(is_shard_lost) { hints::CLOSE_AND_IMPORT } else { DriftKind::OpenSlot.hint() };
+        let hint = hint_for_slots(index, &unrepairable, &slots, hint).into();
+        Drift { node: Some(node.clone()), shard, slots, hint, ..new_drift(DriftKind::OpenSlot, message) }
     };
-    found.into_iter().map(tell).collect()
+    found.into_iter().map(to_drift).collect()
 }
 
-/// Flags of replicas whose primaries have closed the slot. Valkey 8 tells them of it only where they are online at that moment. Once such a
-/// one has taken over, it and the other node send clients to each other for keys that are new.
-pub(super) fn at_replicas(seen: &Seen<'_>, settled: &Settled) -> Vec<Drift> {
+/// Finds flags on replicas whose primary has closed the slot. Valkey 8 propagates the close only to replicas that are
+/// online. If such a replica is promoted, requests for new keys are redirected in a loop.
+pub(super) fn on_replicas(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Drift> {
     let mut found = Vec::new();
-    for (node, view) in seen.views.iter().copied() {
+    for (node, view) in index.views.iter().copied() {
         let Some(me) = view.myself() else { continue };
         let Role::ReplicaOf(primary) = &me.role else { continue };
-        let Some(leads) = seen.view(primary).filter(|_| seen.role(primary) == Some(&Role::Master)) else { continue };
-        let is_left = |slot: &Slot| leads.flag(*slot).is_none() && !settled.busy.contains_key(slot);
-        let slots: SlotSet = me.open.iter().map(|open| open.slot).filter(is_left).collect();
+        let Some(primary_view) = index.view(primary).filter(|_| index.role(primary) == Some(&Role::Master)) else {
+            continue;
+        };
+        let is_stale = |slot: &Slot| primary_view.flag(*slot).is_none() && !expected_changes.busy.contains_key(slot);
+        let slots: SlotSet = me.open.iter().map(|open| open.slot).filter(is_stale).collect();
         let Some(first) = slots.iter().next() else { continue };
-        let each = if slots.len() > 1 { " (the same for each of them)" } else { "" };
-        let (copy, primary) = (seen.name(node), seen.name(primary));
-        let what = format!("{}: {copy} has them open, and {primary}, which it copies, has not", named(&slots));
-        let advice = format!("CLUSTER SETSLOT {first} STABLE at {primary}{each}, which tells its replicas").into();
-        let (node, shard) = (Some(node.clone()), seen.shard_of(node).cloned());
-        found.push(Drift { node, shard, slots, advice, ..finding(DriftKind::OpenAtReplica, what) });
+        let each = if slots.len() > 1 { " (repeat for each slot)" } else { "" };
+        let (replica, primary) = (index.name(node), index.name(primary));
+        let message =
+            format!("{}: open on replica {replica}, but closed on its primary {primary}", format_slots(&slots));
+        let hint =
+            format!("CLUSTER SETSLOT {first} STABLE at {primary}{each}, which propagates to its replicas").into();
+        let (node, shard) = (Some(node.clone()), index.shard_of(node).cloned());
+        found.push(Drift { node, shard, slots, hint, ..new_drift(DriftKind::OpenAtReplica, message) });
     }
     found
 }

@@ -5,10 +5,10 @@ use tokio::time::{Duration, Instant};
 
 use super::link::{LinkError, Refusal};
 use super::protocol::Obstacle;
+use crate::cluster_nodes::Flag;
 use crate::domain::{Node, NodeId, Slot, advised, ranges_of, split_advice};
-use crate::driver::drift::give_back;
+use crate::driver::drift::hints::restore_owner_command;
 use crate::driver::{DriverError, Job};
-use crate::nodes_text::Flag;
 
 /// For a server that does not answer.
 pub(super) const START_IT: &str = "start it and see that this controller can reach it, or let its replica take over; \
@@ -60,7 +60,7 @@ pub(super) fn of_refusal(refusal: &Refusal, whose: &str) -> String {
 pub(super) fn of_obstacle(obstacle: &Obstacle<NodeId>, node: impl Fn(&NodeId) -> String, home: &Node) -> String {
     match obstacle {
         Obstacle::OwnedElsewhere { .. } | Obstacle::Imported { .. } => {
-            let back = give_back(Slot::at(0), false, home, &home.id).replace("SETSLOT 0", "SETSLOT <slot>");
+            let back = restore_owner_command(Slot::at(0), false, home, &home.id).replace("SETSLOT 0", "SETSLOT <slot>");
             format!(
                 "{back}, only where no key went with it, then rollout resume; or rollout abort, then plan create --repair"
             )

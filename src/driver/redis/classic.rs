@@ -19,9 +19,9 @@ use super::loss_check::LossCheck;
 use super::pace::Bucket;
 use super::protocol::{self, Ends, Obstacle, Step, Way};
 use super::sight::{Fault, Sight, member_ids, members};
+use crate::cluster_nodes::Flag;
 use crate::domain::{NodeId, Slot, TopologyShard, advised, split_advice};
 use crate::driver::{DriverError, Job};
-use crate::nodes_text::Flag;
 
 /// How long an end may be away, or slots make no progress, before it is told: well within the 30 s after which a person
 /// wants to know.

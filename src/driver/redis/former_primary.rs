@@ -10,9 +10,9 @@ use super::sight::{Fault, Sight, members, primary};
 use super::soon::{self, until_ms};
 use super::steps::{Set, set_slot};
 use super::value::command;
+use crate::cluster_nodes::Flag;
 use crate::domain::{Node, NodeId, Slot, TopologyShard};
 use crate::driver::Job;
-use crate::nodes_text::Flag;
 
 /// A migration from a former primary of the source or target shard to the current primary of the target shard.
 pub(super) struct Recovery {

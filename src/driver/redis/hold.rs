@@ -24,9 +24,9 @@ use super::sight::{Fault, Sight, member_ids, members};
 use super::soon::{ask_of_keys, in_time, until_ms};
 use super::steps::{Set, set_slot};
 use super::value::{command, number, text};
+use crate::cluster_nodes::{Flag, Health, Role};
 use crate::domain::{ClusterName, NodeId, Slot, SlotSet};
 use crate::driver::Job;
-use crate::nodes_text::{Flag, Health, Role};
 
 /// `ARGV`: the slot, who clients are sent to meanwhile, where the first key is, where the command begins, until when it may begin
 /// (in milliseconds of the server's clock); then the command.

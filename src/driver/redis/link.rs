@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::settings::{Credentials, Settings};
 use super::stream::{Budget, Stream, speaks_otherwise};
 use crate::domain::Host;
-use crate::driver::drift::UNANSWERED;
+use crate::driver::nodes::NodesError;
 
 pub use self::refused::{LinkError, Refusal, Reply};
 
@@ -308,10 +308,15 @@ impl Link {
     pub(super) fn expect(&self, bytes: u64) {
         self.budget.raise(bytes);
     }
+
+    /// Whether a timeout closed this connection.
+    pub(in crate::driver::redis) fn has_timed_out(&self) -> bool {
+        self.unanswered_ms.get().is_some()
+    }
 }
 
 /// Why nothing came of a server that gave no answer within this time; none where it accepts no connection either.
-pub(super) async fn why_late(settings: &Settings, (host, port): (&Host, u16), in_time: Duration) -> Option<String> {
+pub(super) async fn why_late(settings: &Settings, (host, port): (&Host, u16), in_time: Duration) -> Option<NodesError> {
     let accepted = async {
         let address = resolve(settings, host, port, "").await.ok()?;
         TcpStream::connect(address).await.ok().map(|_| address)
@@ -321,11 +326,11 @@ pub(super) async fn why_late(settings: &Settings, (host, port): (&Host, u16), in
     let is_encrypted = settings.access(host, port).1.is_some();
     let otherwise =
         if is_encrypted { speaks_otherwise(address, true, &settings.table(host, port)).await } else { None };
-    Some(otherwise.unwrap_or_else(|| unanswered(in_time.as_millis())))
+    Some(otherwise.map_or_else(|| NodesError::Unresponsive(unanswered(in_time.as_millis())), NodesError::Unavailable))
 }
 
 fn unanswered(ms: u128) -> String {
-    format!("it {UNANSWERED} {ms} ms")
+    format!("it did not answer within {ms} ms")
 }
 
 fn nanoseconds(time: Duration) -> u64 {

@@ -21,9 +21,9 @@ use super::link::Link;
 use super::links::Links;
 use super::sight::{Fault, Sight, primary};
 use super::value::{command, field, list, text};
+use crate::cluster_nodes::Flag;
 use crate::domain::{Node, NodeId, Slot, SlotSet, TopologyShard};
 use crate::driver::Job;
-use crate::nodes_text::Flag;
 
 /// How long the check waits for the owner of the slots to become reachable.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(25);

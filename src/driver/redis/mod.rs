@@ -53,7 +53,7 @@ use crate::domain::{
     ActionId, ActionKind, ClusterName, DriverKind, PlanId, ShardId, Slot, SlotRange, SlotSet, Topology, TopologyShard,
     advised, split_advice,
 };
-use crate::driver::{Direction, Driver, DriverError, Job, Lease, Nodes};
+use crate::driver::{Direction, Driver, DriverError, Job, Lease, NodeAdmin};
 
 pub use self::access::{Access, Addresses};
 pub use self::failpoints::Failpoints;
@@ -296,7 +296,7 @@ impl Driver for Redis {
         })
     }
 
-    fn nodes(&self) -> Option<&dyn Nodes> {
+    fn nodes(&self) -> Option<&dyn NodeAdmin> {
         Some(&self.servers)
     }
 

@@ -17,9 +17,9 @@ use super::sight::{Fault, Sight, members};
 use super::soon::{self, until_ms};
 use super::steps::{Set, set_slot};
 use super::value::command;
+use crate::cluster_nodes::{Flag, Role};
 use crate::domain::{ActionKind, LOST_NODE_ACK, Node, NodeId, NodeState, Slot, SlotSet, advised};
 use crate::driver::Job;
-use crate::nodes_text::{Flag, Role};
 
 /// The reason why claiming a slot could delete keys.
 #[derive(Clone, Debug, PartialEq, Eq)]

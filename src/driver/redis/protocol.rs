@@ -7,7 +7,7 @@
 
 use std::fmt::{self, Display};
 
-use crate::nodes_text::Flag;
+use crate::cluster_nodes::Flag;
 
 /// What one end says of the slot, all of it read in one go.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -10,10 +10,10 @@ use super::nodes::link_lost_ms;
 use super::sight::{Fault, Sight, member_ids, members, primaries, primary};
 use super::soon;
 use super::value::{command, field, text};
+use crate::cluster_nodes::{Health, NodeEntry, Role};
 use crate::domain::{Node, NodeId, NodeState, TopologyShard, advised};
 use crate::driver::nodes::missed_s;
 use crate::driver::{DriverError, Job};
-use crate::nodes_text::{Health, Role, Seen};
 
 /// How long the servers may take to agree on a new primary, and between two looks.
 const PATIENCE: Duration = Duration::from_secs(if cfg!(test) { 10 } else { 25 });
@@ -145,7 +145,7 @@ fn copies(sight: &Sight, shard: &TopologyShard) -> bool {
 }
 
 /// Whether a node of the shard, as another one sees it, has its slots.
-fn owns_for(shard: &TopologyShard, node: &Seen) -> bool {
+fn owns_for(shard: &TopologyShard, node: &NodeEntry) -> bool {
     !node.ranges.is_empty() && members(shard).any(|member| member.id == node.id)
 }
 

@@ -13,11 +13,11 @@ use super::links::Links;
 use super::method;
 use super::protocol::End;
 use super::value::{bytes, command, field, list, number, text};
+use crate::cluster_nodes::{self, Flag, Health, NodeEntry, Role, View};
 use crate::domain::{
     ClusterName, Node, NodeId, NodeState, ShardId, Slot, Topology, TopologyShard, advised, split_advice,
 };
-use crate::driver::drift::not_given_up;
-use crate::nodes_text::{self, Flag, Health, Role, Seen, View};
+use crate::driver::drift::live_shards;
 
 /// A look may take as long as a connection: whoever needs longer is not able to take part in a move.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -112,7 +112,7 @@ impl Sight {
         let odd = |what: &str| Fault::from(link.unexpected(what));
         let nodes = bytes(value(0, "CLUSTER NODES")?).ok_or_else(|| odd("CLUSTER NODES"))?;
         // A view that cannot be read may be that of a node that is joining or leaving.
-        let view = nodes_text::view(nodes, Some(&node.host))
+        let view = cluster_nodes::view(nodes, Some(&node.host))
             .map_err(|error| Fault::Passing(format!("the view of {}: {error}", link.at())))?;
         let myself = view.myself().ok_or_else(|| odd("line of itself"))?;
         let role = list(value(1, "ROLE")?).and_then(|parts| text(parts.first()?)).ok_or_else(|| odd("role"))?;
@@ -213,7 +213,7 @@ impl Sight {
     }
 
     /// Returns the primary of `shard` that has replaced this node according to `view`.
-    fn successor<'v>(&self, view: &'v View, shard: &TopologyShard) -> Option<&'v Seen> {
+    fn successor<'v>(&self, view: &'v View, shard: &TopologyShard) -> Option<&'v NodeEntry> {
         let has_slots = view.node(&self.id).is_some_and(|entry| !entry.ranges.is_empty());
         view.nodes.iter().find(|node| {
             node.role == Role::Master
@@ -236,7 +236,7 @@ impl Sight {
         if home.is_some_and(|home| self.owned().any(|slot| topology.table.owner(slot) == Some(&home.id))) {
             return false;
         }
-        let with_slots = not_given_up(topology).filter(|shard| topology.table.count_of(&shard.id) > 0);
+        let with_slots = live_shards(topology).filter(|shard| topology.table.count_of(&shard.id) > 0);
         let known: Vec<bool> = with_slots.map(|shard| self.knows(shard)).collect();
         !known.is_empty() && 2 * known.iter().filter(|known| **known).count() <= known.len()
     }
@@ -269,13 +269,13 @@ impl Sight {
     }
 
     /// Whether another node has left a question of this one open for a while.
-    fn waits_for(&self, node: &Seen) -> bool {
-        self.clock_ms.is_some_and(|now| node.asked_ms > 0 && node.asked_ms + SILENT_MS < now)
+    fn waits_for(&self, node: &NodeEntry) -> bool {
+        self.clock_ms.is_some_and(|now| node.ping_sent_ms > 0 && node.ping_sent_ms + SILENT_MS < now)
     }
 
     /// Whether another node runs and answers this one.
-    pub(super) fn hears(&self, node: &Seen) -> bool {
-        node.health == Health::Good && node.connected && node.heard_ms > 0 && !self.waits_for(node)
+    pub(super) fn hears(&self, node: &NodeEntry) -> bool {
+        node.health == Health::Good && node.connected && node.pong_received_ms > 0 && !self.waits_for(node)
     }
 
     /// Why it is to get no slots: most other masters with slots leave its questions open, as they do where the servers' own connections are
@@ -283,7 +283,7 @@ impl Sight {
     #[must_use]
     pub fn is_cut_off(&self) -> Option<String> {
         let others = || {
-            let is_other = |node: &&Seen| node.role == Role::Master && !node.myself && !node.ranges.is_empty();
+            let is_other = |node: &&NodeEntry| node.role == Role::Master && !node.myself && !node.ranges.is_empty();
             self.view.nodes.iter().filter(is_other).filter(|node| node.health < Health::Failed)
         };
         let silent = others().filter(|node| self.waits_for(node)).count();

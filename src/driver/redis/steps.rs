@@ -16,9 +16,9 @@ use super::protocol::{Step, Way};
 use super::sight::{Fault, Sight};
 use super::soon;
 use super::value::command;
+use crate::cluster_nodes::{Flag, Open};
 use crate::domain::{Node, NodeId, Slot, advised};
 use crate::driver::Job;
-use crate::nodes_text::{Flag, Open};
 
 /// Other masters are told of a new owner; those that do not answer learn it by gossip.
 const ANNOUNCE: Duration = Duration::from_millis(500);

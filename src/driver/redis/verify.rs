@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use super::links::Links;
 use super::sight::{Fault, Sight, member_ids, members, primaries_of, primary};
 use super::value::{command, field, text};
+use crate::cluster_nodes::{Flag, Health, Open};
 use crate::domain::{
     Node, NodeId, SLOT_COUNT, Slot, SlotSet, Topology, UNASSIGNED, advised, differing_owners, ranges_of,
 };
-use crate::nodes_text::{Flag, Health, Open};
 
 /// A node of no shard, where shards have numbers: not one of them, nor nobody.
 const STRANGER: u16 = UNASSIGNED - 1;

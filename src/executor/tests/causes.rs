@@ -33,7 +33,7 @@ async fn aborted_rollout_keeps_its_reason_and_clears_its_cause() {
 async fn abort_resets_the_verification_retry_count() {
     let transient = |message: &str| Err(DriverError::Retry(message.to_owned()));
     let driver = scripted_redis(|_, _| ready(Ok(())));
-    driver.set_verdict(transient("node-a has a stale view"));
+    driver.set_verify_result(transient("node-a has a stale view"));
     driver.set_closed(transient("node-c has slot 0 open"));
     let fixture = Fixture::start(Arc::new(driver.clone()), 4, |_| {}).await;
     fixture.until("all done", |cluster| done_count(cluster) == 10).await;

@@ -50,7 +50,7 @@ async fn loss_blocks_across_leader_changes_until_acknowledged() {
     assert!(matches!(log[..], [.., Op::Begin { .. }, Op::ReportDataLoss { .. }, Op::Finish { .. }]), "{log:?}");
     fixture.group.set_leading(Some(2));
     fixture.assert_blocked_by_loss("0-3").await;
-    assert_eq!(driver.asked(), [(ActionId(1), Direction::Forward)]);
+    assert_eq!(driver.calls(), [(ActionId(1), Direction::Forward)]);
 
     fixture.assert_needs_ack(SteerVerb::Resume, &["data-loss"], "keys-lost-1").await;
     fixture.steer(SteerVerb::Resume, &["keys-lost-1"]).await;
@@ -78,7 +78,7 @@ async fn loss_blocks_a_rollback_and_resume_continues_the_rollback() {
     fixture.assert_needs_ack(SteerVerb::RollBack, &[], "keys-lost-1").await;
     fixture.steer(SteerVerb::RollBack, &["keys-lost-1"]).await;
     fixture.assert_blocked_by_loss("200-203").await;
-    assert_eq!(driver.asked().last(), Some(&(ActionId(3), Direction::Back)));
+    assert_eq!(driver.calls().last(), Some(&(ActionId(3), Direction::Back)));
     fixture.steer(SteerVerb::Resume, &["keys-lost-2"]).await;
     fixture.until_rollout(RolloutState::RolledBack).await;
     assert_eq!(fixture.rollout().effective_cause().unwrap().code, CauseCode::DataLoss);

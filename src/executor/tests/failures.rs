@@ -42,7 +42,7 @@ impl Driver for FencingDriver {
         lease: &'a Lease,
     ) -> BoxFuture<'a, Result<(), DriverError>> {
         let mut fenced = self.fenced.lock().unwrap();
-        assert!(self.inner.asked().is_empty() || lease.term() > 1, "fencing must precede the first action");
+        assert!(self.inner.calls().is_empty() || lease.term() > 1, "fencing must precede the first action");
         fenced.push(lease.term());
         let refused = (self.fails)(fenced.len(), lease.term());
         ready(if refused { Err(DriverError::Retry("node-a is unreachable".to_owned())) } else { Ok(()) })
@@ -98,7 +98,7 @@ async fn incomplete_action_blocks_the_rollout_and_is_retried() {
     fixture.until("closed", |cluster| in_flight(cluster) == 0).await;
     assert_eq!(fixture.rollout().state_of(ActionId(1)), Some(ActionState::Done));
     assert_eq!(fixture.rollout().state, RolloutState::Blocked, "only an operator unblocks the rollout");
-    assert_eq!(driver.asked().iter().filter(|(id, _)| *id == ActionId(1)).count(), 3);
+    assert_eq!(driver.calls().iter().filter(|(id, _)| *id == ActionId(1)).count(), 3);
     fixture.steer(SteerVerb::Resume, &[]).await;
     fixture.until_rollout(RolloutState::Succeeded).await;
 }
@@ -153,7 +153,7 @@ async fn persistent_fencing_failure_blocks_the_rollout() {
         assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
         let cause = fixture.rollout().cause.unwrap();
         assert_eq!(cause, Cause::new(CauseCode::FencingFailed, "cannot fence former leaders: node-a is unreachable"));
-        assert_eq!(driver.inner.asked(), []);
+        assert_eq!(driver.inner.calls(), []);
         fixture.steer(SteerVerb::Resume, &[]).await;
     }
 }

@@ -246,7 +246,7 @@ async fn limits_hold_per_source_and_target() {
         fixture.until("one less", |cluster| cluster.active.is_none() || done_count(cluster) == 10 - left).await;
     }
     fixture.until_rollout(RolloutState::Succeeded).await;
-    assert_eq!(driver.asked().len(), 10, "each action once");
+    assert_eq!(driver.calls().len(), 10, "each action once");
 }
 
 /// Yields until the executor is idle. The runtime has one thread, so each yield runs every ready task.
@@ -272,14 +272,14 @@ async fn new_leader_continues_from_the_replicated_record() {
     assert!(!in_flight.is_empty());
 
     fixture.group.set_leading(None);
-    let (log, calls) = (fixture.group.log().len(), driver.asked().len());
+    let (log, calls) = (fixture.group.log().len(), driver.calls().len());
     gate.add_permits(100);
     settle().await;
-    assert_eq!((fixture.group.log().len(), driver.asked().len()), (log, calls), "a follower does nothing");
+    assert_eq!((fixture.group.log().len(), driver.calls().len()), (log, calls), "a follower does nothing");
 
     fixture.group.set_leading(Some(2));
     fixture.until_rollout(RolloutState::Succeeded).await;
-    let again = driver.asked();
+    let again = driver.calls();
     for id in in_flight {
         let times = again.iter().filter(|call| **call == (id, Direction::Forward)).count();
         assert_eq!(times, 2, "{id} was in flight and is executed again");
@@ -305,7 +305,7 @@ async fn driver_can_block_the_rollout_until_it_is_resumed() {
     fixture.until("no slots moving", |cluster| cluster.moving.is_empty()).await;
     fixture.steer(SteerVerb::Resume, &[]).await;
     fixture.until_rollout(RolloutState::Succeeded).await;
-    let fifth = driver.asked().iter().filter(|(id, _)| *id == ActionId(5)).count();
+    let fifth = driver.calls().iter().filter(|(id, _)| *id == ActionId(5)).count();
     assert_eq!(fifth, 2, "a transient error is retried");
 }
 
@@ -367,7 +367,7 @@ async fn rollback_restores_the_table_in_reverse_order() {
     let cluster = fixture.cluster();
     assert_eq!((cluster.table == before, cluster.moving.len()), (true, 0));
     let back: Vec<_> =
-        driver.asked().into_iter().filter(|(_, direction)| *direction == Direction::Back).map(|(id, _)| id.0).collect();
+        driver.calls().into_iter().filter(|(_, direction)| *direction == Direction::Back).map(|(id, _)| id.0).collect();
     let first = back[0];
     assert!(first >= 5, "the latest actions are reverted first: {back:?}");
     assert_eq!(*back.iter().min().unwrap(), 1);
@@ -419,14 +419,14 @@ async fn executor_only_completes_an_external_movers_rollout() {
 #[tokio::test]
 async fn failed_final_verification_blocks_the_rollout() {
     let driver = Arc::new(scripted(|_, _| ready(Ok(()))));
-    driver.set_verdict(Err(DriverError::Pause("node-b still claims slot 9092".to_owned())));
+    driver.set_verify_result(Err(DriverError::Pause("node-b still claims slot 9092".to_owned())));
     let fixture = Fixture::start(Arc::clone(&driver) as _, 4, |_| {}).await;
     fixture.until_rollout(RolloutState::Blocked).await;
     let cause = fixture.rollout().cause.unwrap();
     let message = "final verification failed: node-b still claims slot 9092";
     let hint = "run cluster check and fix what it reports, then rollout resume";
     assert_eq!(cause, Cause::new(CauseCode::VerificationFailed, message).with_hint(hint));
-    driver.set_verdict(Ok(()));
+    driver.set_verify_result(Ok(()));
     fixture.steer(SteerVerb::Resume, &[]).await;
     fixture.until_rollout(RolloutState::Succeeded).await;
 }

@@ -17,7 +17,7 @@ mod goals;
 mod load;
 mod partial_statistics;
 mod prefixes;
-mod preflight;
+mod review;
 mod ranges;
 mod remedies;
 mod affinity;

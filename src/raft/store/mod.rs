@@ -8,6 +8,7 @@ pub(crate) mod marker;
 mod metrics;
 mod offline;
 mod schema;
+#[cfg(feature = "test-util")]
 mod simulated;
 pub(crate) mod snapshot_format;
 mod snapshots;
@@ -29,7 +30,7 @@ use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::{LogState, OptionalSend};
 use rusqlite::Connection;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 pub use files::make_directory;
@@ -39,6 +40,7 @@ use metrics::LatencyRecorder;
 pub use metrics::{BOUNDS_US, CommitLatency};
 pub use offline::has_member;
 pub(crate) use offline::{OfflineStore, Staging, reset_to_snapshot};
+#[cfg(feature = "test-util")]
 pub use simulated::Disk;
 use snapshot_format::SnapshotFile;
 use writer::{Deferred, Job, JobSender, Queue, Sweep, Writer, signed};
@@ -110,11 +112,12 @@ impl Store {
     }
 
     /// Opens a store on a simulated disk. The writer runs as a task instead of a thread.
+    #[cfg(feature = "test-util")]
     pub(crate) fn simulated(disk: Disk, on_fatal: FatalHook) -> Result<(Self, StoredData), OpenError> {
         let dir = disk.dir().to_owned();
         let (writer, loaded) = Self::prepare(&dir, on_fatal, schema::Sync::Off)?;
         let (on_fatal, times) = (writer.on_fatal.clone(), Arc::clone(&writer.times));
-        let (jobs, queue) = mpsc::unbounded_channel();
+        let (jobs, queue) = tokio::sync::mpsc::unbounded_channel();
         tokio::spawn(disk.write(writer, queue));
         Ok(Self::new(&dir, JobSender::Task(jobs), on_fatal, times, loaded))
     }

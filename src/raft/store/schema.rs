@@ -43,6 +43,7 @@ pub(super) fn check_no_partial_restore(dir: &Path) -> Result<(), OpenError> {
 pub(super) enum Sync {
     Full,
     /// For simulated disks only.
+    #[cfg(feature = "test-util")]
     Off,
 }
 
@@ -61,6 +62,7 @@ pub(super) fn open_database(dir: &Path, sync: Sync) -> Result<Connection, OpenEr
     // In WAL mode, only FULL makes each commit durable.
     let synchronous = match sync {
         Sync::Full => "FULL",
+        #[cfg(feature = "test-util")]
         Sync::Off => "OFF",
     };
     connection.pragma_update(None, "synchronous", synchronous).map_err(failed)?;

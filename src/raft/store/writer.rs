@@ -13,7 +13,6 @@ use std::time::Duration;
 use openraft::storage::IOFlushed;
 use rusqlite::{Connection, params};
 use serde::Serialize;
-use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -363,7 +362,8 @@ pub(super) struct Queue {
 /// Channel to the writer thread, or to the writer task in a simulation.
 pub(super) enum JobSender {
     Thread(Sender<Vec<Job>>),
-    Task(UnboundedSender<Vec<Job>>),
+    #[cfg(feature = "test-util")]
+    Task(tokio::sync::mpsc::UnboundedSender<Vec<Job>>),
 }
 
 impl Queue {
@@ -394,6 +394,7 @@ impl JobSender {
     fn send(&self, jobs: Vec<Job>) -> io::Result<()> {
         let sent = match self {
             Self::Thread(sender) => sender.send(jobs).is_ok(),
+            #[cfg(feature = "test-util")]
             Self::Task(sender) => sender.send(jobs).is_ok(),
         };
         if sent { Ok(()) } else { Err(io::Error::other("the store is closed")) }

@@ -32,8 +32,8 @@ pub async fn show_drift(
         node: drift.node,
         shard: drift.shard,
         ranges: drift.slots.ranges(),
-        message: drift.what,
-        hint: drift.advice.to_string(),
+        message: drift.message,
+        hint: drift.hint.to_string(),
     });
     Ok(Json(DriftView {
         generation: report.version.generation.0,

@@ -14,8 +14,8 @@ use tokio::time::{sleep, timeout};
 use super::fixture::Server;
 use crate::domain::{DriverKind, Role, SlotSet, Topology};
 use crate::driver::Driver;
-use crate::driver::looked::Looked;
 use crate::driver::nodes::{Sample, Survey};
+use crate::driver::observe_only::ObserveOnlyDriver;
 use crate::server::ServerConfig;
 
 /// A driver whose queries block until `open` is set.
@@ -42,7 +42,7 @@ impl GatedDriver {
     }
 }
 
-impl Looked for GatedDriver {
+impl ObserveOnlyDriver for GatedDriver {
     fn survey<'a>(&'a self, _: &'a Topology) -> BoxFuture<'a, Survey> {
         Box::pin(async move {
             self.wait_for_gate().await;

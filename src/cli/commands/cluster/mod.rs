@@ -16,8 +16,8 @@ use crate::cli::shared::hints;
 use crate::cli::shared::prompt::{confirm, require_interactive};
 use crate::cli::term::output::{escape, plural};
 use crate::cli::term::table::{left, render, right};
+use crate::cluster_nodes;
 use crate::domain::{ClusterName, Topology, Window};
-use crate::nodes_text;
 use crate::wire::{ClusterCreate, ClusterPatch, ClusterView, StatusView, TopologyBody};
 
 #[derive(Subcommand, Clone, Debug)]
@@ -280,7 +280,7 @@ fn windows(windows: &[Window]) -> String {
 
 fn export(topology: &Topology, settings: &Settings) -> Result<(), CliError> {
     if settings.output.is_human_readable() {
-        settings.output.text(&nodes_text::print(topology))
+        settings.output.text(&cluster_nodes::print(topology))
     } else {
         settings.output.json(&TopologyBody::from(topology))
     }

@@ -6,8 +6,8 @@ use crate::cli::error::{CliError, Exit};
 use crate::cli::shared::zones::ZoneArgs;
 use crate::cli::term::input;
 use crate::cli::term::short_ids::resolve_prefix;
+use crate::cluster_nodes::{self, ParseError};
 use crate::domain::{ClusterId, Host, Node, NodeId, NodeState, Serving, Shard, ShardId, SlotTable, Topology, Version};
-use crate::nodes_text::{self, NodesTextError};
 use crate::wire::TopologyBody;
 
 /// The cluster id used for `CLUSTER NODES` output, which has none.
@@ -53,9 +53,9 @@ impl ClusterFile {
     pub fn from_nodes_text(text: &[u8]) -> Result<Self, CliError> {
         // A node that does not know its own address prints none. Any host works for planning.
         let default_host = Host::new("localhost")?;
-        let imported = nodes_text::adopt(text, Some(&default_host)).map_err(|error| match &error {
-            NodesTextError::Malformed { .. } => CliError::invalid(error.to_string()),
-            NodesTextError::OpenSlot { .. } => CliError::conflict(error.to_string()),
+        let imported = cluster_nodes::adopt(text, Some(&default_host)).map_err(|error| match &error {
+            ParseError::Malformed { .. } => CliError::invalid(error.to_string()),
+            ParseError::OpenSlot { .. } => CliError::conflict(error.to_string()),
         })?;
         Ok(Self {
             nodes: imported.nodes,

@@ -12,7 +12,7 @@ use crate::domain::{
     PlanBody, PlanId, Principal, SLOT_COUNT, Shard, ShardId, ShardState, SlotRange, SlotTable, Statistics, Tolerance,
     Weight,
 };
-use crate::plan::{self, Input, Looked, PlacementError, PlacementInput, PlanError};
+use crate::plan::{self, Input, PlacementError, PlacementInput, PlanError, ReviewInput};
 
 const TTL_MS: u64 = 24 * 3600 * 1000;
 /// Default tolerance for load balancing: 5 %. Slots are indivisible, so 0 is rarely feasible.
@@ -298,7 +298,7 @@ impl DesiredCluster {
         }
         plan::check(&input, goal, limits, &body).map_err(|violations| verification_error(&violations))?;
         body.summary.eta_seconds = plan::eta_seconds(&body, limits, driver);
-        let checks = plan::checks(&Looked {
+        let checks = plan::checks(&ReviewInput {
             facts: None,
             input,
             nodes: &nodes,

@@ -30,11 +30,11 @@ fn replica_move_is_not_drift_in_any_overlapping_survey() {
     let done = apply(&mut state, Op::Finish { cluster: id("main"), plan: id("p-1"), actions, undone: None });
 
     let changing = BTreeSet::from([id::<NodeId>("r")]);
-    assert_eq!(settled(&begun).roles, changing);
+    assert_eq!(expected_changes(&begun).roles, changing);
     for (before, after) in [(&pending, &begun), (&begun, &begun), (&begun, &done), (&pending, &done)] {
-        assert_eq!(settled_between(before, after).roles, changing);
+        assert_eq!(expected_changes_between(before, after).roles, changing);
     }
     for quiet in [&pending, &done] {
-        assert_eq!(settled_between(quiet, quiet).roles, BTreeSet::new());
+        assert_eq!(expected_changes_between(quiet, quiet).roles, BTreeSet::new());
     }
 }

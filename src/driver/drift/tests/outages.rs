@@ -1,10 +1,10 @@
-//! Primaries that are gone while their slots are still theirs.
+//! Unreachable primaries that still own slots.
 
 use super::*;
 
-/// P1 is gone for the others as well.
-fn dead() -> Texts {
-    let mut texts = Texts::of(HEALTHY);
+/// Returns views in which all other nodes mark P1 as failed.
+fn dead() -> NodeOutputs {
+    let mut texts = NodeOutputs::of(HEALTHY);
     for node in [P2, P3, R1, R2, R3] {
         texts.edit(&[node], "21000@31000 master -", "21000@31000 master,fail -");
     }
@@ -12,81 +12,81 @@ fn dead() -> Texts {
 }
 
 #[test]
-fn slots_that_nobody_serves_are_told_before_anything_else() {
+fn unavailable_slots_are_reported_first() {
     let mut texts = dead();
-    // Also a slot is open that nobody ordered.
+    // Add an unexpected open slot.
     texts.edit(&[P2], " 5461-10922", " 5461-10922 [5461->-3ff99ba2b5e26e3974d67804ec06fc2106c86fea]");
-    let told = found(&texts, &[P1]);
-    let what = format!(
-        "127.0.0.1:21000: connection refused; primary of shard {P1}: its 5461 slots are served by nobody who answers"
-    );
-    assert_eq!(told[0], (DriftKind::Unreachable, 5461, what.clone()));
-    assert_eq!(told[1].0, DriftKind::OpenSlot);
+    let actual = found(&texts, &[P1]);
+    let message = format!("127.0.0.1:21000: connection refused; primary of shard {P1}: its 5461 slots are unavailable");
+    assert_eq!(actual[0], (DriftKind::Unreachable, 5461, message.clone()));
+    assert_eq!(actual[1].0, DriftKind::OpenSlot);
 
-    let told = found(&dead(), &[P1, R1, R2]);
-    let kinds: Vec<_> = told.iter().map(|(kind, slots, _)| (*kind, *slots)).collect();
+    let actual = found(&dead(), &[P1, R1, R2]);
+    let kinds: Vec<_> = actual.iter().map(|(kind, slots, _)| (*kind, *slots)).collect();
     let gone = DriftKind::Unreachable;
-    assert_eq!(kinds, [(gone, 5461), (gone, 0), (gone, 0)], "replicas take nothing with them: {told:?}");
-    assert_eq!(told[0].2, format!("{what}, and no replica answers"));
+    assert_eq!(kinds, [(gone, 5461), (gone, 0), (gone, 0)], "replicas own no slots: {actual:?}");
+    assert_eq!(actual[0].2, format!("{message}, and no replica is reachable"));
 
     let topology = topology();
     let mut survey = texts.survey(&topology, &[P1]);
-    survey.nodes.get_mut(&id(P3)).unwrap().answer.as_mut().unwrap().facts.serves = Some(false);
-    let told = drift(&topology, &survey, &Settled::default());
-    assert_eq!(told[0].what, format!("{what}; other primaries answer CLUSTERDOWN for it"));
+    survey.nodes.get_mut(&id(P3)).unwrap().report.as_mut().unwrap().facts.serves = Some(false);
+    let actual = drift(&topology, &survey, &ExpectedChanges::default());
+    assert_eq!(actual[0].message, format!("{message}; other primaries reply with CLUSTERDOWN"));
 }
 
 #[test]
-fn a_node_that_was_started_elsewhere_is_to_be_set_there() {
-    let mut texts = Texts::of(HEALTHY);
+fn hint_for_a_moved_node_has_its_new_address() {
+    let mut texts = NodeOutputs::of(HEALTHY);
     texts.edit(&[P2, P3], &format!("{P1} 127.0.0.1:21000"), &format!("{P1} 10.0.0.9:21000"));
-    let told = &all_found(&texts, &[P1])[0].advice;
-    let set = "node set 127.0.0.1:21000 --host 10.0.0.9 --port 21000, where it has moved";
-    assert!(told.contains(set), "{told}");
+    let actual = &detect_drift(&texts, &[P1])[0].hint;
+    let set = "if it moved, run node set 127.0.0.1:21000 --host 10.0.0.9 --port 21000";
+    assert!(actual.contains(set), "{actual}");
 }
 
-/// P1 was emptied, and copies P2 by itself.
+/// P1 was drained and automatically became a replica of P2.
 #[test]
-fn who_may_have_the_last_copy_of_slots_is_not_to_be_removed() {
+fn hint_does_not_suggest_removing_the_last_copy() {
     let mut topology = topology();
     topology.table.assign("0-5460".parse().unwrap(), Some(&ShardId::new(P3).unwrap())).unwrap();
     topology.shards.iter_mut().find(|shard| shard.primary.id == id(P1)).unwrap().replicas.clear();
     let text = HEALTHY.replace("myself,", "").replace(" 0-5460", "").replace(" 10923-16383", " 0-5460 10923-16383");
     let text = text.replace("21000@31000 master -", &format!("21000@31000 slave {P2}"));
-    let mut texts = Texts::of(&text.replace(&format!("slave {P1} "), &format!("slave {P2} ")));
-    let advice = |survey: &Survey| {
-        let found = drift(&topology, survey, &Settled::default());
-        found.into_iter().find(|drift| drift.node == Some(id(P1))).unwrap().advice
+    let mut texts = NodeOutputs::of(&text.replace(&format!("slave {P1} "), &format!("slave {P2} ")));
+    let hint = |survey: &Survey| {
+        let found = drift(&topology, survey, &ExpectedChanges::default());
+        found.into_iter().find(|drift| drift.node == Some(id(P1))).unwrap().hint
     };
-    let told = advice(&texts.survey(&topology, &[]));
-    assert!(told.ends_with("node remove 127.0.0.1:21000"), "{told}");
+    let actual = hint(&texts.survey(&topology, &[]));
+    assert!(actual.ends_with("node remove 127.0.0.1:21000"), "{actual}");
     texts.edit(&[P1, P3, R1, R2, R3], "21001@31001 master -", "21001@31001 master,fail -");
-    let told = advice(&texts.survey(&topology, &[P2]));
-    assert!(told.contains("the last copy") && told.ends_with("FAILOVER FORCE at 127.0.0.1:21000"), "{told}");
+    let actual = hint(&texts.survey(&topology, &[P2]));
+    assert!(actual.contains("the last copy") && actual.ends_with("FAILOVER FORCE at 127.0.0.1:21000"), "{actual}");
 }
 
 #[test]
-fn slots_that_a_replica_has_taken_over_are_served() {
-    let mut texts = Texts::of(HEALTHY);
+fn slots_are_available_after_a_failover() {
+    let mut texts = NodeOutputs::of(HEALTHY);
     promote(&mut texts, &ALL, "master,fail -");
-    let told = found(&texts, &[P2]);
-    let silent = told.iter().find(|(kind, ..)| *kind == DriftKind::Unreachable).unwrap();
-    assert_eq!((silent.1, silent.2.as_str()), (0, "127.0.0.1:21001: connection refused"));
+    let actual = found(&texts, &[P2]);
+    let unreachable = actual.iter().find(|(kind, ..)| *kind == DriftKind::Unreachable).unwrap();
+    assert_eq!((unreachable.1, unreachable.2.as_str()), (0, "127.0.0.1:21001: connection refused"));
 }
 
-/// Redis takes a node for failed after its node timeout: until then the others have it connected.
+/// Peers show a hung node as connected until `cluster-node-timeout` expires.
 #[test]
-fn a_node_that_hangs_is_not_taken_for_one_that_lets_nobody_in() {
+fn hung_node_is_not_reported_as_an_access_problem() {
     let topology = topology();
-    let advice = |texts: &Texts, why: &str| {
+    let hint = |texts: &NodeOutputs, error: NodesError| {
         let mut survey = texts.survey(&topology, &[P1]);
-        survey.nodes.get_mut(&id(P1)).unwrap().answer = Err(why.to_owned());
-        drift(&topology, &survey, &Settled::default())[0].advice.clone()
+        survey.nodes.get_mut(&id(P1)).unwrap().report = Err(error);
+        drift(&topology, &survey, &ExpectedChanges::default())[0].hint.clone()
     };
-    for texts in [Texts::of(HEALTHY), dead()] {
-        let told = advice(&texts, "127.0.0.1:21000 did not answer within 1200 ms");
-        assert!(told.contains("hangs or is overloaded") && told.contains("wait 15 s"), "{told}");
-        assert!(!told.contains("password"), "{told}");
+    for texts in [NodeOutputs::of(HEALTHY), dead()] {
+        let actual = hint(&texts, NodesError::Unresponsive("timeout".to_owned()));
+        assert!(actual.contains("hung or overloaded") && actual.contains("wait 15 s"), "{actual}");
+        assert!(!actual.contains("password"), "{actual}");
     }
-    assert!(advice(&Texts::of(HEALTHY), "connection refused").contains("password"));
+    assert!(
+        hint(&NodeOutputs::of(HEALTHY), NodesError::Unavailable("connection refused".to_owned())).contains("password")
+    );
 }

@@ -8,8 +8,8 @@ use tokio::time::timeout;
 use super::super::sight::{AWAY, Fault, Sight, member_ids, members, primaries_of};
 use super::super::value::{command, text};
 use super::{Claim, Missing, set_slot};
+use crate::cluster_nodes::{Flag, Health, Role};
 use crate::domain::{NodeId, NodeState, Slot, TopologyShard};
-use crate::nodes_text::{Flag, Health, Role};
 
 impl Claim<'_> {
     /// All primaries but the lost one's; each must answer that is not given up. A shard that has become replicas by itself

@@ -15,9 +15,9 @@ use super::super::pace::Pace;
 use super::super::sight::{Fault, Sight, member_ids};
 use super::super::value::command;
 use super::{Claim, Missing, claim, set_slot};
+use crate::cluster_nodes::Flag;
 use crate::domain::{Slot, SlotSet, advised};
-use crate::driver::drift::{RESHARD_STRANGER, START_STRANGER};
-use crate::nodes_text::Flag;
+use crate::driver::drift::hints::{RESHARD_UNKNOWN_NODE, START_UNKNOWN_NODE};
 
 /// All primaries at one moment.
 struct Seen {
@@ -132,9 +132,9 @@ impl Claim<'_> {
         }
         if let Some(owner) = self.stranger(slot, others, target) {
             let (down, advice) = if seen.all().any(|sight| sight.takes_for_running(&owner)) {
-                ("", RESHARD_STRANGER.to_owned())
+                ("", RESHARD_UNKNOWN_NODE.to_owned())
             } else {
-                (" and is down", format!("rollout abort, then {START_STRANGER}"))
+                (" and is down", format!("rollout abort, then {START_UNKNOWN_NODE}"))
             };
             let why = format!(
                 "node {owner} has slot {slot}, whole or in part, and is not in the table{down}: its keys would be lost"
@@ -144,7 +144,7 @@ impl Claim<'_> {
         if let Some(owner) = self.unasked(slot, others, target) {
             let why =
                 format!("node {owner} has slot {slot} and is not the primary of its shard: its keys would be lost");
-            return Err(Fault::Passing(advised(&why, RESHARD_STRANGER)));
+            return Err(Fault::Passing(advised(&why, RESHARD_UNKNOWN_NODE)));
         }
         for one in seen.all() {
             let end = one.end(slot);

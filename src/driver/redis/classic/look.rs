@@ -4,8 +4,8 @@ use super::super::protocol::End;
 use super::super::sight::{Fault, Sight, has_gone_over, member_ids, primary};
 use super::super::{advice, hold};
 use super::{Aim, Mover, Pair};
+use crate::cluster_nodes::Flag;
 use crate::domain::{NodeId, Slot, SlotSet};
-use crate::nodes_text::Flag;
 
 impl Mover<'_> {
     /// Both ends, each the primary of its shard by what both say; none when the slots have arrived and the source, emptied,

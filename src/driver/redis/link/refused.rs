@@ -109,8 +109,7 @@ pub enum LinkError {
         /// What the system said.
         why: String,
     },
-    /// No reply in time; whether the server did, or will do, what was asked is not known. Its words are those of
-    /// [`crate::driver::drift::UNANSWERED`].
+    /// No reply in time; whether the server did, or will do, what was asked is not known.
     #[error("{at} did not answer within {timeout_ms} ms")]
     Timeout {
         /// The server.

@@ -1,112 +1,111 @@
-//! A running cluster from any of its nodes.
+//! Discovers a running cluster from a seed node.
 
 use futures::StreamExt as _;
 use futures::stream;
 
-use super::{Servers, TOGETHER, agreement};
+use super::{CONCURRENCY, Servers, agreement};
+use crate::cluster_nodes::{self, Health, ParseError, Role, View};
 use crate::domain::{Address, NodeId, ServerVersion};
 use crate::driver::nodes::{Discovery, Durability, Facts, NodesError};
-use crate::nodes_text::{self, Health, NodesTextError, Role, View};
 
-/// What one master told.
-struct Told {
+struct PrimaryStatus {
     at: Address,
     text: Vec<u8>,
     view: View,
     facts: Facts,
 }
 
-/// Asks the seed, then every master that it knows, and adopts what they agree on.
+/// Queries the seed and every primary that it knows. Fails unless they agree on the topology.
 pub(super) async fn discover(servers: &Servers, seed: &Address) -> Result<Discovery, NodesError> {
-    let server = servers.at(seed);
-    let (text, facts) = server.whole().await?;
+    let server = servers.client(seed);
+    let (text, facts) = server.status().await?;
     if !facts.cluster {
         return Err(NodesError::Refused(format!("{seed} is not in cluster mode (cluster-enabled no)")));
     }
-    let view = server.view_of(&text)?;
-    let masters = masters(&view, seed)?;
-    let asked = masters.into_iter().map(|(id, at)| async move {
-        let told = ask(servers, &id, &at).await;
-        told.map_err(|error| NodesError::Unavailable(format!("master {id}, as {seed} names it: {error}")))
+    let view = server.parse_view(&text)?;
+    let primaries = primaries(&view, seed)?;
+    let queries = primaries.into_iter().map(|(id, at)| async move {
+        let status = query_primary(servers, &id, &at).await;
+        status.map_err(|error| NodesError::Unavailable(format!("cannot query primary {id}, listed by {seed}: {error}")))
     });
-    let told: Vec<Result<Told, NodesError>> = stream::iter(asked).buffered(TOGETHER).collect().await;
-    let told: Vec<Told> = told.into_iter().collect::<Result<_, _>>()?;
+    let statuses: Vec<Result<PrimaryStatus, NodesError>> = stream::iter(queries).buffered(CONCURRENCY).collect().await;
+    let statuses: Vec<PrimaryStatus> = statuses.into_iter().collect::<Result<_, _>>()?;
     let mut views = vec![(seed.to_string(), view)];
-    views.extend(told.iter().map(|told| (told.at.to_string(), told.view.clone())));
-    let faults = agreement::faults(&views);
-    if !faults.is_empty() {
-        return Err(NodesError::Refused(format!("the nodes do not agree: {}", faults.join("; "))));
+    views.extend(statuses.iter().map(|node| (node.at.to_string(), node.view.clone())));
+    let conflicts = agreement::conflicts(&views);
+    if !conflicts.is_empty() {
+        return Err(NodesError::Refused(format!("the nodes do not agree: {}", conflicts.join("; "))));
     }
-    // One that joined late may not know whose replicas the dead ones were.
-    let knows = |view: &View| view.nodes.iter().all(|node| node.role != Role::Unknown);
-    let (at, text) = match told.iter().find(|told| knows(&told.view)) {
-        Some(told) if !knows(&views[0].1) => (&told.at, &told.text),
+    // A seed that joined recently may not know the primaries of failed replicas.
+    let knows_all_roles = |view: &View| view.nodes.iter().all(|node| node.role != Role::Unknown);
+    let (at, text) = match statuses.iter().find(|node| knows_all_roles(&node.view)) {
+        Some(node) if !knows_all_roles(&views[0].1) => (&node.at, &node.text),
         _ => (seed, &text),
     };
     let others: Vec<&View> = views.iter().map(|(_, view)| view).collect();
-    let mut adopted = nodes_text::adopt_running(text, Some(&at.host), &others).map_err(|error| match error {
-        NodesTextError::Malformed { .. } | NodesTextError::OpenSlot { .. } => {
-            NodesError::Refused(format!("what {at} answers to CLUSTER NODES: {error}"))
+    let mut imported = cluster_nodes::adopt_running(text, Some(&at.host), &others).map_err(|error| match error {
+        ParseError::Malformed { .. } | ParseError::OpenSlot { .. } => {
+            NodesError::Refused(format!("invalid CLUSTER NODES reply from {at}: {error}"))
         }
     })?;
-    adopted.notes.extend(remarks(&told));
-    let keys = told.iter().map(|told| told.facts.keys).sum();
-    Ok(Discovery { adopted, keys })
+    imported.notes.extend(operator_notes(&statuses));
+    let keys = statuses.iter().map(|node| node.facts.keys).sum();
+    Ok(Discovery { imported, keys })
 }
 
-/// The masters that the seed knows, itself among them when it is one. A failing one without slots is left out: it is not
-/// adopted either.
-fn masters(view: &View, seed: &Address) -> Result<Vec<(NodeId, Address)>, NodesError> {
-    let masters = view.nodes.iter().filter(|node| node.role == Role::Master);
-    let relevant = masters.filter(|node| node.health == Health::Good || !node.ranges.is_empty());
+/// Returns the primaries in the seed's view, except failing ones without slots, which are not imported.
+fn primaries(view: &View, seed: &Address) -> Result<Vec<(NodeId, Address)>, NodesError> {
+    let primaries = view.nodes.iter().filter(|node| node.role == Role::Master);
+    let relevant = primaries.filter(|node| node.health == Health::Good || !node.ranges.is_empty());
     relevant
         .map(|node| match &node.host {
             _ if node.myself => Ok((node.id.clone(), seed.clone())),
             Some(host) if node.port > 0 => Ok((node.id.clone(), Address { host: host.clone(), port: node.port })),
-            _ => Err(NodesError::Refused(format!("{seed} knows no address of master {}", node.id))),
+            _ => Err(NodesError::Refused(format!("{seed} has no address for primary {}", node.id))),
         })
         .collect()
 }
 
-async fn ask(servers: &Servers, id: &NodeId, at: &Address) -> Result<Told, NodesError> {
-    let server = servers.at(at);
-    let (text, facts) = server.whole().await?;
-    let view = server.view_of(&text)?;
+async fn query_primary(servers: &Servers, id: &NodeId, at: &Address) -> Result<PrimaryStatus, NodesError> {
+    let server = servers.client(at);
+    let (text, facts) = server.status().await?;
+    let view = server.parse_view(&text)?;
     match view.myself() {
-        Some(me) if me.id == *id => Ok(Told { at: at.clone(), text, view, facts }),
-        Some(me) => Err(NodesError::Refused(format!("{at} answers as {}", me.id))),
-        None => Err(NodesError::Refused(format!("{at} does not say which node it is"))),
+        Some(me) if me.id == *id => Ok(PrimaryStatus { at: at.clone(), text, view, facts }),
+        Some(me) => Err(NodesError::Refused(format!("{at} reports node ID {}", me.id))),
+        None => Err(NodesError::Refused(format!("{at} does not report its node ID"))),
     }
 }
 
-/// Most names of servers in one remark.
+/// The maximum number of servers named in one note.
 const NAMES_MAX: usize = 5;
 
-/// What a person should know of the servers.
-fn remarks(told: &[Told]) -> Vec<String> {
+/// Returns notes for the operator about the servers' configuration and versions.
+fn operator_notes(statuses: &[PrimaryStatus]) -> Vec<String> {
     let mut notes = Vec::new();
-    let names = |of: &dyn Fn(&Told) -> bool| {
-        let names: Vec<String> = told.iter().filter(|told| of(told)).map(|told| told.at.to_string()).collect();
+    let names = |predicate: &dyn Fn(&PrimaryStatus) -> bool| {
+        let names: Vec<String> =
+            statuses.iter().filter(|node| predicate(node)).map(|node| node.at.to_string()).collect();
         match names.len() {
-            count if count > NAMES_MAX && count == told.len() => format!("all {count} masters"),
+            count if count > NAMES_MAX && count == statuses.len() => format!("all {count} primaries"),
             count if count > NAMES_MAX => format!("{} and {} more", names[..NAMES_MAX].join(", "), count - NAMES_MAX),
             _ => names.join(", "),
         }
     };
-    let lossy = names(&|told| told.facts.durability != Durability::Always);
+    let lossy = names(&|node| node.facts.durability != Durability::Always);
     if !lossy.is_empty() {
-        notes.push(format!("lossy on crash, without appendfsync always: {lossy}"));
+        notes.push(format!("a crash can lose writes without appendfsync always: {lossy}"));
     }
-    let migrating = names(&|told| told.facts.replica_migration == Some(true));
+    let migrating = names(&|node| node.facts.replica_migration == Some(true));
     if !migrating.is_empty() {
         notes.push(format!(
-            "cluster-allow-replica-migration is on: an emptied node will copy another shard by itself: {migrating}"
+            "cluster-allow-replica-migration is on, so a drained node becomes a replica of another shard: {migrating}"
         ));
     }
-    let denied = names(&|told| !told.facts.denied.is_empty());
-    if let Some(user) = told.iter().find(|told| !told.facts.denied.is_empty()) {
-        let missing = user.facts.denied.join(", ");
-        notes.push(format!("the user lacks commands of a move ({missing}): {denied}"));
+    let denied = names(&|node| !node.facts.denied.is_empty());
+    if let Some(node) = statuses.iter().find(|node| !node.facts.denied.is_empty()) {
+        let missing = node.facts.denied.join(", ");
+        notes.push(format!("the controller's user may not run required commands ({missing}): {denied}"));
     }
     let affected = names(&|node| {
         ServerVersion::parse(&node.facts.server, &node.facts.version).is_some_and(ServerVersion::has_slot_loss_bug)
@@ -114,9 +113,10 @@ fn remarks(told: &[Told]) -> Vec<String> {
     if !affected.is_empty() {
         notes.push(format!("{affected}: {}", ServerVersion::SLOT_LOSS_WARNING));
     }
-    let mut versions: Vec<String> = told.iter().map(|t| format!("{} {}", t.facts.server, t.facts.version)).collect();
+    let mut versions: Vec<String> =
+        statuses.iter().map(|t| format!("{} {}", t.facts.server, t.facts.version)).collect();
     versions.sort();
     versions.dedup();
-    notes.push(format!("{} masters run {}", told.len(), versions.join(", ")));
+    notes.push(format!("{} primaries run {}", statuses.len(), versions.join(", ")));
     notes
 }

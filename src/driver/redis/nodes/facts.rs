@@ -1,17 +1,17 @@
-//! How a server stands, from what `INFO` and `CONFIG GET` answer: pure.
+//! Parses [`Facts`] from `INFO` and `CONFIG GET` replies.
 
 use std::collections::BTreeMap;
 
 use super::super::value::field;
 use crate::driver::nodes::{Durability, Facts};
 
-/// The settings that are asked for.
+/// The settings to read.
 pub(super) const SETTINGS: [&str; 4] =
     ["appendfsync", "save", "cluster-allow-replica-migration", "cluster-node-timeout"];
 
-/// Commands that moving slots and changing roles needs, with arguments that `ACL DRYRUN` takes. What `MIGRATE` sends to its
-/// target as the same user is among them. A command that a server does not know counts for nothing.
-pub(super) const NEEDED: [&str; 23] = [
+/// The commands needed to migrate slots and change roles, with sample arguments for `ACL DRYRUN`. Includes those that
+/// `MIGRATE` runs on the target. Commands that a server does not support are ignored.
+pub(super) const REQUIRED_COMMANDS: [&str; 23] = [
     "CLUSTER NODES",
     "CLUSTER SETSLOT 0 STABLE",
     "CLUSTER GETKEYSINSLOT 0 1",
@@ -37,11 +37,11 @@ pub(super) const NEEDED: [&str; 23] = [
     "PTTL k",
 ];
 
-/// The name of a command: of those with parts, both.
+/// Returns the command name, including its subcommand.
 pub(super) fn command_of(words: &str) -> String {
-    let has_parts = ["CLUSTER", "MEMORY", "CLIENT"].iter().any(|name| words.starts_with(name));
-    let most = if has_parts { 2 } else { 1 };
-    words.split(' ').take(most).collect::<Vec<_>>().join(" ")
+    let has_subcommand = ["CLUSTER", "MEMORY", "CLIENT"].iter().any(|name| words.starts_with(name));
+    let length = if has_subcommand { 2 } else { 1 };
+    words.split(' ').take(length).collect::<Vec<_>>().join(" ")
 }
 
 /// Parses the replies. Missing values are listed in [`Facts::unknown`].
@@ -53,7 +53,7 @@ pub(super) fn of(info: &str, settings: &BTreeMap<&'static str, String>) -> Facts
         Some(version) => ("valkey", Some(version)),
         None => ("redis", field(info, "redis_version")),
     };
-    // A replica's own count; what its primary has sent is the primary's `master_repl_offset`.
+    // On a replica, `slave_repl_offset` is the applied offset.
     let offset = if is_replica { number("slave_repl_offset") } else { number("master_repl_offset") };
     Facts {
         run_id: field(info, "run_id").unwrap_or_default().to_owned(),
@@ -92,26 +92,26 @@ fn unknown(info: &str, settings: &BTreeMap<&'static str, String>) -> Vec<&'stati
         .collect()
 }
 
-/// When a replica lost its primary: see [`Facts::link_lost_ms`].
+/// Computes [`Facts::link_lost_ms`].
 pub(in super::super) fn link_lost_ms(info: &str) -> Option<u64> {
     let since: i64 = field(info, "master_link_down_since_seconds")?.parse().ok()?;
     let now_us: u64 = field(info, "server_time_usec")?.parse().ok()?;
     Some(u64::try_from(since).map_or(0, |seconds| (now_us / 1000).saturating_sub(seconds * 1000)))
 }
 
-/// The keys of every database: `db0:keys=5,expires=0,avg_ttl=0`.
+/// Sums the key counts of lines such as `db0:keys=5,expires=0,avg_ttl=0`.
 fn keys(info: &str) -> u64 {
     let databases = info.lines().filter_map(|line| {
-        let (name, figures) = line.split_once(':')?;
+        let (name, counters) = line.split_once(':')?;
         name.strip_prefix("db")?.parse::<u32>().ok()?;
-        figures.split(',').find_map(|figure| figure.strip_prefix("keys=")).and_then(|keys| keys.parse::<u64>().ok())
+        counters.split(',').find_map(|counter| counter.strip_prefix("keys=")).and_then(|keys| keys.parse::<u64>().ok())
     });
     databases.sum()
 }
 
-fn durability(appends: bool, settings: &BTreeMap<&'static str, String>) -> Durability {
-    let set = |name: &str| settings.get(name).map(String::as_str);
-    match (appends, set("appendfsync"), set("save")) {
+fn durability(aof_enabled: bool, settings: &BTreeMap<&'static str, String>) -> Durability {
+    let setting = |name: &str| settings.get(name).map(String::as_str);
+    match (aof_enabled, setting("appendfsync"), setting("save")) {
         (true, None, _) | (false, _, None) => Durability::Unknown,
         (true, Some("always"), _) => Durability::Always,
         (true, Some("no"), _) => Durability::System,
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_primary_and_a_replica_are_read() {
+    fn parses_primary_and_replica_info() {
         let facts = of(PRIMARY, &settings(&[("appendfsync", "always"), ("cluster-node-timeout", "15000")]));
         let expected = Facts {
             run_id: "abc".to_owned(),
@@ -163,8 +163,8 @@ mod tests {
     }
 
     #[test]
-    fn what_a_crash_can_lose_follows_the_settings() {
-        for (appends, pairs, expected) in [
+    fn durability_follows_persistence_settings() {
+        for (aof_enabled, pairs, expected) in [
             (true, vec![("appendfsync", "always")], Durability::Always),
             (true, vec![("appendfsync", "everysec")], Durability::EverySecond),
             (true, vec![("appendfsync", "no")], Durability::System),
@@ -173,15 +173,15 @@ mod tests {
             (false, vec![("save", "")], Durability::None),
             (false, vec![], Durability::Unknown),
         ] {
-            assert_eq!(durability(appends, &settings(&pairs)), expected, "{appends} {pairs:?}");
+            assert_eq!(durability(aof_enabled, &settings(&pairs)), expected, "{aof_enabled} {pairs:?}");
         }
     }
 
     #[test]
-    fn nothing_is_nothing() {
+    fn handles_empty_info_and_extracts_command_names() {
         let facts = of("", &BTreeMap::new());
         assert_eq!((facts.cluster, facts.keys, facts.link_up), (false, 0, None));
-        assert_eq!(command_of(NEEDED[1]), "CLUSTER SETSLOT");
-        assert_eq!(command_of(NEEDED[7]), "MIGRATE");
+        assert_eq!(command_of(REQUIRED_COMMANDS[1]), "CLUSTER SETSLOT");
+        assert_eq!(command_of(REQUIRED_COMMANDS[7]), "MIGRATE");
     }
 }

@@ -1,4 +1,4 @@
-//! A server becomes a member: it is looked at, met, and waited for until everybody knows it.
+//! Adds a server to a cluster: validates it, sends `CLUSTER MEET`, and waits for the views to converge.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,131 +9,128 @@ use futures::stream;
 use tokio::time::{Instant, sleep};
 
 use super::super::method;
-use super::ask::told;
+use super::client::to_nodes_error;
 use super::facts::KEYSPACE;
-use super::members::{check_last_copy, is_itself, members, not_given_up};
-use super::{Servers, TOGETHER, nodes_of};
+use super::members::{check_last_copy, has_expected_id, live_shards, members};
+use super::{CONCURRENCY, Servers, nodes_of};
+use crate::cluster_nodes::{Role, View};
 use crate::domain::{Address, NodeId, Topology};
-use crate::driver::nodes::{Answer, Candidate, Depth, Durability, Facts, Mandate, NodesError, Survey};
-use crate::nodes_text::{Role, View};
+use crate::driver::nodes::{Candidate, Depth, Durability, Facts, LeaseGuard, NodeReport, NodesError, Survey};
 
-/// How long nodes may take to come to know a new one, and its role.
-const KNOWN_TIME: Duration = Duration::from_secs(20);
-/// Pause between two looks.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// A meeting that came to nothing is asked for again after so long.
-const MEET_AGAIN: Duration = Duration::from_secs(2);
-/// Where the bus of a server is by default: that far above its port.
+/// How long the nodes may take to learn of a new node or its role.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const MEET_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// The default offset of the cluster bus port from the client port.
 const BUS_OFFSET: u32 = 10_000;
-/// The oldest servers that can be members.
+/// The oldest supported major version.
 const MAJOR_MIN: u32 = 4;
 
-/// Whether a server can join a cluster, `together` with others that are to join in the same step.
+/// Checks that a server can join. `together` lists the servers that join in the same request.
 pub(super) async fn inspect(
     servers: &Servers,
     topology: &Topology,
     address: &Address,
     together: &[Address],
 ) -> Result<Candidate, NodesError> {
-    let server = servers.at(address);
-    let (text, facts) = server.settled().await?;
-    let view = server.view_of(&text)?;
+    let server = servers.client(address);
+    let (text, facts) = server.status_after_handshakes().await?;
+    let view = server.parse_view(&text)?;
     let members: BTreeSet<&NodeId> = nodes_of(topology).map(|(id, _)| id).collect();
     let mut newcomers = BTreeSet::new();
     if view.nodes.iter().any(|node| !node.myself && !members.contains(&node.id)) {
-        // An attempt that did not come to its end may have left the others of its step known to this one.
+        // After an interrupted attempt, the joining servers may already know each other.
         for other in together.iter().filter(|other| *other != address) {
-            newcomers.extend(servers.at(other).view().await?.myself().map(|other| other.id.clone()));
+            newcomers.extend(servers.client(other).view().await?.myself().map(|other| other.id.clone()));
         }
     }
-    let (id, known) = fit(address, &view, &facts, &members, &newcomers)?;
+    let (id, known) = check_candidate(address, &view, &facts, &members, &newcomers)?;
     let bus_port = bus_port(&text).filter(|bus| u32::from(*bus) != u32::from(address.port) + BUS_OFFSET);
-    let mut notes = remarks(address, &facts);
+    let mut notes = operator_notes(address, &facts);
     if known {
-        notes.push(format!("{address} knew the cluster already, from an attempt that did not come to its end"));
+        notes.push(format!("{address} already knows the cluster from an interrupted attempt"));
     }
     Ok(Candidate { id, address: address.clone(), bus_port, notes })
 }
 
-/// Whether what a server says of itself allows it to join the members, together with the newcomers: its id, and whether it
-/// knows the members already.
-fn fit(
+/// Validates a candidate's state. Returns its ID and whether it already knows other nodes.
+fn check_candidate(
     address: &Address,
     view: &View,
     facts: &Facts,
     members: &BTreeSet<&NodeId>,
     newcomers: &BTreeSet<NodeId>,
 ) -> Result<(NodeId, bool), NodesError> {
-    let refused = |why: String| Err(NodesError::Refused(format!("{address} cannot join: {why}")));
+    let refuse = |reason: String| Err(NodesError::Refused(format!("{address} cannot join: {reason}")));
     if !facts.cluster {
-        return refused("it is not in cluster mode (cluster-enabled no)".to_owned());
+        return refuse("it is not in cluster mode (cluster-enabled no)".to_owned());
     }
     if facts.loading {
         return Err(NodesError::Unavailable(format!("{address} is still loading its data")));
     }
     let major = facts.version.split('.').next().and_then(|major| major.parse::<u32>().ok());
     if major.is_none_or(|major| major < MAJOR_MIN) {
-        return refused(format!("it runs version {:?}, and {MAJOR_MIN}.0 is the oldest that can", facts.version));
+        return refuse(format!("it runs version {:?}, but {MAJOR_MIN}.0 or later is required", facts.version));
     }
-    let Some(me) = view.myself() else { return refused("it does not say which node it is".to_owned()) };
+    let Some(me) = view.myself() else { return refuse("it does not report its node ID".to_owned()) };
     if members.contains(&me.id) {
-        return refused(format!("it is node {} of the cluster already", me.id));
+        return refuse(format!("it is already in the cluster as node {}", me.id));
     }
     let others: Vec<&NodeId> = view.nodes.iter().filter(|node| !node.myself).map(|node| &node.id).collect();
     let expected = |node: &NodeId| members.contains(node) || newcomers.contains(node);
-    let strangers: Vec<&NodeId> = others.iter().filter(|node| !expected(node)).copied().collect();
-    if let Some(stranger) = strangers.first()
+    let unknown_nodes: Vec<&NodeId> = others.iter().filter(|node| !expected(node)).copied().collect();
+    if let Some(unknown) = unknown_nodes.first()
         && others.iter().any(|node| members.contains(*node))
     {
         let Address { host, port } = address;
-        let forget: Vec<String> = strangers.iter().map(|id| format!("CLUSTER FORGET {id}")).collect();
-        return refused(format!(
-            "it knows this cluster, and also node {stranger}, which is not in it (any more): redis-cli -h {host} -p {port} {}, and ask again",
-            forget.join(", and the same with ")
+        let forget: Vec<String> = unknown_nodes.iter().map(|id| format!("CLUSTER FORGET {id}")).collect();
+        return refuse(format!(
+            "it knows this cluster and also node {unknown}, which is not a member; run redis-cli -h {host} -p {port} {}, then retry",
+            forget.join(" and ")
         ));
     }
-    if let Some(stranger) = strangers.first() {
-        return refused(format!("it knows node {stranger} of another cluster: CLUSTER RESET HARD there first"));
+    if let Some(unknown) = unknown_nodes.first() {
+        return refuse(format!("it knows node {unknown} of another cluster; run CLUSTER RESET HARD on it first"));
     }
     let owned: usize = me.ranges.iter().map(|range| range.count()).sum();
     if owned > 0 || !me.open.is_empty() {
-        let mut has = Vec::new();
-        for (number, what) in [(owned as u64, "slots"), (me.open.len() as u64, "open slots"), (facts.keys, "keys")] {
+        let mut contents = Vec::new();
+        for (number, label) in [(owned as u64, "slots"), (me.open.len() as u64, "open slots"), (facts.keys, "keys")] {
             if number > 0 {
-                has.push(format!("{number} {what}"));
+                contents.push(format!("{number} {label}"));
             }
         }
-        return refused(format!("it has {}: empty it, then CLUSTER RESET HARD there", has.join(", ")));
+        return refuse(format!("it has {}: empty it, then run CLUSTER RESET HARD on it", contents.join(", ")));
     }
     if facts.unknown.contains(&KEYSPACE) {
-        return refused("INFO does not report whether it holds keys".to_owned());
+        return refuse("INFO does not report whether it holds keys".to_owned());
     }
-    // A replica of a member holds its primary's keys: an attempt that did not come to its end left it so.
+    // A replica may have its primary's keys from an interrupted attempt.
     if me.role == Role::Master && facts.keys > 0 {
-        return refused(format!("it holds {} keys: FLUSHALL it first", facts.keys));
+        return refuse(format!("it holds {} keys; run FLUSHALL on it first", facts.keys));
     }
     Ok((me.id.clone(), !others.is_empty()))
 }
 
-/// The bus port, as the server prints it of itself: `host:port@bus`.
+/// Parses the bus port from the `host:port@bus` field of the `myself` line.
 fn bus_port(text: &[u8]) -> Option<u16> {
     let line = std::str::from_utf8(text).ok()?.lines().find(|line| line.contains("myself"))?;
     let digits = line.split(' ').nth(1)?.split('@').nth(1)?.split(',').next()?;
     digits.parse().ok().filter(|port| *port > 0)
 }
 
-fn remarks(address: &Address, facts: &Facts) -> Vec<String> {
+fn operator_notes(address: &Address, facts: &Facts) -> Vec<String> {
     let mut notes = Vec::new();
     if facts.durability != Durability::Always {
-        notes.push(format!("{address} is lossy on crash: {}", facts.durability.as_str()));
+        notes.push(format!("a crash can lose writes on {address}: {}", facts.durability.as_str()));
     }
     if facts.replica_migration == Some(true) {
         notes.push(format!(
-            "{address} copies another shard by itself once empty: cluster-allow-replica-migration is on"
+            "cluster-allow-replica-migration is on, so {address} becomes a replica of another shard when drained"
         ));
     }
     if !facts.denied.is_empty() {
-        notes.push(format!("{address} does not allow the controller's user {}", facts.denied.join(", ")));
+        notes.push(format!("the controller's user may not run {} on {address}", facts.denied.join(", ")));
     }
     notes
 }
@@ -145,240 +142,250 @@ async fn check_compatible(
     candidate: &Address,
     replica_of: Option<&NodeId>,
 ) -> Result<(), NodesError> {
-    let survey = servers.survey_of(topology, Depth::Whole).await;
+    let survey = servers.survey_cluster(topology, Depth::Full).await;
     let mut by_version = BTreeMap::new();
-    for (id, Answer { facts, .. }) in members(topology, &survey) {
+    for (id, NodeReport { facts, .. }) in members(topology, &survey) {
         by_version.insert((&facts.server, &facts.version), survey.nodes[id].address.clone());
     }
     let mut peers: Vec<Address> = by_version.into_values().collect();
     if peers.is_empty() {
         // An empty survey establishes nothing, so probe a primary and report its error.
-        peers.extend(not_given_up(topology).next().map(|shard| Address::from(&shard.primary)));
+        peers.extend(live_shards(topology).next().map(|shard| Address::from(&shard.primary)));
     }
     let primary = replica_of.and_then(|id| survey.nodes.get(id)).map(|node| &node.address);
-    let result = method::check_join(&servers.links, candidate, &peers, primary).await.map_err(|error| told(&error))?;
+    let result =
+        method::check_join(&servers.links, candidate, &peers, primary).await.map_err(|error| to_nodes_error(&error))?;
     result.map_err(|reason| NodesError::Refused(format!("{candidate} cannot join: {reason}")))
 }
 
-/// Makes a server a member, and a replica where that is asked for.
+/// Joins a server to the cluster, as a replica if `replica_of` is set.
 pub(super) async fn admit(
     servers: &Servers,
-    mandate: &Mandate,
+    guard: &LeaseGuard,
     topology: &Topology,
     candidate: &Candidate,
     replica_of: Option<&NodeId>,
 ) -> Result<(), NodesError> {
     check_compatible(servers, topology, &candidate.address, replica_of).await?;
     if replica_of.is_none() {
-        let view = servers.at(&candidate.address).view().await?;
-        if let Some(Role::ReplicaOf(master)) = view.myself().map(|me| &me.role) {
+        let view = servers.client(&candidate.address).view().await?;
+        if let Some(Role::ReplicaOf(primary)) = view.myself().map(|me| &me.role) {
             let Address { host, port } = &candidate.address;
             return Err(NodesError::Refused(format!(
-                "{host}:{port} copies node {master} since an attempt that did not come to its end: ask for that again (--replica-of), or redis-cli -h {host} -p {port} CLUSTER RESET HARD first"
+                "{host}:{port} replicates node {primary} after an interrupted attempt; retry with --replica-of, or run redis-cli -h {host} -p {port} CLUSTER RESET HARD first"
             )));
         }
-        // A replica gets them from its primary; nobody gives them to a new one.
-        if let Some(shard) = not_given_up(topology).next()
-            && let Some(functions) = servers.at(&Address::from(&shard.primary)).functions().await?
+        // Functions reach replicas through replication, but must be copied to a new primary.
+        if let Some(shard) = live_shards(topology).next()
+            && let Some(functions) = servers.client(&Address::from(&shard.primary)).functions().await?
         {
-            servers.at(&candidate.address).take_functions(mandate, &functions).await?;
+            servers.client(&candidate.address).restore_functions(guard, &functions).await?;
         }
     }
-    let (deadline, mut met) = (Instant::now() + KNOWN_TIME, Met::new());
-    while let Some(Unknown { why, by }) = unknown_to(servers, topology, candidate).await? {
+    let (deadline, mut last_meet) = (Instant::now() + JOIN_TIMEOUT, MeetTimes::new());
+    while let Some(PendingJoin { reason, peers }) = pending_join(servers, topology, candidate).await? {
         if Instant::now() >= deadline {
             return Err(NodesError::Unavailable(format!(
-                "{} is not known to all: {why}; ask again, or CLUSTER FORGET {} everywhere",
+                "{} did not finish joining: {reason}; retry, or run CLUSTER FORGET {} on every node",
                 candidate.address, candidate.id
             )));
         }
-        // One of them first, and a primary says whether they can. Each would hear of it from the others, after a while that grows with
-        // their number.
-        let first = met.is_empty();
-        let by: Vec<Address> = by.into_iter().take(if first { 1 } else { usize::MAX }).collect();
-        let leads = |at: &Address| not_given_up(topology).any(|shard| Address::from(&shard.primary) == *at);
-        let must = first && by.first().is_some_and(leads);
-        let done = meet(servers, mandate, by, candidate, &mut met).await?;
-        if must {
-            done?;
+        // Try one node first, so that an error from a primary stops the join early. Then send MEET to all others,
+        // because gossip is slow in large clusters.
+        let first = last_meet.is_empty();
+        let peers: Vec<Address> = peers.into_iter().take(if first { 1 } else { usize::MAX }).collect();
+        let is_primary = |at: &Address| live_shards(topology).any(|shard| Address::from(&shard.primary) == *at);
+        let must_succeed = first && peers.first().is_some_and(is_primary);
+        let result = meet(servers, guard, peers, candidate, &mut last_meet).await?;
+        if must_succeed {
+            result?;
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
     let Some(primary) = replica_of else { return Ok(()) };
-    let deadline = Instant::now() + KNOWN_TIME;
+    let deadline = Instant::now() + JOIN_TIMEOUT;
     loop {
-        let view = servers.at(&candidate.address).view().await?;
+        let view = servers.client(&candidate.address).view().await?;
         let role = view.myself().map(|me| &me.role);
         if role == Some(&Role::ReplicaOf(primary.clone())) {
             let survey = survey(servers, topology).await;
             let role = Role::ReplicaOf(primary.clone());
-            let is_told = |answer: &Answer| answer.view.node(&candidate.id).is_some_and(|seen| seen.role == role);
-            let untold = members(topology, &survey).into_iter().filter(|(_, answer)| !is_told(answer));
-            let untold: Vec<Address> = untold.map(|(id, _)| survey.nodes[id].address.clone()).collect();
-            if untold.is_empty() {
+            let knows_role =
+                |report: &NodeReport| report.view.node(&candidate.id).is_some_and(|entry| entry.role == role);
+            let lagging = members(topology, &survey).into_iter().filter(|(_, report)| !knows_role(report));
+            let lagging: Vec<Address> = lagging.map(|(id, _)| survey.nodes[id].address.clone()).collect();
+            if lagging.is_empty() {
                 return Ok(());
             }
-            // They would hear of it with its next sign of life, half a `cluster-node-timeout` later.
-            drop(meet(servers, mandate, untold, candidate, &mut met).await?);
+            // Without MEET, the new role spreads only with the next ping, up to half a `cluster-node-timeout` later.
+            drop(meet(servers, guard, lagging, candidate, &mut last_meet).await?);
         } else {
             if role != Some(&Role::Master) {
                 check_last_copy(&survey(servers, topology).await, &candidate.address, &view)?;
             }
             let replicate = ["CLUSTER", "REPLICATE", primary.as_str()];
-            servers.at(&candidate.address).order(mandate, &replicate, "before-replicate").await?;
-            met.clear();
+            servers.client(&candidate.address).execute(guard, &replicate, "before-replicate").await?;
+            last_meet.clear();
         }
         if Instant::now() >= deadline {
-            let why = format!("not every node sees {} as a replica of {primary} yet: ask again", candidate.address);
-            return Err(NodesError::Unavailable(why));
+            let reason =
+                format!("not every node sees {} as a replica of {primary} yet; retry the request", candidate.address);
+            return Err(NodesError::Unavailable(reason));
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// A master that has just started or joined calls the cluster down for some seconds, and would answer clients so about the first slots
-/// that it gets. Where others do as well, or there are none, that is not about the new one.
-pub(super) async fn serve(servers: &Servers, topology: &Topology, candidates: &[Candidate]) -> Result<(), NodesError> {
-    let deadline = Instant::now() + KNOWN_TIME;
+/// Waits for `cluster_state:ok` on the candidates, because a new primary replies `CLUSTERDOWN` for a few seconds.
+/// Returns early if the rest of the cluster is empty or also down.
+pub(super) async fn wait_until_serving(
+    servers: &Servers,
+    topology: &Topology,
+    candidates: &[Candidate],
+) -> Result<(), NodesError> {
+    let deadline = Instant::now() + JOIN_TIMEOUT;
     for Candidate { address, .. } in candidates {
-        while servers.at(address).serves().await? == Some(false) {
+        while servers.client(address).serves().await? == Some(false) {
             let survey = survey(servers, topology).await;
             let others = members(topology, &survey);
-            if others.is_empty() || others.iter().any(|(_, answer)| answer.facts.serves == Some(false)) {
+            if others.is_empty() || others.iter().any(|(_, report)| report.facts.serves == Some(false)) {
                 return Ok(());
             }
             if Instant::now() >= deadline {
                 return Err(NodesError::Unavailable(format!(
-                    "{address} knows the cluster and calls it down, as no other node does: see CLUSTER INFO and the log there, and ask again"
+                    "{address} joined, but is the only node that reports the cluster as down; check its CLUSTER INFO and log, then retry"
                 )));
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
     Ok(())
 }
 
 async fn survey(servers: &Servers, topology: &Topology) -> Survey {
-    servers.survey_of(topology, Depth::Views).await
+    servers.survey_cluster(topology, Depth::Views).await
 }
 
-/// What is missing until all know the candidate.
-struct Unknown {
-    /// A sentence.
-    why: String,
-    /// Who is to meet it: whoever does not know it, or whom it does not know well enough.
-    by: Vec<Address>,
+/// The reason why a join has not converged yet.
+struct PendingJoin {
+    reason: String,
+    /// The nodes that should send `CLUSTER MEET` to the candidate.
+    peers: Vec<Address>,
 }
 
-/// Who does not know the candidate, or whom it does not know. Primaries that are not given up must answer.
-async fn unknown_to(
+/// Returns `None` once the candidate and all members know each other. Every primary that is not lost must be reachable.
+async fn pending_join(
     servers: &Servers,
     topology: &Topology,
     candidate: &Candidate,
-) -> Result<Option<Unknown>, NodesError> {
-    let (survey, own) =
-        futures::future::join(survey(servers, topology), async { servers.at(&candidate.address).view().await }).await;
-    // A server that has just met the others prints replicas whose primaries it has not heard of: it is asked again.
-    let own = match own {
-        Ok(own) => own,
-        Err(NodesError::Refused(why) | NodesError::Denied(why)) => return Ok(Some(Unknown { why, by: Vec::new() })),
+) -> Result<Option<PendingJoin>, NodesError> {
+    let (survey, candidate_view) =
+        futures::future::join(survey(servers, topology), async { servers.client(&candidate.address).view().await })
+            .await;
+    // The view can be inconsistent just after MEET, so poll again.
+    let candidate_view = match candidate_view {
+        Ok(candidate_view) => candidate_view,
+        Err(NodesError::Refused(reason) | NodesError::Denied(reason)) => {
+            return Ok(Some(PendingJoin { reason, peers: Vec::new() }));
+        }
         Err(error) => return Err(error),
     };
     let members = members(topology, &survey);
-    for shard in not_given_up(topology) {
+    for shard in live_shards(topology) {
         let id = &shard.primary.id;
-        let why = match survey.nodes.get(id).map(|node| &node.answer) {
-            Some(Err(why)) => why.clone(),
-            Some(Ok(answer)) if !is_itself(id, answer) => "another node answers there".to_owned(),
+        let reason = match survey.nodes.get(id).map(|node| &node.report) {
+            Some(Err(error)) => error.to_string(),
+            Some(Ok(report)) if !has_expected_id(id, report) => "another node is at that address".to_owned(),
             Some(Ok(_)) if members.iter().all(|(member, _)| *member != id) => {
                 "it does not know most of the other primaries: see cluster check".to_owned()
             }
             _ => continue,
         };
         let at = Address::from(&shard.primary);
-        return Err(NodesError::Unavailable(format!("the primary of shard {} at {at}: {why}", shard.id)));
+        return Err(NodesError::Unavailable(format!("the primary of shard {} at {at}: {reason}", shard.id)));
     }
     let is_member = |view: &View, node: &NodeId| {
-        view.node(node).is_some_and(|seen| matches!(seen.role, Role::Master | Role::ReplicaOf(_)))
+        view.node(node).is_some_and(|entry| matches!(entry.role, Role::Master | Role::ReplicaOf(_)))
     };
-    let is_strange =
-        |(id, answer): &(&NodeId, &Answer)| !is_member(&answer.view, &candidate.id) || !is_member(&own, id);
-    // Primaries first, as they are in the table.
-    let primaries: BTreeSet<&NodeId> = not_given_up(topology).map(|shard| &shard.primary.id).collect();
-    let mut strange: Vec<(&NodeId, &Answer)> = members.iter().copied().filter(is_strange).collect();
-    strange.sort_by_key(|(id, _)| !primaries.contains(id));
-    if let Some((id, _)) = strange.first() {
-        let why = format!("it and {} do not know each other", survey.nodes[*id].address);
-        let by = strange.iter().map(|(id, _)| survey.nodes[*id].address.clone()).collect();
-        return Ok(Some(Unknown { why, by }));
+    let is_unmet = |(id, report): &(&NodeId, &NodeReport)| {
+        !is_member(&report.view, &candidate.id) || !is_member(&candidate_view, id)
+    };
+    // Primaries first.
+    let primaries: BTreeSet<&NodeId> = live_shards(topology).map(|shard| &shard.primary.id).collect();
+    let mut unmet: Vec<(&NodeId, &NodeReport)> = members.iter().copied().filter(is_unmet).collect();
+    unmet.sort_by_key(|(id, _)| !primaries.contains(id));
+    if let Some((id, _)) = unmet.first() {
+        let reason = format!("it and {} do not know each other", survey.nodes[*id].address);
+        let peers = unmet.iter().map(|(id, _)| survey.nodes[*id].address.clone()).collect();
+        return Ok(Some(PendingJoin { reason, peers }));
     }
-    // Nodes come to know each other before they know what each owns, and a plan wants to see them agree. Whoever meets it again tells it.
+    // Membership spreads before slot ownership, but planning requires matching views. Another MEET sends the slots.
     let slots = |view: &View, id: &NodeId| view.node(id).map(|node| node.ranges.clone());
-    let is_untold = |(id, answer): &(&NodeId, &Answer)| {
-        let is_master = answer.view.node(id).is_some_and(|node| node.role == Role::Master);
-        is_master && slots(&own, id) != slots(&answer.view, id)
+    let has_unseen_slots = |(id, report): &(&NodeId, &NodeReport)| {
+        let is_primary = report.view.node(id).is_some_and(|node| node.role == Role::Master);
+        is_primary && slots(&candidate_view, id) != slots(&report.view, id)
     };
-    let untold = members.iter().copied().filter(is_untold);
-    let by: Vec<Address> = untold.map(|(id, _)| survey.nodes[id].address.clone()).collect();
-    if let Some(at) = by.first() {
-        return Ok(Some(Unknown { why: format!("it does not know the slots of {at}"), by }));
+    let lagging = members.iter().copied().filter(has_unseen_slots);
+    let peers: Vec<Address> = lagging.map(|(id, _)| survey.nodes[id].address.clone()).collect();
+    if let Some(at) = peers.first() {
+        return Ok(Some(PendingJoin { reason: format!("it does not know the slots of {at}"), peers }));
     }
-    for (id, answer) in members {
-        if let Some(node) = answer.view.nodes.iter().find(|node| node.role == Role::Handshake) {
-            let why = format!("{} has node {} in handshake", survey.nodes[id].address, node.id);
-            return Ok(Some(Unknown { why, by: Vec::new() }));
+    for (id, report) in members {
+        if let Some(node) = report.view.nodes.iter().find(|node| node.role == Role::Handshake) {
+            let reason = format!("{} has node {} in handshake", survey.nodes[id].address, node.id);
+            return Ok(Some(PendingJoin { reason, peers: Vec::new() }));
         }
     }
     Ok(None)
 }
 
-/// When servers met the candidate last.
-type Met = BTreeMap<Address, Instant>;
+/// When each node was last sent `CLUSTER MEET`.
+type MeetTimes = BTreeMap<Address, Instant>;
 
-/// Has servers meet the candidate that did not a moment ago, and tells whether they could. They take addresses only, no names: the one
-/// at which it was looked at.
+/// Sends `CLUSTER MEET` with the candidate's resolved IP address to each peer that is due. The outer error is fatal;
+/// the inner error is the first failed command.
 async fn meet(
     servers: &Servers,
-    mandate: &Mandate,
-    by: Vec<Address>,
+    guard: &LeaseGuard,
+    peers: Vec<Address>,
     candidate: &Candidate,
-    met: &mut Met,
+    last_meet: &mut MeetTimes,
 ) -> Result<Result<(), NodesError>, NodesError> {
-    let waits = |at: &Address| met.get(at).is_none_or(|met| met.elapsed() >= MEET_AGAIN);
-    let by: Vec<Address> = by.into_iter().filter(waits).collect();
-    if by.is_empty() {
+    let is_due = |at: &Address| last_meet.get(at).is_none_or(|sent| sent.elapsed() >= MEET_RETRY_INTERVAL);
+    let peers: Vec<Address> = peers.into_iter().filter(is_due).collect();
+    if peers.is_empty() {
         return Ok(Ok(()));
     }
-    met.extend(by.iter().map(|at| (at.clone(), Instant::now())));
+    last_meet.extend(peers.iter().map(|at| (at.clone(), Instant::now())));
     let Candidate { address, bus_port, .. } = candidate;
-    let ip = servers.at(address).link().await?.ip().to_canonical();
-    for at in &by {
-        if servers.at(at).link().await.is_ok_and(|link| !finds(link.ip().to_canonical(), ip)) {
+    let ip = servers.client(address).link().await?.ip().to_canonical();
+    for at in &peers {
+        if servers.client(at).link().await.is_ok_and(|link| !can_reach(link.ip().to_canonical(), ip)) {
             return Err(NodesError::Refused(format!(
-                "{address} is {ip} for the controller, and {at} would look for it on its own machine: give the address at which the others reach it"
+                "{address} resolves to the loopback address {ip}, which {at} cannot reach; use an address that the other nodes can reach"
             )));
         }
     }
     let (ip, port, bus) = (ip.to_string(), address.port.to_string(), bus_port.map(|bus| bus.to_string()));
-    let mut words = vec!["CLUSTER", "MEET", &ip, &port];
-    words.extend(bus.as_deref());
-    let words = &words;
-    let meets = by.into_iter().map(|at| async move { servers.at(&at).order(mandate, words, "before-meet").await });
-    let answers: Vec<_> = stream::iter(meets).buffer_unordered(TOGETHER).collect().await;
-    mandate.holds().await?;
-    Ok(answers.into_iter().collect::<Result<Vec<_>, _>>().map(drop))
+    let mut args = vec!["CLUSTER", "MEET", &ip, &port];
+    args.extend(bus.as_deref());
+    let args = &args;
+    let meets =
+        peers.into_iter().map(|at| async move { servers.client(&at).execute(guard, args, "before-meet").await });
+    let results: Vec<_> = stream::iter(meets).buffer_unordered(CONCURRENCY).collect().await;
+    guard.confirm().await?;
+    Ok(results.into_iter().collect::<Result<Vec<_>, _>>().map(drop))
 }
 
-/// Whether a server that is reached at one address finds the other at the address that the controller has for it. A host's own name is
-/// often one of loopback there.
-const fn finds(server: IpAddr, other: IpAddr) -> bool {
+/// Whether `server` can connect to `other`. A host's own name often resolves to a loopback address.
+const fn can_reach(server: IpAddr, other: IpAddr) -> bool {
     !other.is_loopback() || server.is_loopback()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::nodes_text::view;
+    use crate::cluster_nodes::view;
 
     const ME: &str = "256f8fad71da49fc9bd8d75955ece32c6c0cd817";
     const OTHER: &str = "3ff99ba2b5e26e3974d67804ec06fc2106c86fea";
@@ -387,71 +394,72 @@ mod tests {
         Facts { cluster: true, version: "7.0.15".to_owned(), ..Facts::default() }
     }
 
-    fn verdict(text: &str, facts: &Facts, members: &[&str]) -> Result<bool, String> {
-        verdict_together(text, facts, members, &[])
+    fn check(text: &str, facts: &Facts, members: &[&str]) -> Result<bool, String> {
+        check_together(text, facts, members, &[])
     }
 
-    fn verdict_together(text: &str, facts: &Facts, members: &[&str], newcomers: &[&str]) -> Result<bool, String> {
+    fn check_together(text: &str, facts: &Facts, members: &[&str], newcomers: &[&str]) -> Result<bool, String> {
         let ids = |ids: &[&str]| ids.iter().map(|id| NodeId::new(id).unwrap()).collect::<BTreeSet<_>>();
         let (members, newcomers) = (ids(members), ids(newcomers));
         let view = view(text.as_bytes(), None).unwrap();
-        let fit = fit(&"10.0.0.9:7".parse().unwrap(), &view, facts, &members.iter().collect(), &newcomers);
-        fit.map(|(_, known)| known).map_err(|error| error.to_string())
+        let result =
+            check_candidate(&"10.0.0.9:7".parse().unwrap(), &view, facts, &members.iter().collect(), &newcomers);
+        result.map(|(_, known)| known).map_err(|error| error.to_string())
     }
 
     #[test]
-    fn an_empty_server_that_knows_nobody_can_join() {
+    fn only_an_empty_server_without_foreign_peers_can_join() {
         let alone = format!("{ME} 10.0.0.9:7@10007 myself,master - 0 0 0 connected\n");
         let other = format!("{alone}{OTHER} 10.0.0.1:7@10007 master - 0 0 0 connected\n");
-        assert_eq!(verdict(&alone, &facts(), &[OTHER]), Ok(false));
-        assert_eq!(verdict(&other, &facts(), &[OTHER]), Ok(true), "an attempt before came half-way");
+        assert_eq!(check(&alone, &facts(), &[OTHER]), Ok(false));
+        assert_eq!(check(&other, &facts(), &[OTHER]), Ok(true), "interrupted earlier attempt");
         let removed = format!("{other}{} 10.0.0.3:7@10007 master,fail - 0 0 0 disconnected\n", "c".repeat(40));
         let owns = alone.replace("connected", "connected 0-9");
-        for (text, facts, members, words) in [
+        for (text, facts, members, expected) in [
             (&alone, Facts { cluster: false, ..facts() }, vec![], "not in cluster mode"),
             (&alone, Facts { loading: true, ..facts() }, vec![], "still loading"),
             (&alone, Facts { version: "3.2.12".to_owned(), ..facts() }, vec![], "3.2.12"),
             (&alone, Facts { version: String::new(), ..facts() }, vec![], "version \"\""),
-            (&alone, facts(), vec![ME], "of the cluster already"),
-            (&other, facts(), vec![], "of another cluster: CLUSTER RESET HARD there first"),
-            (&removed, facts(), vec![OTHER], "is not in it (any more): redis-cli -h 10.0.0.9 -p 7 CLUSTER FORGET cccc"),
+            (&alone, facts(), vec![ME], "already in the cluster"),
+            (&other, facts(), vec![], "of another cluster; run CLUSTER RESET HARD on it first"),
+            (&removed, facts(), vec![OTHER], "is not a member; run redis-cli -h 10.0.0.9 -p 7 CLUSTER FORGET cccc"),
             (&owns, facts(), vec![], "it has 10 slots: empty it"),
             (&owns, Facts { keys: 3, ..facts() }, vec![], "it has 10 slots, 3 keys: empty it"),
             (&alone, Facts { keys: 3, ..facts() }, vec![], "it holds 3 keys"),
         ] {
-            let why = verdict(text, &facts, &members).unwrap_err();
-            assert!(why.contains(words) && why.contains("10.0.0.9:7"), "{why}");
+            let reason = check(text, &facts, &members).unwrap_err();
+            assert!(reason.contains(expected) && reason.contains("10.0.0.9:7"), "{reason}");
         }
-        let copies = format!(
+        let replica = format!(
             "{ME} 10.0.0.9:7@10007 myself,slave {OTHER} 0 0 0 connected\n{OTHER} 10.0.0.1:7@10007 master - 0 0 0 connected\n"
         );
-        assert_eq!(verdict(&copies, &Facts { keys: 3, ..facts() }, &[OTHER]), Ok(true));
+        assert_eq!(check(&replica, &Facts { keys: 3, ..facts() }, &[OTHER]), Ok(true));
     }
 
     #[test]
-    fn servers_that_join_together_may_know_each_other_and_nobody_else() {
+    fn servers_joining_together_may_know_each_other() {
         let (second, third) = ("b".repeat(40), "c".repeat(40));
         let line = |id: &str| format!("{id} 10.0.0.2:7@10007 master - 0 0 0 connected\n");
         let alone = format!("{ME} 10.0.0.9:7@10007 myself,master - 0 0 0 connected\n");
-        let met = alone.clone() + &line(OTHER) + &line(&second);
-        let verdict = |text: &str, newcomers: &[&str]| verdict_together(text, &facts(), &[OTHER], newcomers);
-        assert_eq!(verdict(&met, &[&second]), Ok(true));
-        // The first ones of a cluster: there was no member to meet.
+        let joined = alone.clone() + &line(OTHER) + &line(&second);
+        let check = |text: &str, newcomers: &[&str]| check_together(text, &facts(), &[OTHER], newcomers);
+        assert_eq!(check(&joined, &[&second]), Ok(true));
+        // The first nodes of a cluster have no existing member to meet.
         let first = alone + &line(&second);
-        assert_eq!(verdict(&first, &[&second]), Ok(true));
-        for (text, newcomers, words) in [
-            (met.clone(), vec![], "also node bbbb"),
-            (met + &line(&third), vec![second.as_str()], "also node cccc"),
-            (first.clone(), vec![], "of another cluster: CLUSTER RESET HARD there first"),
+        assert_eq!(check(&first, &[&second]), Ok(true));
+        for (text, newcomers, expected) in [
+            (joined.clone(), vec![], "also node bbbb"),
+            (joined + &line(&third), vec![second.as_str()], "also node cccc"),
+            (first.clone(), vec![], "of another cluster; run CLUSTER RESET HARD on it first"),
             (first + &line(&third), vec![second.as_str()], "knows node cccc"),
         ] {
-            let why = verdict(&text, &newcomers).unwrap_err();
-            assert!(why.contains(words), "{why}");
+            let reason = check(&text, &newcomers).unwrap_err();
+            assert!(reason.contains(expected), "{reason}");
         }
     }
 
     #[test]
-    fn a_loopback_address_is_found_from_the_same_machine_only() {
+    fn loopback_address_is_reachable_only_from_loopback() {
         for (server, other, found) in [
             ("10.0.0.1", "127.0.1.1", false),
             ("fd00::1", "::1", false),
@@ -459,12 +467,12 @@ mod tests {
             ("127.0.0.1", "10.0.0.2", true),
             ("10.0.0.1", "10.0.0.2", true),
         ] {
-            assert_eq!(finds(server.parse().unwrap(), other.parse().unwrap()), found, "{server} {other}");
+            assert_eq!(can_reach(server.parse().unwrap(), other.parse().unwrap()), found, "{server} {other}");
         }
     }
 
     #[test]
-    fn the_bus_port_is_that_of_the_server_itself() {
+    fn bus_port_is_read_from_the_myself_line() {
         let line = |address: &str| format!("x 1.1.1.1:1@2 master\n{ME} {address} myself,master - 0 0 0 connected");
         for (address, bus) in
             [("10.0.0.9:7@10007", Some(10007)), ("::1:7@99,name,shard-id=x", Some(99)), (":7@0", None), ("h:7", None)]

@@ -1,4 +1,4 @@
-//! A node leaves: it forgets the others, and everybody forgets it before the first of them would learn of it again.
+//! Removes a node: resets it and sends `CLUSTER FORGET` to all other nodes.
 
 use std::time::Duration;
 
@@ -6,145 +6,148 @@ use futures::StreamExt as _;
 use futures::stream;
 use tokio::time::{Instant, sleep};
 
-use super::members::{check_last_copy, is_itself, is_member};
-use super::{Servers, TOGETHER, nodes_of};
+use super::members::{check_last_copy, has_expected_id, is_member};
+use super::{CONCURRENCY, Servers, nodes_of};
+use crate::cluster_nodes::{Flag, Health, NodeEntry, Role};
 use crate::domain::{Address, NodeId, NodeState, Topology};
-use crate::driver::nodes::{Answer, Depth, Forgotten, Mandate, NodesError, Survey};
-use crate::nodes_text::{Flag, Health, Role, Seen};
+use crate::driver::nodes::{Depth, LeaseGuard, NodeReport, NodesError, Removal, Survey};
 
-/// How long all nodes may take to forget one: well within the minute for which they do not learn of it again.
-const FORGET_TIME: Duration = Duration::from_secs(30);
-/// Pause between two rounds.
-const ROUND_EVERY: Duration = Duration::from_millis(200);
+/// Well below the 60 s for which `CLUSTER FORGET` keeps gossip from adding the node again.
+const FORGET_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Makes every node forget one that owns nothing.
+/// Removes a node that owns no slots.
 pub(super) async fn forget(
     servers: &Servers,
-    mandate: &Mandate,
+    guard: &LeaseGuard,
     topology: &Topology,
     id: &NodeId,
-) -> Result<Forgotten, NodesError> {
+) -> Result<Removal, NodesError> {
     let Some((_, address)) = nodes_of(topology).find(|(node, _)| *node == id) else {
-        return Err(NodesError::Refused(format!("node {id} is not in the table")));
+        return Err(NodesError::Refused(format!("node {id} is not in the topology")));
     };
-    let mut survey = servers.survey_of(topology, Depth::Views).await;
+    let mut survey = servers.survey_cluster(topology, Depth::Views).await;
     check(topology, &survey, id, &address)?;
-    let mut forgotten = Forgotten::default();
+    let mut removal = Removal::default();
     if is_member(topology, &survey, id) {
-        // What refuses keeps its keys; it belongs to nobody all the same. The others ban its id for a minute, and from Redis 7.2 on have all
-        // forget it who hear of that (`clusterProcessPingExtensions`): with a new one it can be added again at once.
-        let reset = servers.at(&address).order(mandate, &["CLUSTER", "RESET", "HARD"], "before-reset").await;
+        // A hard reset changes the node's ID, so it can rejoin immediately. The old ID is banned for a minute, and
+        // Redis 7.2 and later gossip the ban. If the reset fails, the node keeps its keys and is still removed.
+        let reset = servers.client(&address).execute(guard, &["CLUSTER", "RESET", "HARD"], "before-reset").await;
         if let Err(error) = reset {
-            mandate.holds().await?;
-            // It may have become a primary in that moment.
-            survey = servers.survey_of(topology, Depth::Views).await;
+            guard.confirm().await?;
+            // The node may have just been promoted.
+            survey = servers.survey_cluster(topology, Depth::Views).await;
             check(topology, &survey, id, &address)?;
-            forgotten.notes.push(format!("it was not reset: {error}"));
+            removal.notes.push(format!("the node was not reset: {error}"));
         }
     } else {
-        let why = match &survey.nodes[id].answer {
-            // A server that knows nobody was reset by an attempt before.
-            Ok(answer) if is_itself(id, answer) || answer.view.nodes.len() == 1 => None,
-            Ok(_) => Some("another node answers there"),
-            Err(why) => Some(why.as_str()),
+        let reason = match &survey.nodes[id].report {
+            // A server that knows no other node was reset by an earlier attempt.
+            Ok(report) if has_expected_id(id, report) || report.view.nodes.len() == 1 => None,
+            Ok(_) => Some("another node is at that address".to_owned()),
+            Err(error) => Some(error.to_string()),
         };
-        forgotten.notes.push(match why {
-            Some(why) => format!(
-                "{address} was not reset ({why}): CLUSTER RESET HARD there before it meets anybody, should it come back"
+        removal.notes.push(match reason {
+            Some(reason) => format!(
+                "{address} was not reset ({reason}); if it comes back, run CLUSTER RESET HARD on it before it contacts other nodes"
             ),
-            None => format!("{address} was left as it is: it does not know this cluster any more: CLUSTER RESET HARD there before it is added again"),
+            None => format!("{address} was left unchanged because it no longer knows this cluster; run CLUSTER RESET HARD on it before adding it again"),
         });
     }
-    let deadline = Instant::now() + FORGET_TIME;
+    let deadline = Instant::now() + FORGET_TIMEOUT;
     loop {
-        // All of them in one round: who still knows it tells the others no more than they are told to forget.
-        let is_there = |node: &NodeId| survey.answer(node).is_some_and(|answer| is_itself(node, answer));
-        let others = nodes_of(topology).filter(|(node, _)| *node != id && is_there(node));
+        // Send to every node in each round, so that gossip cannot reintroduce the node.
+        let is_reachable = |node: &NodeId| survey.report(node).is_some_and(|report| has_expected_id(node, report));
+        let others = nodes_of(topology).filter(|(node, _)| *node != id && is_reachable(node));
         let mut others = others.map(|(_, other)| other).collect::<Vec<Address>>().into_iter();
-        // One first, which says whether they can.
+        // Try one node first, so that an error stops the removal early.
         if let Some(first) = others.next() {
-            tell(servers, mandate, &first, id).await?;
+            send_forget(servers, guard, &first, id).await?;
         }
-        let told = others.map(|other| async move { tell(servers, mandate, &other, id).await });
-        let told: Vec<_> = stream::iter(told).buffer_unordered(TOGETHER).collect().await;
-        told.into_iter().collect::<Result<(), _>>()?;
-        let now = servers.survey_of(topology, Depth::Views).await;
+        let results = others.map(|other| async move { send_forget(servers, guard, &other, id).await });
+        let results: Vec<_> = stream::iter(results).buffer_unordered(CONCURRENCY).collect().await;
+        results.into_iter().collect::<Result<(), _>>()?;
+        let latest = servers.survey_cluster(topology, Depth::Views).await;
         let knows = |node: &NodeId| {
-            now.answer(node).is_some_and(|answer| is_itself(node, answer) && answer.view.node(id).is_some())
+            latest.report(node).is_some_and(|report| has_expected_id(node, report) && report.view.node(id).is_some())
         };
         let Some((_, at)) = nodes_of(topology).find(|(node, _)| *node != id && knows(node)) else {
-            return Ok(forgotten);
+            return Ok(removal);
         };
         if Instant::now() >= deadline {
-            return Err(NodesError::Unavailable(format!("{at} still knows node {id}: ask again")));
+            return Err(NodesError::Unavailable(format!("{at} still knows node {id}; retry the request")));
         }
-        sleep(ROUND_EVERY).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
-/// Nobody may need it any more, and everybody must be there to forget it.
+/// Checks that no slot or replica depends on the node, and that all other nodes are reachable or lost.
 pub(super) fn check(topology: &Topology, survey: &Survey, id: &NodeId, address: &Address) -> Result<(), NodesError> {
     let nodes = topology.shards.iter().flat_map(|shard| std::iter::once(&shard.primary).chain(&shard.replicas));
     for node in nodes.filter(|node| node.id != *id && node.state != NodeState::Lost) {
-        let (why, advice) = match survey.nodes.get(&node.id).map(|node| &node.answer) {
-            Some(Err(why)) => (why.as_str(), "start it"),
-            // Who knows nobody brings nobody back: a removal of its own has reset it.
-            Some(Ok(answer)) if !is_itself(&node.id, answer) && answer.view.nodes.len() > 1 => {
-                ("another node answers there", "node set its address where it has moved")
+        let (reason, hint) = match survey.nodes.get(&node.id).map(|node| &node.report) {
+            Some(Err(error)) => (error.to_string(), "start it"),
+            // A server that was reset knows no other node and cannot reintroduce one.
+            Some(Ok(report)) if !has_expected_id(&node.id, report) && report.view.nodes.len() > 1 => {
+                ("another node is at that address".to_owned(), "update its address with node set")
             }
             _ => continue,
         };
         let at = Address::from(node);
         return Err(NodesError::Unavailable(format!(
-            "{at} could not forget node {id} ({why}), and would bring it back: {advice}, or node drain --lost {at}"
+            "{at} could not forget node {id} ({reason}) and would reintroduce it: {hint}, or run node drain --lost {at}"
         )));
     }
     let mut all = topology.shards.iter().flat_map(|shard| std::iter::once(&shard.primary).chain(&shard.replicas));
-    let given_up = all.any(|node| node.id == *id && node.state == NodeState::Lost);
-    // What it has in another cluster by now is not this one's.
-    let is_here = is_member(topology, survey, id);
-    if let Some(answer) = survey.answer(id).filter(|_| is_here) {
-        check_last_copy(survey, address, &answer.view)?;
+    let is_lost = all.any(|node| node.id == *id && node.state == NodeState::Lost);
+    // Ignore the node's own view if it has joined another cluster.
+    let in_cluster = is_member(topology, survey, id);
+    if let Some(report) = survey.report(id).filter(|_| in_cluster) {
+        check_last_copy(survey, address, &report.view)?;
     }
-    let counts = |node: &NodeId, answer: &Answer| is_itself(node, answer) && (node != id || is_here);
-    for (answered, answer) in survey.answers().filter(|(node, answer)| counts(node, answer)) {
-        let at = &survey.nodes[answered].address;
-        let Some(seen) = answer.view.node(id) else { continue };
-        let owned: usize = seen.ranges.iter().map(|range| range.count()).sum();
+    let is_relevant = |node: &NodeId, report: &NodeReport| has_expected_id(node, report) && (node != id || in_cluster);
+    for (reporter, report) in survey.reports().filter(|(node, report)| is_relevant(node, report)) {
+        let at = &survey.nodes[reporter].address;
+        let Some(entry) = report.view.node(id) else { continue };
+        let owned: usize = entry.ranges.iter().map(|range| range.count()).sum();
         if owned > 0 {
-            let why = format!("{address} still owns {owned} slots, {at} says: plan create --repair first");
-            return Err(NodesError::Refused(why));
+            let reason =
+                format!("{address} still owns {owned} slots according to {at}; run plan create --repair first");
+            return Err(NodesError::Refused(reason));
         }
-        // What it imported would be out of reach, and the slot closed without a word. A replica may keep what its primary has closed.
-        let master = answer.view.myself().filter(|me| me.role == Role::Master);
-        let mut open = master.into_iter().flat_map(|me| &me.open);
-        let with_it = |flag: &Flag| matches!(flag, Flag::Importing(other) | Flag::Migrating(other) if other == id);
-        let open = open.find(|open| answered == id || with_it(&open.flag)).filter(|_| !given_up);
+        // Removal would silently close the slot and strand imported keys. Flags on replicas may be stale.
+        let primary = report.view.myself().filter(|me| me.role == Role::Master);
+        let mut open = primary.into_iter().flat_map(|me| &me.open);
+        let involves_node =
+            |flag: &Flag| matches!(flag, Flag::Importing(other) | Flag::Migrating(other) if other == id);
+        let open = open.find(|open| reporter == id || involves_node(&open.flag)).filter(|_| !is_lost);
         if let Some(open) = open {
-            let first = if survey.answer(id).is_some() {
+            let hint = if survey.report(id).is_some() {
                 "plan create --repair first"
             } else {
                 "start it, or node drain --lost"
             };
-            let why = format!("slot {} is open between {address} and another node, {at} says: {first}", open.slot);
-            return Err(NodesError::Refused(why));
+            let reason =
+                format!("slot {} is open between {address} and another node according to {at}: {hint}", open.slot);
+            return Err(NodesError::Refused(reason));
         }
-        // One that died and that nobody was told to forget copies nothing any more.
-        let is_gone = |node: &Seen| {
+        // Ignore failed replicas that are no longer in the topology.
+        let is_gone = |node: &NodeEntry| {
             matches!(node.health, Health::Failed | Health::Addressless) && !survey.nodes.contains_key(&node.id)
         };
-        let copies = |node: &Seen| matches!(&node.role, Role::ReplicaOf(primary) if primary == id) && !is_gone(node);
-        if let Some(replica) = answer.view.nodes.iter().find(|node| copies(node)) {
-            return Err(NodesError::Refused(format!("{} still copies {address}, {at} says", replica.id)));
+        let is_its_replica =
+            |node: &NodeEntry| matches!(&node.role, Role::ReplicaOf(primary) if primary == id) && !is_gone(node);
+        if let Some(replica) = report.view.nodes.iter().find(|node| is_its_replica(node)) {
+            return Err(NodesError::Refused(format!("{} still replicates {address} according to {at}", replica.id)));
         }
     }
     Ok(())
 }
 
-async fn tell(servers: &Servers, mandate: &Mandate, other: &Address, id: &NodeId) -> Result<(), NodesError> {
-    match servers.at(other).order(mandate, &["CLUSTER", "FORGET", id.as_str()], "before-forget").await {
+async fn send_forget(servers: &Servers, guard: &LeaseGuard, other: &Address, id: &NodeId) -> Result<(), NodesError> {
+    match servers.client(other).execute(guard, &["CLUSTER", "FORGET", id.as_str()], "before-forget").await {
         Ok(_) => Ok(()),
-        Err(NodesError::Refused(why)) if why.contains("Unknown node") => Ok(()),
+        Err(NodesError::Refused(reason)) if reason.contains("Unknown node") => Ok(()),
         Err(error) => Err(error),
     }
 }

@@ -1,30 +1,30 @@
-//! Who of the table is a member of its cluster still, and who may have the last copy of slots: pure.
+//! Membership and data safety checks shared by joining and leaving.
 
+use crate::cluster_nodes::{Health, Role, View};
 use crate::domain::{Address, NodeId, Topology};
-pub(super) use crate::driver::drift::{is_itself, members, not_given_up};
+pub(super) use crate::driver::drift::{has_expected_id, live_shards, members};
 use crate::driver::nodes::{NodesError, Survey};
-use crate::nodes_text::{Health, Role, View};
 
-/// Whether a node of the table is a member of its cluster still.
+/// Whether a node of the topology still belongs to the cluster.
 pub(super) fn is_member(topology: &Topology, survey: &Survey, id: &NodeId) -> bool {
     members(topology, survey).iter().any(|(member, _)| *member == id)
 }
 
-/// Refuses to have a node drop its data while it copies one that still has slots and does not answer as itself.
+/// Refuses to discard a replica's data while its primary owns slots and is unreachable.
 pub(super) fn check_last_copy(survey: &Survey, address: &Address, view: &View) -> Result<(), NodesError> {
     let Some(Role::ReplicaOf(primary)) = view.myself().map(|me| &me.role) else { return Ok(()) };
-    let Some(seen) = view.node(primary) else { return Ok(()) };
-    let slots: usize = seen.ranges.iter().map(|range| range.count()).sum();
-    let runs = if survey.nodes.contains_key(primary) {
-        survey.answer(primary).is_some_and(|answer| is_itself(primary, answer))
+    let Some(entry) = view.node(primary) else { return Ok(()) };
+    let slots: usize = entry.ranges.iter().map(|range| range.count()).sum();
+    let is_running = if survey.nodes.contains_key(primary) {
+        survey.report(primary).is_some_and(|report| has_expected_id(primary, report))
     } else {
-        // It is not in the table, and was not asked.
-        seen.health == Health::Good && seen.connected
+        // The primary was not surveyed, so rely on the replica's view.
+        entry.health == Health::Good && entry.connected
     };
-    if slots == 0 || runs {
+    if slots == 0 || is_running {
         return Ok(());
     }
     Err(NodesError::Refused(format!(
-        "{address} may have the last copy of {slots} slots: node {primary}, which it copies, does not answer; start that one, or CLUSTER FAILOVER FORCE at {address}, and ask again"
+        "{address} may have the last copy of {slots} slots because its primary {primary} is unreachable; start the primary or run CLUSTER FAILOVER FORCE at {address}, then retry"
     )))
 }

@@ -1,7 +1,7 @@
-//! Asking Redis and Valkey servers who they are and how they stand, and changing who belongs to a cluster.
+//! Node administration for Redis and Valkey.
 
 mod agreement;
-mod ask;
+mod client;
 mod discover;
 mod facts;
 mod join;
@@ -19,79 +19,81 @@ use futures::future::{BoxFuture, join};
 use futures::stream;
 use tokio::time::timeout;
 
-use self::ask::Server;
+use self::client::NodeClient;
 pub(super) use self::facts::link_lost_ms;
 use super::link::why_late;
 use super::links::Links;
 use super::method;
 use crate::domain::{Address, ClusterId, NodeId, Route, RouteMethods, ShardId, SlotSet, Topology};
 use crate::driver::nodes::{
-    Answer, Candidate, Depth, Discovery, Forgotten, Mandate, Nodes, NodesError, Sample, Survey, Surveyed,
+    Candidate, Depth, Discovery, LeaseGuard, NodeAdmin, NodeSurvey, NodesError, Removal, Sample, Survey,
 };
 
-/// How long one server may take to be connected to and to say what it sees.
-const SURVEY_TIME: Duration = Duration::from_millis(1_500);
-/// What of it one question may take.
-const QUESTION_TIME: Duration = Duration::from_millis(1_200);
-/// Servers that are asked at the same time.
-const TOGETHER: usize = 64;
-/// The same of those that did not answer the last time. Where that was the network's fault all answer now, and at length.
-const TOGETHER_ASIDE: usize = 4 * TOGETHER;
+/// The time limit for surveying one node, including connecting.
+const SURVEY_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// The time limit for one query of a survey.
+const QUERY_TIMEOUT: Duration = Duration::from_millis(1_200);
+/// The maximum number of nodes queried concurrently.
+const CONCURRENCY: usize = 64;
+/// The same limit for nodes that failed the previous survey. It bounds memory use if they all recover at once.
+const UNREACHABLE_CONCURRENCY: usize = 4 * CONCURRENCY;
 
-/// The servers of clusters.
+/// Implements [`NodeAdmin`] for Redis and Valkey.
 #[derive(Debug)]
 pub struct Servers {
     links: Arc<Links>,
-    /// Who did not answer the last survey of each cluster.
-    silent: Mutex<BTreeMap<ClusterId, BTreeSet<NodeId>>>,
+    /// The nodes that failed each cluster's previous survey.
+    unreachable: Mutex<BTreeMap<ClusterId, BTreeSet<NodeId>>>,
 }
 
 impl Servers {
-    /// Asks by these connections.
+    /// Creates an instance that uses the given connection pool.
     #[must_use]
     pub const fn new(links: Arc<Links>) -> Self {
-        Self { links, silent: Mutex::new(BTreeMap::new()) }
+        Self { links, unreachable: Mutex::new(BTreeMap::new()) }
     }
 
-    fn at<'a>(&'a self, address: &'a Address) -> Server<'a> {
-        Server::new(&self.links, address)
+    fn client<'a>(&'a self, address: &'a Address) -> NodeClient<'a> {
+        NodeClient::new(&self.links, address)
     }
 
-    async fn survey_of(&self, topology: &Topology, depth: Depth) -> Survey {
-        let known = self.silent.lock().unwrap_or_else(PoisonError::into_inner).get(&topology.cluster_id).cloned();
-        let known = known.unwrap_or_default();
-        // Whoever was silent is asked beside the others: with a whole zone gone, they would wait for it in turns.
-        let (mut aside, mut others) = (Vec::new(), Vec::new());
+    async fn survey_cluster(&self, topology: &Topology, depth: Depth) -> Survey {
+        let previously_unreachable =
+            self.unreachable.lock().unwrap_or_else(PoisonError::into_inner).get(&topology.cluster_id).cloned();
+        let previously_unreachable = previously_unreachable.unwrap_or_default();
+        // Use a separate queue for these nodes, so that a zone outage does not delay the healthy ones.
+        let (mut suspects, mut others) = (Vec::new(), Vec::new());
         for (id, address) in nodes_of(topology) {
-            let queue = if known.contains(id) { &mut aside } else { &mut others };
-            queue.push(self.surveyed(id.clone(), address, depth));
+            let queue = if previously_unreachable.contains(id) { &mut suspects } else { &mut others };
+            queue.push(self.query_node(id.clone(), address, depth));
         }
-        let others = stream::iter(others).buffer_unordered(TOGETHER).collect::<Vec<_>>();
-        let aside = stream::iter(aside).buffer_unordered(TOGETHER_ASIDE).collect::<Vec<_>>();
-        let (others, aside) = join(others, aside).await;
-        let survey = Survey { nodes: others.into_iter().chain(aside).collect() };
-        let silent = survey.silent().into_iter().cloned().collect();
-        self.silent.lock().unwrap_or_else(PoisonError::into_inner).insert(topology.cluster_id.clone(), silent);
+        let others = stream::iter(others).buffer_unordered(CONCURRENCY).collect::<Vec<_>>();
+        let suspects = stream::iter(suspects).buffer_unordered(UNREACHABLE_CONCURRENCY).collect::<Vec<_>>();
+        let (others, suspects) = join(others, suspects).await;
+        let survey = Survey { nodes: others.into_iter().chain(suspects).collect() };
+        let unreachable = survey.unreachable().into_iter().cloned().collect();
+        self.unreachable
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(topology.cluster_id.clone(), unreachable);
         survey
     }
 
-    async fn surveyed(&self, id: NodeId, address: Address, depth: Depth) -> (NodeId, Surveyed) {
-        let server = self.at(&address).within(QUESTION_TIME);
-        let answer = if let Ok(answer) = timeout(SURVEY_TIME, server.answer(depth)).await {
-            answer
+    async fn query_node(&self, id: NodeId, address: Address, depth: Depth) -> (NodeId, NodeSurvey) {
+        let server = self.client(&address).with_timeout(QUERY_TIMEOUT);
+        let report = if let Ok(report) = timeout(SURVEY_TIMEOUT, server.report(depth)).await {
+            report
         } else {
-            let why = why_late(self.links.settings(), (&address.host, address.port), SURVEY_TIME).await;
-            let why = why.unwrap_or_else(|| format!("no answer within {} ms", SURVEY_TIME.as_millis()));
-            Err(NodesError::Unavailable(why))
+            let error = why_late(self.links.settings(), (&address.host, address.port), SURVEY_TIMEOUT).await;
+            Err(error.unwrap_or_else(|| {
+                NodesError::Unavailable(format!("no connection within {} ms", SURVEY_TIMEOUT.as_millis()))
+            }))
         };
-        let denies = matches!(answer, Err(NodesError::Denied(_)));
-        let loading = matches!(answer, Err(NodesError::Loading(_)));
-        let answer: Result<Answer, String> = answer.map_err(|error| error.to_string());
-        (id, Surveyed { address, answer, denies, loading })
+        (id, NodeSurvey { address, report })
     }
 }
 
-impl Nodes for Servers {
+impl NodeAdmin for Servers {
     fn big_key_bytes(&self) -> u64 {
         self.links.settings().big_key_bytes
     }
@@ -105,7 +107,7 @@ impl Nodes for Servers {
     }
 
     fn survey<'a>(&'a self, topology: &'a Topology, depth: Depth) -> BoxFuture<'a, Survey> {
-        Box::pin(self.survey_of(topology, depth))
+        Box::pin(self.survey_cluster(topology, depth))
     }
 
     fn sample<'a>(&'a self, topology: &'a Topology, slots: &'a SlotSet) -> BoxFuture<'a, Sample> {
@@ -140,33 +142,33 @@ impl Nodes for Servers {
 
     fn admit<'a>(
         &'a self,
-        mandate: &'a Mandate,
+        guard: &'a LeaseGuard,
         topology: &'a Topology,
         candidate: &'a Candidate,
         replica_of: Option<&'a NodeId>,
     ) -> BoxFuture<'a, Result<(), NodesError>> {
-        Box::pin(join::admit(self, mandate, topology, candidate, replica_of))
+        Box::pin(join::admit(self, guard, topology, candidate, replica_of))
     }
 
-    fn serve<'a>(
+    fn wait_until_serving<'a>(
         &'a self,
         topology: &'a Topology,
         candidates: &'a [Candidate],
     ) -> BoxFuture<'a, Result<(), NodesError>> {
-        Box::pin(join::serve(self, topology, candidates))
+        Box::pin(join::wait_until_serving(self, topology, candidates))
     }
 
     fn forget<'a>(
         &'a self,
-        mandate: &'a Mandate,
+        guard: &'a LeaseGuard,
         topology: &'a Topology,
         node: &'a NodeId,
-    ) -> BoxFuture<'a, Result<Forgotten, NodesError>> {
-        Box::pin(leave::forget(self, mandate, topology, node))
+    ) -> BoxFuture<'a, Result<Removal, NodesError>> {
+        Box::pin(leave::forget(self, guard, topology, node))
     }
 }
 
-/// Every node of a cluster, primaries first in each shard.
+/// Returns all nodes with their addresses, each shard's primary first.
 fn nodes_of(topology: &Topology) -> impl Iterator<Item = (&NodeId, Address)> {
     let nodes = topology.shards.iter().flat_map(|shard| std::iter::once(&shard.primary).chain(&shard.replicas));
     nodes.map(|node| (&node.id, Address::from(node)))

@@ -1,68 +1,69 @@
-//! What servers count of each slot: `CLUSTER SLOT-STATS` of Valkey 8 and Redis 8.2, and `CLUSTER COUNTKEYSINSLOT` of all.
+//! Reads per-slot statistics with `CLUSTER SLOT-STATS` (Valkey 8, Redis 8.2), or else `CLUSTER COUNTKEYSINSLOT`.
 
 use std::collections::BTreeMap;
 
 use redis::Value;
 
 use super::super::value::{command, fields, list, number};
-use super::ask::Server;
+use super::query::NodeClient;
 use crate::domain::Slot;
 use crate::driver::nodes::NodesError;
 
-/// Commands sent in one go.
-const PIPELINED: usize = 512;
-/// Slots that are told of in one reply.
-const TOLD: u16 = 4096;
+/// Commands per pipeline.
+const PIPELINE_SIZE: usize = 512;
+const SLOTS_PER_QUERY: u16 = 4096;
 
-/// What a server counts of one slot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct SlotStats {
     pub keys: u64,
-    /// Where it counts them: Redis, with `cluster-slot-stats-enabled yes`.
+    /// Reported only by Redis with `cluster-slot-stats-enabled yes`.
     pub bytes: Option<u64>,
-    /// Microseconds of processor time since it counts, with `cluster-slot-stats-enabled yes`.
+    /// Cumulative CPU time in microseconds. Requires `cluster-slot-stats-enabled yes`.
     pub busy_us: Option<u64>,
 }
 
-/// The statistics of slots at one server; a slot of which it says nothing is left out.
-pub(super) async fn slot_stats(server: &Server<'_>, slots: &[Slot]) -> Result<BTreeMap<u16, SlotStats>, NodesError> {
-    let mut found = told(server, slots).await?;
-    let missing: Vec<&Slot> = slots.iter().filter(|slot| !found.contains_key(&slot.get())).collect();
-    for slots in missing.chunks(PIPELINED) {
+/// Returns the statistics of `slots`, omitting those that the server does not report.
+pub(super) async fn slot_stats(
+    server: &NodeClient<'_>,
+    slots: &[Slot],
+) -> Result<BTreeMap<u16, SlotStats>, NodesError> {
+    let mut stats = query_slot_stats(server, slots).await?;
+    let missing: Vec<&Slot> = slots.iter().filter(|slot| !stats.contains_key(&slot.get())).collect();
+    for slots in missing.chunks(PIPELINE_SIZE) {
         let count = |slot: &&Slot| command(&["CLUSTER", "COUNTKEYSINSLOT", &slot.to_string()]);
         let replies = server.pipeline(slots.iter().map(count).collect()).await?;
         let counted = slots.iter().zip(replies).filter_map(|(slot, reply)| Some((slot.get(), number(&reply.ok()?)?)));
-        found.extend(counted.map(|(slot, keys)| (slot, SlotStats { keys, ..SlotStats::default() })));
+        stats.extend(counted.map(|(slot, keys)| (slot, SlotStats { keys, ..SlotStats::default() })));
     }
-    Ok(found)
+    Ok(stats)
 }
 
-/// What `CLUSTER SLOT-STATS` tells of the slots; nothing where the server does not know it.
-async fn told(server: &Server<'_>, slots: &[Slot]) -> Result<BTreeMap<u16, SlotStats>, NodesError> {
-    let mut found = BTreeMap::new();
-    let ask = |first: u16| {
-        let last = first + TOLD - 1;
+/// Runs `CLUSTER SLOT-STATS`. Returns an empty map if the server does not support it.
+async fn query_slot_stats(server: &NodeClient<'_>, slots: &[Slot]) -> Result<BTreeMap<u16, SlotStats>, NodesError> {
+    let mut stats = BTreeMap::new();
+    let query = |first: u16| {
+        let last = first + SLOTS_PER_QUERY - 1;
         command(&["CLUSTER", "SLOT-STATS", "SLOTSRANGE", &first.to_string(), &last.to_string()])
     };
-    let mut firsts: Vec<u16> = slots.iter().map(|slot| slot.get() / TOLD * TOLD).collect();
-    firsts.dedup();
-    for first in firsts {
-        // One after the other: each reply is about a third of a megabyte.
-        let replies = server.pipeline(vec![ask(first)]).await?;
+    let mut starts: Vec<u16> = slots.iter().map(|slot| slot.get() / SLOTS_PER_QUERY * SLOTS_PER_QUERY).collect();
+    starts.dedup();
+    for first in starts {
+        // Not pipelined, because each reply is about 330 kB.
+        let replies = server.pipeline(vec![query(first)]).await?;
         let Some(Ok(reply)) = replies.first() else { break };
-        found.extend(list(reply).into_iter().flatten().filter_map(one));
+        stats.extend(list(reply).into_iter().flatten().filter_map(parse_entry));
     }
     let wanted: std::collections::BTreeSet<u16> = slots.iter().map(|slot| slot.get()).collect();
-    found.retain(|slot, _| wanted.contains(slot));
-    Ok(found)
+    stats.retain(|slot, _| wanted.contains(slot));
+    Ok(stats)
 }
 
-/// A slot and its figures: `[slot, {key-count: …}]`.
-fn one(entry: &Value) -> Option<(u16, SlotStats)> {
-    let [slot, figures] = list(entry)? else { return None };
-    let figures = fields(figures);
-    let figure = |name: &str| figures.get(name).and_then(|value| number(value));
-    let stats = SlotStats { keys: figure("key-count")?, bytes: figure("memory-bytes"), busy_us: figure("cpu-usec") };
+/// Parses `[slot, {key-count: …}]`.
+fn parse_entry(entry: &Value) -> Option<(u16, SlotStats)> {
+    let [slot, metrics] = list(entry)? else { return None };
+    let metrics = fields(metrics);
+    let metric = |name: &str| metrics.get(name).and_then(|value| number(value));
+    let stats = SlotStats { keys: metric("key-count")?, bytes: metric("memory-bytes"), busy_us: metric("cpu-usec") };
     Some((u16::try_from(number(slot)?).ok()?, stats))
 }
 
@@ -71,20 +72,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_are_read_in_both_protocols_and_what_is_none_is_left_out() {
+    fn parses_resp2_and_resp3_and_skips_invalid_entries() {
         let text = |text: &str| Value::BulkString(text.as_bytes().to_vec());
         let pairs = || vec![(text("key-count"), Value::Int(3)), (text("cpu-usec"), Value::Int(70))];
         let flat = pairs().into_iter().flat_map(|(name, value)| [name, value]).collect();
         let expected = Some((7, SlotStats { keys: 3, bytes: None, busy_us: Some(70) }));
-        assert_eq!(one(&Value::Array(vec![Value::Int(7), Value::Array(flat)])), expected);
-        assert_eq!(one(&Value::Array(vec![Value::Int(7), Value::Map(pairs())])), expected);
-        for odd in [
+        assert_eq!(parse_entry(&Value::Array(vec![Value::Int(7), Value::Array(flat)])), expected);
+        assert_eq!(parse_entry(&Value::Array(vec![Value::Int(7), Value::Map(pairs())])), expected);
+        for invalid in [
             Value::Nil,
             Value::Array(vec![Value::Int(7)]),
             Value::Array(vec![Value::Int(70_000), Value::Map(pairs())]),
             Value::Array(vec![Value::Int(7), Value::Map(Vec::new())]),
         ] {
-            assert_eq!(one(&odd), None, "{odd:?}");
+            assert_eq!(parse_entry(&invalid), None, "{invalid:?}");
         }
     }
 }

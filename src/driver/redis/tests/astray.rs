@@ -5,10 +5,10 @@ use std::sync::Arc;
 use redis::cmd;
 
 use super::fixture::{Cluster, Server, driver, key_in};
+use crate::cluster_nodes::Health;
 use crate::domain::{ActionKind, Slot, SlotRange, Topology};
 use crate::driver::redis::Settings;
 use crate::driver::{Driver as _, DriverError, Job};
-use crate::nodes_text::Health;
 
 const SLOT: u16 = 700;
 const OTHER: u16 = 701;

@@ -14,7 +14,7 @@ use redis::cmd;
 
 use super::fixture::{Cluster, driver, key_in};
 use crate::domain::{ActionKind, Slot, Topology};
-use crate::driver::drift::{DriftKind, Settled, drift, repairs};
+use crate::driver::drift::{DriftKind, ExpectedChanges, drift, repairs};
 use crate::driver::nodes::Depth;
 use crate::driver::redis::{Failpoints, MethodSetting, Settings};
 use crate::driver::{Driver as _, DriverError, Job};
@@ -199,10 +199,10 @@ async fn slots_that_two_servers_own_are_repaired_with_the_keys_of_both() {
         claim(&cluster, 0, slot, 0..KEYS);
         claim(&cluster, NEWEST, slot, KEYS - 2..KEYS + 8);
         let survey = driver(Settings::default()).nodes().unwrap().survey(&topology, Depth::Views).await;
-        let found = drift(&topology, &survey, &Settled::default());
+        let found = drift(&topology, &survey, &ExpectedChanges::default());
         assert_eq!(found.iter().filter(|drift| drift.kind == DriftKind::TwoOwners).count(), 1, "{found:?}");
         let home = BTreeMap::from([(Slot::new(slot).unwrap(), cluster.shard(owner))]);
-        assert_eq!(repairs(&topology, &survey, &Settled::default()), home);
+        assert_eq!(repairs(&topology, &survey, &ExpectedChanges::default()), home);
 
         claim(&cluster, NEWEST, heard, 0..0);
         let job = repair(&cluster, &topology, slot, owner);
@@ -299,7 +299,7 @@ async fn a_server_that_hears_no_other_claims_no_slot_in_a_repair() {
     let job = repair(&cluster, &Arc::new(cluster.topology()), SLOT, 1);
     let held = parted(&cluster);
     cluster.wait("it waits for their answers", || {
-        cluster.servers[1].view().nodes.iter().filter(|node| node.asked_ms > 0).count() == 2
+        cluster.servers[1].view().nodes.iter().filter(|node| node.ping_sent_ms > 0).count() == 2
     });
     tokio::time::sleep(Duration::from_millis(1100)).await;
     let ended = tokio::time::timeout(Duration::from_secs(3), cluster.execute(&job)).await;

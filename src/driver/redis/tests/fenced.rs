@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use super::fixture::{Cluster, Server, driver, topology_from};
 use super::never::parse;
 use crate::domain::{Address, ClusterName, Node, NodeState};
-use crate::driver::nodes::{Candidate, Mandate, NodesError};
+use crate::driver::nodes::{Candidate, LeaseGuard, NodesError};
 use crate::driver::redis::{Credentials, Failpoints, Redis, Secret, Settings};
 use crate::driver::{Driver as _, Lease};
 
@@ -16,8 +16,8 @@ fn address(server: &Server) -> Address {
     format!("127.0.0.1:{}", server.port).parse().unwrap()
 }
 
-fn mandate(cluster: &Cluster, lease: Lease) -> Mandate {
-    Mandate { cluster: cluster.name.clone(), lease }
+fn mandate(cluster: &Cluster, lease: Lease) -> LeaseGuard {
+    LeaseGuard { cluster: cluster.name.clone(), lease }
 }
 
 /// How many nodes each server knows, itself included.

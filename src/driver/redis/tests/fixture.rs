@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 use redis::{Cmd, Value};
 
 use super::binaries;
+use crate::cluster_nodes::{self, Role};
 use crate::domain::{
     Action, ActionId, ActionKind, ClusterId, ClusterName, DriverKind, Epoch, Generation, NodeId, PlanId, ShardId, Slot,
     SlotRange, Topology, TopologyShard, Version,
 };
 use crate::driver::redis::{Links, Redis, Settings};
 use crate::driver::{Direction, Driver as _, DriverError, Job, Lease, Waits};
-use crate::nodes_text::{self, Role};
 
 pub use self::server::Server;
 pub use crate::test_support::free_port;
@@ -293,7 +293,7 @@ pub fn key_in(slot: u16, number: usize) -> Vec<u8> {
 
 /// The cluster that a text of `CLUSTER NODES` tells of; shards are named by their primaries.
 pub fn topology_from(text: &str) -> Topology {
-    let adopted = nodes_text::adopt(text.as_bytes(), None).unwrap();
+    let adopted = cluster_nodes::adopt(text.as_bytes(), None).unwrap();
     let node = |id: &NodeId| adopted.nodes.iter().find(|node| node.id == *id).unwrap().clone();
     let shards = adopted.shards.iter().map(|shard| TopologyShard {
         id: shard.id.clone(),

@@ -12,15 +12,15 @@ use redis::cmd;
 
 use super::fixture::{Cluster, Server, driver, key_in};
 use crate::domain::{ActionKind, Address, NodeState, Slot, SlotRange};
-use crate::driver::nodes::{Depth, Mandate, NodesError};
+use crate::driver::nodes::{Depth, LeaseGuard, NodesError};
 use crate::driver::redis::{Failpoints, Settings};
 use crate::driver::{Driver as _, DriverError, Lease};
 use crate::test_support::{Flavor, test_on};
 
 const SLOT: u16 = 700;
 
-fn mandate(cluster: &Cluster) -> Mandate {
-    Mandate { cluster: cluster.name.clone(), lease: Lease::new(1, || true) }
+fn mandate(cluster: &Cluster) -> LeaseGuard {
+    LeaseGuard { cluster: cluster.name.clone(), lease: Lease::new(1, || true) }
 }
 
 /// The nodes that a server knows.
@@ -207,7 +207,7 @@ async fn a_server_behind_a_dead_connection_is_heard_again_over_a_new_one() {
     let (port, cuts) = cut(cluster.servers[0].port);
     topology.shards.iter_mut().find(|shard| shard.primary.id == home).unwrap().primary.port = port;
     let driver = driver(Settings::default());
-    let heard = async || driver.nodes().unwrap().survey(&topology, Depth::Whole).await.answer(&home).is_some();
+    let heard = async || driver.nodes().unwrap().survey(&topology, Depth::Full).await.report(&home).is_some();
     assert!(heard().await);
     cuts.fetch_add(1, Ordering::Relaxed);
     assert!(!heard().await);

@@ -5,10 +5,10 @@ use std::sync::{Arc, Once};
 use redis::{Cmd, FromRedisValue, Value, cmd};
 
 use super::fixture::{Cluster, Server, driver, key_in};
+use crate::cluster_nodes::Role;
 use crate::domain::{ActionKind, Slot};
 use crate::driver::redis::{Failpoints, Settings};
 use crate::driver::{Driver as _, DriverError, Job};
-use crate::nodes_text::Role;
 
 const SLOT: u16 = 700;
 const LOGS_FIRST: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "always"];

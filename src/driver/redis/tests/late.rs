@@ -7,10 +7,10 @@ use redis::cmd;
 use tokio::time::timeout;
 
 use super::fixture::{Cluster, driver, key_in};
+use crate::cluster_nodes::View;
 use crate::domain::{ActionKind, Slot, SlotRange};
 use crate::driver::Driver as _;
 use crate::driver::redis::{Failpoints, Settings};
-use crate::nodes_text::View;
 
 const SLOT: u16 = 700;
 /// One of the second server.
@@ -90,7 +90,7 @@ async fn a_target_that_most_masters_do_not_answer_gets_no_slots() {
     for other in 1..4 {
         cluster.servers[other].signal("STOP");
     }
-    let waits = |view: View| view.nodes.iter().filter(|node| node.asked_ms > 0).count();
+    let waits = |view: View| view.nodes.iter().filter(|node| node.ping_sent_ms > 0).count();
     cluster.wait("it waits for their answers", || waits(cluster.servers[4].view()) == 3);
     tokio::time::sleep(Duration::from_millis(1100)).await;
     let job = cluster.job(&topology, 0, 4, &[(SLOT, SLOT)]);

@@ -1,21 +1,21 @@
-//! What was seen of the nodes when a plan was made: the input of the preflight checks.
+//! The input of the preflight checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::domain::{NodeId, RouteMethods, Slot, SlotSet};
 
-/// What was seen of a cluster's nodes.
+/// The observed state of a cluster's nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Facts {
     /// Each node of the cluster.
     pub nodes: BTreeMap<NodeId, NodeFacts>,
-    /// Where nodes and table, or nodes among each other, disagree.
+    /// The detected drift.
     pub drift: Vec<DriftFact>,
-    /// What a sample of the slots tells of their keys.
+    /// Key counts and sampled key sizes.
     pub sample: SampleFacts,
-    /// From this size on a key is a big one.
+    /// The size above which migrating a key requires an acknowledgement.
     pub big_key_bytes: u64,
-    /// Whether the nodes refuse what a controller sends that leads no more.
+    /// Whether the nodes reject commands from a former leader.
     pub fenced: bool,
     /// The migration method for each route of the plan, in both directions.
     pub methods: RouteMethods,
@@ -25,86 +25,86 @@ pub struct Facts {
     pub aborted_slots: SlotSet,
 }
 
-/// What was seen of one node.
+/// The observed state of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "facts that have nothing to do with each other")]
+#[expect(clippy::struct_excessive_bools, reason = "independent properties")]
 pub struct NodeFacts {
-    /// Its address.
+    /// The client address.
     pub address: String,
-    /// Why nothing was heard of it; nothing below counts then.
-    pub silent: Option<String>,
-    /// Whether it was given up before.
+    /// The reason why the node is unavailable. If set, only `address`, `lost` and `alive` are meaningful.
+    pub unreachable: Option<String>,
+    /// Whether the node is marked as lost.
     pub lost: bool,
-    /// Whether it runs all the same: it answers, or another master has it connected.
+    /// Whether the node is running despite being marked as lost.
     pub alive: bool,
     /// `redis` or `valkey`.
     pub server: String,
     /// The version of the server.
     pub version: String,
-    /// What a crash can lose, in the words of its configuration; none when it loses nothing.
+    /// The persistence setting, if a crash can lose acknowledged writes.
     pub lossy: Option<String>,
     /// Bytes in use.
     pub used_bytes: u64,
-    /// Most bytes it may use; 0 without a bound.
+    /// `maxmemory` in bytes, or 0 if unlimited.
     pub max_bytes: u64,
-    /// What its host has; 0 where it does not tell.
+    /// The host's memory in bytes, or 0 if unknown.
     pub host_bytes: u64,
-    /// Whether it drops any key where more would be used.
+    /// Whether `maxmemory-policy` is one of the `allkeys-*` policies.
     pub evicts: bool,
-    /// How far its replication has come.
+    /// The replication offset in bytes.
     pub offset: u64,
-    /// Whether its link to its primary is up; none of a primary.
+    /// Whether the replication link is up. `None` for a primary.
     pub link_up: Option<bool>,
-    /// For how many seconds its primary went on without it before it was gone; none when it was in step, [`u64::MAX`] when nobody knows.
+    /// The seconds of writes that this replica missed. `None` if it was in sync, and [`u64::MAX`] if unknown.
     pub missed_s: Option<u64>,
     /// `cluster-allow-replica-migration`.
     pub replica_migration: Option<bool>,
     /// `cluster-node-timeout`.
     pub node_timeout_ms: Option<u64>,
-    /// The user it takes the controller for.
+    /// The controller's ACL user.
     pub user: Option<String>,
-    /// Commands of a move that this user may not give.
+    /// Required commands that the user is not allowed to run.
     pub denied: Vec<String>,
-    /// Whether this user may not ask what he may do.
+    /// Whether the user's permissions could not be checked.
     pub acl_hidden: bool,
     /// The settings and `INFO` fields that could not be read.
     pub unknown: Vec<&'static str>,
 }
 
-/// One disagreement.
+/// One difference between the nodes and the recorded topology.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DriftFact {
-    /// Its kind, such as `open-slot`.
+    /// The stable name of the drift kind, such as `open-slot`.
     pub kind: String,
-    /// A sentence.
-    pub what: String,
-    /// The node it is about, where it is about one.
+    /// A description for the operator.
+    pub message: String,
+    /// The affected node, if any.
     pub node: Option<NodeId>,
-    /// The slots it is about.
+    /// The affected slots.
     pub slots: BTreeSet<Slot>,
 }
 
-/// What a sample tells of keys.
+/// Key counts and sampled key sizes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SampleFacts {
-    /// Keys of each slot that was asked for.
+    /// The key count of each requested slot.
     pub keys: BTreeMap<Slot, u64>,
-    /// Keys whose size was asked, and their bytes.
+    /// The number of measured keys and their total size in bytes.
     pub measured: (u64, u64),
-    /// The largest of them, with slot, name and bytes; the largest first.
+    /// The largest measured keys as `(slot, name, bytes)`, in descending order of size.
     pub largest: Vec<(Slot, String, u64)>,
-    /// Why a shard could not be sampled, a sentence each.
-    pub faults: Vec<String>,
+    /// One message per shard that could not be sampled.
+    pub errors: Vec<String>,
 }
 
 impl SampleFacts {
-    /// Keys in these slots; none when they were not counted.
+    /// Returns the total key count of `slots`, or `None` if any of them was not counted.
     #[must_use]
     pub fn keys_in(&self, slots: impl IntoIterator<Item = Slot>) -> Option<u64> {
         slots.into_iter().map(|slot| self.keys.get(&slot).copied()).sum()
     }
 
-    /// Bytes that so many keys take, as the sample has it.
+    /// Estimates the size of `keys` keys from the mean sampled size, if there is one.
     #[must_use]
     pub fn bytes_of(&self, keys: u64) -> Option<u64> {
         let (measured, bytes) = self.measured;

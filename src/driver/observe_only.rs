@@ -1,40 +1,40 @@
-//! For tests of what looks at nodes: a driver whose nodes are asked, and never commanded.
+//! A test driver whose nodes can be queried but not changed.
 
 use std::collections::BTreeSet;
 
 use futures::future::BoxFuture;
 
-use super::nodes::{Candidate, Depth, Discovery, Forgotten, NodesError, Sample, Survey};
-use super::{Driver, DriverError, Job, Mandate, Nodes};
+use super::nodes::{Candidate, Depth, Discovery, NodesError, Removal, Sample, Survey};
+use super::{Driver, DriverError, Job, LeaseGuard, NodeAdmin};
 use crate::domain::{Address, DriverKind, NodeId, Route, RouteMethods, ShardId, SlotSet, Topology};
 
-/// What such nodes say. Whatever else is wanted of them ends the test.
-pub trait Looked: Send + Sync {
-    /// As [`Nodes::survey`].
+/// Supplies the survey and sample results of a test driver. Discovery, execution and membership changes panic.
+pub trait ObserveOnlyDriver: Send + Sync {
+    /// As [`NodeAdmin::survey`].
     fn survey<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Survey>;
-    /// As [`Nodes::sample`].
+    /// As [`NodeAdmin::sample`].
     fn sample<'a>(&'a self, slots: &'a SlotSet) -> BoxFuture<'a, Sample>;
 }
 
-impl<T: Looked> Driver for T {
+impl<T: ObserveOnlyDriver> Driver for T {
     fn kind(&self) -> DriverKind {
         DriverKind::Redis
     }
 
     fn execute<'a>(&'a self, _: &'a Job) -> BoxFuture<'a, Result<(), DriverError>> {
-        unreachable!("nothing is moved")
+        unreachable!("unexpected execute")
     }
 
-    fn nodes(&self) -> Option<&dyn Nodes> {
+    fn nodes(&self) -> Option<&dyn NodeAdmin> {
         Some(self)
     }
 
     fn verify<'a>(&'a self, _: &'a Topology) -> BoxFuture<'a, Result<(), DriverError>> {
-        unreachable!("nothing is moved")
+        unreachable!("unexpected verify")
     }
 }
 
-impl<T: Looked> Nodes for T {
+impl<T: ObserveOnlyDriver> NodeAdmin for T {
     fn big_key_bytes(&self) -> u64 {
         64 << 20
     }
@@ -44,15 +44,15 @@ impl<T: Looked> Nodes for T {
     }
 
     fn discover<'a>(&'a self, _: &'a Address) -> BoxFuture<'a, Result<Discovery, NodesError>> {
-        unreachable!("the cluster is known")
+        unreachable!("unexpected discover")
     }
 
     fn survey<'a>(&'a self, topology: &'a Topology, _: Depth) -> BoxFuture<'a, Survey> {
-        Looked::survey(self, topology)
+        ObserveOnlyDriver::survey(self, topology)
     }
 
     fn sample<'a>(&'a self, _: &'a Topology, slots: &'a SlotSet) -> BoxFuture<'a, Sample> {
-        Looked::sample(self, slots)
+        ObserveOnlyDriver::sample(self, slots)
     }
 
     fn select_methods<'a>(&'a self, _: &'a Topology, _: &'a BTreeSet<Route>) -> BoxFuture<'a, RouteMethods> {
@@ -74,29 +74,29 @@ impl<T: Looked> Nodes for T {
         _: &'a Address,
         _: &'a [Address],
     ) -> BoxFuture<'a, Result<Candidate, NodesError>> {
-        unreachable!("nobody joins")
+        unreachable!("unexpected inspect")
     }
 
     fn admit<'a>(
         &'a self,
-        _: &'a Mandate,
+        _: &'a LeaseGuard,
         _: &'a Topology,
         _: &'a Candidate,
         _: Option<&'a NodeId>,
     ) -> BoxFuture<'a, Result<(), NodesError>> {
-        unreachable!("nobody joins")
+        unreachable!("unexpected admit")
     }
 
-    fn serve<'a>(&'a self, _: &'a Topology, _: &'a [Candidate]) -> BoxFuture<'a, Result<(), NodesError>> {
-        unreachable!("nobody joins")
+    fn wait_until_serving<'a>(&'a self, _: &'a Topology, _: &'a [Candidate]) -> BoxFuture<'a, Result<(), NodesError>> {
+        unreachable!("unexpected wait_until_serving")
     }
 
     fn forget<'a>(
         &'a self,
-        _: &'a Mandate,
+        _: &'a LeaseGuard,
         _: &'a Topology,
         _: &'a NodeId,
-    ) -> BoxFuture<'a, Result<Forgotten, NodesError>> {
-        unreachable!("nobody leaves")
+    ) -> BoxFuture<'a, Result<Removal, NodesError>> {
+        unreachable!("unexpected forget")
     }
 }

@@ -1,59 +1,68 @@
-//! From lines to a cluster: members, shards and the slot table, checked against each other.
+//! Validates parsed lines against each other and builds the nodes, shards and slot table.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::line::{self, Health, Line, Role, shown};
-use super::{Adopted, NodesTextError, Seen, TEXT_MAX_BYTES, View};
+use super::line::{self, Health, Line, Role, quote};
+use super::{ImportedCluster, NodeEntry, ParseError, TEXT_MAX_BYTES, View};
 use crate::domain::{Host, Node, NodeId, NodeState, Shard, ShardId, Slot, SlotRange, SlotTable, Weight};
 
-/// Lines with their numbers, by id.
+/// The lines and their line numbers, by node ID.
 type Lines = BTreeMap<NodeId, (usize, Line)>;
 
-/// `running`: what other nodes see, where they were asked.
-pub(super) fn adopt(text: &[u8], dialled: Option<&Host>, running: Option<&[&View]>) -> Result<Adopted, NodesTextError> {
-    let mut lines = read(text, dialled)?;
+/// `running` contains the other nodes' views when importing a live cluster.
+pub(super) fn adopt(
+    text: &[u8],
+    default_host: Option<&Host>,
+    running: Option<&[&View]>,
+) -> Result<ImportedCluster, ParseError> {
+    let mut lines = parse_lines(text, default_host)?;
     let moved = relocate(&mut lines, running.unwrap_or_default());
     if let Some((number, _)) = lines.values().find(|(_, line)| line.orphaned) {
-        return Err(malformed(*number, "a replica does not say whose"));
+        return Err(malformed(*number, "the replica has no primary ID"));
     }
     check_roles(&lines)?;
-    check_masters(&lines)?;
+    check_primaries(&lines)?;
     check_ranges(&lines)?;
     let (members, mut notes) = members(&lines, running.is_some())?;
     notes.extend(moved);
     check_addresses(&members)?;
-    // What a replica has open is its primary's to tell.
-    let masters = lines.values().filter(|(_, line)| line.role == Role::Master);
-    let open = masters.filter_map(|(number, line)| Some((*number, line.open.first()?)));
+    // Ignore open slots on replicas, whose flags may be stale.
+    let primaries = lines.values().filter(|(_, line)| line.role == Role::Master);
+    let open = primaries.filter_map(|(number, line)| Some((*number, line.open.first()?)));
     if let Some((line, open)) = open.min_by_key(|(number, _)| *number) {
-        return Err(NodesTextError::OpenSlot { line, slot: open.slot.get(), why: open.flag.to_string() });
+        return Err(ParseError::OpenSlot { line, slot: open.slot.get(), reason: open.flag.to_string() });
     }
     let shards = shards(&members);
     if shards.is_empty() {
-        return Err(malformed(0, "there is no master that could be adopted"));
+        return Err(malformed(0, "there is no primary to import"));
     }
-    let table = table(&shards, &members).map_err(|why| malformed(0, why))?;
+    let table = table(&shards, &members).map_err(|reason| malformed(0, reason))?;
     let uncovered = table.unassigned_count();
     if uncovered > 0 {
-        notes.push(format!("{uncovered} slots are owned by no master: {}", table.unassigned()));
+        notes.push(format!("{uncovered} slots are unassigned: {}", table.unassigned()));
     }
     let name = |member: &Member<'_>| Some((member.node.id.clone(), member.line.name.clone()?));
     let names = members.values().filter_map(name).collect();
-    Ok(Adopted { nodes: members.into_values().map(|member| member.node).collect(), names, shards, table, notes })
+    Ok(ImportedCluster {
+        nodes: members.into_values().map(|member| member.node).collect(),
+        names,
+        shards,
+        table,
+        notes,
+    })
 }
 
-/// One node's view, as it stands: no slot has two owners. After a failover a replica may follow one that is no master any more, or
-/// that the node has not heard of, until it has heard whom it follows now.
-pub(super) fn view(text: &[u8], dialled: Option<&Host>) -> Result<View, NodesTextError> {
-    let lines = read(text, dialled)?;
+/// Builds a view. Replication chains and unknown primaries are allowed, because both occur briefly after a failover.
+pub(super) fn view(text: &[u8], default_host: Option<&Host>) -> Result<View, ParseError> {
+    let lines = parse_lines(text, default_host)?;
     check_roles(&lines)?;
     check_ranges(&lines)?;
-    let nodes: Vec<Seen> = lines.into_values().map(|(_, line)| line.into()).collect();
+    let nodes: Vec<NodeEntry> = lines.into_values().map(|(_, line)| line.into()).collect();
     let myself = nodes.iter().position(|node| node.myself);
     Ok(View { nodes, myself })
 }
 
-impl From<Line> for Seen {
+impl From<Line> for NodeEntry {
     fn from(line: Line) -> Self {
         let Line {
             id,
@@ -62,31 +71,44 @@ impl From<Line> for Seen {
             myself,
             role,
             health,
-            asked_ms,
-            heard_ms,
+            ping_sent_ms,
+            pong_received_ms,
             config_epoch,
             connected,
             ranges,
             open,
             ..
         } = line;
-        Self { id, host, port, myself, role, health, asked_ms, heard_ms, config_epoch, connected, ranges, open }
+        Self {
+            id,
+            host,
+            port,
+            myself,
+            role,
+            health,
+            ping_sent_ms,
+            pong_received_ms,
+            config_epoch,
+            connected,
+            ranges,
+            open,
+        }
     }
 }
 
-/// A node that is adopted.
+/// A node to import.
 struct Member<'a> {
     node: Node,
     number: usize,
     line: &'a Line,
 }
 
-fn malformed(line: usize, why: impl Into<String>) -> NodesTextError {
-    NodesTextError::Malformed { line, why: why.into() }
+fn malformed(line: usize, reason: impl Into<String>) -> ParseError {
+    ParseError::Malformed { line, reason: reason.into() }
 }
 
-/// Every line by itself; ids are distinct, and at most one line is `myself`.
-fn read(text: &[u8], dialled: Option<&Host>) -> Result<Lines, NodesTextError> {
+/// Parses all lines and checks that IDs are unique and at most one line is `myself`.
+fn parse_lines(text: &[u8], default_host: Option<&Host>) -> Result<Lines, ParseError> {
     if text.len() > TEXT_MAX_BYTES {
         return Err(malformed(0, format!("the text is longer than {TEXT_MAX_BYTES} bytes")));
     }
@@ -95,16 +117,16 @@ fn read(text: &[u8], dialled: Option<&Host>) -> Result<Lines, NodesTextError> {
     for (number, bytes) in (1..).zip(text.split(|&b| b == b'\n')) {
         let bytes = bytes.strip_suffix(b"\r").unwrap_or(bytes);
         if bytes.contains(&0) {
-            return Err(malformed(number, format!("a NUL byte in {}", shown(bytes))));
+            return Err(malformed(number, format!("a NUL byte in {}", quote(bytes))));
         }
         if bytes.is_empty() {
             continue;
         }
-        let line = line::parse(bytes, dialled).map_err(|why| malformed(number, why))?;
+        let line = line::parse(bytes, default_host).map_err(|reason| malformed(number, reason))?;
         if line.myself
             && let Some(first) = myself.replace(number)
         {
-            return Err(malformed(number, format!("a second node is myself; line {first} is the first")));
+            return Err(malformed(number, format!("duplicate myself flag; line {first} is the first")));
         }
         let id = line.id.clone();
         if let Some((first, _)) = lines.insert(id.clone(), (number, line)) {
@@ -117,47 +139,47 @@ fn read(text: &[u8], dialled: Option<&Host>) -> Result<Lines, NodesTextError> {
     Ok(lines)
 }
 
-/// Corrects the host of the node that printed the text, where all others that hear it have it at another one, and tells so.
+/// Corrects the host of `myself` if all connected peers agree on a different one. Returns a note if it does.
 fn relocate(lines: &mut Lines, others: &[&View]) -> Option<String> {
     let (id, (_, me)) = lines.iter_mut().find(|(_, (_, line))| line.myself)?;
     let known = others.iter().filter_map(|view| view.node(id));
     let hosts: BTreeSet<&Host> = known
-        .filter(|seen| !seen.myself && seen.connected && seen.health == Health::Good)
-        .filter_map(|seen| seen.host.as_ref())
+        .filter(|entry| !entry.myself && entry.connected && entry.health == Health::Good)
+        .filter_map(|entry| entry.host.as_ref())
         .collect();
     let (host, old) = (hosts.first().copied().filter(|_| hosts.len() == 1)?, me.host.as_ref()?);
     if host == old {
         return None;
     }
-    let note = format!("node {id} says that it is at {old}, and the others have it at {host}: adopted there");
+    let note = format!("node {id} reports host {old}, but its peers report {host}: using the latter");
     me.host = Some(host.clone());
     Some(note)
 }
 
-/// Replicas own nothing; nor does what is no member.
-fn check_roles(lines: &Lines) -> Result<(), NodesTextError> {
+/// Checks that only primaries own slots.
+fn check_roles(lines: &Lines) -> Result<(), ParseError> {
     for (id, (number, line)) in lines {
         if !matches!(line.role, Role::Master)
             && let Some(range) = line.ranges.first()
         {
-            return Err(malformed(*number, format!("node {id} is no master but lists the slots {range}")));
+            return Err(malformed(*number, format!("node {id} is not a primary but lists the slots {range}")));
         }
     }
     Ok(())
 }
 
-/// Replicas name a master of the text.
-fn check_masters(lines: &Lines) -> Result<(), NodesTextError> {
+/// Checks that each replica refers to a listed primary.
+fn check_primaries(lines: &Lines) -> Result<(), ParseError> {
     for (id, (number, line)) in lines {
-        if let Role::ReplicaOf(master) = &line.role {
-            match lines.get(master) {
+        if let Role::ReplicaOf(primary) = &line.role {
+            match lines.get(primary) {
                 Some((_, Line { role: Role::Master, .. })) => {}
                 Some((other, _)) => {
-                    let why = format!("replica {id} follows {master}, which is no master (line {other})");
-                    return Err(malformed(*number, why));
+                    let reason = format!("replica {id} replicates {primary}, which is not a primary (line {other})");
+                    return Err(malformed(*number, reason));
                 }
                 None => {
-                    return Err(malformed(*number, format!("replica {id} of an unknown master {master}")));
+                    return Err(malformed(*number, format!("replica {id} refers to unknown primary {primary}")));
                 }
             }
         }
@@ -165,13 +187,13 @@ fn check_masters(lines: &Lines) -> Result<(), NodesTextError> {
     Ok(())
 }
 
-/// No slot is in two ranges. Not a look at each slot: a move looks at both ends all the time.
-fn check_ranges(lines: &Lines) -> Result<(), NodesTextError> {
+/// Checks that no ranges overlap. Compares ranges instead of slots, because migrations parse views frequently.
+fn check_ranges(lines: &Lines) -> Result<(), ParseError> {
     let mut ranges: Vec<(SlotRange, &NodeId)> = Vec::new();
     for (id, (_, line)) in lines {
         ranges.extend(line.ranges.iter().map(|range| (*range, id)));
     }
-    ranges.sort_unstable_by(|(range, id), (other, its)| (range.first(), id).cmp(&(other.first(), its)));
+    ranges.sort_unstable_by(|(range, id), (other, other_id)| (range.first(), id).cmp(&(other.first(), other_id)));
     for pair in ranges.windows(2) {
         let ((before, one), (range, other)) = (pair[0], pair[1]);
         let slot = range.first();
@@ -186,22 +208,22 @@ fn check_ranges(lines: &Lines) -> Result<(), NodesTextError> {
     Ok(())
 }
 
-fn two_owners(lines: &Lines, slot: Slot, a: &NodeId, b: &NodeId) -> NodesTextError {
+fn two_owners(lines: &Lines, slot: Slot, a: &NodeId, b: &NodeId) -> ParseError {
     let ((line_a, _), (line_b, _)) = (&lines[a], &lines[b]);
     let (first, later) = if line_a < line_b { ((line_a, a), (line_b, b)) } else { ((line_b, b), (line_a, a)) };
-    let why = format!("slot {slot} is owned by two masters: {} (line {}) and {}", first.1, first.0, later.1);
-    malformed(*later.0, why)
+    let reason = format!("slot {slot} is owned by two primaries: {} (line {}) and {}", first.1, first.0, later.1);
+    malformed(*later.0, reason)
 }
 
-/// Where the healthy nodes are. A node that died and came back with another id leaves its old entry behind.
+/// Returns the addresses of healthy nodes. A server that restarts with a new ID leaves a stale entry at its address.
 fn healthy_addresses(lines: &Lines) -> BTreeSet<(&Host, u16)> {
     let is_member = |line: &&Line| matches!(line.role, Role::Master | Role::ReplicaOf(_));
     let healthy = lines.values().map(|(_, line)| line).filter(is_member).filter(|line| line.health == Health::Good);
     healthy.filter_map(|line| Some((line.host.as_ref()?, line.port))).collect()
 }
 
-/// Who is adopted and in which state, and a note on everyone who is not, or not as healthy.
-fn members(lines: &Lines, are_asked: bool) -> Result<(BTreeMap<&NodeId, Member<'_>>, Vec<String>), NodesTextError> {
+/// Selects the nodes to import, with a note for each skipped or unhealthy node.
+fn members(lines: &Lines, is_live: bool) -> Result<(BTreeMap<&NodeId, Member<'_>>, Vec<String>), ParseError> {
     let (mut members, mut notes) = (BTreeMap::new(), Vec::new());
     let healthy = healthy_addresses(lines);
     for (id, (number, line)) in lines {
@@ -209,81 +231,81 @@ fn members(lines: &Lines, are_asked: bool) -> Result<(BTreeMap<&NodeId, Member<'
         let flag = line.health.flag();
         let state = match (&line.role, line.health) {
             (Role::Handshake, _) => {
-                notes.push(format!("node {id} is in handshake, no member yet: left out"));
+                notes.push(format!("node {id} is in handshake: skipped"));
                 continue;
             }
             (Role::Unknown, Health::Suspected | Health::Failed) => {
-                notes.push(format!("node {id} is marked {flag}, and whose replica it is is not known here: left out"));
+                notes.push(format!("node {id} is marked {flag} and its primary is unknown: skipped"));
                 continue;
             }
             (Role::Unknown, _) => {
-                notes.push(format!("node {id} has no role yet: left out"));
+                notes.push(format!("node {id} has no role yet: skipped"));
                 continue;
             }
             (Role::Master, Health::Good) => NodeState::Active,
             (Role::Master, Health::Addressless) if owned > 0 => {
-                let why = format!("master {id} has no address (noaddr) but owns {owned} slots");
-                return Err(malformed(*number, why));
+                let reason = format!("primary {id} has no address (noaddr) but owns {owned} slots");
+                return Err(malformed(*number, reason));
             }
             (Role::Master, _) if owned == 0 => {
-                notes.push(format!("master {id} is marked {flag} and owns no slots: left out"));
+                notes.push(format!("primary {id} is marked {flag} and owns no slots: skipped"));
                 continue;
             }
             (Role::Master, _) => {
                 notes.push(format!(
-                    "master {id} is marked {flag} and owns {owned} slots: adopted with max_slots {owned}, so that it \
-                     gets no more, and none can leave it before a replica takes over or it is back; lift that then"
+                    "primary {id} is marked {flag} and owns {owned} slots: imported with max_slots {owned}; its slots cannot move until it recovers or fails over; remove the limit afterwards"
                 ));
                 NodeState::Active
             }
-            (Role::ReplicaOf(master), _) if is_left_out(&lines[master].1) => {
-                notes.push(format!("replica {id} follows {master}, which was left out: left out too"));
+            (Role::ReplicaOf(primary), _) if is_skipped(&lines[primary].1) => {
+                notes.push(format!("replica {id} replicates the skipped primary {primary}: skipped"));
                 continue;
             }
             (Role::ReplicaOf(_), Health::Good) => NodeState::Active,
             (Role::ReplicaOf(_), Health::Addressless) => {
-                notes.push(format!("replica {id} has no address (noaddr): left out"));
+                notes.push(format!("replica {id} has no address (noaddr): skipped"));
                 continue;
             }
             (Role::ReplicaOf(_), _) if line.host.as_ref().is_some_and(|host| healthy.contains(&(host, line.port))) => {
-                notes.push(format!("replica {id} is marked {flag} and its address belongs to another node: left out"));
+                notes.push(format!("replica {id} is marked {flag} and its address belongs to another node: skipped"));
                 continue;
             }
-            (Role::ReplicaOf(master), Health::Suspected) if are_asked => {
-                notes.push(format!(
-                    "replica {id} of {master} is marked {flag}: adopted all the same, see cluster check"
-                ));
+            (Role::ReplicaOf(primary), Health::Suspected) if is_live => {
+                notes
+                    .push(format!("replica {id} of {primary} is marked {flag}: imported as active; run cluster check"));
                 NodeState::Active
             }
-            (Role::ReplicaOf(master), Health::Suspected | Health::Failed) => {
+            (Role::ReplicaOf(primary), Health::Suspected | Health::Failed) => {
                 notes.push(format!(
-                    "replica {id} of {master} is marked {flag}: adopted as lost; undrain it when it is back"
+                    "replica {id} of {primary} is marked {flag}: imported as lost; undrain it when it recovers"
                 ));
                 NodeState::Lost
             }
         };
-        let host = line.host.clone().expect("only a node without address has no host");
+        let host = line.host.clone().expect("only noaddr nodes lack a host");
         let node = Node { id: id.clone(), host, port: line.port, zone: None, state };
         members.insert(id, Member { node, number: *number, line });
     }
     Ok((members, notes))
 }
 
-fn is_left_out(master: &Line) -> bool {
-    master.health != Health::Good && master.ranges.is_empty()
+fn is_skipped(primary: &Line) -> bool {
+    primary.health != Health::Good && primary.ranges.is_empty()
 }
 
-/// No two members have one address.
-fn check_addresses(members: &BTreeMap<&NodeId, Member<'_>>) -> Result<(), NodesTextError> {
-    let mut seen: BTreeMap<(&Host, u16), &Member<'_>> = BTreeMap::new();
+/// Checks that addresses are unique.
+fn check_addresses(members: &BTreeMap<&NodeId, Member<'_>>) -> Result<(), ParseError> {
+    let mut by_address: BTreeMap<(&Host, u16), &Member<'_>> = BTreeMap::new();
     let mut in_order: Vec<_> = members.values().collect();
     in_order.sort_by_key(|member| member.number);
     for member in in_order {
         let Node { id, host, port, .. } = &member.node;
-        if let Some(other) = seen.insert((host, *port), member) {
-            let why =
-                format!("nodes {} (line {}) and {id} have one address, {}", other.node.id, other.number, member.node);
-            return Err(malformed(member.number, why));
+        if let Some(other) = by_address.insert((host, *port), member) {
+            let reason = format!(
+                "nodes {} (line {}) and {id} have the same address, {}",
+                other.node.id, other.number, member.node
+            );
+            return Err(malformed(member.number, reason));
         }
     }
     Ok(())
@@ -302,15 +324,15 @@ fn shards(members: &BTreeMap<&NodeId, Member<'_>>) -> Vec<Shard> {
         }
     }
     for (&id, member) in members {
-        if let Role::ReplicaOf(master) = &member.line.role {
-            shards.get_mut(master).expect("replicas of masters left out are left out").replicas.push(id.clone());
+        if let Role::ReplicaOf(primary) = &member.line.role {
+            shards.get_mut(primary).expect("replicas of skipped primaries are skipped").replicas.push(id.clone());
         }
     }
     shards.into_values().collect()
 }
 
 fn shard_id(primary: &NodeId) -> ShardId {
-    ShardId::new(primary.as_str()).expect("node ids and shard ids are names alike")
+    ShardId::new(primary.as_str()).expect("node IDs and shard IDs have the same syntax")
 }
 
 fn table(shards: &[Shard], members: &BTreeMap<&NodeId, Member<'_>>) -> Result<SlotTable, String> {

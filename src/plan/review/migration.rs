@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::facts::{Facts, NodeFacts};
-use super::review::{Finding, listed};
+use super::{Finding, format_list};
 use crate::domain::{MethodChoice, MigrationMethod, PlanBody, Route, ServerVersion, SlotSet};
 
 /// The name of the check that marks a plan whose moves cannot be rolled back.
@@ -62,13 +62,13 @@ fn slot_loss_bug(body: &PlanBody, facts: &Facts) -> Option<Finding> {
     if affected.is_empty() {
         return None;
     }
-    let text = format!("{}: {}", listed(affected.into_iter()), ServerVersion::SLOT_LOSS_WARNING);
+    let text = format!("{}: {}", format_list(affected.into_iter()), ServerVersion::SLOT_LOSS_WARNING);
     let at_risk: SlotSet = body.moved_slots().iter().filter(|slot| facts.aborted_slots.contains(*slot)).collect();
     if at_risk.is_empty() {
         return Some(Finding::warn(NAME, text));
     }
     let ranges: Vec<String> = at_risk.ranges().iter().map(ToString::to_string).collect();
-    let ranges = listed(ranges.iter().map(String::as_str));
+    let ranges = format_list(ranges.iter().map(String::as_str));
     Some(Finding::ack(NAME, format!("this plan moves slots {ranges}, which an earlier abort rolled back; {text}")))
 }
 

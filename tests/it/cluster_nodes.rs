@@ -1,7 +1,7 @@
-//! Real outputs of `CLUSTER NODES`, from Redis 7.0.15. The expected values were read off the files by hand.
+//! Parses `CLUSTER NODES` output captured from Redis 7.0.15. The expected values were derived manually.
 
+use slotkeeper::cluster_nodes::{ImportedCluster, ParseError, adopt};
 use slotkeeper::domain::{Host, NodeState};
-use slotkeeper::nodes_text::{Adopted, NodesTextError, adopt};
 
 macro_rules! fixture {
     ($name:literal) => {
@@ -9,24 +9,24 @@ macro_rules! fixture {
     };
 }
 
-/// Each shard as `first 4 digits of the primary @ its address | its replicas | its ranges`.
-fn picture(adopted: &Adopted) -> Vec<String> {
+/// Formats each shard as `ID prefix@address | replicas | ranges`.
+fn summarize(imported: &ImportedCluster) -> Vec<String> {
     let short = |id: &str| id[..4].to_owned();
-    adopted
+    imported
         .shards
         .iter()
         .map(|shard| {
             assert_eq!(shard.id.as_str(), shard.primary.as_str());
-            let primary = adopted.nodes.iter().find(|node| node.id == shard.primary).expect("every primary is a node");
+            let primary = imported.nodes.iter().find(|node| node.id == shard.primary).expect("every primary is a node");
             let replicas: Vec<String> = shard.replicas.iter().map(|id| short(id.as_str())).collect();
-            let ranges: Vec<String> = adopted.table.ranges_of(&shard.id).iter().map(ToString::to_string).collect();
+            let ranges: Vec<String> = imported.table.ranges_of(&shard.id).iter().map(ToString::to_string).collect();
             format!("{}@{primary} | {} | {}", short(shard.id.as_str()), replicas.join(" "), ranges.join(" "))
         })
         .collect()
 }
 
-fn adopted(text: &[u8]) -> Adopted {
-    adopt(text, None).expect("the fixture is sound")
+fn parse_valid(text: &[u8]) -> ImportedCluster {
+    adopt(text, None).expect("the fixture should be valid")
 }
 
 const HEALTHY: [&str; 3] = [
@@ -36,9 +36,9 @@ const HEALTHY: [&str; 3] = [
 ];
 
 #[test]
-fn three_masters_and_three_replicas() {
-    let cluster = adopted(fixture!("01-3m3r"));
-    assert_eq!(picture(&cluster), HEALTHY);
+fn parses_three_primaries_with_replicas() {
+    let cluster = parse_valid(fixture!("01-3m3r"));
+    assert_eq!(summarize(&cluster), HEALTHY);
     assert_eq!(cluster.notes, [""; 0]);
     let nodes: Vec<String> = cluster.nodes.iter().map(|node| format!("{:.4} {node}", node.id.as_str())).collect();
     assert_eq!(
@@ -58,24 +58,24 @@ fn three_masters_and_three_replicas() {
 }
 
 #[test]
-fn an_open_slot_shows_only_at_its_source() {
+fn open_slot_appears_only_in_the_source_view() {
     assert_eq!(
         adopt(fixture!("02-midmigration-source"), None),
-        Err(NodesTextError::OpenSlot {
+        Err(ParseError::OpenSlot {
             line: 5,
             slot: 5,
-            why: "migrating to d4a413bf29e5bc388a6be4178f7bdc23d3cf0836".to_owned()
+            reason: "migrating to d4a413bf29e5bc388a6be4178f7bdc23d3cf0836".to_owned()
         })
     );
-    assert_eq!(picture(&adopted(fixture!("02-midmigration-bystander"))), HEALTHY);
-    assert_eq!(picture(&adopted(fixture!("02-midmigration-source-replica"))), HEALTHY);
+    assert_eq!(summarize(&parse_valid(fixture!("02-midmigration-bystander"))), HEALTHY);
+    assert_eq!(summarize(&parse_valid(fixture!("02-midmigration-source-replica"))), HEALTHY);
 }
 
 #[test]
-fn a_suspected_master_keeps_its_slots_and_gets_no_more() {
-    let cluster = adopted(fixture!("03a-pfail"));
+fn suspected_primary_is_capped_at_its_slot_count() {
+    let cluster = parse_valid(fixture!("03a-pfail"));
     assert_eq!(
-        picture(&cluster),
+        summarize(&cluster),
         [
             "256f@127.0.0.1:21000 | 58f6 | 0-4 6 8 11-5460",
             "3ff9@127.0.0.1:21002 | 80ad | 10923-15999 16001-16383",
@@ -92,10 +92,10 @@ fn a_suspected_master_keeps_its_slots_and_gets_no_more() {
 }
 
 #[test]
-fn a_master_that_was_failed_over_is_left_out() {
-    let cluster = adopted(fixture!("03b-failed-master-replica-promoted"));
+fn failed_over_primary_is_skipped() {
+    let cluster = parse_valid(fixture!("03b-failed-master-replica-promoted"));
     assert_eq!(
-        picture(&cluster),
+        summarize(&cluster),
         [
             "256f@127.0.0.1:21000 | 58f6 | 0-4 6 8 11-5460",
             "3ff9@127.0.0.1:21002 | 80ad | 10923-15999 16001-16383",
@@ -108,39 +108,39 @@ fn a_master_that_was_failed_over_is_left_out() {
 }
 
 #[test]
-fn the_address_is_the_ip_where_a_hostname_follows_it() {
+fn ip_address_is_preferred_to_the_host_name() {
     let expected = [
         "2edd@127.0.0.1:21032 |  | 10923-16383",
         "5829@127.0.0.1:21031 |  | 5461-10922",
         "d4e2@127.0.0.1:21030 |  | 0-5460",
     ];
-    assert_eq!(picture(&adopted(fixture!("04a-hostname-set-pref-ip"))), expected);
-    assert_eq!(picture(&adopted(fixture!("04b-hostname-preferred-one-missing"))), expected);
+    assert_eq!(summarize(&parse_valid(fixture!("04a-hostname-set-pref-ip"))), expected);
+    assert_eq!(summarize(&parse_valid(fixture!("04b-hostname-preferred-one-missing"))), expected);
 }
 
 #[test]
-fn a_node_that_does_not_know_its_host_is_where_it_was_dialled() {
-    let dialled = Host::new("10.9.8.7").unwrap();
+fn empty_host_falls_back_to_the_default_host() {
+    let default_host = Host::new("10.9.8.7").unwrap();
     for (text, notes) in [(fixture!("05-fresh-single-node-empty-ip"), 1), (fixture!("06-handshake"), 2)] {
-        let cluster = adopt(text, Some(&dialled)).unwrap();
-        assert_eq!(picture(&cluster), ["d51b@10.9.8.7:21020 |  | 100"]);
+        let cluster = adopt(text, Some(&default_host)).unwrap();
+        assert_eq!(summarize(&cluster), ["d51b@10.9.8.7:21020 |  | 100"]);
         assert_eq!(cluster.notes.len(), notes);
         assert_eq!(
             cluster.notes.last().unwrap(),
-            "16383 slots are owned by no master: 0-99,101-16383",
+            "16383 slots are unassigned: 0-99,101-16383",
             "everything but slot 100"
         );
     }
-    let handshake = adopt(fixture!("06-handshake"), Some(&dialled)).unwrap();
+    let handshake = adopt(fixture!("06-handshake"), Some(&default_host)).unwrap();
     assert!(handshake.notes[0].contains("e2017880d403a891f83353187ff85488e03f42d1 is in handshake"));
     let error = adopt(fixture!("06-handshake"), None).unwrap_err().to_string();
-    assert!(error.starts_with("line 2: ") && error.contains("the address that was dialled"), "{error}");
+    assert!(error.starts_with("line 2: ") && error.contains("specify a default host"), "{error}");
 }
 
 #[test]
-fn tls_and_ipv6() {
+fn parses_tls_and_ipv6_addresses() {
     assert_eq!(
-        picture(&adopted(fixture!("09a-tls-cluster-asked-plaintext"))),
+        summarize(&parse_valid(fixture!("09a-tls-cluster-asked-plaintext"))),
         [
             "0e25@127.0.0.1:21042 |  | 10923-16383",
             "990e@127.0.0.1:21041 |  | 5461-10922",
@@ -148,7 +148,7 @@ fn tls_and_ipv6() {
         ]
     );
     assert_eq!(
-        picture(&adopted(fixture!("10-ipv6"))),
+        summarize(&parse_valid(fixture!("10-ipv6"))),
         ["4414@[::1]:21061 |  | 5461-10922", "74f5@[::1]:21060 |  | 0-5460", "7fb1@[::1]:21062 |  | 10923-16383",]
     );
 }

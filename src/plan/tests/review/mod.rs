@@ -1,13 +1,13 @@
-//! What the nodes say against a plan, and plans that repair.
+//! Tests for preflight checks and repair plans.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{BALANCE, Cluster, id, limits, range};
 use crate::domain::{Action, ActionKind, CheckLevel, DriverKind, NodeId, PlanBody, Slot};
-use crate::plan::{DriftFact, Facts, Looked, NodeFacts, check_repair, checks, obstacles, repair};
+use crate::plan::{DriftFact, Facts, NodeFacts, ReviewInput, check_repair, checks, obstacles, repair};
 
-/// Three equal shards, a fourth that is empty, and nothing against any of their nodes.
-fn stage() -> (Cluster, Facts) {
+/// Returns three equal shards and an empty one, all with healthy nodes.
+fn healthy_cluster() -> (Cluster, Facts) {
     let mut cluster = Cluster::equal(3);
     cluster.add(1);
     let replica = NodeId::new("r-0").unwrap();
@@ -34,7 +34,7 @@ fn stage() -> (Cluster, Facts) {
 
 fn found(cluster: &Cluster, body: &PlanBody, facts: &Facts) -> Vec<(CheckLevel, String, String, bool)> {
     let nodes = BTreeMap::new();
-    let looked = Looked {
+    let review = ReviewInput {
         input: cluster.input(),
         nodes: &nodes,
         moving: 0,
@@ -46,11 +46,11 @@ fn found(cluster: &Cluster, body: &PlanBody, facts: &Facts) -> Vec<(CheckLevel, 
         reverts: false,
         facts: Some(facts),
     };
-    checks(&looked).into_iter().map(|check| (check.level, check.name, check.text, check.needs_ack)).collect()
+    checks(&review).into_iter().map(|check| (check.level, check.name, check.text, check.needs_ack)).collect()
 }
 
-/// What a target may use, what its host has, and whether it drops keys beyond that.
-fn room(facts: &mut Facts, max_bytes: u64, host_bytes: u64, evicts: bool) {
+/// Sets the target's memory limit, host memory and eviction policy.
+fn set_target_memory(facts: &mut Facts, max_bytes: u64, host_bytes: u64, evicts: bool) {
     let target = node(facts, 3);
     (target.used_bytes, target.max_bytes, target.host_bytes, target.evicts) = (2 << 20, max_bytes, host_bytes, evicts);
 }
@@ -59,24 +59,25 @@ fn node(facts: &mut Facts, shard: usize) -> &mut NodeFacts {
     facts.nodes.get_mut(&NodeId::new(id(shard).as_str()).unwrap()).unwrap()
 }
 
-/// The finding with this name after a change of the facts; and whether it stands against the start.
+/// Applies `change` and returns the named check's level, text and acknowledgement flag. Asserts that only a failed
+/// check blocks the start.
 fn after(name: &str, change: impl FnOnce(&mut Facts)) -> (CheckLevel, String, bool) {
-    let (cluster, mut facts) = stage();
+    let (cluster, mut facts) = healthy_cluster();
     let body = cluster.plan(BALANCE);
     change(&mut facts);
     let found = found(&cluster, &body, &facts);
     let of_name: Vec<_> = found.iter().filter(|(_, found, ..)| found == name).collect();
     assert_eq!(of_name.len(), 1, "{name}: {found:#?}");
     let (level, _, text, ack) = of_name[0].clone();
-    let stands = obstacles(&body, &cluster.shards, &facts);
-    assert_eq!(stands.iter().any(|why| why.starts_with(name)), level == CheckLevel::Fail, "{stands:?}");
-    assert_eq!(stands.is_empty(), level != CheckLevel::Fail, "{stands:?}");
+    let blockers = obstacles(&body, &cluster.shards, &facts);
+    assert_eq!(blockers.iter().any(|reason| reason.starts_with(name)), level == CheckLevel::Fail, "{blockers:?}");
+    assert_eq!(blockers.is_empty(), level != CheckLevel::Fail, "{blockers:?}");
     (level, text, ack)
 }
 
 #[test]
-fn nothing_stands_against_a_plan_on_healthy_nodes() {
-    let (cluster, facts) = stage();
+fn healthy_nodes_pass_preflight() {
+    let (cluster, facts) = healthy_cluster();
     let body = cluster.plan(BALANCE);
     assert_eq!(obstacles(&body, &cluster.shards, &facts), Vec::<String>::new());
     let levels: BTreeMap<String, CheckLevel> =
@@ -89,25 +90,27 @@ fn nothing_stands_against_a_plan_on_healthy_nodes() {
     }
 }
 
-/// A word of a person has lost it, and nothing else.
 #[test]
-fn a_node_that_runs_is_not_drained_as_lost() {
-    let (mut cluster, mut facts) = stage();
+fn running_node_cannot_be_drained_as_lost() {
+    let (mut cluster, mut facts) = healthy_cluster();
     cluster.drain(1);
     cluster.lost.insert(id(1));
     let body = cluster.plan(BALANCE);
-    let told = |facts: &Facts| obstacles(&body, &cluster.shards, facts);
-    (node(&mut facts, 1).lost, node(&mut facts, 1).silent) = (true, Some("NOAUTH".to_owned()));
-    assert_eq!(told(&facts), [""; 0]);
+    let results = |facts: &Facts| obstacles(&body, &cluster.shards, facts);
+    (node(&mut facts, 1).lost, node(&mut facts, 1).unreachable) = (true, Some("NOAUTH".to_owned()));
+    assert_eq!(results(&facts), [""; 0]);
     node(&mut facts, 1).alive = true;
-    let why = told(&facts);
-    assert!(why.len() == 1 && why[0].starts_with("lost-node-runs: s-0001 is drained as lost, and runs"), "{why:?}");
+    let reason = results(&facts);
+    assert!(
+        reason.len() == 1 && reason[0].starts_with("lost-node-runs: s-0001 is marked as lost but is running"),
+        "{reason:?}"
+    );
 }
 
-/// Redis promotes it by force, with what it has.
+/// A forced failover promotes the replica without catching up.
 #[test]
-fn what_a_replica_has_missed_of_a_lost_primary_is_acknowledged_before_it_takes_over() {
-    let (cluster, mut facts) = stage();
+fn promoting_a_stale_replica_requires_acknowledgement() {
+    let (cluster, mut facts) = healthy_cluster();
     let (from, to) = (cluster.shards[0].primary.clone(), cluster.shards[0].replicas[0].clone());
     let mut body = cluster.plan(BALANCE);
     body.actions[0].kind = ActionKind::Promote { shard: id(0), from, to: to.clone() };
@@ -116,29 +119,34 @@ fn what_a_replica_has_missed_of_a_lost_primary_is_acknowledged_before_it_takes_o
         let found = found(&cluster, &body, facts).into_iter().find(|(_, name, ..)| name == "stale-replica");
         found.map(|(level, _, text, needs_ack)| (level, text, needs_ack))
     };
-    assert_eq!(lost(&facts), None, "it was in step to the end");
-    for (missed_s, words) in [(33, "its copy ends 33 s before that one did"), (u64::MAX, "nobody knows how old")] {
+    assert_eq!(lost(&facts), None, "the replica was in sync");
+    for (missed_s, phrase) in [(33, "it missed the last 33 s of writes"), (u64::MAX, "age of its data is unknown")] {
         facts.nodes.get_mut(&to).unwrap().missed_s = Some(missed_s);
         let (level, text, needs_ack) = lost(&facts).unwrap();
         assert_eq!((level, needs_ack), (CheckLevel::Warn, true));
-        assert!(text.starts_with("r-0 takes over from s-0000, and ") && text.contains(words), "{text}");
+        assert!(text.starts_with("r-0 takes over from s-0000, and ") && text.contains(phrase), "{text}");
     }
     node(&mut facts, 0).lost = false;
-    assert_eq!(lost(&facts), None, "with the primary there it catches up first");
+    assert_eq!(lost(&facts), None, "the replica catches up with a running primary");
     (node(&mut facts, 0).lost, node(&mut facts, 0).alive) = (true, true);
-    let why = obstacles(&body, &cluster.shards, &facts);
-    assert!(why.iter().any(|why| why.starts_with("lost-node-runs: s-0000 is drained as lost, and runs")), "{why:?}");
+    let reason = obstacles(&body, &cluster.shards, &facts);
+    assert!(
+        reason.iter().any(|reason| reason.starts_with("lost-node-runs: s-0000 is marked as lost but is running")),
+        "{reason:?}"
+    );
 }
 
 #[test]
-fn of_many_copies_that_end_early_the_worst_are_told() {
-    let (cluster, mut facts) = stage();
+fn stalest_replicas_are_listed_first() {
+    let (cluster, mut facts) = healthy_cluster();
     let mut body = cluster.plan(BALANCE);
-    let (template, copy) = (body.actions[0].clone(), facts.nodes[&NodeId::new("r-0").unwrap()].clone());
+    let (template, replica) = (body.actions[0].clone(), facts.nodes[&NodeId::new("r-0").unwrap()].clone());
     body.actions.clear();
     for missed_s in [2, 9, 5, 7, 3] {
         let (from, to) = (cluster.shards[0].primary.clone(), NodeId::new(&format!("late-{missed_s}")).unwrap());
-        facts.nodes.insert(to.clone(), NodeFacts { missed_s: Some(missed_s), address: to.to_string(), ..copy.clone() });
+        facts
+            .nodes
+            .insert(to.clone(), NodeFacts { missed_s: Some(missed_s), address: to.to_string(), ..replica.clone() });
         body.actions.push(Action { kind: ActionKind::Promote { shard: id(0), from, to }, ..template.clone() });
     }
     node(&mut facts, 0).lost = true;
@@ -147,48 +155,53 @@ fn of_many_copies_that_end_early_the_worst_are_told() {
     assert_eq!(named, ["late-9", "late-7", "late-5", "and 2 more"]);
 }
 
-/// `CLUSTER FAILOVER` would wait for it in vain.
+/// `CLUSTER FAILOVER` would time out.
 #[test]
-fn a_replica_out_of_step_does_not_take_over_from_a_primary_that_runs() {
-    let (cluster, mut facts) = stage();
+fn disconnected_replica_cannot_replace_a_running_primary() {
+    let (cluster, mut facts) = healthy_cluster();
     let (from, to) = (cluster.shards[0].primary.clone(), cluster.shards[0].replicas[0].clone());
     let mut body = cluster.plan(BALANCE);
     body.actions[0].kind = ActionKind::Promote { shard: id(0), from, to: to.clone() };
-    let told = |facts: &Facts| obstacles(&body, &cluster.shards, facts);
-    assert_eq!(told(&facts), [""; 0]);
+    let results = |facts: &Facts| obstacles(&body, &cluster.shards, facts);
+    assert_eq!(results(&facts), [""; 0]);
     let replica = facts.nodes[&to].clone();
-    let cut = NodeFacts { link_up: Some(false), ..replica.clone() };
-    let silent = NodeFacts { silent: Some("connection refused".to_owned()), ..replica };
-    for (seen, words) in [(&cut, "has no link to it"), (&silent, "does not answer (connection refused)")] {
-        facts.nodes.insert(to.clone(), seen.clone());
-        let why = told(&facts);
-        let expected = format!("replica-out-of-step: r-0 is to take over from s-0000, and {words}: ");
-        assert!(why.len() == 1 && why[0].starts_with(&expected), "{why:?}");
-        assert!(why[0].contains("wait where it is new") && why[0].contains("then plan refresh"), "{why:?}");
+    let disconnected = NodeFacts { link_up: Some(false), ..replica.clone() };
+    let unreachable = NodeFacts { unreachable: Some("connection refused".to_owned()), ..replica };
+    for (state, phrase) in
+        [(&disconnected, "has no replication link"), (&unreachable, "is unreachable (connection refused)")]
+    {
+        facts.nodes.insert(to.clone(), state.clone());
+        let reason = results(&facts);
+        let expected = format!("replica-out-of-step: r-0 cannot take over from s-0000 because it {phrase}: ");
+        assert!(reason.len() == 1 && reason[0].starts_with(&expected), "{reason:?}");
+        assert!(
+            reason[0].contains("wait for the initial sync") && reason[0].contains("then run plan refresh"),
+            "{reason:?}"
+        );
     }
     node(&mut facts, 0).lost = true;
-    assert_eq!(told(&facts).len(), 1, "whoever is dead, one that does not answer cannot take over");
-    facts.nodes.insert(to, cut);
-    assert_eq!(told(&facts), [""; 0], "nobody has a link to what is lost");
+    assert_eq!(results(&facts).len(), 1, "an unreachable replica can never be promoted");
+    facts.nodes.insert(to, disconnected);
+    assert_eq!(results(&facts), [""; 0], "no link to a lost primary is expected");
 }
 
-/// It was reset, or is of another cluster by now: clients would not be sent there.
+/// Clients would not be redirected to a node that was reset or joined another cluster.
 #[test]
-fn who_does_not_know_the_cluster_gets_no_slots_and_does_not_take_over() {
-    let (cluster, mut facts) = stage();
+fn departed_node_cannot_receive_slots_or_be_promoted() {
+    let (cluster, mut facts) = healthy_cluster();
     let [first, second, fourth] = [0, 1, 3].map(|at: usize| cluster.shards[at].primary.clone());
     let replica = cluster.shards[0].replicas[0].clone();
-    // The fourth shard gets slots of all others.
+    // The fourth shard receives slots from all others.
     let balance = cluster.plan(BALANCE);
     let mut promotes = balance.clone();
     promotes.actions.truncate(1);
     promotes.actions[0].kind = ActionKind::Promote { shard: id(0), from: first, to: replica.clone() };
-    for (node, stands) in [(second, [false, false]), (fourth, [true, false]), (replica, [false, true])] {
-        let what = format!("{node} does not know this cluster");
+    for (node, blocks) in [(second, [false, false]), (fourth, [true, false]), (replica, [false, true])] {
+        let message = format!("{node} does not know this cluster");
         let kind = "missing-node".to_owned();
-        facts.drift = vec![DriftFact { kind, what: what.clone(), node: Some(node), slots: BTreeSet::new() }];
-        for (body, stands) in [&balance, &promotes].into_iter().zip(stands) {
-            let expected = if stands { vec![format!("nodes-disagree: {what}")] } else { Vec::new() };
+        facts.drift = vec![DriftFact { kind, message: message.clone(), node: Some(node), slots: BTreeSet::new() }];
+        for (body, blocks) in [&balance, &promotes].into_iter().zip(blocks) {
+            let expected = if blocks { vec![format!("nodes-disagree: {message}")] } else { Vec::new() };
             assert_eq!(obstacles(body, &cluster.shards, &facts), expected);
         }
     }
@@ -196,27 +209,27 @@ fn who_does_not_know_the_cluster_gets_no_slots_and_does_not_take_over() {
 
 #[expect(clippy::too_many_lines, clippy::items_after_statements, reason = "a table")]
 #[test]
-fn each_fact_is_told_at_its_level() {
+fn each_condition_is_reported_at_its_level() {
     use CheckLevel::{Fail, Ok, Warn};
-    let silent = |facts: &mut Facts, shard| node(facts, shard).silent = Some("connection refused".to_owned());
+    let unreachable = |facts: &mut Facts, shard| node(facts, shard).unreachable = Some("connection refused".to_owned());
     let drift = |facts: &mut Facts, kind: &str, slot: usize| {
         let slots = BTreeSet::from([Slot::at(slot)]);
-        let what = format!("slot {slot} is {kind}");
-        facts.drift.push(DriftFact { kind: kind.to_owned(), what, node: None, slots });
+        let message = format!("slot {slot} is {kind}");
+        facts.drift.push(DriftFact { kind: kind.to_owned(), message, node: None, slots });
     };
     let replica = |facts: &mut Facts| facts.nodes.get_mut(&NodeId::new("r-0").unwrap()).unwrap().clone();
     let set = |facts: &mut Facts, to: NodeFacts| drop(facts.nodes.insert(NodeId::new("r-0").unwrap(), to));
     type Change<'a> = Box<dyn FnOnce(&mut Facts) + 'a>;
     let cases: Vec<(&str, CheckLevel, &str, bool, Change<'_>)> = vec![
-        ("reachable", Fail, "s-0002 (connection refused)", false, Box::new(|f| silent(f, 2))),
-        ("reachable", Fail, "once they answer, plan refresh", false, Box::new(|f| silent(f, 2))),
+        ("reachable", Fail, "s-0002 (connection refused)", false, Box::new(|f| unreachable(f, 2))),
+        ("reachable", Fail, "once they are reachable, run plan refresh", false, Box::new(|f| unreachable(f, 2))),
         (
             "reachable",
             Warn,
             "r-0 (loading)",
             false,
             Box::new(|f| {
-                let to = NodeFacts { silent: Some("loading".to_owned()), ..replica(f) };
+                let to = NodeFacts { unreachable: Some("loading".to_owned()), ..replica(f) };
                 set(f, to);
             }),
         ),
@@ -226,7 +239,7 @@ fn each_fact_is_told_at_its_level() {
             "every node",
             false,
             Box::new(|f| {
-                let to = NodeFacts { silent: Some("gone".to_owned()), lost: true, ..replica(f) };
+                let to = NodeFacts { unreachable: Some("gone".to_owned()), lost: true, ..replica(f) };
                 set(f, to);
             }),
         ),
@@ -245,14 +258,14 @@ fn each_fact_is_told_at_its_level() {
         (
             "durability",
             Warn,
-            "lossy on crash: s-0003 (appendfsync everysec)",
+            "a crash can lose writes: s-0003 (appendfsync everysec)",
             false,
             Box::new(|f| node(f, 3).lossy = Some("appendfsync everysec".to_owned())),
         ),
         (
             "acl-permissions",
             Fail,
-            "s-0001: default may not DUMP, MIGRATE",
+            "s-0001: default may not run DUMP, MIGRATE",
             false,
             Box::new(|f| {
                 node(f, 1).denied = vec!["DUMP".to_owned(), "MIGRATE".to_owned()];
@@ -263,15 +276,21 @@ fn each_fact_is_told_at_its_level() {
         (
             "versions",
             Warn,
-            "an older server may not read",
+            "an older server may be unable to restore",
             false,
             Box::new(|f| node(f, 3).version = "6.2.7".to_owned()),
         ),
-        ("versions", Ok, "as new as 7.0.15", false, Box::new(|f| node(f, 3).version = "8.0.0".to_owned())),
+        (
+            "versions",
+            Ok,
+            "older release series than 7.0.15",
+            false,
+            Box::new(|f| node(f, 3).version = "8.0.0".to_owned()),
+        ),
         (
             "versions",
             Fail,
-            "s-0003 (redis 7.2.4) refuses the keys that s-0000 (redis 7.4.7) sends",
+            "s-0003 (redis 7.2.4) cannot restore keys from s-0000 (redis 7.4.7)",
             false,
             Box::new(|f| {
                 for (shard, version) in [(0, "7.4.7"), (1, "7.2.4"), (2, "7.2.4"), (3, "7.2.4")] {
@@ -310,26 +329,38 @@ fn each_fact_is_told_at_its_level() {
             }),
         ),
         // 4096 slots of two keys of one KiB each are 8 MiB.
-        ("memory", Fail, "s-0003 would use 10 MiB of 9216 KiB", false, Box::new(|f| room(f, 9 << 20, 0, false))),
-        ("memory", Warn, "s-0003 would use 10 MiB of 10 MiB", false, Box::new(|f| room(f, 10 << 20, 0, false))),
-        // A cache: what is dropped comes again from elsewhere.
-        ("memory", Warn, "of 9216 KiB, and drop keys", true, Box::new(|f| room(f, 9 << 20, 0, true))),
-        ("memory", Fail, "of 9216 KiB that its host has", false, Box::new(|f| room(f, 0, 9 << 20, true))),
-        ("memory", Ok, "has room", false, Box::new(|f| node(f, 3).max_bytes = 1 << 30)),
-        ("unfenced", Warn, "can still send", false, Box::new(|f| f.fenced = false)),
+        (
+            "memory",
+            Fail,
+            "s-0003 would use 10 MiB of 9216 KiB",
+            false,
+            Box::new(|f| set_target_memory(f, 9 << 20, 0, false)),
+        ),
+        (
+            "memory",
+            Warn,
+            "s-0003 would use 10 MiB of 10 MiB",
+            false,
+            Box::new(|f| set_target_memory(f, 10 << 20, 0, false)),
+        ),
+        // Eviction can be acceptable for a cache.
+        ("memory", Warn, "of 9216 KiB and evict keys", true, Box::new(|f| set_target_memory(f, 9 << 20, 0, true))),
+        ("memory", Fail, "of 9216 KiB host memory", false, Box::new(|f| set_target_memory(f, 0, 9 << 20, true))),
+        ("memory", Ok, "has enough memory", false, Box::new(|f| node(f, 3).max_bytes = 1 << 30)),
+        ("unfenced", Warn, "may still send", false, Box::new(|f| f.fenced = false)),
         ("node-timeout", Warn, "s-0000 (500 ms)", false, Box::new(|f| node(f, 0).node_timeout_ms = Some(500))),
-        ("unsampled", Warn, "s-0000 was slow", false, Box::new(|f| f.sample.faults.push("s-0000 was slow".to_owned()))),
+        ("unsampled", Warn, "s-0000 was slow", false, Box::new(|f| f.sample.errors.push("s-0000 was slow".to_owned()))),
     ];
-    for (name, level, words, ack, change) in cases {
+    for (name, level, phrase, ack, change) in cases {
         let (found, text, needs_ack) = after(name, change);
         assert_eq!((found, needs_ack), (level, ack), "{name}: {text}");
-        assert!(text.contains(words), "{name}: {text}");
+        assert!(text.contains(phrase), "{name}: {text}");
     }
 }
 
 #[test]
-fn a_source_that_is_emptied_must_not_migrate() {
-    let (mut cluster, mut facts) = stage();
+fn replica_migration_warning_applies_only_to_emptied_sources() {
+    let (mut cluster, mut facts) = healthy_cluster();
     cluster.drain(0);
     let body = cluster.plan(BALANCE);
     node(&mut facts, 1).replica_migration = Some(true);
@@ -340,48 +371,48 @@ fn a_source_that_is_emptied_must_not_migrate() {
 }
 
 #[test]
-fn a_repair_closes_each_slot_at_its_owner_and_stands_on_no_other_drift() {
-    let (cluster, mut facts) = stage();
+fn repair_is_blocked_only_by_drift_that_it_does_not_fix() {
+    let (cluster, mut facts) = healthy_cluster();
     let slots: BTreeMap<Slot, _> =
         (0..100).map(|n| Slot::at(n * 150)).map(|slot| (slot, cluster.table.owner(slot).unwrap().clone())).collect();
     let body = repair(&cluster.input(), &slots, &limits()).unwrap();
     assert_eq!(check_repair(&cluster.input(), &limits(), &body), Ok(()));
     assert_eq!((body.summary.slots, body.waves.len(), body.actions.len()), (0, 2, 100));
-    let what = |slots: &[usize]| DriftFact {
+    let open_slots = |slots: &[usize]| DriftFact {
         kind: "open-slot".to_owned(),
-        what: "open".to_owned(),
+        open_slots: "open".to_owned(),
         node: None,
         slots: slots.iter().map(|slot| Slot::at(*slot)).collect(),
     };
-    facts.drift.push(what(&[150, 300]));
+    facts.drift.push(open_slots(&[150, 300]));
     assert_eq!(obstacles(&body, &cluster.shards, &facts), Vec::<String>::new());
-    facts.drift.push(what(&[150, 301]));
+    facts.drift.push(open_slots(&[150, 301]));
     assert_eq!(obstacles(&body, &cluster.shards, &facts), ["open-slots: open"]);
-    // A repair does not bring back who is not there.
-    facts.drift = vec![DriftFact { kind: "other-node".to_owned(), ..what(&[150, 300]) }];
+    // A repair cannot restore a missing node.
+    facts.drift = vec![DriftFact { kind: "other-node".to_owned(), ..open_slots(&[150, 300]) }];
     assert_eq!(obstacles(&body, &cluster.shards, &facts), ["nodes-disagree: open"]);
 
-    let damage = |change: fn(&mut PlanBody)| {
+    let corrupt = |change: fn(&mut PlanBody)| {
         let mut body = body.clone();
         change(&mut body);
         check_repair(&cluster.input(), &limits(), &body).unwrap_err().join("; ")
     };
     assert!(
-        damage(|body| if let ActionKind::RepairSlot { owner, .. } = &mut body.actions[0].kind {
+        corrupt(|body| if let ActionKind::RepairSlot { owner, .. } = &mut body.actions[0].kind {
             *owner = id(3);
         })
         .contains("slot 0 is not owned by s-0003")
     );
-    assert!(damage(|body| body.actions[1].kind = body.actions[0].kind.clone()).contains("slot 0 is repaired twice"));
-    assert!(damage(|body| body.waves[0].truncate(3)).contains("exactly once"));
+    assert!(corrupt(|body| body.actions[1].kind = body.actions[0].kind.clone()).contains("slot 0 is repaired twice"));
+    assert!(corrupt(|body| body.waves[0].truncate(3)).contains("exactly once"));
     let nothing = repair(&cluster.input(), &BTreeMap::new(), &limits()).unwrap();
     assert!(nothing.actions.is_empty() && nothing.empty_because.is_some());
 }
 
-/// Slots 0 to 9 are at the fourth shard, which has none by the table; 200 is open at the first.
+/// The fourth shard claims the unassigned slots 0 to 9, and slot 200 is open on the first shard.
 #[test]
-fn a_repair_takes_what_the_table_gives_to_nobody_into_it() {
-    let (mut cluster, mut facts) = stage();
+fn repair_records_the_owners_of_unassigned_slots() {
+    let (mut cluster, mut facts) = healthy_cluster();
     cluster.table.assign(range(0, 99), None).unwrap();
     let slots: BTreeMap<Slot, _> = (0..10).map(|n| (Slot::at(n), id(3))).chain([(Slot::at(200), id(0))]).collect();
     let body = repair(&cluster.input(), &slots, &limits()).unwrap();
@@ -389,10 +420,10 @@ fn a_repair_takes_what_the_table_gives_to_nobody_into_it() {
     assert_eq!((body.summary.slots, body.summary.assigned, body.actions.len()), (0, 10, 11));
     assert_eq!((body.summary.ranges_before, body.summary.ranges_after), (3, 4));
     assert_eq!(body.shards.iter().map(|shard| shard.after).collect::<Vec<_>>(), [5362, 5461, 5461, 10]);
-    let told = found(&cluster, &body, &facts);
-    let text = |name: &str| told.iter().find(|(_, found, ..)| found == name).map(|(_, _, text, _)| text.as_str());
-    assert!(text("repair").unwrap().contains("10 that the table gives to nobody"), "{told:?}");
-    assert_eq!(text("unassigned"), Some("90 slots have no owner, also after this plan: 10-99"));
+    let results = found(&cluster, &body, &facts);
+    let text = |name: &str| results.iter().find(|(_, found, ..)| found == name).map(|(_, _, text, _)| text.as_str());
+    assert!(text("repair").unwrap().contains("10 unassigned slots are assigned"), "{results:?}");
+    assert_eq!(text("unassigned"), Some("90 slots remain unassigned after this plan: 10-99"));
 
     let mut wrong = body.clone();
     wrong.summary.assigned = 0;
@@ -401,22 +432,22 @@ fn a_repair_takes_what_the_table_gives_to_nobody_into_it() {
     wrong.actions[0].kind = ActionKind::RepairSlot { slot: Slot::at(0), owner: id(9) };
     assert!(check_repair(&cluster.input(), &limits(), &wrong).unwrap_err().join("; ").contains("s-0009"));
 
-    // Only a repair leaves a slot where it is: a plan that gives slots away does not know who has them.
+    // A regular plan is blocked, because it would assign the slots without regard to their claimant.
     let balance = cluster.plan(BALANCE);
-    let stands = |body: &PlanBody, facts: &Facts| obstacles(body, &cluster.shards, facts).len();
+    let blockers = |body: &PlanBody, facts: &Facts| obstacles(body, &cluster.shards, facts).len();
     let fact = |kind: &str, slots: std::ops::Range<usize>| DriftFact {
         kind: kind.to_owned(),
-        what: kind.to_owned(),
+        message: kind.to_owned(),
         node: None,
         slots: slots.map(Slot::at).collect(),
     };
     facts.drift = vec![fact("foreign-claim", 0..10)];
-    assert_eq!((stands(&body, &facts), stands(&balance, &facts)), (0, 1));
-    // What nobody has gets an owner by that plan, and then the cluster is whole.
+    assert_eq!((blockers(&body, &facts), blockers(&balance, &facts)), (0, 1));
+    // A regular plan fixes CLUSTERDOWN by assigning the unclaimed slots.
     facts.drift = vec![fact("cluster-down", 10..100)];
-    assert_eq!((stands(&body, &facts), stands(&balance, &facts)), (0, 0));
+    assert_eq!((blockers(&body, &facts), blockers(&balance, &facts)), (0, 0));
     facts.drift = vec![fact("cluster-down", 0..0)];
-    assert_eq!((stands(&body, &facts), stands(&balance, &facts)), (1, 1));
+    assert_eq!((blockers(&body, &facts), blockers(&balance, &facts)), (1, 1));
 }
 
-mod told;
+mod warnings;

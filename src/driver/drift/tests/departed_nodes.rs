@@ -1,0 +1,159 @@
+//! Nodes that left the cluster without a topology change.
+
+use super::*;
+
+const NEW: &str = "00000000000000000000000000000000000000aa";
+
+/// Returns the drift and the number of repairable slots when `node` reports `output` and `cluster_state:fail`.
+fn detect_with_view(texts: &NodeOutputs, node: &str, output: &str) -> (Vec<Drift>, usize) {
+    let topology = topology();
+    let mut survey = texts.survey(&topology, &[]);
+    let facts = Facts { serves: Some(false), ..Facts::default() };
+    let view = view(output.as_bytes(), None).unwrap();
+    survey.nodes.get_mut(&id(node)).unwrap().report = Ok(NodeReport { view, facts });
+    let repaired = repairs(&topology, &survey, &ExpectedChanges::default()).len();
+    (drift(&topology, &survey, &ExpectedChanges::default()), repaired)
+}
+
+/// Returns the view of an empty primary that knows no other node.
+fn alone(id: &str, port: u16) -> String {
+    format!("{id} 127.0.0.1:{port}@3{} myself,master - 0 0 0 connected\n", port % 10_000)
+}
+
+/// The node was reset by an interrupted removal or joined another cluster. Its peers may have forgotten it.
+#[test]
+fn departed_node_without_slots_is_reported_once() {
+    let mut forgotten = NodeOutputs::of(HEALTHY);
+    for text in forgotten.0.values_mut() {
+        *text = text.lines().filter(|line| !line.starts_with(R1)).collect::<Vec<_>>().join("\n");
+    }
+    let elsewhere = format!("{}{NEW} 127.0.0.1:9@10 master - 0 0 9 connected 0-16383\n", alone(R1, 21010));
+    for texts in [NodeOutputs::of(HEALTHY), forgotten] {
+        for output in [alone(R1, 21010), alone(NEW, 21010), elsewhere.clone()] {
+            let (found, repaired) = detect_with_view(&texts, R1, &output);
+            assert_eq!(found.len(), 1, "{found:#?}");
+            assert_eq!((found[0].kind, &found[0].node, repaired), (DriftKind::MissingNode, &Some(id(R1)), 0));
+            assert!(found[0].hint.starts_with("node remove 127.0.0.1:21010; "), "{}", found[0].hint);
+        }
+    }
+}
+
+#[test]
+fn reset_primary_makes_its_slots_unavailable() {
+    let (found, repaired) = detect_with_view(&NodeOutputs::of(HEALTHY), P1, &alone(P1, 21000));
+    assert_eq!(found.len(), 1, "{found:#?}");
+    assert_eq!((found[0].kind, found[0].slots.len(), repaired), (DriftKind::OtherNode, 5461, 0));
+    assert!(
+        found[0].message.starts_with("127.0.0.1:21000 does not know this cluster; primary of"),
+        "{}",
+        found[0].message
+    );
+    assert!(found[0].hint.contains("CLUSTER MEET"), "{}", found[0].hint);
+}
+
+/// The controller missed both failovers, and one node has not forgotten the dead primaries.
+#[test]
+fn nodes_remain_members_after_most_primaries_are_replaced() {
+    let mut texts = NodeOutputs::of(HEALTHY);
+    for (node, text) in &mut texts.0 {
+        let lines = text.lines().filter_map(|line| {
+            if let Some(dead) = [P1, P2].into_iter().find(|dead| line.starts_with(*dead)) {
+                return (*node == P3).then(|| format!("{dead} 127.0.0.1:9@10 master,fail - 0 0 1 disconnected"));
+            }
+            let taken_over = [(P1, " 0-5460"), (P2, " 5461-10922")].into_iter().find_map(|(dead, slots)| {
+                let replica_flag = format!("slave {dead} ");
+                line.contains(&replica_flag).then(|| line.replace(&replica_flag, "master - ") + slots)
+            });
+            Some(taken_over.unwrap_or_else(|| line.to_owned()))
+        });
+        *text = lines.collect::<Vec<_>>().join("\n");
+    }
+    let expected = [(P1, R1), (P2, R2)].map(|(old, new)| (old.to_owned(), new.to_owned()));
+    assert_eq!(detected_failovers(&texts, &[P1, P2]), expected);
+    let found = found(&texts, &[P1, P2]);
+    assert!(!found.iter().any(|(.., message)| message.contains("does not know this cluster")), "{found:#?}");
+}
+
+/// The only server of the second shard was recreated at the same address, and the other primary forgot its old ID.
+#[test]
+fn stale_replica_view_does_not_exclude_its_primary() {
+    let (mut topology, mut texts) = (topology(), NodeOutputs::of(HEALTHY));
+    topology.table.assign("10923-16383".parse().unwrap(), Some(&ShardId::new(P2).unwrap())).unwrap();
+    topology.shards.retain(|shard| shard.primary.id != id(P3));
+    topology.shards.iter_mut().filter(|shard| shard.primary.id == id(P2)).for_each(|shard| shard.replicas.clear());
+    for (node, known) in [(P1, &[P1, R1][..]), (R1, &[P1, R1, P2][..])] {
+        let text = texts.0.get_mut(node).unwrap();
+        let is_known = |line: &&str| known.iter().any(|id| line.starts_with(*id));
+        *text = text.lines().filter(is_known).collect::<Vec<_>>().join("\n");
+    }
+    let mut survey = texts.survey(&topology, &[]);
+    let recreated = view(alone(NEW, 21001).as_bytes(), None).unwrap();
+    survey.nodes.get_mut(&id(P2)).unwrap().report = Ok(NodeReport { view: recreated, facts: Facts::default() });
+    let found = drift(&topology, &survey, &ExpectedChanges::default());
+    let summary: Vec<_> = found.iter().map(|drift| (drift.kind, drift.slots.len(), drift.node.clone())).collect();
+    let expected = [(DriftKind::Uncovered, 10_923, None), (DriftKind::OtherNode, 0, Some(id(P2)))];
+    assert_eq!(summary, expected, "{found:#?}");
+}
+
+/// The only shard failed over, and `redis-cli --cluster del-node` reset the old primary, which is still running.
+#[test]
+fn promoted_replica_remains_a_member_after_its_primary_is_reset() {
+    let (mut topology, mut texts) = (topology(), NodeOutputs::of(HEALTHY));
+    topology.shards.retain(|shard| shard.primary.id == id(P1));
+    topology.table.assign("0-16383".parse().unwrap(), Some(&ShardId::new(P1).unwrap())).unwrap();
+    texts.0.insert(R1, format!("{R1} 127.0.0.1:21010@31010 myself,master - 0 0 9 connected 0-16383\n"));
+    let mut survey = texts.survey(&topology, &[]);
+    let reset = view(alone(P1, 21000).as_bytes(), None).unwrap();
+    survey.nodes.get_mut(&id(P1)).unwrap().report = Ok(NodeReport { view: reset, facts: Facts::default() });
+    let found = drift(&topology, &survey, &ExpectedChanges::default());
+    assert!(found.iter().all(|drift| drift.node != Some(id(R1)) || !drift.hint.contains("remove")), "{found:#?}");
+    assert_eq!(failovers(&topology, &survey, &ExpectedChanges::default()).len(), 1, "{found:#?}");
+}
+
+/// The replica was offline when the slots were closed. A repair closes slots only on primaries.
+#[test]
+fn stale_open_slot_on_a_replica_is_reported_with_a_hint() {
+    let (topology, mut texts) = (topology(), NodeOutputs::of(HEALTHY));
+    for (node, expected) in [(R1, DriftKind::OpenAtReplica), (P1, DriftKind::OpenSlot)] {
+        let text = texts.0.get_mut(node).unwrap();
+        let flagged = |line: &str| {
+            if line.contains("myself,") { format!("{line} [5->-{P2}] [7->-{P2}]") } else { line.to_owned() }
+        };
+        *text = text.lines().map(flagged).collect::<Vec<_>>().join("\n");
+        let survey = texts.survey(&topology, &[]);
+        let found = drift(&topology, &survey, &ExpectedChanges::default());
+        assert_eq!(found.len(), 1, "{found:#?}");
+        assert_eq!((found[0].kind, &found[0].node, found[0].slots.len()), (expected, &Some(id(node)), 2));
+        let repaired = repairs(&topology, &survey, &ExpectedChanges::default()).len();
+        if node == R1 {
+            let close = "CLUSTER SETSLOT 5 STABLE at 127.0.0.1:21000 (repeat for each slot)";
+            assert!(found[0].hint.starts_with(close), "{}", found[0].hint);
+            assert_eq!(repaired, 0);
+        } else {
+            // Closing the slots on the primary also closes them on the replica.
+            assert_eq!(repaired, 2);
+        }
+    }
+}
+
+/// P1 was importing a slot from P2 when P2 failed, so it ignores the claim of the promoted R2.
+#[test]
+fn stale_view_of_a_dead_owner_is_repaired() {
+    let mut texts = NodeOutputs::of(HEALTHY);
+    promote(&mut texts, &ALL, "master,fail -");
+    texts.edit(&[P1], "master,fail - 0 0 2 connected", "master,fail - 0 0 2 connected 5461");
+    texts.edit(&[P1], " 5461-10922", " 5462-10922");
+    texts.edit(&[P1], " 0-5460", &format!(" 0-5460 [5461-<-{P2}]"));
+    // The failover is already recorded.
+    let mut topology = topology();
+    let shard = topology.shards.iter_mut().find(|shard| shard.primary.id == id(P2)).unwrap();
+    std::mem::swap(&mut shard.primary, &mut shard.replicas[0]);
+    let mut survey = texts.survey(&topology, &[P2]);
+    survey.nodes.get_mut(&id(P1)).unwrap().report.as_mut().unwrap().facts.serves = Some(false);
+    let found = drift(&topology, &survey, &ExpectedChanges::default());
+    let kinds: Vec<_> = found.iter().map(|drift| drift.kind).collect();
+    assert_eq!(kinds, [DriftKind::OpenSlot, DriftKind::Unreachable, DriftKind::Disagreement], "{found:#?}");
+    assert!(found[2].message.ends_with("its clients receive CLUSTERDOWN"), "{}", found[2].message);
+    let expected = BTreeMap::from([(Slot::at(5461), ShardId::new(P2).unwrap())]);
+    assert_eq!(repairs(&topology, &survey, &ExpectedChanges::default()), expected);
+}
