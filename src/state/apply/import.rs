@@ -84,8 +84,8 @@ fn clear(cluster: &mut Cluster, replaces: Option<Version>) -> Result<(Nodes, Sha
     Ok((take(&mut cluster.nodes), take(&mut cluster.shards)))
 }
 
-/// Continues the revisions of nodes and shards that existed before the import, so that their ETags stay valid only if
-/// they are unchanged.
+/// Continues the revisions of nodes and shards that existed before the import, so that a revision stays valid only if
+/// its value is unchanged.
 fn carry_over_revisions(cluster: &mut Cluster, (nodes, shards): &(Nodes, Shards)) {
     for old in nodes.values() {
         if let Some(current) = cluster.nodes.get(&old.value.id).map(|current| current.value.clone()) {
