@@ -60,12 +60,12 @@ async fn peers_without_the_secret_are_rejected() {
     }
     let mut members = vec![group.start(0).await, group.start(1).await];
     must_submit(&members[0].raft, &create("a")).await;
-    let group = members[0].raft.status().group_id;
+    let group_id = members[0].raft.status().group_id;
     let client = reqwest::Client::builder().no_proxy().build().unwrap();
     let address = &group.configs[0].peer_address;
     // Authentication runs before the body is parsed.
     for (proof, verb) in [(None, "identity"), (Some("00"), "identity"), (None, "append")] {
-        let request = client.post(format!("http://{address}/raft/v1/1/{verb}")).header("x-slotkeeper-group", &group);
+        let request = client.post(format!("http://{address}/raft/v1/1/{verb}")).header("x-slotkeeper-group", &group_id);
         let request = proof.into_iter().fold(request, |request, proof| request.header("x-slotkeeper-proof", proof));
         let response = request.send().await.unwrap();
         let (status, text) = (response.status().as_u16(), response.text().await.unwrap());
