@@ -49,8 +49,8 @@ mod tests {
             (ActionId(1), Direction::Forward, Ok(()))
         }));
         let outcome = timeout(Duration::from_secs(10), drive_calls_until(receiver, &mut calls)).await;
-        let (received, results) = outcome.expect("the call is polled");
-        received.unwrap();
+        let (signal, results) = outcome.expect("the call is polled");
+        signal.unwrap();
         assert_eq!(results.len() + calls.len(), 1, "the result is not lost");
         let ((), results) = drive_calls_until(async {}, &mut calls).await;
         assert!(results.is_empty(), "a ready future returns immediately");

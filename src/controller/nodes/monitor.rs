@@ -59,7 +59,7 @@ impl Controller {
             match self.submit_in(term, &caller, Op::InTerm { term, what: Box::new(op) }).await {
                 Ok(_) => info!(%cluster, %shard, %from, %to, "recorded failover"),
                 Err(ControlError::Rejected(reason)) => {
-                    warn!(%cluster, %shard, %reason, "could not record failover; retrying")
+                    warn!(%cluster, %shard, %reason, "could not record failover; retrying");
                 }
                 Err(error) => return Err(error),
             }

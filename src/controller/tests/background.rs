@@ -61,7 +61,7 @@ async fn publications_are_at_least_50_ms_apart() {
     let _background = fixture.controller.spawn_background(stopped);
     let publisher = fixture.controller.publisher();
     let before = tokio::time::Instant::now();
-    let (mut published, mut publications) = (Version::default(), 0);
+    let (mut latest, mut publications) = (Version::default(), 0);
     let writer = tokio::spawn({
         let controller = fixture.controller.clone();
         async move {
@@ -74,10 +74,10 @@ async fn publications_are_at_least_50_ms_apart() {
         }
     });
     let (name, mut last, mut writer) = (main(), None, writer);
-    while last.is_none_or(|last| published < last) {
+    while last.is_none_or(|last| latest < last) {
         tokio::select! {
-            newer = publisher.wait_newer(&name, published, DEADLINE) => {
-                published = newer.unwrap().topology.version;
+            newer = publisher.wait_newer(&name, latest, DEADLINE) => {
+                latest = newer.unwrap().topology.version;
                 publications += 1;
             }
             version = &mut writer, if last.is_none() => last = Some(version.unwrap()),
@@ -85,7 +85,7 @@ async fn publications_are_at_least_50_ms_apart() {
     }
     let max = before.elapsed().as_millis() / 50 + 2;
     assert!(publications <= max, "{publications} publications, at most {max}");
-    assert_eq!(fixture.cluster().version(), published, "the last one is published too");
+    assert_eq!(fixture.cluster().version(), latest, "the last one is published too");
 }
 
 #[tokio::test]

@@ -35,7 +35,7 @@ impl Fixture {
         let op = Op::Steer { cluster: main_cluster(), plan: id("p-1"), verb, acks };
         match self.controller.submit(&admin(), op).await {
             Err(ControlError::Rejected(Rejection::AcknowledgementMissing { missing, .. })) => {
-                assert_eq!(missing, [expected])
+                assert_eq!(missing, [expected]);
             }
             other => panic!("expected a missing acknowledgement, got {other:?}"),
         }
