@@ -24,9 +24,9 @@ pub trait Group: Send + Sync {
     /// Changes the group's membership or its leader.
     fn change_group(&self, change: GroupChange) -> BoxFuture<'_, Result<(), GroupError>>;
     /// Registers the handler for leader calls.
-    fn run_errands(&self, runner: LeaderCallFn);
+    fn set_leader_call_handler(&self, handler: LeaderCallFn);
     /// Runs a request on the leader, outside the log.
-    fn errand(&self, errand: String, within: Duration) -> BoxFuture<'_, Result<String, RaftError>>;
+    fn call_leader(&self, request: String, within: Duration) -> BoxFuture<'_, Result<String, RaftError>>;
     /// Returns the leader's view of the members.
     fn members(&self) -> BoxFuture<'_, Vec<MemberStatus>>;
     /// Transfers leadership, if this member is the leader and another member can take over.
@@ -72,12 +72,12 @@ impl Group for Raft {
         Box::pin(Self::change_group(self, change))
     }
 
-    fn run_errands(&self, runner: LeaderCallFn) {
-        Self::set_leader_call_handler(self, runner);
+    fn set_leader_call_handler(&self, handler: LeaderCallFn) {
+        Self::set_leader_call_handler(self, handler);
     }
 
-    fn errand(&self, errand: String, within: Duration) -> BoxFuture<'_, Result<String, RaftError>> {
-        Box::pin(Self::call_leader(self, errand, within))
+    fn call_leader(&self, request: String, within: Duration) -> BoxFuture<'_, Result<String, RaftError>> {
+        Box::pin(Self::call_leader(self, request, within))
     }
 
     fn members(&self) -> BoxFuture<'_, Vec<MemberStatus>> {

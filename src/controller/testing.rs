@@ -26,7 +26,7 @@ struct Inner {
     leading: watch::Sender<Option<u64>>,
     recovered: AtomicBool,
     stale_ms: AtomicU64,
-    errands: OnceLock<LeaderCallFn>,
+    leader_call_handler: OnceLock<LeaderCallFn>,
 }
 
 #[derive(Default)]
@@ -75,7 +75,7 @@ impl InMemoryGroup {
                 leading,
                 recovered,
                 stale_ms,
-                errands: OnceLock::new(),
+                leader_call_handler: OnceLock::new(),
             }),
         }
     }
@@ -151,14 +151,14 @@ impl Group for InMemoryGroup {
         Box::pin(std::future::ready(Err(GroupError::Refused(reason))))
     }
 
-    fn run_errands(&self, runner: LeaderCallFn) {
-        drop(self.inner.errands.set(runner));
+    fn set_leader_call_handler(&self, handler: LeaderCallFn) {
+        drop(self.inner.leader_call_handler.set(handler));
     }
 
-    fn errand(&self, errand: String, _: Duration) -> BoxFuture<'_, Result<String, RaftError>> {
+    fn call_leader(&self, request: String, _: Duration) -> BoxFuture<'_, Result<String, RaftError>> {
         Box::pin(async move {
-            let runner = self.inner.errands.get().ok_or(RaftError::NoLeader)?;
-            runner(errand).await.ok_or(RaftError::NoLeader)
+            let handler = self.inner.leader_call_handler.get().ok_or(RaftError::NoLeader)?;
+            handler(request).await.ok_or(RaftError::NoLeader)
         })
     }
 

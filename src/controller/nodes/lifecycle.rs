@@ -157,7 +157,7 @@ impl Controller {
     ) -> Result<Vec<String>, ControlError> {
         let request = NodeRequest { by: caller.principal.clone(), cluster: cluster.clone(), op };
         let text = serde_json::to_string(&request).expect("a node request is serializable");
-        let response = self.inner.group.errand(text, LEADER_CALL_TIMEOUT).await?;
+        let response = self.inner.group.call_leader(text, LEADER_CALL_TIMEOUT).await?;
         let outcome: Outcome = serde_json::from_str(&response)
             .map_err(|error| ControlError::Unavailable(format!("could not parse the leader's response: {error}")))?;
         Ok(outcome?)
@@ -167,7 +167,7 @@ impl Controller {
     pub(in crate::controller) fn register_leader_handler(&self) {
         // A weak reference avoids a cycle, since the controller owns the group.
         let (inner, runtime) = (Arc::downgrade(&self.inner), Handle::current());
-        let runner: LeaderCallFn = Arc::new(move |text: String| {
+        let handler: LeaderCallFn = Arc::new(move |text: String| {
             let (inner, runtime) = (inner.clone(), runtime.clone());
             Box::pin(async move {
                 let controller = Self { inner: inner.upgrade()? };
@@ -177,7 +177,7 @@ impl Controller {
                 task.join_next().await?.ok()?
             })
         });
-        self.inner.group.run_errands(runner);
+        self.inner.group.set_leader_call_handler(handler);
     }
 
     /// Returns `None` if this member is not the leader. Losing leadership cancels the request.
@@ -307,7 +307,7 @@ mod tests {
         let text = serde_json::to_string(&request).unwrap();
         let raft = thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-            let response = runtime.block_on(group.errand(text, LEADER_CALL_TIMEOUT)).unwrap();
+            let response = runtime.block_on(group.call_leader(text, LEADER_CALL_TIMEOUT)).unwrap();
             (thread::current().id(), response)
         });
         let (raft_thread, response) = tokio::task::spawn_blocking(|| raft.join().unwrap()).await.unwrap();
