@@ -31,14 +31,14 @@ pub fn takeover(scenario: &Scenario, before: &dyn Placement) -> Option<Takeover>
 
 /// Returns `None` if the removed node owned no keys.
 fn measure_removal(old: &Ownership, new: &Ownership, removed: u16, node_count: usize) -> Option<Takeover> {
-    let (mut old_sizes, mut new_sizes, mut receives) =
+    let (mut old_sizes, mut new_sizes, mut gains_keys) =
         (vec![0_u128; node_count], vec![0_u128; node_count], vec![false; node_count]);
     old.for_each_transfer(new, removed, |size, from, to| {
         old_sizes[usize::from(from)] += size;
         new_sizes[usize::from(to)] += size;
-        receives[usize::from(to)] |= from == removed && size > 0;
+        gains_keys[usize::from(to)] |= from == removed && size > 0;
     });
-    let receivers: Vec<usize> = (0..node_count).filter(|&node| receives[node]).collect();
+    let receivers: Vec<usize> = (0..node_count).filter(|&node| gains_keys[node]).collect();
     let growth = |&node: &usize| {
         let ratio = (new_sizes[node] * 1_000_000 + old_sizes[node] / 2).checked_div(old_sizes[node])?;
         Some(Millionths(u64::try_from(ratio).unwrap_or(u64::MAX)))

@@ -175,7 +175,7 @@ fn steer(api: &Api, args: SteerArgs, verb: Steer, settings: &Settings) -> Result
             ),
         )?,
         Steer::RollBack => {
-            confirm(settings, &format!("Roll back {plan} in cluster {cluster}? Moved slots return to their sources."))?
+            confirm(settings, &format!("Roll back {plan} in cluster {cluster}? Moved slots return to their sources."))?;
         }
     }
     let response = api.wait(handle.steer(verb, &body)).or_else(|error| {
