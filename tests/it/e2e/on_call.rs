@@ -64,7 +64,7 @@ async fn every_rollout_is_paused_at_once_and_the_clusters_say_why_theirs_stand()
     assert!(err.contains("failed to pause some rollouts"), "{err}");
     let (_, out, _) = said(&member, &["rollout", "pause", "--all", "-o", "json"]);
     let outcomes: Value = serde_json::from_str(&out).unwrap();
-    assert!(outcomes[0]["refused"].is_string() && outcomes[1]["state"] == "paused", "{outcomes}");
+    assert!(outcomes[0]["error"].is_string() && outcomes[1]["state"] == "paused", "{outcomes}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
