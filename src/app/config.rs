@@ -173,21 +173,7 @@ impl Config {
             ("--join-token-file", join.as_ref().map(|join| join.token_file.as_path())),
         ];
         if let Some(path) = &admin_token_file {
-            let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
-            if let Some(dir) = dir.filter(|dir| !dir.is_dir()) {
-                // Fail now: if the write fails later, the token is printed to the log.
-                let reason =
-                    format!("--admin-token-file {}: directory {} does not exist", path.display(), dir.display());
-                return Err(ConfigError::Inconsistent(reason));
-            }
-            // Only a new group writes an admin token.
-            let bootstraps = join.is_none() && matches!(raft::has_member(&data_dir), Ok(false));
-            let dir = dir.unwrap_or(Path::new("."));
-            if bootstraps && !is_special(path) && rustix::fs::access(dir, rustix::fs::Access::WRITE_OK).is_err() {
-                let reason =
-                    format!("--admin-token-file {}: directory {} is not writable", path.display(), dir.display());
-                return Err(ConfigError::Inconsistent(reason));
-            }
+            check_admin_token_file(path, &data_dir, join.is_some())?;
         }
         for (flag, path) in secrets {
             if let Some(path) = path.filter(|path| is_world_readable(path)) {
@@ -226,6 +212,23 @@ impl Config {
             ..ServeArgs::default()
         })
     }
+}
+
+fn check_admin_token_file(path: &Path, data_dir: &Path, joins: bool) -> Result<(), ConfigError> {
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+    if let Some(dir) = dir.filter(|dir| !dir.is_dir()) {
+        // Fail now: if the write fails later, the token is printed to the log.
+        let reason = format!("--admin-token-file {}: directory {} does not exist", path.display(), dir.display());
+        return Err(ConfigError::Inconsistent(reason));
+    }
+    // Only a new group writes an admin token.
+    let bootstraps = !joins && matches!(raft::has_member(data_dir), Ok(false));
+    let dir = dir.unwrap_or(Path::new("."));
+    if bootstraps && !is_special(path) && rustix::fs::access(dir, rustix::fs::Access::WRITE_OK).is_err() {
+        let reason = format!("--admin-token-file {}: directory {} is not writable", path.display(), dir.display());
+        return Err(ConfigError::Inconsistent(reason));
+    }
+    Ok(())
 }
 
 /// Whether `path` is an existing regular file that any user can read.
@@ -411,7 +414,7 @@ mod tests {
             match with(&path) {
                 Ok(_) => assert!(!rejected, "{mode:o}"),
                 Err(reason) => {
-                    assert!(rejected && reason.contains("admin.token") && reason.contains("chmod 600"), "{reason}")
+                    assert!(rejected && reason.contains("admin.token") && reason.contains("chmod 600"), "{reason}");
                 }
             }
         }

@@ -96,7 +96,7 @@ pub(crate) fn reset_to_snapshot(
 /// prevents startup until the next restore cleans it up.
 pub(crate) struct Staging {
     dir: PathBuf,
-    staging_dir: PathBuf,
+    work_dir: PathBuf,
     /// Whether this restore created the data directory.
     created: bool,
     _lock: File,
@@ -112,11 +112,11 @@ impl Staging {
         let lock = lock_directory(dir)?;
         // Check again: a member may have used the directory before the lock was taken.
         require_empty(dir)?;
-        let staging_dir = dir.join(files::STAGING_DIR);
-        let staging = Self { dir: dir.to_owned(), staging_dir, created, _lock: lock };
+        let work_dir = dir.join(files::STAGING_DIR);
+        let staging = Self { dir: dir.to_owned(), work_dir, created, _lock: lock };
         let result = staging.clear().and_then(|()| {
-            files::make_directory(&staging.staging_dir)?;
-            files::inherit_directory_owner(&staging.staging_dir)?;
+            files::make_directory(&staging.work_dir)?;
+            files::inherit_directory_owner(&staging.work_dir)?;
             sync_directory(dir)
         });
         match result {
@@ -129,21 +129,21 @@ impl Staging {
     }
 
     pub(crate) fn path(&self) -> &Path {
-        &self.staging_dir
+        &self.work_dir
     }
 
     /// Moves the closed store into the data directory.
     pub(crate) fn finish(&self) -> Result<(), OpenError> {
         let move_files = || -> io::Result<()> {
-            for entry in fs::read_dir(&self.staging_dir)? {
+            for entry in fs::read_dir(&self.work_dir)? {
                 let name = entry?.file_name();
                 if name != LOCK {
-                    fs::rename(self.staging_dir.join(&name), self.dir.join(&name))?;
+                    fs::rename(self.work_dir.join(&name), self.dir.join(&name))?;
                 }
             }
             // The renames must be durable before the staging directory is removed.
             sync_directory(&self.dir)?;
-            fs::remove_dir_all(&self.staging_dir)?;
+            fs::remove_dir_all(&self.work_dir)?;
             sync_directory(&self.dir)?;
             let parent = self.dir.parent().filter(|parent| self.created && !parent.as_os_str().is_empty());
             parent.map_or(Ok(()), sync_directory)
@@ -161,7 +161,7 @@ impl Staging {
 
     /// Removes a previous attempt. The staging directory goes last, because it marks the other files as disposable.
     fn clear(&self) -> io::Result<()> {
-        if !self.staging_dir.exists() {
+        if !self.work_dir.exists() {
             return Ok(());
         }
         for entry in fs::read_dir(&self.dir)? {
@@ -170,7 +170,7 @@ impl Staging {
                 fs::remove_file(entry.path())?;
             }
         }
-        fs::remove_dir_all(&self.staging_dir)
+        fs::remove_dir_all(&self.work_dir)
     }
 }
 
