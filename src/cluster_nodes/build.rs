@@ -253,7 +253,8 @@ fn members(lines: &Lines, is_live: bool) -> Result<(BTreeMap<&NodeId, Member<'_>
             }
             (Role::Master, _) => {
                 notes.push(format!(
-                    "primary {id} is marked {flag} and owns {owned} slots: imported with max_slots {owned}; its slots cannot move until it recovers or fails over; remove the limit afterwards"
+                    "primary {id} is marked {flag} and owns {owned} slots: imported with max_slots {owned}; its \
+                     slots cannot move until it recovers or fails over; remove the limit afterwards"
                 ));
                 NodeState::Active
             }

@@ -94,7 +94,8 @@ impl LeaseGuard {
     pub async fn confirm(&self) -> Result<(), NodesError> {
         timeout(LEASE_TIMEOUT, self.lease.held()).await.map_err(|_| {
             NodesError::Unavailable(format!(
-                "could not confirm the leader lease within {LEASE_TIMEOUT:?}; no further commands were sent to the nodes; retry the request"
+                "could not confirm the leader lease within {LEASE_TIMEOUT:?}; no further commands were sent to the \
+                 nodes; retry the request"
             ))
         })
     }
@@ -335,7 +336,8 @@ mod tests {
     fn replication_gap_runs_from_link_loss_to_last_pong() {
         let (old, new) = ("a".repeat(40), "b".repeat(40));
         let text = format!(
-            "{new} h:2@2 myself,slave {old} 0 0 1 connected\n{old} h:1@1 master,fail - 1699999999000 1700000000000 1 disconnected 0-16383\n"
+            "{new} h:2@2 myself,slave {old} 0 0 1 connected\n{old} h:1@1 master,fail - 1699999999000 1700000000000 1 \
+             disconnected 0-16383\n"
         );
         let view = view(text.as_bytes(), None).unwrap();
         let missed = |lost_ms| missed_s(&view, &NodeId::new(&old).unwrap(), lost_ms);

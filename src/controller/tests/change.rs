@@ -328,7 +328,7 @@ async fn revert_undrains_the_drained_shard() {
     );
     assert_eq!(undo.plan.intent.add, [], "a withdrawal must not take the shard away");
     let emptied = undo.plan.checks.iter().find(|check| check.name == "emptied").unwrap();
-    assert_eq!(emptied.text, "d end without slots and stay, active: drain or remove them");
+    assert_eq!(emptied.text, "d will own no slots but remain active: drain or remove them");
     fixture.execute(&undo).await;
     let owners = |table: &SlotTable| Slot::all().map(|slot| table.owner(slot).cloned()).collect::<Vec<_>>();
     assert_eq!(owners(&fixture.cluster().table), owners(&before));

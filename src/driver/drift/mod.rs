@@ -205,16 +205,20 @@ fn unreachable_nodes(index: &SurveyIndex<'_>) -> Vec<Drift> {
         } else if let Some(Address { host, port }) = peers.first().and_then(|peer| index.moved(id, peer)) {
             let peers = index.names(&peers);
             drift.hint = format!(
-                "the node is connected to {peers} at another address; if it moved, run node set {} --host {host} --port {port}; otherwise check the controller's access to it",
+                "the node is connected to {peers} at another address; if it moved, run node set {} --host {host} \
+                 --port {port}; otherwise check the controller's access to it",
                 node.address
-            ).into();
+            )
+            .into();
         } else if let Err(error) = &node.report {
             drift.hint = match error {
                 NodesError::Unresponsive(_) => hints::UNRESPONSIVE.into(),
                 _ if !peers.is_empty() => format!(
-                    "the node is running and connected to {}; check the controller's password, ACL user and network access",
+                    "the node is running and connected to {}; check the controller's password, ACL user and network \
+                     access",
                     index.names(&peers)
-                ).into(),
+                )
+                .into(),
                 NodesError::Loading(_) => "the node is running; wait until it has loaded its data".into(),
                 NodesError::Denied(_) => "the node is running; check the controller's password and ACL user".into(),
                 NodesError::Refused(_) | NodesError::Unavailable(_) => kind.hint().into(),

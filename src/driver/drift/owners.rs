@@ -89,7 +89,8 @@ pub(super) fn third_party_claims(index: &SurveyIndex<'_>, expected_changes: &Exp
         let table = recorded.map_or_else(|| "none".to_owned(), |shard| shard.primary.to_string());
         let (slot_list, claimant) = (format_slots(&slots), index.name(node));
         let message = format!(
-            "{slot_list}: being migrated, but owned by {claimant}, which is neither source nor target; recorded owner: {table}"
+            "{slot_list}: being migrated, but owned by {claimant}, which is neither source nor target; recorded \
+             owner: {table}"
         );
         let shard = owner.cloned();
         let first = slots.iter().next().expect("groups are not empty");

@@ -139,7 +139,8 @@ fn minimal(review: &ReviewInput<'_>) -> Finding {
             )
         } else {
             format!(
-                "with the hot slots on the same shards, balancing the rest takes at least {bound} moves; this plan moves {slots}"
+                "with the hot slots on the same shards, balancing the rest takes at least {bound} moves; this plan \
+                 moves {slots}"
             )
         };
         Finding::ok("checked", format!("the independent checker agrees: {detail}"))
@@ -162,7 +163,8 @@ fn placement(review: &ReviewInput<'_>) -> Option<Finding> {
     let placement = review.body.placement.as_ref()?;
     let (changes, failovers) = (placement.changes, placement.failovers);
     let text = format!(
-        "the independent checker agrees: no placement of {} replicas changes fewer than {changes} nodes, and spreading its primaries as evenly takes at least {failovers} failovers",
+        "the independent checker agrees: no placement of {} replicas changes fewer than {changes} nodes, and \
+         spreading its primaries as evenly takes at least {failovers} failovers",
         placement.goal.replicas
     );
     Some(Finding::ok("placement", text))

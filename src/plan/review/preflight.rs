@@ -62,7 +62,8 @@ pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
 /// Explains the effect of an abort.
 fn abort(body: &PlanBody) -> Option<Finding> {
     let moves = body.actions.iter().any(|action| matches!(action.kind, ActionKind::MoveSlots { .. }));
-    let text = "an abort completes the slots in flight where possible and rolls back the others; keys that already moved are unavailable until they are back on the source";
+    let text = "an abort completes the slots in flight where possible and rolls back the others; keys that already \
+        moved are unavailable until they are back on the source";
     moves.then(|| Finding::ok("abort", text))
 }
 
@@ -113,7 +114,8 @@ fn reachable(shards: &[Shard], facts: &Facts) -> Finding {
         ([], []) => Finding::ok("reachable", "every node is reachable"),
         ([], _) => Finding::warn("reachable", format!("unreachable replicas: {}", names(&replicas))),
         _ => {
-            let hint = "see cluster check; once they are reachable, run plan refresh, or start the plan again if it is approved";
+            let hint = "see cluster check; once they are reachable, run plan refresh, or start the plan again if it \
+                is approved";
             Finding::fail("reachable", format!("unreachable primaries: {}: {hint}", names(&primaries)))
         }
     }
@@ -132,7 +134,8 @@ fn alive(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Finding> {
     let names: BTreeSet<&str> = alive.map(|node| node.address.as_str()).collect();
     (!names.is_empty()).then(|| {
         let text = format!(
-            "{} is marked as lost but is running, and this plan would discard its keys; run node undrain, then drain it without --lost; if another server now has its address, use node set to give it an unused address",
+            "{} is marked as lost but is running, and this plan would discard its keys; run node undrain, then drain \
+             it without --lost; if another server now has its address, use node set to give it an unused address",
             format_list(names.iter().copied())
         );
         Finding::fail("lost-node-runs", text)
@@ -193,7 +196,8 @@ fn unready_replicas(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<
     });
     let messages: Vec<String> = messages.collect();
     (!messages.is_empty()).then(|| {
-        let hint = "wait for the initial sync or restore replication, then run plan refresh; or drain the replica too (with --lost if the primary is lost), which moves the slots to other shards";
+        let hint = "wait for the initial sync or restore replication, then run plan refresh; or drain the replica \
+            too (with --lost if the primary is lost), which moves the slots to other shards";
         Finding::fail("replica-out-of-step", format!("{}: {hint}", summarize(&messages)))
     })
 }
@@ -424,7 +428,10 @@ fn replica_migration(participants: &Participants<'_>, body: &PlanBody, facts: &F
     let names: Vec<&str> = nodes.map(|node| node.address.as_str()).collect();
     (!names.is_empty()).then(|| {
         let names = format_list(names.iter().copied());
-        let text = format!("{names} will become a replica of another shard once empty; to prevent this, run CONFIG SET cluster-allow-replica-migration no");
+        let text = format!(
+            "{names} will become a replica of another shard once empty; to prevent this, run CONFIG \
+            SET cluster-allow-replica-migration no"
+        );
         Finding::warn("replica-migration", text)
     })
 }

@@ -33,8 +33,8 @@ fn incomplete_statistics_omit_totals() {
     let partial = every_other.plan(BALANCE);
     assert_eq!((partial.summary.keys_est, partial.summary.bytes_est, partial.figures.costs), (None, None, None));
     assert_eq!(partial.summary.slots, 8192);
-    let text = "the statistics leave out 8192 slots that have an owner; 4096 of the 8192 slots that move are among \
-        them: keys, bytes and costs are not added up";
+    let text = "the statistics omit 8192 assigned slots, including 4096 of the 8192 slots that move: key, byte \
+                and cost totals are omitted";
     assert_eq!(warning(&every_other, &partial).as_deref(), Some(text));
     let rejected = plan_for(&every_other.input(), BALANCE, Objective::Bytes, &limits()).unwrap_err();
     assert!(matches!(rejected, PlanError::SlotsMissing { missing: 8192, .. }), "{rejected}");
@@ -57,6 +57,6 @@ fn totals_are_reported_if_moved_slots_are_listed() {
     assert!(
         warning(&cluster, &body)
             .unwrap()
-            .ends_with("; 0 of the 8192 slots that move are among them: costs are not compared")
+            .ends_with(", including 0 of the 8192 slots that move: costs are not compared")
     );
 }

@@ -19,7 +19,7 @@ fn invalid_files_exit_with_2() {
         ("slot 16384", primary('a', 1, "16384").into(), "16384"),
         ("5-1", primary('a', 1, "5-1").into(), "5-1"),
         ("one slot on two masters", (primary('a', 1, "0-9") + &primary('b', 2, "9")).into(), "slot 9"),
-        ("replica of an unknown master", (complete.clone() + &replica).into(), "unknown master"),
+        ("replica of an unknown master", (complete.clone() + &replica).into(), "unknown primary"),
         ("NUL", format!("{complete}\0\n").into(), "NUL"),
         ("more than 8 MiB", huge, "8388608"),
         ("not a topology", b"{\"kind\":\"full\"}".to_vec(), "invalid topology JSON"),

@@ -165,7 +165,8 @@ fn slot_in_flight_owned_by_a_third_node_is_reported() {
     let found = drift(&topology, &survey, &between([P1, P2]));
     assert_eq!(found.len(), 1, "{found:?}");
     assert_eq!((found[0].kind, found[0].slots.len()), (DriftKind::ForeignClaim, 2));
-    let message = "2 slots (5459-5460): being migrated, but owned by 127.0.0.1:21002, which is neither source nor target; recorded owner: 127.0.0.1:21000";
+    let message = "2 slots (5459-5460): being migrated, but owned by 127.0.0.1:21002, which is neither source nor \
+        target; recorded owner: 127.0.0.1:21000";
     assert_eq!(found[0].message, message);
     let restore =
         format!("redis-cli --cluster call 127.0.0.1:21000 CLUSTER SETSLOT 5459 NODE {P1} --cluster-only-masters");

@@ -126,7 +126,8 @@ mod tests {
             (handshake, "node-2 has node aaaa"),
             (
                 replica,
-                "node 58f6a492148a6f0d4cd4f1d33908e7e44750ffd6 is a replica of 256f8fad71da49fc9bd8d75955ece32c6c0cd817 according to node-1, but a primary according to node-2",
+                "node 58f6a492148a6f0d4cd4f1d33908e7e44750ffd6 is a replica of \
+                 256f8fad71da49fc9bd8d75955ece32c6c0cd817 according to node-1, but a primary according to node-2",
             ),
             (HEALTHY.replace("0-5460", "1-5460"), "node-1 and node-2 disagree on the owners of slots 0"),
             (

@@ -79,7 +79,8 @@ impl<'a> NodeClient<'a> {
                 Err(NodesError::Unavailable(format!("{} rejected {}: {refusal}", self.address, command_name(&ARGS))))
             }
             Err(refusal) => Err(NodesError::Refused(format!(
-                "{} rejected {}: {refusal}; to copy functions to a new primary, the controller's user needs +function|dump and +function|restore",
+                "{} rejected {}: {refusal}; to copy functions to a new primary, the controller's user needs \
+                 +function|dump and +function|restore",
                 self.address,
                 command_name(&ARGS)
             ))),

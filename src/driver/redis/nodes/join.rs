@@ -85,7 +85,8 @@ fn check_candidate(
         let Address { host, port } = address;
         let forget: Vec<String> = unknown_nodes.iter().map(|id| format!("CLUSTER FORGET {id}")).collect();
         return refuse(format!(
-            "it knows this cluster and also node {unknown}, which is not a member; run redis-cli -h {host} -p {port} {}, then retry",
+            "it knows this cluster and also node {unknown}, which is not a member; run redis-cli -h {host} -p {port} \
+             {}, then retry",
             forget.join(" and ")
         ));
     }
@@ -172,7 +173,8 @@ pub(super) async fn admit(
         if let Some(Role::ReplicaOf(primary)) = view.myself().map(|me| &me.role) {
             let Address { host, port } = &candidate.address;
             return Err(NodesError::Refused(format!(
-                "{host}:{port} replicates node {primary} after an interrupted attempt; retry with --replica-of, or run redis-cli -h {host} -p {port} CLUSTER RESET HARD first"
+                "{host}:{port} replicates node {primary} after an interrupted attempt; retry with --replica-of, or \
+                 run redis-cli -h {host} -p {port} CLUSTER RESET HARD first"
             )));
         }
         // Functions reach replicas through replication, but must be copied to a new primary.
@@ -253,7 +255,8 @@ pub(super) async fn wait_until_serving(
             }
             if Instant::now() >= deadline {
                 return Err(NodesError::Unavailable(format!(
-                    "{address} joined, but is the only node that reports the cluster as down; check its CLUSTER INFO and log, then retry"
+                    "{address} joined, but is the only node that reports the cluster as down; check its CLUSTER INFO \
+                     and log, then retry"
                 )));
             }
             sleep(POLL_INTERVAL).await;
@@ -362,7 +365,8 @@ async fn meet(
     for at in &peers {
         if servers.client(at).link().await.is_ok_and(|link| !can_reach(link.ip().to_canonical(), ip)) {
             return Err(NodesError::Refused(format!(
-                "{address} resolves to the loopback address {ip}, which {at} cannot reach; use an address that the other nodes can reach"
+                "{address} resolves to the loopback address {ip}, which {at} cannot reach; use an address that the \
+                 other nodes can reach"
             )));
         }
     }
@@ -431,7 +435,8 @@ mod tests {
             assert!(reason.contains(expected) && reason.contains("10.0.0.9:7"), "{reason}");
         }
         let replica = format!(
-            "{ME} 10.0.0.9:7@10007 myself,slave {OTHER} 0 0 0 connected\n{OTHER} 10.0.0.1:7@10007 master - 0 0 0 connected\n"
+            "{ME} 10.0.0.9:7@10007 myself,slave {OTHER} 0 0 0 connected\n{OTHER} 10.0.0.1:7@10007 master - 0 0 0 \
+             connected\n"
         );
         assert_eq!(check(&replica, &Facts { keys: 3, ..facts() }, &[OTHER]), Ok(true));
     }

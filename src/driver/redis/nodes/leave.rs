@@ -49,9 +49,13 @@ pub(super) async fn forget(
         };
         removal.notes.push(match reason {
             Some(reason) => format!(
-                "{address} was not reset ({reason}); if it comes back, run CLUSTER RESET HARD on it before it contacts other nodes"
+                "{address} was not reset ({reason}); if it comes back, run CLUSTER RESET HARD on it before it \
+                 contacts other nodes"
             ),
-            None => format!("{address} was left unchanged because it no longer knows this cluster; run CLUSTER RESET HARD on it before adding it again"),
+            None => format!(
+                "{address} was left unchanged because it no longer knows this cluster; run CLUSTER RESET \
+                HARD on it before adding it again"
+            ),
         });
     }
     let deadline = Instant::now() + FORGET_TIMEOUT;

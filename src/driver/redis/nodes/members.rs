@@ -25,6 +25,7 @@ pub(super) fn check_last_copy(survey: &Survey, address: &Address, view: &View) -
         return Ok(());
     }
     Err(NodesError::Refused(format!(
-        "{address} may have the last copy of {slots} slots because its primary {primary} is unreachable; start the primary or run CLUSTER FAILOVER FORCE at {address}, then retry"
+        "{address} may have the last copy of {slots} slots because its primary {primary} is unreachable; start the \
+         primary or run CLUSTER FAILOVER FORCE at {address}, then retry"
     )))
 }

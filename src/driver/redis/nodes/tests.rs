@@ -74,7 +74,8 @@ fn survey(topology: &Topology, text: &str, (one, own): (&str, &str)) -> Survey {
 /// Returns the view of a server that has joined another cluster.
 fn foreign_view(id: &str) -> String {
     format!(
-        "{id} 127.0.0.1:21010@31010 myself,master - 0 0 0 connected\n{} 127.0.0.1:9@10 master - 0 0 9 connected 0-16383\n",
+        "{id} 127.0.0.1:21010@31010 myself,master - 0 0 0 connected\n{} 127.0.0.1:9@10 master - 0 0 9 connected \
+         0-16383\n",
         "d".repeat(40)
     )
 }
@@ -124,7 +125,7 @@ fn may_leave(id: &str, more: &str, one: (&str, &str)) -> Result<(), NodesError> 
 
 #[test]
 fn failed_unknown_replica_does_not_block_removal() {
-    let replica = |message: &str| format!("{OTHER} {message} {EMPTY} 0 0 4 disconnected\n");
+    let replica = |fields: &str| format!("{OTHER} {fields} {EMPTY} 0 0 4 disconnected\n");
     for gone in ["127.0.0.1:9@10 slave,fail", ":0@0 slave,noaddr"] {
         assert_eq!(may_leave(EMPTY, &replica(gone), ("", "")), Ok(()), "{gone}");
     }
@@ -230,10 +231,10 @@ async fn time_two_surveys(servers: usize) -> [Duration; 2] {
     let (listeners, topology) = unresponsive_cluster(servers);
     let servers = Servers::new(Arc::new(Links::new(Settings::default())));
     let mut durations = [Duration::ZERO; 2];
-    for durations in &mut durations {
+    for duration in &mut durations {
         let start = Instant::now();
         let survey = servers.survey_cluster(&topology, Depth::Views).await;
-        *durations = start.elapsed();
+        *duration = start.elapsed();
         assert_eq!(survey.unreachable().len(), listeners.len());
     }
     durations

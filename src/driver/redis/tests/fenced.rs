@@ -56,7 +56,7 @@ async fn whose_lease_is_over_meets_nobody_and_has_nobody_forgotten() {
     let cluster = Cluster::start(3, 1, 0, &[]);
     let (mut topology, stranger) = (cluster.topology(), Server::start(&[]));
     let over = |answer: Result<(), NodesError>| {
-        assert!(matches!(&answer, Err(NodesError::Unavailable(why)) if why.contains("leads no more")), "{answer:?}");
+        assert!(matches!(&answer, Err(NodesError::Unavailable(why)) if why.contains("leader lease")), "{answer:?}");
     };
     let (driver, lease) = that_stands_still_at("before-meet");
     let newcomer: Candidate = driver.nodes().unwrap().inspect(&topology, &address(&stranger), &[]).await.unwrap();

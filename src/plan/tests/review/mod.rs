@@ -380,7 +380,7 @@ fn repair_is_blocked_only_by_drift_that_it_does_not_fix() {
     assert_eq!((body.summary.slots, body.waves.len(), body.actions.len()), (0, 2, 100));
     let open_slots = |slots: &[usize]| DriftFact {
         kind: "open-slot".to_owned(),
-        open_slots: "open".to_owned(),
+        message: "open".to_owned(),
         node: None,
         slots: slots.iter().map(|slot| Slot::at(*slot)).collect(),
     };

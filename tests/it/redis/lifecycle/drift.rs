@@ -102,7 +102,7 @@ async fn preflight_runs_at_plan_creation_and_rollout_start() {
     assert_eq!((&big["level"], &big["needs_ack"]), (&json!("warn"), &json!(true)), "{plan}");
     assert!(big["message"].as_str().unwrap().contains("{06S}big"), "{big}");
     let lossy = check(&plan, "durability")["message"].as_str().unwrap().to_owned();
-    assert!(lossy.contains("lossy on crash") && lossy.contains("everysec"), "{lossy}");
+    assert!(lossy.contains("a crash can lose writes") && lossy.contains("everysec"), "{lossy}");
     assert_eq!(check(&plan, "reachable")["level"], "ok");
     assert_eq!(plan["summary"]["keys_est"], 1, "{plan}");
     let output = fixture.verify_plan(dir.path(), &plan).await;

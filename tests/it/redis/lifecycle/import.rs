@@ -74,7 +74,7 @@ async fn import_uses_configured_password_without_leaking_it() {
         let text = response.to_string() + &member.log_text();
         assert!(!text.contains("canary-7") && !text.contains("wrong\""), "{text}");
         match status {
-            200 => assert!(text.contains("lossy on crash"), "{text}"),
+            200 => assert!(text.contains("a crash can lose writes"), "{text}"),
             _ => assert!(text.contains("credentials"), "{text}"),
         }
     }
@@ -108,9 +108,9 @@ async fn import_rejects_invalid_seed_or_unhealthy_cluster() {
     let single = Server::start(dir.path(), &single);
     assert!(import(single.address().to_string()).await.contains("not in cluster mode"));
     let part = Server::start(dir.path(), &Options::default());
-    assert!(import(part.address().to_string()).await.contains("slots 0-16383 are owned by no master"));
+    assert!(import(part.address().to_string()).await.contains("slots 0-16383 are unassigned"));
     part.query(&["CLUSTER", "ADDSLOTSRANGE", "0", "9999"]);
-    assert!(import(part.address().to_string()).await.contains("slots 10000-16383 are owned by no master"));
+    assert!(import(part.address().to_string()).await.contains("slots 10000-16383 are unassigned"));
     // A second server completes the coverage. An open slot or a paused node still prevents the import.
     let second = Server::start(dir.path(), &Options::default());
     second.query(&["CLUSTER", "ADDSLOTSRANGE", "10000", "16383"]);

@@ -286,7 +286,7 @@ async fn add_ignores_foreign_server_at_replica_address() {
     assert!(!text.contains(&foreign_peer_id) && !knows(&foreign_peer, &id), "{text}");
     // The foreign server cannot forget the node on behalf of the dead replica, which could still reintroduce it.
     let refused = remove(&fixture, &id).await.expect(409);
-    assert!(refused["detail"].as_str().unwrap().contains("another node answers there"), "{refused}");
+    assert!(refused["detail"].as_str().unwrap().contains("another node is at that address"), "{refused}");
     assert!(knows(&fixture.cluster.servers[0], &id));
 }
 
@@ -319,7 +319,7 @@ async fn replica_moved_to_another_cluster_is_left_untouched() {
     }
     assert!(!knows(&fixture.cluster.servers[new], &moved_id));
     let removed = remove(&fixture, &moved_id).await.expect(200);
-    assert!(removed["notes"][0].as_str().unwrap().contains("left as it is"), "{removed}");
+    assert!(removed["notes"][0].as_str().unwrap().contains("left unchanged"), "{removed}");
     assert!(knows(&fixture.cluster.servers[moved], &other_id), "the server must not be reset");
 }
 

@@ -59,7 +59,7 @@ async fn repair_keeps_keys_of_externally_assigned_slots() {
     assert_eq!(check(&plan, "nodes-agree")["level"], "ok", "{}", plan["checks"]);
     assert_eq!((&plan["summary"]["slots"], &plan["summary"]["assigned"]), (&json!(0), &json!(10)));
     let output = check(&plan, "repair")["message"].as_str().unwrap().to_owned();
-    assert!(output.contains("10 that the table gives to nobody"), "{output}");
+    assert!(output.contains("10 unassigned slots"), "{output}");
     let output = fixture.verify_plan(dir.path(), &plan).await;
     assert!(output.contains("(10 previously unassigned)"), "{output}");
     assert_eq!(owner(&fixture.topology().await, 0), None, "the slot stays unassigned until the repair runs");
