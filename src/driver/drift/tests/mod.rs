@@ -413,7 +413,7 @@ proptest! {
         for drift in drift(&topology, &survey, &ExpectedChanges::default()) {
             prop_assert_eq!(drift.kind, DriftKind::ForeignClaim);
             for slot in drift.slots.iter() {
-                prop_assert!(reported.insert(slot), "slot {} is told twice", slot);
+                prop_assert!(reported.insert(slot), "slot {} is reported twice", slot);
             }
         }
         let differing: SlotSet = before.differing_slots(&topology.table).collect();

@@ -140,7 +140,7 @@ async fn preflight_runs_at_plan_creation_and_rollout_start() {
     fixture.cluster.servers[1].query(&["ACL", "SETUSER", "default", "-restore-asking", "-dump"]);
     let refused = fixture.member.post(&path, json!({})).await.expect(409);
     let detail = refused["detail"].as_str().unwrap();
-    assert!(detail.contains("default may not RESTORE-ASKING, DUMP"), "{refused}");
+    assert!(detail.contains("default may not run RESTORE-ASKING, DUMP"), "{refused}");
     fixture.cluster.servers[1].query(&["ACL", "SETUSER", "default", "+@all"]);
     fixture.member.post(&path, json!({})).await.expect(201);
     // The big key migrates too, because its warning was acknowledged.

@@ -28,7 +28,7 @@ async fn import_discovers_cluster_from_a_replica() {
     assert!(output.contains("6 nodes in 3 shards, 0 slots unassigned"), "{output}");
     assert!(output.contains("zones specified for unknown nodes: 10.9.9.9"), "{output}");
     assert!(output.contains("changed the driver from flip to redis"), "{output}");
-    assert!(output.contains("3 masters run redis 7."), "{output}");
+    assert!(output.contains("3 primaries run redis 7."), "{output}");
     let topology = fixture.topology().await;
     for (index, line) in fixture.cluster.primaries() {
         let shard = topology["shards"].as_array().unwrap().iter().find(|shard| shard["id"] == line.id).unwrap();
