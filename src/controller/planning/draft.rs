@@ -171,7 +171,8 @@ fn repair(
         let count = observations.repairs.len();
         let reason = format!(
             "{count} slots need repair, but the limit per plan is {REPAIRED_MAX}: move them back with redis-cli \
-             --cluster reshard, or import the nodes' slot table (cluster import --replace --seed HOST:PORT)"
+             --cluster reshard (covers only database 0), or import the nodes' slot table \
+             (cluster import --replace --seed HOST:PORT)"
         );
         return Err(Rejection::conflict(reason).into());
     }

@@ -38,8 +38,8 @@ async fn losing_a_shard_needs_an_acknowledgement_unless_it_is_a_cache() {
 #[tokio::test]
 async fn empty_repair_reports_the_remaining_drift() {
     let fixture = Fixture::of(DriverKind::Redis, &THIRDS).await;
-    let (kind, what) = ("foreign-claim".to_owned(), "slot 5: another node owns it".to_owned());
-    let drift = vec![DriftFact { kind, what, node: None, slots: [Slot::at(5)].into() }];
+    let (kind, message) = ("foreign-claim".to_owned(), "slot 5: another node owns it".to_owned());
+    let drift = vec![DriftFact { kind, message, node: None, slots: [Slot::at(5)].into() }];
     let observations = Observations { facts: Facts { drift, ..Facts::default() }, ..Observations::default() };
     let propose = Propose { repair: true, ..balance() };
     let cluster = fixture.cluster();
