@@ -103,11 +103,11 @@ impl RedisTable {
         Ok(Settings {
             credentials: credentials(MAIN, self.username.as_deref(), self.password_file.as_deref())?,
             tls: self.tls.as_ref().map(|tls| tls.load(MAIN)).transpose()?,
-            elsewhere: self.access.iter().map(AccessTable::load).collect::<Result<_, _>>()?,
+            overrides: self.access.iter().map(AccessTable::load).collect::<Result<_, _>>()?,
             networks: Networks { allowed, own },
             big_key_bytes: self.big_key_bytes.unwrap_or(defaults.big_key_bytes),
             migration_method: self.migration_method,
-            busy: self.max_block_time.as_deref().map_or(Ok(defaults.busy), parse_block_time)?,
+            max_block_time: self.max_block_time.as_deref().map_or(Ok(defaults.max_block_time), parse_block_time)?,
             fence_with_acl: self.fence_with_acl,
             failpoints: failpoints(),
             ..defaults
@@ -186,7 +186,7 @@ fn secret(section: &str, key: &str, path: &Path) -> Result<String, ConfigError> 
 
 /// Reads the crash test failpoint from `SLOTKEEPER_FAILPOINT`. The N-th time that `PLACE` is reached, `PLACE[:N]:die`
 /// kills the process, and `PLACE[:N]:hold=FILE` creates a file and waits for its removal.
-#[cfg(debug_assertions)]
+#[cfg(feature = "test-util")]
 fn failpoints() -> Failpoints {
     use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -215,7 +215,7 @@ fn failpoints() -> Failpoints {
     })
 }
 
-#[cfg(debug_assertions)]
+#[cfg(feature = "test-util")]
 async fn hold(file: &Path) {
     std::fs::write(file, "").expect("failed to create the failpoint file");
     while file.exists() {
@@ -223,7 +223,7 @@ async fn hold(file: &Path) {
     }
 }
 
-#[cfg(not(debug_assertions))]
+#[cfg(not(feature = "test-util"))]
 fn failpoints() -> Failpoints {
     Failpoints::default()
 }
@@ -251,8 +251,8 @@ mod tests {
         assert_eq!(settings.credentials.as_ref().unwrap().password.expose(), "canary");
         assert!(!format!("{settings:?}").contains("canary"));
         assert_eq!(settings.networks.allowed.len(), 1);
-        assert_eq!(load("max_block_time = '300us'").unwrap().busy, Duration::from_micros(300));
-        assert_eq!(load("max_block_time = '2ms'").unwrap().busy, Duration::from_millis(2));
+        assert_eq!(load("max_block_time = '300us'").unwrap().max_block_time, Duration::from_micros(300));
+        assert_eq!(load("max_block_time = '2ms'").unwrap().max_block_time, Duration::from_millis(2));
         let two = format!(
             "{file}[[access]]\nservers = [\"10.2.0.0/16\"]\nusername = \"other\"\n{file}[[access]]\nservers = [\"*.eu\"]\n"
         );

@@ -17,7 +17,7 @@ use tracing::{error, info, warn};
 use crate::client::Client;
 use crate::controller::{BootstrapConfig, Caller, Controller, ImportOptions};
 use crate::domain::{Address, ClusterName, DriverKind, Policy};
-use crate::driver::redis::{Links, Redis};
+use crate::driver::redis::{ConnectionPool, Redis};
 use crate::driver::{Driver, Flip, Manual};
 use crate::executor;
 use crate::raft::{self, OpenError, Raft, Tuning};
@@ -111,7 +111,7 @@ async fn run_controller(
     let own = std::iter::once(config.listen).chain(config.peer_listen).collect();
     let redis = config.redis.load(own).map_err(|error| OpenError::Config(error.to_string()))?;
     let observe_every = config.redis.observe_every().map_err(|error| OpenError::Config(error.to_string()))?;
-    let links = Arc::new(Links::new(redis));
+    let links = Arc::new(ConnectionPool::new(redis));
     // Bind first so that a second process on the same ports fails before it opens the store.
     let listener = bind(config.listen).await?;
     let address = listener.local_addr()?;

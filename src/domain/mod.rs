@@ -3,7 +3,6 @@
 //! This module performs no I/O, uses no clock or randomness, and imports no other module of the crate.
 
 mod address;
-mod advice;
 mod cause;
 mod comparison;
 mod data_loss;
@@ -46,7 +45,6 @@ mod zones;
 mod tests;
 
 pub use address::Address;
-pub use advice::{advised, split_advice};
 pub use cause::{Cause, CauseCode, LOST_NODE_ACK};
 pub use comparison::{
     Balance, Comparison, Evenness, Family, FamilyMetrics, HotKeys, Millionths, MissCurve, Outcome, PlacedNode,

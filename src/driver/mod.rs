@@ -7,10 +7,11 @@ pub mod drift;
 mod flip;
 mod lease;
 #[cfg(test)]
-pub mod looked;
+pub mod observe_only;
 mod manual;
 pub mod nodes;
 pub mod redis;
+#[cfg(feature = "test-util")]
 mod scripted;
 mod progress;
 mod reason;
@@ -26,9 +27,10 @@ use crate::domain::{Action, ActionKind, ClusterName, DriverKind, Limits, PlanId,
 pub use self::flip::Flip;
 pub use self::lease::Lease;
 pub use self::manual::Manual;
-pub use self::nodes::{Mandate, Nodes};
+pub use self::nodes::{LeaseGuard, NodeAdmin};
 pub use self::progress::ProgressReporter;
 pub use self::reason::{Hint, Reason};
+#[cfg(feature = "test-util")]
 pub use self::scripted::{Script, Scripted};
 
 /// One action to execute or roll back.
@@ -159,7 +161,7 @@ pub trait Driver: Send + Sync {
     fn execute<'a>(&'a self, job: &'a Job) -> BoxFuture<'a, Result<(), DriverError>>;
 
     /// Returns the node administration interface, if the driver has one.
-    fn nodes(&self) -> Option<&dyn Nodes> {
+    fn nodes(&self) -> Option<&dyn NodeAdmin> {
         None
     }
 

@@ -14,7 +14,7 @@ use super::scheduler::{ATTEMPTS_MAX, LocalProgress, Step, next_step, surveys_max
 use crate::controller::{Caller, Cluster, ControlError, Controller, Op, PlanRecord, SteerVerb};
 use crate::domain::{
     ActionId, ActionState, Cause, CauseCode, ClusterName, DataLossReport, PlanId, Rejection, Rollout, RolloutState,
-    SlotSet, split_advice,
+    SlotSet,
 };
 use crate::driver::{Direction, Driver, DriverError, Job, Waits};
 
@@ -164,15 +164,17 @@ impl RolloutRunner {
     /// Must run after results are recorded and before scheduling. The scheduler then never sees an action's result
     /// without the reports that the action made.
     fn read_driver_reports(&self, local: &mut LocalProgress) {
-        let convert = |code, (id, text): (ActionId, String)| driver_cause(code, &text).for_action(id);
-        local.waiting = self.waits.first().map(|report| convert(CauseCode::ActionWaiting, report));
-        local.warning = self.waits.pending_warning().map(|report| convert(CauseCode::ActionWarning, report));
+        local.waiting = self.waits.first().map(|(id, reason)| reason.to_cause(CauseCode::ActionWaiting).for_action(id));
+        local.warning = self
+            .waits
+            .pending_warning()
+            .map(|(id, message)| Cause::new(CauseCode::ActionWarning, message).for_action(id));
         local.data_loss = self.pending_data_loss();
     }
 
     fn pending_data_loss(&self) -> Option<DataLossReport> {
         let (id, slots, text) = self.waits.pending_data_loss()?;
-        Some(DataLossReport { slots, evidence: driver_cause(CauseCode::DataLoss, &text).for_action(id) })
+        Some(DataLossReport { slots, evidence: Cause::new(CauseCode::DataLoss, text).for_action(id) })
     }
 
     /// Waits as requested, ignoring changes to other clusters.
@@ -238,7 +240,7 @@ impl RolloutRunner {
             local.executed.insert(id, self.now_ms());
             return;
         };
-        let cause = |code| driver_cause(code, &error.to_string()).for_action(id);
+        let cause = |code| error.reason().to_cause(code).for_action(id);
         let message = match &error {
             DriverError::Retry(_) => {
                 local.retry_later(id, cause(CauseCode::ActionFailed), self.now_ms());
@@ -355,7 +357,7 @@ impl RolloutRunner {
         } else {
             (CauseCode::VerificationFailed, "final verification failed", ", then rollout resume")
         };
-        let mut cause = driver_cause(code, &error.to_string()).context(context);
+        let mut cause = error.reason().to_cause(code).context(context);
         cause.hint.get_or_insert_with(|| "run cluster check and fix what it reports".to_owned()).push_str(hint_suffix);
         Verification::Failed(cause)
     }
@@ -465,12 +467,6 @@ enum Verification {
     Failed(Cause),
 }
 
-/// Converts a driver's string, which may include a hint, to a cause.
-fn driver_cause(code: CauseCode, text: &str) -> Cause {
-    let (message, hint) = split_advice(text);
-    Cause { hint: hint.map(str::to_owned), ..Cause::new(code, message) }
-}
-
 /// Returns whether the rollout may still send commands that change the nodes.
 fn needs_fence(record: &PlanRecord) -> bool {
     let Some(rollout) = record.rollout.as_ref().filter(|rollout| !rollout.restored) else { return false };
@@ -483,7 +479,7 @@ fn fence_failure_step(record: &PlanRecord, error: &DriverError) -> Option<Step> 
     if rollout.cause.as_ref().is_some_and(|cause| cause.code == CauseCode::FencingFailed) {
         return None;
     }
-    let cause = driver_cause(CauseCode::FencingFailed, &error.to_string()).context("cannot fence former leaders");
+    let cause = error.reason().to_cause(CauseCode::FencingFailed).context("cannot fence former leaders");
     match rollout.state {
         RolloutState::Running | RolloutState::Aborting | RolloutState::RollingBack => Some(Step::Block(cause)),
         // Actions in flight affect clients even while the rollout is paused.

@@ -4,10 +4,10 @@ use tokio::time::{Duration, Instant};
 
 use super::conn::error::{ConnectionError, ErrorReply};
 use super::protocol::Obstacle;
+use crate::cluster_nodes::Flag;
 use crate::domain::{Node, NodeId, Slot, ranges_of};
-use crate::driver::drift::give_back;
+use crate::driver::drift::hints::restore_owner_command;
 use crate::driver::{DriverError, Hint, Job, Reason};
-use crate::nodes_text::Flag;
 
 /// How long an action may stall before its wait reason is reported.
 pub(crate) const REPORT_AFTER: Duration = Duration::from_secs(4);
@@ -84,7 +84,7 @@ pub(crate) fn for_obstacle(
 ) -> Hint {
     match obstacle {
         Obstacle::OwnedElsewhere { .. } | Obstacle::Imported { .. } => {
-            let reassign = give_back(slot, false, owner, &owner.id);
+            let reassign = restore_owner_command(slot, false, owner, &owner.id);
             Hint::fix(format!("{reassign}, but only if no keys moved with the slot")).or(ABORT_AND_REPAIR).per_slot()
         }
         Obstacle::Unowned { .. } => Hint::alternative(ABORT_AND_REPAIR),

@@ -39,7 +39,7 @@ use self::throttle::ByteRateLimiter;
 use crate::domain::{
     ActionId, ActionKind, ClusterName, DriverKind, PlanId, ShardId, Slot, SlotRange, SlotSet, Topology, TopologyShard,
 };
-use crate::driver::{Direction, Driver, DriverError, Hint, Job, Lease, Nodes, Reason};
+use crate::driver::{Direction, Driver, DriverError, Hint, Job, Lease, NodeAdmin, Reason};
 
 pub use self::config::{Access, Addresses, Credentials, MethodSetting, Network, Networks, Secret, Settings, Tls};
 pub use self::conn::connection::Connection;
@@ -299,7 +299,7 @@ impl Driver for Redis {
         })
     }
 
-    fn nodes(&self) -> Option<&dyn Nodes> {
+    fn nodes(&self) -> Option<&dyn NodeAdmin> {
         Some(&self.servers)
     }
 

@@ -17,9 +17,9 @@ use super::deadline::{self, deadline_ms};
 use super::probe::{NodeError, NodeProbe, members};
 use super::protocol::SlotState;
 use super::setslot::{SetSlot, set_slot};
+use crate::cluster_nodes::{Flag, Role};
 use crate::domain::{ActionKind, LOST_NODE_ACK, Node, NodeId, NodeState, Slot, SlotSet};
 use crate::driver::{Hint, Job, Reason};
-use crate::nodes_text::{Flag, Role};
 
 /// The reason why claiming a slot could delete keys.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,11 +1,9 @@
 //! Probes the state of a node and finds the current primary of a shard.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
-use rand::Rng as _;
 use redis::{Cmd, Value};
 use tokio::time::{Instant, timeout};
 
@@ -15,10 +13,10 @@ use super::conn::pool::ConnectionPool;
 use super::conn::reply::{bytes, command, field, list, number, text};
 use super::protocol::SlotState;
 use super::{hints, method};
+use crate::cluster_nodes::{self, Flag, Health, NodeEntry, Role, View};
 use crate::domain::{ClusterName, Node, NodeId, NodeState, ShardId, Slot, Topology, TopologyShard};
-use crate::driver::drift::not_given_up;
+use crate::driver::drift::live_shards;
 use crate::driver::{DriverError, Hint, Reason};
-use crate::nodes_text::{self, Flag, Health, Role, Seen, View};
 
 /// A node that replies more slowly than this cannot take part in a migration.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -125,7 +123,7 @@ impl NodeProbe {
         let malformed = |expected: &str| NodeError::from(conn.unexpected(expected));
         let nodes = bytes(value(0, "CLUSTER NODES")?).ok_or_else(|| malformed("CLUSTER NODES"))?;
         // A node that is joining or leaving can briefly report an invalid view.
-        let view = nodes_text::view(nodes, Some(&node.host)).map_err(|error| {
+        let view = cluster_nodes::view(nodes, Some(&node.host)).map_err(|error| {
             NodeError::Transient(format!("invalid CLUSTER NODES reply from {}: {error}", conn.address()).into())
         })?;
         let myself = view.myself().ok_or_else(|| malformed("a node flagged myself"))?;
@@ -225,7 +223,7 @@ impl NodeProbe {
     }
 
     /// Returns the primary of `shard` that has replaced this node according to `view`.
-    fn successor<'v>(&self, view: &'v View, shard: &TopologyShard) -> Option<&'v Seen> {
+    fn successor<'v>(&self, view: &'v View, shard: &TopologyShard) -> Option<&'v NodeEntry> {
         let has_slots = view.node(&self.id).is_some_and(|entry| !entry.ranges.is_empty());
         view.nodes.iter().find(|node| {
             node.role == Role::Master
@@ -249,7 +247,7 @@ impl NodeProbe {
         {
             return false;
         }
-        let with_slots = not_given_up(topology).filter(|shard| topology.table.count_of(&shard.id) > 0);
+        let with_slots = live_shards(topology).filter(|shard| topology.table.count_of(&shard.id) > 0);
         let known: Vec<bool> = with_slots.map(|shard| self.knows(shard)).collect();
         !known.is_empty() && 2 * known.iter().filter(|known| **known).count() <= known.len()
     }
@@ -281,13 +279,13 @@ impl NodeProbe {
         known_epoch >= other.config_epoch() && self.config_epoch() != other.config_epoch()
     }
 
-    fn is_ping_overdue(&self, node: &Seen) -> bool {
-        self.clock_ms.is_some_and(|now| node.asked_ms > 0 && node.asked_ms + PING_OVERDUE_MS < now)
+    fn is_ping_overdue(&self, node: &NodeEntry) -> bool {
+        self.clock_ms.is_some_and(|now| node.ping_sent_ms > 0 && node.ping_sent_ms + PING_OVERDUE_MS < now)
     }
 
     /// Returns whether `node` is healthy and replies to this node's pings.
-    pub(crate) fn is_in_contact(&self, node: &Seen) -> bool {
-        node.health == Health::Good && node.connected && node.heard_ms > 0 && !self.is_ping_overdue(node)
+    pub(crate) fn is_in_contact(&self, node: &NodeEntry) -> bool {
+        node.health == Health::Good && node.connected && node.pong_received_ms > 0 && !self.is_ping_overdue(node)
     }
 
     /// Returns a message if most other primaries with slots do not reply to this node's pings. This detects a partition
@@ -295,7 +293,7 @@ impl NodeProbe {
     #[must_use]
     pub fn partition_reason(&self) -> Option<String> {
         let others = || {
-            let is_other = |node: &&Seen| node.role == Role::Master && !node.myself && !node.ranges.is_empty();
+            let is_other = |node: &&NodeEntry| node.role == Role::Master && !node.myself && !node.ranges.is_empty();
             self.view.nodes.iter().filter(is_other).filter(|node| node.health < Health::Failed)
         };
         let unresponsive = others().filter(|node| self.is_ping_overdue(node)).count();

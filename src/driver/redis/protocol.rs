@@ -8,7 +8,7 @@
 
 use std::fmt::{self, Display};
 
-use crate::nodes_text::Flag;
+use crate::cluster_nodes::Flag;
 
 /// The state of a slot on one node. `N` identifies nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

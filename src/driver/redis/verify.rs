@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use super::conn::pool::ConnectionPool;
 use super::conn::reply::{command, field, text};
 use super::probe::{NodeError, NodeProbe, member_ids, members, probe_primary, probe_topology};
+use crate::cluster_nodes::{Flag, Health, Open};
 use crate::domain::{Node, NodeId, SLOT_COUNT, Slot, SlotSet, Topology, UNASSIGNED, differing_owners, ranges_of};
 use crate::driver::{Hint, Reason};
-use crate::nodes_text::{Flag, Health, Open};
 
 /// The shard index for nodes that are not in the topology.
 const UNKNOWN_SHARD: u16 = UNASSIGNED - 1;

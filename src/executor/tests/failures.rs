@@ -3,6 +3,7 @@
 use super::*;
 use crate::domain::{ActionKind, Check, CheckLevel, Digest, Node, Topology};
 use crate::driver::Lease;
+use crate::driver::{Hint, Reason};
 use crate::state::Failover;
 
 /// Decides whether fencing fails, given the attempt number and the term.
@@ -42,7 +43,7 @@ impl Driver for FencingDriver {
         lease: &'a Lease,
     ) -> BoxFuture<'a, Result<(), DriverError>> {
         let mut fenced = self.fenced.lock().unwrap();
-        assert!(self.inner.asked().is_empty() || lease.term() > 1, "fencing must precede the first action");
+        assert!(self.inner.calls().is_empty() || lease.term() > 1, "fencing must precede the first action");
         fenced.push(lease.term());
         let refused = (self.fails)(fenced.len(), lease.term());
         ready(if refused { Err(DriverError::Retry("node-a is unreachable".to_owned())) } else { Ok(()) })
@@ -98,7 +99,7 @@ async fn incomplete_action_blocks_the_rollout_and_is_retried() {
     fixture.until("closed", |cluster| in_flight(cluster) == 0).await;
     assert_eq!(fixture.rollout().state_of(ActionId(1)), Some(ActionState::Done));
     assert_eq!(fixture.rollout().state, RolloutState::Blocked, "only an operator unblocks the rollout");
-    assert_eq!(driver.asked().iter().filter(|(id, _)| *id == ActionId(1)).count(), 3);
+    assert_eq!(driver.calls().iter().filter(|(id, _)| *id == ActionId(1)).count(), 3);
     fixture.steer(SteerVerb::Resume, &[]).await;
     fixture.until_rollout(RolloutState::Succeeded).await;
 }
@@ -153,7 +154,7 @@ async fn persistent_fencing_failure_blocks_the_rollout() {
         assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
         let cause = fixture.rollout().cause.unwrap();
         assert_eq!(cause, Cause::new(CauseCode::FencingFailed, "cannot fence former leaders: node-a is unreachable"));
-        assert_eq!(driver.inner.asked(), []);
+        assert_eq!(driver.inner.calls(), []);
         fixture.steer(SteerVerb::Resume, &[]).await;
     }
 }
@@ -194,12 +195,12 @@ async fn driver_fences_and_steps_down_in_each_term() {
 async fn abort_and_rollback_do_not_end_while_a_slot_is_open() {
     let failure = || Err(DriverError::Halt("slot 0: node-c is unreachable".to_owned()));
     let driver = scripted_redis(move |job, _| ready(if job.action.id == ActionId(1) { failure() } else { Ok(()) }));
-    let open = "node-c has slots 0-3 of the plan open; do: redis-cli CLUSTER SETSLOT 0 STABLE";
-    driver.set_closed(Err(DriverError::Retry(open.to_owned())));
+    let open = Reason::new("node-c has slots 0-3 of the plan open", Hint::fix("redis-cli CLUSTER SETSLOT 0 STABLE"));
+    driver.set_closed(Err(DriverError::Retry(open.clone())));
     for verb in [SteerVerb::Abort, SteerVerb::RollBack] {
         let fixture = Fixture::start(Arc::new(driver.clone()), 4, |_| {}).await;
         fixture.until_rollout(RolloutState::Blocked).await;
-        driver.set_closed(Err(DriverError::Retry(open.to_owned())));
+        driver.set_closed(Err(DriverError::Retry(open.clone())));
         fixture.steer(verb, &[]).await;
         let reported = |cluster: &Cluster| {
             let cause = cluster.plans[&id::<PlanId>("p-1")].rollout.as_ref().unwrap().cause.clone();
@@ -229,7 +230,7 @@ async fn wait_is_reported_while_running_and_then_cleared() {
             let (gate, waits, id) = (Arc::clone(&gate), job.waits.clone(), job.action.id);
             Box::pin(async move {
                 if id == ActionId(1) {
-                    waits.say(id, Some("slot 0: node-c is unreachable; do: start it".to_owned()));
+                    waits.say(id, Some(Reason::new("slot 0: node-c is unreachable", Hint::fix("start it"))));
                     gate.acquire().await.unwrap().forget();
                     waits.say(id, None);
                 }

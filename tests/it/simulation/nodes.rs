@@ -256,7 +256,7 @@ fn told(refusal: Refusal, violation: impl FnOnce(String)) -> DriverError {
         Refusal::Fenced => DriverError::Retry("a later term has fenced this one off".to_owned()),
         Refusal::Broken(what) => {
             violation(what.clone());
-            DriverError::Pause(what)
+            DriverError::Pause(what.into())
         }
     }
 }

@@ -13,8 +13,9 @@ use redis::Cmd;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::loss_check::LossCheck;
+use crate::cluster_nodes::{Flag, Health, Role};
 use crate::domain::{Node, NodeId, NodeState, Slot, SlotSet, TopologyShard};
-use crate::driver::drift::{RESHARD_STRANGER, START_STRANGER};
+use crate::driver::drift::hints::{RESHARD_UNKNOWN_NODE, START_UNKNOWN_NODE};
 use crate::driver::redis::conn::pool::ConnectionPool;
 use crate::driver::redis::conn::reply::{command, text};
 use crate::driver::redis::deadline::{self, deadline_ms};
@@ -29,7 +30,6 @@ use crate::driver::redis::probe::{
 use crate::driver::redis::setslot::{SetSlot, set_slot, wait_for_gossip};
 use crate::driver::redis::throttle::{BatchSizer, ByteRateLimiter};
 use crate::driver::{DriverError, Hint, Job, Reason};
-use crate::nodes_text::{Flag, Health, Role};
 
 /// How long the action may make no progress before the attempt fails.
 const STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 10 } else { 25 });
@@ -581,9 +581,9 @@ impl SlotAssignment<'_> {
         }
         if let Some(owner) = self.find_unknown_holder(slot, others, target) {
             let (down, hint) = if survey.all().any(|probe| probe.sees_as_running(&owner)) {
-                ("", Hint::fix(RESHARD_STRANGER))
+                ("", Hint::fix(RESHARD_UNKNOWN_NODE))
             } else {
-                (" and is down", Hint::alternative(format!("rollout abort, then {START_STRANGER}")))
+                (" and is down", Hint::alternative(format!("rollout abort, then {START_UNKNOWN_NODE}")))
             };
             let reason = format!(
                 "node {owner} holds all or part of slot {slot} but is not in the topology{down}: its keys \
@@ -594,7 +594,7 @@ impl SlotAssignment<'_> {
         if let Some(owner) = self.find_unprobed_owner(slot, others, target) {
             let reason =
                 format!("node {owner} owns slot {slot} but is not the primary of its shard: its keys would be lost");
-            return Err(NodeError::Transient(Reason::new(reason, Hint::fix(RESHARD_STRANGER))));
+            return Err(NodeError::Transient(Reason::new(reason, Hint::fix(RESHARD_UNKNOWN_NODE))));
         }
         for server in survey.all() {
             let state = server.slot_state(slot);

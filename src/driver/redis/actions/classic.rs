@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
 use super::loss_check::LossCheck;
+use crate::cluster_nodes::{Flag, Open};
 use crate::domain::{NodeId, Slot, SlotSet, TopologyShard};
 use crate::driver::redis::conn::error::{ConnectionError, Reply};
 use crate::driver::redis::conn::pool::ConnectionPool;
@@ -27,7 +28,6 @@ use crate::driver::redis::setslot::{self, SETSLOT_COST, SetSlot, set_slot};
 use crate::driver::redis::throttle::{ByteRateLimiter, pipeline_size};
 use crate::driver::redis::{deadline, hints};
 use crate::driver::{DriverError, Hint, Job, Reason};
-use crate::nodes_text::{Flag, Open};
 
 /// How long a migration may stall before the attempt fails. Operators should learn of it within 30 s.
 const STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 10 } else { 25 });
@@ -235,13 +235,13 @@ impl<'a> ClassicMigration<'a> {
                     let current = (steps.clone(), self.sent.load(Ordering::Relaxed));
                     let has_progress = previous.as_ref() != Some(&current);
                     if has_progress {
-                        (since, delay, previous) = (Instant::current(), BACKOFF.0, Some(current));
+                        (since, delay, previous) = (Instant::now(), BACKOFF.0, Some(current));
                         self.job.progress.set_waiting(self.job.action.id, None);
                     }
                     match self.advance(&pair, &steps).await {
                         // Time spent on productive steps does not count towards the timeout.
                         Ok(()) if has_progress && !steps.is_empty() => {
-                            since = Instant::current();
+                            since = Instant::now();
                             continue;
                         }
                         Ok(()) => {}
@@ -250,8 +250,8 @@ impl<'a> ClassicMigration<'a> {
                 }
                 Err(error) => last_error = Some(error),
             }
-            let lasting = matches!(last_error, Some(NodeError::Permanent(_)));
-            if since.elapsed() >= STALL_TIMEOUT || lasting && since.elapsed() >= OBSTACLE_TIMEOUT {
+            let is_permanent = matches!(last_error, Some(NodeError::Permanent(_)));
+            if since.elapsed() >= STALL_TIMEOUT || is_permanent && since.elapsed() >= OBSTACLE_TIMEOUT {
                 return Err(self.stall(&remaining, last_error.as_ref(), &obstacles));
             }
             hints::report_wait(self.job, since, || self.stall(&remaining, last_error.as_ref(), &obstacles).reason);
@@ -315,7 +315,7 @@ impl<'a> ClassicMigration<'a> {
                     steps.entry((mode, step)).or_default().push(*slot);
                 }
                 Err(obstacle) => {
-                    let since = obstacles.get(slot).map_or_else(Instant::current, |entry| entry.since);
+                    let since = obstacles.get(slot).map_or_else(Instant::now, |entry| entry.since);
                     let hint = hints::for_obstacle(&obstacle, *slot, address_of, &self.from.primary);
                     let reason = Reason::new(obstacle.map_nodes(address_of).to_string(), hint);
                     let foreign = matches!(obstacle, Obstacle::OwnedElsewhere { .. } | Obstacle::Unowned { .. });
@@ -382,9 +382,7 @@ impl<'a> ClassicMigration<'a> {
             }
         }
     }
-}
 
-impl ClassicMigration<'_> {
     /// Probes both primaries and checks that neither disputes the other's role. Returns `None` if the slots have moved
     /// and the emptied node has become a replica (`cluster-allow-replica-migration`).
     async fn probe_pair(&mut self, slots: &[Slot], destination: Destination) -> Result<Option<ProbePair>, NodeError> {
@@ -414,7 +412,7 @@ impl ClassicMigration<'_> {
         }
         for (probe, other, shard) in [(&source, &target, self.from), (&target, &source, self.to)] {
             if let Some(reason) = probe.disputed_by(other, shard) {
-                return Err(NodeError::Transient(reason));
+                return Err(NodeError::Transient(reason.into()));
             }
         }
         self.loss_check.record(pool, self.job, &[&source.node, &target.node], slots).await?;
@@ -545,9 +543,7 @@ impl ClassicMigration<'_> {
             }
         }
     }
-}
 
-impl ClassicMigration<'_> {
     /// Lists the keys of slots that are about to be opened. Returns a reason if a key is too large, so that the action
     /// fails before it opens anything.
     async fn precheck_keys(&mut self, pair: &ProbePair, steps: &StepGroups) -> Option<Reason> {
@@ -776,7 +772,7 @@ impl ClassicMigration<'_> {
         }
         let failpoints = self.pool.settings().failpoints.clone();
         failpoints.reach("before-drain").await;
-        let (mut listings, mut sizer) = (std::mem::slots_at(&mut self.listings), self.pool.sizer(&source.id));
+        let (mut listings, mut sizer) = (std::mem::take(&mut self.listings), self.pool.sizer(&source.id));
         let migrator = KeyMigrator {
             pool: self.pool,
             job: self.job,

@@ -4,6 +4,7 @@
 //! slot, and the former primary restarts as a second primary of the shard, with the only copy of the new slot. The
 //! driver recovers such slots with an ordinary migration whose source is the former primary.
 
+use crate::cluster_nodes::Flag;
 use crate::domain::{Node, NodeId, Slot, TopologyShard};
 use crate::driver::Job;
 use crate::driver::redis::conn::pool::ConnectionPool;
@@ -12,7 +13,6 @@ use crate::driver::redis::deadline::{self, deadline_ms};
 use crate::driver::redis::ownership::probe_reported_owners;
 use crate::driver::redis::probe::{NodeError, NodeProbe, members, probe_primary};
 use crate::driver::redis::setslot::{SetSlot, set_slot};
-use crate::nodes_text::Flag;
 
 /// A migration from a former primary of the source or target shard to the current primary of the target shard.
 pub(crate) struct Recovery {

@@ -16,6 +16,7 @@ use futures::future::join_all;
 use redis::Value;
 use tokio::time::{Instant, sleep};
 
+use crate::cluster_nodes::Flag;
 use crate::domain::{Node, NodeId, Slot, SlotSet, TopologyShard};
 use crate::driver::Job;
 use crate::driver::redis::conn::connection::Connection;
@@ -23,7 +24,6 @@ use crate::driver::redis::conn::pool::ConnectionPool;
 use crate::driver::redis::conn::reply::{command, field, list, text};
 use crate::driver::redis::hints;
 use crate::driver::redis::probe::{NodeError, NodeProbe, probe_primary};
-use crate::nodes_text::Flag;
 
 /// How long the check waits for the owner of the slots to become reachable.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(25);

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use crate::cluster_nodes::{Health, NodeEntry, Role};
 use crate::domain::{Node, NodeId, NodeState, TopologyShard};
 use crate::driver::nodes::missed_s;
 use crate::driver::redis::conn::pool::ConnectionPool;
@@ -12,7 +13,6 @@ use crate::driver::redis::nodes::link_lost_ms;
 use crate::driver::redis::probe::{NodeError, NodeProbe, member_ids, members, probe_primaries, probe_primary};
 use crate::driver::redis::{deadline, hints};
 use crate::driver::{DriverError, Hint, Job, Reason};
-use crate::nodes_text::{Health, Role, Seen};
 
 /// How long a role change may stall before the attempt fails.
 const STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 10 } else { 25 });
@@ -35,13 +35,13 @@ pub(crate) async fn promote(
     let Some(node) = members(shard).find(|node| node.id == *to) else {
         return Err(DriverError::Failed(format!("node {to} is not in shard {}", shard.id).into()));
     };
-    let (start, mut requested_at) = (Instant::current(), None::<Instant>);
+    let (start, mut requested_at) = (Instant::now(), None::<Instant>);
     loop {
         job.lease.held().await;
         let reason = match advance_promotion(pool, job, shard, node, requested_at.is_none()).await {
             Ok(Promotion::Done) => return Ok(()),
             Ok(Promotion::Requested) => {
-                requested_at = Some(Instant::current());
+                requested_at = Some(Instant::now());
                 continue;
             }
             Ok(Promotion::Wait(reason)) | Err(NodeError::Transient(reason)) => reason,
@@ -160,7 +160,7 @@ fn replicates(probe: &NodeProbe, shard: &TopologyShard) -> bool {
 }
 
 /// Returns whether `node` belongs to `shard` and owns slots.
-fn owns_for(shard: &TopologyShard, node: &Seen) -> bool {
+fn owns_for(shard: &TopologyShard, node: &NodeEntry) -> bool {
     !node.ranges.is_empty() && members(shard).any(|member| member.id == node.id)
 }
 
@@ -246,7 +246,7 @@ pub(crate) async fn set_replica_of(
     let Some(node) = known else {
         return Err(DriverError::Failed(format!("the cluster has no node {node}").into()));
     };
-    let (mut since, mut sync_started) = (Instant::current(), None::<Instant>);
+    let (mut since, mut sync_started) = (Instant::now(), None::<Instant>);
     loop {
         job.lease.held().await;
         let reason = match advance_replication(pool, job, node, shard).await {
@@ -254,9 +254,9 @@ pub(crate) async fn set_replica_of(
             Ok(SyncState::Syncing) => {
                 // A full sync has no timeout unless the rollout is ending.
                 if !job.is_ending() {
-                    since = Instant::current();
+                    since = Instant::now();
                 }
-                let started = *sync_started.get_or_insert_with(Instant::current);
+                let started = *sync_started.get_or_insert_with(Instant::now);
                 let reason = Reason::from(format!(
                     "{node} has been syncing from shard {} for {} s",
                     shard.id,
@@ -303,7 +303,7 @@ async fn abandon(
 /// Makes the node replicate its original shard and returns whether the action may end. It may also end if the node has
 /// become a primary or is unreachable, because the monitor handles those cases.
 async fn revert_replica(pool: &ConnectionPool, job: &Job, node: &Node, original: &TopologyShard) -> bool {
-    let start = Instant::current();
+    let start = Instant::now();
     let probe_node = async || -> Result<NodeProbe, NodeError> {
         let conn = pool.shared(&job.cluster, node).await?;
         NodeProbe::fetch(&conn, node, &[]).await

@@ -20,6 +20,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::error::{ConnectionError, ErrorReply, Reply};
 use super::stream::{Budget, Stream, detect_tls_mismatch};
 use crate::domain::Host;
+use crate::driver::nodes::NodesError;
 use crate::driver::redis::config::{Credentials, Settings};
 
 /// The timeout for checking whether a server accepts TCP connections.
@@ -99,7 +100,7 @@ impl Connection {
         let name = tls.and_then(|tls| tls.server_name.as_deref()).unwrap_or(host.as_str());
         let budget = Budget::new(settings.reply_bytes);
         let handshake = async {
-            let stream = Stream::term_ended(tcp, tls, name, Arc::clone(&budget)).await.map_err(&unreachable)?;
+            let stream = Stream::new(tcp, tls, name, Arc::clone(&budget)).await.map_err(&unreachable)?;
             // Timeouts are applied per call instead.
             let session = session(credentials);
             let config = AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
@@ -309,6 +310,11 @@ impl Connection {
     pub(crate) fn raise_reply_limit(&self, bytes: u64) {
         self.budget.raise(bytes);
     }
+
+    /// Whether a timeout closed this connection.
+    pub(in crate::driver::redis) fn has_timed_out(&self) -> bool {
+        self.timed_out_ms.get().is_some()
+    }
 }
 
 /// Explains why a server did not reply within `time_limit`. Returns `None` if it does not accept connections either.
@@ -316,7 +322,7 @@ pub(crate) async fn diagnose_timeout(
     settings: &Settings,
     (host, port): (&Host, u16),
     time_limit: Duration,
-) -> Option<String> {
+) -> Option<NodesError> {
     let accepted = async {
         let socket_addr = resolve(settings, host, port, "").await.ok()?;
         TcpStream::connect(socket_addr).await.ok().map(|_| socket_addr)
@@ -326,7 +332,8 @@ pub(crate) async fn diagnose_timeout(
     let is_encrypted = settings.access(host, port).1.is_some();
     let mismatch =
         if is_encrypted { detect_tls_mismatch(socket_addr, true, &settings.table(host, port)).await } else { None };
-    Some(mismatch.unwrap_or_else(|| describe_timeout(time_limit.as_millis())))
+    let unresponsive = || NodesError::Unresponsive(describe_timeout(time_limit.as_millis()));
+    Some(mismatch.map_or_else(unresponsive, NodesError::Unavailable))
 }
 
 fn describe_timeout(ms: u128) -> String {

@@ -87,7 +87,7 @@ pub enum ConnectionError {
     /// The connection could not be established. No command was sent.
     #[error("{address} cannot be reached: {reason}")]
     Unreachable {
-        /// The server.
+        /// The server's `host:port`.
         address: String,
         /// The underlying error.
         reason: String,
@@ -95,7 +95,7 @@ pub enum ConnectionError {
     /// The server rejected the credentials or denied the command.
     #[error("{address} does not accept the credentials: {reason}")]
     Denied {
-        /// The server.
+        /// The server's `host:port`.
         address: String,
         /// The server's error message.
         reason: String,
@@ -105,7 +105,7 @@ pub enum ConnectionError {
     /// The connection was lost. The server may have executed the command.
     #[error("the connection to {address} ended: {reason}")]
     Lost {
-        /// The server.
+        /// The server's `host:port`.
         address: String,
         /// The underlying error.
         reason: String,
@@ -113,7 +113,7 @@ pub enum ConnectionError {
     /// The reply timed out. The server may have executed the command, or may still do so.
     #[error("{address} did not reply within {timeout_ms} ms")]
     Timeout {
-        /// The server.
+        /// The server's `host:port`.
         address: String,
         /// The timeout that expired.
         timeout_ms: u128,
@@ -124,7 +124,7 @@ pub enum ConnectionError {
     /// The server returned an error reply.
     #[error("{address} replied: {reply}")]
     Server {
-        /// The server.
+        /// The server's `host:port`.
         address: String,
         /// The error.
         reply: ErrorReply,

@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use redis::{Arg, Cmd};
 use tracing::info;
 
+use crate::cluster_nodes::{Flag, Health, Role};
 use crate::domain::{ClusterName, NodeId, Slot, SlotSet};
 use crate::driver::Job;
 use crate::driver::redis::conn::connection::Connection;
@@ -26,7 +27,6 @@ use crate::driver::redis::hints::format_slots;
 use crate::driver::redis::migration_state::{InDoubtSlot, locked};
 use crate::driver::redis::probe::{NodeError, NodeProbe, member_ids, members};
 use crate::driver::redis::setslot::{SetSlot, set_slot};
-use crate::nodes_text::{Flag, Health, Role};
 
 /// `ARGV` holds the slot, the redirect node, the index of the first key, the index of the command and the deadline,
 /// followed by optional padding and the command.

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use super::fixture::{Cluster, Server, driver, topology_from};
 use super::never::parse;
 use crate::domain::{Address, ClusterName, Node, NodeState};
-use crate::driver::nodes::{Candidate, Mandate, NodesError};
+use crate::driver::nodes::{Candidate, LeaseGuard, NodesError};
 use crate::driver::redis::{Credentials, Failpoints, Redis, Secret, Settings};
 use crate::driver::{Driver as _, Lease};
 
@@ -16,8 +16,8 @@ fn address(server: &Server) -> Address {
     format!("127.0.0.1:{}", server.port).parse().unwrap()
 }
 
-fn mandate(cluster: &Cluster, lease: Lease) -> Mandate {
-    Mandate { cluster: cluster.name.clone(), lease }
+fn mandate(cluster: &Cluster, lease: Lease) -> LeaseGuard {
+    LeaseGuard { cluster: cluster.name.clone(), lease }
 }
 
 /// How many nodes each server knows, itself included.
@@ -56,7 +56,7 @@ async fn whose_lease_is_over_meets_nobody_and_has_nobody_forgotten() {
     let cluster = Cluster::start(3, 1, 0, &[]);
     let (mut topology, stranger) = (cluster.topology(), Server::start(&[]));
     let over = |answer: Result<(), NodesError>| {
-        assert!(matches!(&answer, Err(NodesError::Unavailable(why)) if why.contains("leads no more")), "{answer:?}");
+        assert!(matches!(&answer, Err(NodesError::Unavailable(why)) if why.contains("leader lease")), "{answer:?}");
     };
     let (driver, lease) = that_stands_still_at("before-meet");
     let newcomer: Candidate = driver.nodes().unwrap().inspect(&topology, &address(&stranger), &[]).await.unwrap();

@@ -340,7 +340,7 @@ impl AtomicMigration<'_> {
             Err(rejection) if is_about_open_slots(&rejection) => return Err(Interrupt::Finished(Outcome::Classic)),
             // Another task started after the poll, or the command missed its deadline.
             Err(rejection) if protocol::is_task_conflict(&rejection) || rejection.contains("TRYAGAIN") => {
-                state.rejection = rejection
+                state.rejection = rejection;
             }
             Err(rejection) => {
                 state.rejections += 1;
