@@ -58,7 +58,7 @@ impl<'a> Claims<'a> {
 
 /// Returns the slots `first..end`.
 fn run(first: usize, end: usize) -> SlotRange {
-    SlotRange::new(Slot::position(first), Slot::position(end - 1)).expect("a run is not empty")
+    SlotRange::new(Slot::at(first), Slot::at(end - 1)).expect("a run is not empty")
 }
 
 #[cfg(test)]

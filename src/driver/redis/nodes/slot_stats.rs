@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use redis::Value;
 
 use super::super::value::{command, fields, list, number};
-use super::query::NodeClient;
+use super::client::NodeClient;
 use crate::domain::Slot;
 use crate::driver::nodes::NodesError;
 
@@ -45,9 +45,9 @@ async fn query_slot_stats(server: &NodeClient<'_>, slots: &[Slot]) -> Result<BTr
         let last = first + SLOTS_PER_QUERY - 1;
         command(&["CLUSTER", "SLOT-STATS", "SLOTSRANGE", &first.to_string(), &last.to_string()])
     };
-    let mut starts: Vec<u16> = slots.iter().map(|slot| slot.get() / SLOTS_PER_QUERY * SLOTS_PER_QUERY).collect();
-    starts.dedup();
-    for first in starts {
+    let mut first_slots: Vec<u16> = slots.iter().map(|slot| slot.get() / SLOTS_PER_QUERY * SLOTS_PER_QUERY).collect();
+    first_slots.dedup();
+    for first in first_slots {
         // Not pipelined, because each reply is about 330 kB.
         let replies = server.pipeline(vec![query(first)]).await?;
         let Some(Ok(reply)) = replies.first() else { break };
