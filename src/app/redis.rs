@@ -284,7 +284,7 @@ mod tests {
             ("pasword_file = \"x\"\n".to_owned(), "pasword_file"),
             ("[[access]]\nusername = \"mover\"\n".to_owned(), "servers"),
             ("[[access]]\nservers = []\n".to_owned(), "[[redis.access]] servers: must not be empty"),
-            ("[[access]]\nservers = [\"a b\"]\n".to_owned(), "\"a b\" names no servers"),
+            ("[[access]]\nservers = [\"a b\"]\n".to_owned(), "invalid server pattern \"a b\""),
             ("[[access]]\nservers = [\"a\"]\nusername = \"mover\"\n".to_owned(), "\"mover\" needs password_file"),
             (
                 format!("fence_with_acl = true\nusername = \"mover\"\n{file}[[access]]\nservers = [\"a\"]\n"),

@@ -62,7 +62,11 @@ impl Driver for Scripted {
         (self.script)(job, earlier)
     }
 
-    fn closed<'a>(&'a self, _topology: &'a Topology, _slots: &'a SlotSet) -> BoxFuture<'a, Result<(), DriverError>> {
+    fn verify_slots_closed<'a>(
+        &'a self,
+        _topology: &'a Topology,
+        _slots: &'a SlotSet,
+    ) -> BoxFuture<'a, Result<(), DriverError>> {
         let closed = self.closed.lock().unwrap_or_else(PoisonError::into_inner).clone();
         Box::pin(std::future::ready(closed))
     }

@@ -16,7 +16,7 @@ use crate::domain::{
     ActionId, ActionState, Cause, CauseCode, ClusterName, DataLossReport, PlanId, Rejection, Rollout, RolloutState,
     SlotSet,
 };
-use crate::driver::{Direction, Driver, DriverError, Job, Waits};
+use crate::driver::{Direction, Driver, DriverError, Job, ProgressReporter};
 
 /// Base and maximum of the exponential backoff after a failed commit.
 const RETRY_MS: u64 = 100;
@@ -58,7 +58,7 @@ pub struct RolloutRunner {
     /// The plan and state for which `verifications` counts.
     verifying: Option<(PlanId, RolloutState)>,
     /// Wait reasons, warnings and data loss reports from the driver.
-    waits: Waits,
+    progress: ProgressReporter,
     /// Whether the driver has fenced the leaders of earlier terms.
     fenced: bool,
     fence_attempts: u32,
@@ -78,7 +78,7 @@ impl RolloutRunner {
             verifications: 0,
             plan: None,
             verifying: None,
-            waits: Waits::default(),
+            progress: ProgressReporter::default(),
             fenced: false,
             fence_attempts: 0,
         }
@@ -97,12 +97,12 @@ impl RolloutRunner {
                 info!(cluster = %self.cluster, plan = %record.plan.id, term = self.term, "executing rollout");
                 self.plan = Some(record.plan.id.clone());
                 (local, calls) = (LocalProgress::new(self.now_ms()), InFlightCalls::new());
-                self.waits = Waits::default();
+                self.progress = ProgressReporter::default();
             }
             let Some(driver) = self.drivers.get(&cluster.driver).cloned() else {
                 return self.block_without_driver(&cluster, record).await;
             };
-            if driver.is_ours() && !self.fenced && needs_fence(record) {
+            if driver.is_executor_driven() && !self.fenced && needs_fence(record) {
                 match driver.fence(&self.cluster, &cluster.topology(), &self.controller.lease(self.term)).await {
                     Ok(()) => self.fenced = true,
                     Err(error) => {
@@ -117,7 +117,7 @@ impl RolloutRunner {
             if let Some(rollout) = &record.rollout {
                 local.observe(rollout, self.now_ms(), self.controller.now());
                 if rollout.is_ending() {
-                    self.waits.end();
+                    self.progress.mark_ending();
                     // Adopt a cause set by fencing or by a former leader, so that the scheduler clears it. A cause
                     // about rejected commits stays until a commit succeeds.
                     if local.reported.is_none() && self.commit_failures == 0 {
@@ -128,7 +128,7 @@ impl RolloutRunner {
             self.read_driver_reports(&mut local);
             local.surveys_max = surveys_max(cluster.shards.len(), cluster.nodes.len());
             let (now_ms, now) = (self.now_ms(), self.controller.now());
-            let step = next_step(record, cluster.driver, driver.is_ours(), &mut local, now_ms, now);
+            let step = next_step(record, cluster.driver, driver.is_executor_driven(), &mut local, now_ms, now);
             if !matches!(step, Step::Wait(_)) {
                 debug!(cluster = %self.cluster, ?step, "scheduled step");
             }
@@ -150,12 +150,12 @@ impl RolloutRunner {
             if !self.is_leader() {
                 return;
             }
-            let waits = self.waits.clone();
+            let progress = self.progress.clone();
             tokio::select! {
                 // Record finished calls before scheduling more work.
                 biased;
                 Some(result) = calls.next() => self.record_result(result, &mut local),
-                () = waits.changed() => {}
+                () = progress.changed() => {}
                 () = self.wait(wait_for, &cluster, &mut applied) => {}
             }
         }
@@ -164,16 +164,17 @@ impl RolloutRunner {
     /// Must run after results are recorded and before scheduling. The scheduler then never sees an action's result
     /// without the reports that the action made.
     fn read_driver_reports(&self, local: &mut LocalProgress) {
-        local.waiting = self.waits.first().map(|(id, reason)| reason.to_cause(CauseCode::ActionWaiting).for_action(id));
+        local.waiting =
+            self.progress.first_waiting().map(|(id, reason)| reason.to_cause(CauseCode::ActionWaiting).for_action(id));
         local.warning = self
-            .waits
+            .progress
             .pending_warning()
             .map(|(id, message)| Cause::new(CauseCode::ActionWarning, message).for_action(id));
         local.data_loss = self.pending_data_loss();
     }
 
     fn pending_data_loss(&self) -> Option<DataLossReport> {
-        let (id, slots, text) = self.waits.pending_data_loss()?;
+        let (id, slots, text) = self.progress.pending_data_loss()?;
         Some(DataLossReport { slots, evidence: Cause::new(CauseCode::DataLoss, text).for_action(id) })
     }
 
@@ -223,7 +224,7 @@ impl RolloutRunner {
                 acks: Arc::clone(&acks),
                 ending,
                 lease: self.controller.lease(self.term),
-                waits: self.waits.clone(),
+                progress: self.progress.clone(),
             };
             local.undispatched.remove(id);
             local.executing.insert(*id);
@@ -235,7 +236,7 @@ impl RolloutRunner {
     fn record_result(&self, (id, direction, result): CallResult, local: &mut LocalProgress) {
         local.executing.remove(&id);
         local.incomplete.remove(&id);
-        self.waits.say(id, None);
+        self.progress.set_waiting(id, None);
         let Err(error) = result else {
             local.executed.insert(id, self.now_ms());
             return;
@@ -251,11 +252,11 @@ impl RolloutRunner {
                 local.failed.insert(id, cause(CauseCode::ActionFailed));
                 "action failed and needs an operator"
             }
-            DriverError::Halt(_) => {
+            DriverError::Failed(_) => {
                 local.failed.insert(id, cause(CauseCode::ActionFailed));
                 "action failed"
             }
-            DriverError::Open(_) => {
+            DriverError::Incomplete(_) => {
                 local.mark_incomplete(id, cause(CauseCode::ActionIncomplete), self.now_ms());
                 "action is incomplete; retrying"
             }
@@ -326,8 +327,8 @@ impl RolloutRunner {
             Step::Block(cause) => (local.block, local.reported) = (None, Some(cause)),
             Step::SetCause(None) => (local.block, local.reported) = (None, None),
             Step::Abort(_) => local.abort = None,
-            Step::Warn(_) => self.waits.keep(),
-            Step::ReportDataLoss(_) => self.waits.pop_data_loss(),
+            Step::Warn(_) => self.progress.pop_warning(),
+            Step::ReportDataLoss(_) => self.progress.pop_data_loss(),
             _ => {}
         }
     }
@@ -341,7 +342,7 @@ impl RolloutRunner {
             (self.verifying, self.verifications) = (subject, 0);
         }
         let (result, retries_max, base_delay_ms) = if ending {
-            (driver.closed(&topology, &begun_slots(record)).await, ATTEMPTS_MAX, RETRY_MS)
+            (driver.verify_slots_closed(&topology, &begun_slots(record)).await, ATTEMPTS_MAX, RETRY_MS)
         } else {
             (driver.verify(&topology).await, VERIFICATIONS_MAX, VERIFY_RETRY_MS)
         };
@@ -441,7 +442,7 @@ impl Drop for RolloutRunner {
     fn drop(&mut self) {
         let (Some(plan), Ok(runtime)) = (&self.plan, tokio::runtime::Handle::try_current()) else { return };
         while let Some(report) = self.pending_data_loss() {
-            self.waits.pop_data_loss();
+            self.progress.pop_data_loss();
             let op = Op::ReportDataLoss { cluster: self.cluster.clone(), plan: plan.clone(), report };
             runtime.spawn(forward_report(self.controller.clone(), self.caller.clone(), op));
         }

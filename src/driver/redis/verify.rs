@@ -119,9 +119,9 @@ fn find_mismatch(probe: &NodeProbe, topology: &Topology, shard_indexes: &BTreeMa
     let wrong = differing_owners(topology.table.owners(), &reported).map(Slot::at);
     let same_owner = wrong.filter(|slot| probe.view.owner(*slot).map(|entry| &entry.id) == owner);
     let ranges: Vec<String> = ranges_of(same_owner).iter().take(4).map(ToString::to_string).collect();
-    let display = |owner: Option<&str>| owner.unwrap_or("no owner").to_owned();
+    let display = |owner: Option<&str>| owner.unwrap_or("no node").to_owned();
     Some(format!(
-        "ownership mismatch on {}: the node reports {} for slot {}, but the slot table has {}",
+        "{} reports that {} owns slot {}, but the slot table assigns it to {}",
         probe.node,
         display(owner.map(NodeId::as_str)),
         ranges.join(","),

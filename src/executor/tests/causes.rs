@@ -10,9 +10,9 @@ async fn aborted_rollout_keeps_its_reason_and_clears_its_cause() {
         let gate = Arc::clone(&gate);
         move |job, _| {
             if job.action.id == ActionId(1) {
-                return ready(Err(DriverError::Abort("node-c belongs to another cluster".to_owned())));
+                return ready(Err(DriverError::Abort("node-c belongs to another cluster".into())));
             }
-            job.waits.say(job.action.id, Some("node-b is unreachable".into()));
+            job.progress.set_waiting(job.action.id, Some("node-b is unreachable".into()));
             let gate = Arc::clone(&gate);
             Box::pin(async move {
                 gate.acquire().await.unwrap().forget();
@@ -31,7 +31,7 @@ async fn aborted_rollout_keeps_its_reason_and_clears_its_cause() {
 
 #[tokio::test(start_paused = true)]
 async fn abort_resets_the_verification_retry_count() {
-    let transient = |message: &str| Err(DriverError::Retry(message.to_owned()));
+    let transient = |message: &str| Err(DriverError::Retry(message.into()));
     let driver = scripted_redis(|_, _| ready(Ok(())));
     driver.set_verify_result(transient("node-a has a stale view"));
     driver.set_closed(transient("node-c has slot 0 open"));

@@ -46,7 +46,7 @@ impl Driver for FencingDriver {
         assert!(self.inner.calls().is_empty() || lease.term() > 1, "fencing must precede the first action");
         fenced.push(lease.term());
         let refused = (self.fails)(fenced.len(), lease.term());
-        ready(if refused { Err(DriverError::Retry("node-a is unreachable".to_owned())) } else { Ok(()) })
+        ready(if refused { Err(DriverError::Retry("node-a is unreachable".into())) } else { Ok(()) })
     }
 
     fn step_down(&self) {
@@ -65,7 +65,7 @@ impl Driver for FencingDriver {
 
 #[tokio::test]
 async fn failed_action_does_not_stop_the_others() {
-    let halted = || Err(DriverError::Halt("slot 200: key \"x\" differs".to_owned()));
+    let halted = || Err(DriverError::Failed("slot 200: key \"x\" differs".into()));
     let driver = scripted(move |job, earlier| {
         ready(if (job.action.id, earlier) == (ActionId(3), 0) { halted() } else { Ok(()) })
     });
@@ -84,7 +84,7 @@ async fn failed_action_does_not_stop_the_others() {
 #[tokio::test]
 async fn incomplete_action_blocks_the_rollout_and_is_retried() {
     let driver = Arc::new(scripted(|job, earlier| {
-        let open = || Err(DriverError::Open("slot 0 is open: node-c is unreachable".to_owned()));
+        let open = || Err(DriverError::Incomplete("slot 0 is open: node-c is unreachable".into()));
         ready(if job.action.id == ActionId(1) && earlier < 2 { open() } else { Ok(()) })
     }));
     let fixture = Fixture::start(Arc::clone(&driver) as _, 4, |limits| limits.moves_per_source = 1).await;
@@ -112,11 +112,11 @@ async fn abort_reverts_an_incomplete_action() {
         move |job, _| {
             calls.lock().unwrap().push((job.action.id, job.ending));
             ready(match (job.action.id, job.ending) {
-                (ActionId(1), false) => Err(DriverError::Open("slot 0 is open".to_owned())),
+                (ActionId(1), false) => Err(DriverError::Incomplete("slot 0 is open".into())),
                 (ActionId(1), true) if !gone.load(Ordering::Relaxed) => {
-                    Err(DriverError::Open("slot 0 cannot be rolled back".to_owned()))
+                    Err(DriverError::Incomplete("slot 0 cannot be rolled back".into()))
                 }
-                (ActionId(1), true) => Err(DriverError::Halt("slot 0 was rolled back".to_owned())),
+                (ActionId(1), true) => Err(DriverError::Failed("slot 0 was rolled back".into())),
                 _ => Ok(()),
             })
         }
@@ -193,7 +193,7 @@ async fn driver_fences_and_steps_down_in_each_term() {
 
 #[tokio::test]
 async fn abort_and_rollback_do_not_end_while_a_slot_is_open() {
-    let failure = || Err(DriverError::Halt("slot 0: node-c is unreachable".to_owned()));
+    let failure = || Err(DriverError::Failed("slot 0: node-c is unreachable".into()));
     let driver = scripted_redis(move |job, _| ready(if job.action.id == ActionId(1) { failure() } else { Ok(()) }));
     let open = Reason::new("node-c has slots 0-3 of the plan open", Hint::fix("redis-cli CLUSTER SETSLOT 0 STABLE"));
     driver.set_closed(Err(DriverError::Retry(open.clone())));
@@ -227,12 +227,12 @@ async fn wait_is_reported_while_running_and_then_cleared() {
     let driver = scripted_redis({
         let gate = Arc::clone(&gate);
         move |job, _| {
-            let (gate, waits, id) = (Arc::clone(&gate), job.waits.clone(), job.action.id);
+            let (gate, progress, id) = (Arc::clone(&gate), job.progress.clone(), job.action.id);
             Box::pin(async move {
                 if id == ActionId(1) {
-                    waits.say(id, Some(Reason::new("slot 0: node-c is unreachable", Hint::fix("start it"))));
+                    progress.set_waiting(id, Some(Reason::new("slot 0: node-c is unreachable", Hint::fix("start it"))));
                     gate.acquire().await.unwrap().forget();
-                    waits.say(id, None);
+                    progress.set_waiting(id, None);
                 }
                 gate.acquire().await.unwrap().forget();
                 Ok(())
@@ -375,7 +375,7 @@ async fn paused_rollout_keeps_its_reason_next_to_the_cause() {
             let (gate, open) = (Arc::clone(&gate), job.action.id == ActionId(1) && !closed.load(Ordering::Relaxed));
             Box::pin(async move {
                 drop(gate.acquire().await.unwrap());
-                if open { Err(DriverError::Open("slot 0 is open".to_owned())) } else { Ok(()) }
+                if open { Err(DriverError::Incomplete("slot 0 is open".into())) } else { Ok(()) }
             })
         }
     });

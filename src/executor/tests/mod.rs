@@ -291,8 +291,8 @@ async fn new_leader_continues_from_the_replicated_record() {
 async fn driver_can_block_the_rollout_until_it_is_resumed() {
     let driver = Arc::new(scripted(|job, earlier| {
         ready(match (job.action.id, earlier) {
-            (ActionId(3), 0) => Err(DriverError::Pause("node-a: disk full".to_owned())),
-            (ActionId(5), 0) => Err(DriverError::Retry("node-a: busy".to_owned())),
+            (ActionId(3), 0) => Err(DriverError::Pause("node-a: disk full".into())),
+            (ActionId(5), 0) => Err(DriverError::Retry("node-a: busy".into())),
             _ => Ok(()),
         })
     }));
@@ -339,7 +339,7 @@ async fn abort_keeps_moved_slots_and_leaves_none_open() {
 
 #[tokio::test]
 async fn driver_can_abort_the_rollout() {
-    let abort = || Err(DriverError::Abort("node-c belongs to another cluster".to_owned()));
+    let abort = || Err(DriverError::Abort("node-c belongs to another cluster".into()));
     let driver = scripted(move |job, _| ready(if job.action.id == ActionId(1) { abort() } else { Ok(()) }));
     let fixture = Fixture::start(Arc::new(driver), 4, |_| {}).await;
     fixture.until_rollout(RolloutState::Aborted).await;
@@ -386,7 +386,7 @@ async fn flip_rolls_back_when_stale_cache_is_acknowledged() {
 async fn failed_revert_is_retried_after_a_delay() {
     let driver = Arc::new(scripted(|job, earlier| {
         let hard = job.direction == Direction::Back && job.action.id == ActionId(1) && earlier == 0;
-        ready(if hard { Err(DriverError::Pause("node-a is unreachable".to_owned())) } else { Ok(()) })
+        ready(if hard { Err(DriverError::Pause("node-a is unreachable".into())) } else { Ok(()) })
     }));
     let fixture = Fixture::start(Arc::clone(&driver) as _, 4, |limits| limits.slots_per_second = Some(40)).await;
     fixture.until("two done", |cluster| done_count(cluster) >= 2).await;
@@ -419,7 +419,7 @@ async fn executor_only_completes_an_external_movers_rollout() {
 #[tokio::test]
 async fn failed_final_verification_blocks_the_rollout() {
     let driver = Arc::new(scripted(|_, _| ready(Ok(()))));
-    driver.set_verify_result(Err(DriverError::Pause("node-b still claims slot 9092".to_owned())));
+    driver.set_verify_result(Err(DriverError::Pause("node-b still claims slot 9092".into())));
     let fixture = Fixture::start(Arc::clone(&driver) as _, 4, |_| {}).await;
     fixture.until_rollout(RolloutState::Blocked).await;
     let cause = fixture.rollout().cause.unwrap();

@@ -206,7 +206,7 @@ pub fn driver(seat: &Arc<Seat>, controller: Controller, seed: u64) -> Scripted {
         expect_intent(&seat, &controller, job);
         let (job, controller) = (job.clone(), controller.clone());
         Box::pin(async move {
-            let Some(term) = term else { return Err(DriverError::Retry("this member does not lead".to_owned())) };
+            let Some(term) = term else { return Err(DriverError::Retry("this member does not lead".into())) };
             let pause = Duration::from_millis(pause_ms);
             let moved = Move::of(&job, term);
             // Between two steps anything can happen.
@@ -222,7 +222,7 @@ pub fn driver(seat: &Arc<Seat>, controller: Controller, seed: u64) -> Scripted {
                 oracle.nodes.begin(&moved).map_err(|refusal| told(refusal, |what| oracle.violation(what)))?
             };
             if fails && untouched {
-                return Err(DriverError::Retry("not now".to_owned()));
+                return Err(DriverError::Retry("not now".into()));
             }
             step(Nodes::open)?;
             sleep(pause).await;
@@ -253,7 +253,7 @@ impl Move {
 
 fn told(refusal: Refusal, violation: impl FnOnce(String)) -> DriverError {
     match refusal {
-        Refusal::Fenced => DriverError::Retry("a later term has fenced this one off".to_owned()),
+        Refusal::Fenced => DriverError::Retry("a later term has fenced this one off".into()),
         Refusal::Broken(what) => {
             violation(what.clone());
             DriverError::Pause(what.into())

@@ -73,7 +73,10 @@ pub(super) fn conflicts(views: &[(String, View)]) -> Vec<String> {
 /// Returns a node's address in `view`, or its ID if it has none.
 fn node_name(view: &View, id: &NodeId) -> String {
     let host = view.node(id).and_then(|node| Some((node.host.as_ref()?, node.port)));
-    host.map_or_else(|| id.to_string(), |(host, port)| super::super::link::printed(host, port))
+    host.map_or_else(
+        || id.to_string(),
+        |(host, port)| crate::driver::redis::conn::connection::format_address(host, port),
+    )
 }
 
 /// Maps each member to its primary, if any. Skips `noaddr` nodes without slots, which are not gossiped.

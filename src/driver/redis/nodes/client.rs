@@ -7,13 +7,14 @@ use std::time::Duration;
 use redis::{Cmd, Value};
 use tokio::time::{Instant, sleep};
 
-use super::super::link::{Link, LinkError, Refusal, Reply};
-use super::super::links::Links;
-use super::super::value::{bytes, command, field, list, text};
 use super::facts;
 use crate::cluster_nodes::{self, Role, View};
 use crate::domain::Address;
 use crate::driver::nodes::{Depth, Facts, LeaseGuard, NodeReport, NodesError};
+use crate::driver::redis::conn::connection::Connection;
+use crate::driver::redis::conn::error::{ConnectionError, ErrorReply, Reply};
+use crate::driver::redis::conn::pool::ConnectionPool;
+use crate::driver::redis::conn::reply::{bytes, command, field, list, text};
 
 /// The default reply timeout.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -23,13 +24,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A client for the server at one address.
 pub(super) struct NodeClient<'a> {
-    links: &'a Links,
+    links: &'a ConnectionPool,
     address: &'a Address,
     timeout: Duration,
 }
 
 impl<'a> NodeClient<'a> {
-    pub const fn new(links: &'a Links, address: &'a Address) -> Self {
+    pub const fn new(links: &'a ConnectionPool, address: &'a Address) -> Self {
         Self { links, address, timeout: REPLY_TIMEOUT }
     }
 
@@ -39,12 +40,12 @@ impl<'a> NodeClient<'a> {
     }
 
     /// Returns the shared connection to the server.
-    pub async fn link(&self) -> Result<Arc<Link>, NodesError> {
+    pub async fn link(&self) -> Result<Arc<Connection>, NodesError> {
         let link = self.links.shared_at(None, &self.address.host, self.address.port).await;
         link.map_err(|error| to_nodes_error(&error))
     }
 
-    fn check_reply(&self, reply: Result<Reply, LinkError>, args: &[&str]) -> Result<Value, NodesError> {
+    fn check_reply(&self, reply: Result<Reply, ConnectionError>, args: &[&str]) -> Result<Value, NodesError> {
         reply.map_err(|error| to_nodes_error(&error))?.map_err(|refusal| {
             NodesError::Refused(format!("{} rejected {}: {refusal}", self.address, command_name(args)))
         })
@@ -75,7 +76,7 @@ impl<'a> NodeClient<'a> {
         }
         match next() {
             Ok(dump) => Ok(bytes(&dump).map(<[u8]>::to_vec)),
-            Err(refusal) if refusal.passes() => {
+            Err(refusal) if refusal.is_transient() => {
                 Err(NodesError::Unavailable(format!("{} rejected {}: {refusal}", self.address, command_name(&ARGS))))
             }
             Err(refusal) => Err(NodesError::Refused(format!(
@@ -113,9 +114,9 @@ impl<'a> NodeClient<'a> {
             let link = link.map_err(|error| to_nodes_error(&error))?;
             self.links.settings().failpoints.reach(failpoint).await;
             guard.confirm().await?;
-            match link.ask(command, REPLY_TIMEOUT).await {
+            match link.request(command, REPLY_TIMEOUT).await {
                 // The server may have restarted since the connection was last used. These commands are idempotent.
-                Err(LinkError::Lost { .. }) if std::mem::take(&mut may_retry) => {}
+                Err(ConnectionError::Lost { .. }) if std::mem::take(&mut may_retry) => {}
                 reply => return self.check_reply(reply, args),
             }
         }
@@ -132,8 +133,10 @@ impl<'a> NodeClient<'a> {
     /// Returns the raw `CLUSTER NODES` output.
     pub async fn raw_nodes(&self) -> Result<Vec<u8>, NodesError> {
         let link = self.link().await?;
-        let reply =
-            link.ask(&command(&["CLUSTER", "NODES"]), self.timeout).await.map_err(|error| to_nodes_error(&error))?;
+        let reply = link
+            .request(&command(&["CLUSTER", "NODES"]), self.timeout)
+            .await
+            .map_err(|error| to_nodes_error(&error))?;
         self.nodes_reply(reply)
     }
 
@@ -218,7 +221,7 @@ impl<'a> NodeClient<'a> {
         let replies = self.pipeline(commands.collect()).await?;
         // Every call fails if the server has no ACL DRYRUN.
         let is_hidden = replies.iter().all(Result::is_err)
-            || replies.iter().any(|reply| reply.as_ref().is_err_and(Refusal::denies));
+            || replies.iter().any(|reply| reply.as_ref().is_err_and(ErrorReply::is_denied));
         let denied = facts::REQUIRED_COMMANDS.iter().zip(replies).filter(|(_, reply)| match reply {
             Ok(value) => bytes(value).is_some_and(|result| result != b"OK"),
             Err(_) => false,
@@ -244,12 +247,12 @@ impl<'a> NodeClient<'a> {
             Err(refusal) if refusal.is_loading() => {
                 Err(NodesError::Loading(format!("{} is still loading its data ({refusal})", self.address)))
             }
-            Err(refusal) if refusal.passes() => {
+            Err(refusal) if refusal.is_transient() => {
                 Err(NodesError::Unavailable(format!("{} rejected CLUSTER NODES: {refusal}", self.address)))
             }
             Err(refusal) => {
                 let reason = format!("{} rejected CLUSTER NODES: {refusal}", self.address);
-                Err(if refusal.denies() { NodesError::Denied(reason) } else { NodesError::Refused(reason) })
+                Err(if refusal.is_denied() { NodesError::Denied(reason) } else { NodesError::Refused(reason) })
             }
         }
     }
@@ -277,11 +280,13 @@ fn command_name(args: &[&str]) -> String {
     args.iter().take(2).copied().collect::<Vec<_>>().join(" ")
 }
 
-pub(super) fn to_nodes_error(error: &LinkError) -> NodesError {
+pub(super) fn to_nodes_error(error: &ConnectionError) -> NodesError {
     match error {
-        LinkError::Timeout { .. } => NodesError::Unresponsive(error.to_string()),
-        other if other.passes() || *other == LinkError::SteppedDown => NodesError::Unavailable(error.to_string()),
-        LinkError::Denied { .. } => NodesError::Denied(error.to_string()),
+        ConnectionError::Timeout { .. } => NodesError::Unresponsive(error.to_string()),
+        other if other.is_transient() || *other == ConnectionError::SteppedDown => {
+            NodesError::Unavailable(error.to_string())
+        }
+        ConnectionError::Denied { .. } => NodesError::Denied(error.to_string()),
         _ => NodesError::Refused(error.to_string()),
     }
 }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::super::value::field;
 use crate::driver::nodes::{Durability, Facts};
+use crate::driver::redis::conn::reply::field;
 
 /// The settings to read.
 pub(super) const SETTINGS: [&str; 4] =

@@ -21,8 +21,8 @@ use tokio::time::timeout;
 
 use self::client::NodeClient;
 pub(super) use self::facts::link_lost_ms;
-use super::link::why_late;
-use super::links::Links;
+use super::conn::connection::diagnose_timeout;
+use super::conn::pool::ConnectionPool;
 use super::method;
 use crate::domain::{Address, ClusterId, NodeId, Route, RouteMethods, ShardId, SlotSet, Topology};
 use crate::driver::nodes::{
@@ -41,7 +41,7 @@ const UNREACHABLE_CONCURRENCY: usize = 4 * CONCURRENCY;
 /// Implements [`NodeAdmin`] for Redis and Valkey.
 #[derive(Debug)]
 pub struct Servers {
-    links: Arc<Links>,
+    links: Arc<ConnectionPool>,
     /// The nodes that failed each cluster's previous survey.
     unreachable: Mutex<BTreeMap<ClusterId, BTreeSet<NodeId>>>,
 }
@@ -49,7 +49,7 @@ pub struct Servers {
 impl Servers {
     /// Creates an instance that uses the given connection pool.
     #[must_use]
-    pub const fn new(links: Arc<Links>) -> Self {
+    pub const fn new(links: Arc<ConnectionPool>) -> Self {
         Self { links, unreachable: Mutex::new(BTreeMap::new()) }
     }
 
@@ -84,7 +84,7 @@ impl Servers {
         let report = if let Ok(report) = timeout(SURVEY_TIMEOUT, server.report(depth)).await {
             report
         } else {
-            let error = why_late(self.links.settings(), (&address.host, address.port), SURVEY_TIMEOUT).await;
+            let error = diagnose_timeout(self.links.settings(), (&address.host, address.port), SURVEY_TIMEOUT).await;
             Err(error.unwrap_or_else(|| {
                 NodesError::Unavailable(format!("no connection within {} ms", SURVEY_TIMEOUT.as_millis()))
             }))

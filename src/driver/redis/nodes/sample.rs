@@ -7,12 +7,12 @@ use futures::StreamExt as _;
 use futures::stream;
 use tokio::time::timeout;
 
-use super::super::value::{bytes, command, list, number};
 use super::client::NodeClient;
 use super::slot_stats::slot_stats;
 use super::{CONCURRENCY, Servers};
 use crate::domain::{Address, Slot, SlotSet, Topology};
 use crate::driver::nodes::{LargeKey, NodesError, Sample};
+use crate::driver::redis::conn::reply::{bytes, command, list, number};
 
 /// The time limit per server.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(4);

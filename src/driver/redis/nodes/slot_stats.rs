@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use redis::Value;
 
-use super::super::value::{command, fields, list, number};
 use super::client::NodeClient;
 use crate::domain::Slot;
 use crate::driver::nodes::NodesError;
+use crate::driver::redis::conn::reply::{command, fields, list, number};
 
 /// Commands per pipeline.
 const PIPELINE_SIZE: usize = 512;

@@ -7,8 +7,6 @@ use std::time::Duration;
 use futures::future::join;
 use tokio::time::{Instant, sleep};
 
-use super::super::links::Links;
-use super::super::settings::{Credentials, Secret, Settings};
 use super::leave::check;
 use super::members::{check_last_copy, members};
 use super::{CONCURRENCY, QUERY_TIMEOUT, Servers, UNREACHABLE_CONCURRENCY, nodes_of};
@@ -17,6 +15,8 @@ use crate::domain::{
     Address, ClusterId, Host, Node, NodeId, NodeState, ShardState, Topology, TopologyShard, Version, Weight,
 };
 use crate::driver::nodes::{Depth, Facts, NodeReport, NodeSurvey, NodesError, Survey};
+use crate::driver::redis::config::{Credentials, Secret, Settings};
+use crate::driver::redis::conn::pool::ConnectionPool;
 
 const HEALTHY: &str = include_str!("../../../../tests/fixtures/redis/01-3m3r.nodes.txt");
 /// A replica of the primary of slots 0-5460.
@@ -229,7 +229,7 @@ fn unresponsive_cluster(servers: usize) -> (Vec<TcpListener>, Topology) {
 /// Times two consecutive surveys of an unresponsive cluster.
 async fn time_two_surveys(servers: usize) -> [Duration; 2] {
     let (listeners, topology) = unresponsive_cluster(servers);
-    let servers = Servers::new(Arc::new(Links::new(Settings::default())));
+    let servers = Servers::new(Arc::new(ConnectionPool::new(Settings::default())));
     let mut durations = [Duration::ZERO; 2];
     for duration in &mut durations {
         let start = Instant::now();
@@ -262,7 +262,7 @@ async fn hung_server_is_reported_as_unresponsive() {
     let credentials = Some(Credentials { username: None, password: Secret::new("canary") });
     for settings in [Settings::default(), Settings { credentials, ..Settings::default() }] {
         let (_listeners, topology) = unresponsive_cluster(1);
-        let servers = Servers::new(Arc::new(Links::new(settings)));
+        let servers = Servers::new(Arc::new(ConnectionPool::new(settings)));
         let later = async {
             sleep(QUERY_TIMEOUT / 2).await;
             servers.survey_cluster(&topology, Depth::Views).await

@@ -44,7 +44,7 @@ async fn goes_away(which: usize, at: &'static str) {
     let job = cluster.job(&topology, 0, 2, &[(700, 702)]);
     let failpoints = ending(cluster.servers[which].port, at);
     let answer = driver(Settings { failpoints, ..Settings::default() }).execute(&job).await;
-    let Err(DriverError::Open(why)) = answer else { panic!("{answer:?} though slots are open") };
+    let Err(DriverError::Incomplete(why)) = answer else { panic!("{answer:?} though slots are open") };
     assert!(why.contains("700-702"), "{why}");
     cluster.servers[which].kill();
     cluster.servers[which].run();
@@ -83,7 +83,7 @@ async fn who_is_away_is_waited_for_once_and_not_with_each_batch() {
     for job in jobs {
         let begun = std::time::Instant::now();
         let answer = driver.execute(&job).await;
-        assert!(matches!(answer, Err(DriverError::Halt(_))), "{answer:?}");
+        assert!(matches!(answer, Err(DriverError::Failed(_))), "{answer:?}");
         took.push(begun.elapsed());
     }
     assert!(took[1..].iter().all(|later| *later < took[0] / 4), "{took:?}");

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::driver::redis::atomic::Dialect;
+use crate::driver::redis::actions::atomic::protocol::Dialect;
 use crate::test_support::Flavor;
 
 /// Returns the default server: `SLOTKEEPER_TEST_SERVER` if set, otherwise `redis-server`.

@@ -90,7 +90,7 @@ async fn after_each_step_the_source_fails_over(flavor: Flavor) {
     // Valkey replicates the `MIGRATING` state; Redis does not.
     let redirects = cluster.servers[now].text(&["CLUSTER", "NODES"]).contains("[603->-");
     cluster.execute(&job).await.unwrap();
-    let warning = job.waits.warning().unwrap_or_default();
+    let warning = job.progress.warning().unwrap_or_default();
     assert_eq!(warning.contains("slots 603-604:") && warning.contains("read as missing"), !redirects, "{warning}");
     assert_moved(&cluster, 2);
 }
@@ -106,9 +106,9 @@ async fn after_each_step_the_target_fails_over(flavor: Flavor) {
     let [before, after] = [2, now].map(|at: usize| cluster.servers[at].port);
     let ends = format!("127.0.0.1:{before} failed over to 127.0.0.1:{after}");
     let warning = format!(
-        "action a-1: slots 600-606: their target {ends} in the middle: keys that had not reached its replica are lost"
+        "action a-1: slots 600-606: the target {ends} during the migration; keys that had not reached its replica are lost"
     );
-    assert_eq!(job.waits.warning(), Some(warning), "also where somebody else had opened the slots");
+    assert_eq!(job.progress.warning(), Some(warning), "also where somebody else had opened the slots");
     assert_moved(&cluster, now);
 }
 test_on!(after_each_step_the_target_fails_over: redis7, redis8, valkey);

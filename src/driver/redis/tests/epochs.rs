@@ -7,7 +7,7 @@ use redis::cmd;
 use super::fixture::{Cluster, Server, driver, key_in};
 use crate::domain::{Moving, Serving, Slot, SlotRange, Topology};
 use crate::driver::redis::Settings;
-use crate::driver::redis::steps::to_close;
+use crate::driver::redis::hints::for_open_slot;
 use crate::driver::{Driver as _, DriverError, Job};
 
 const SLOT: u16 = 700;
@@ -53,7 +53,7 @@ async fn a_target_gives_nothing_back_while_it_takes_slots_of_others() {
     let mut run = driver.execute(&job);
     let told = tokio::select! {
         done = &mut run => panic!("{done:?}"),
-        () = job.waits.changed() => job.waits.first().unwrap().1,
+        () = job.progress.changed() => job.progress.first_waiting().unwrap().1,
     };
     assert!(told.contains("slot 701: ") && told.contains("has slot 16000 open"), "{told}");
     let closed = format!("redis-cli -h 127.0.0.1 -p {} CLUSTER SETSLOT 16000 STABLE", target.port);
@@ -64,7 +64,7 @@ async fn a_target_gives_nothing_back_while_it_takes_slots_of_others() {
         server.ask(&["CLUSTER", "SETSLOT", "16000", "STABLE"]);
     }
     let done = run.await;
-    assert!(matches!(&done, Err(DriverError::Halt(why)) if why.contains("more than")), "{done:?}");
+    assert!(matches!(&done, Err(DriverError::Failed(why)) if why.contains("more than")), "{done:?}");
     for slot in [SLOT, SLOT + 1] {
         cluster.assert_owned(slot, 0);
         assert_eq!((source.keys_in(slot), target.keys_in(slot)), (1, 0), "slot {slot}");
@@ -74,6 +74,6 @@ async fn a_target_gives_nothing_back_while_it_takes_slots_of_others() {
     let (from, to) = (cluster.shard(2), cluster.shard(1));
     let moving = vec![Moving { range: SlotRange::single(other), from, to, serving: Serving::From }];
     let job = Job { topology: Arc::new(Topology { moving, ..(*topology).clone() }), ..job };
-    let advice = to_close(&job, &topology.shards[0].primary, other);
+    let advice = for_open_slot(&job, &topology.shards[0].primary, other).to_string();
     assert!(advice.contains("rollout show") && !advice.contains("STABLE"), "{advice}");
 }

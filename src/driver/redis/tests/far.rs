@@ -91,7 +91,7 @@ async fn a_controller_far_away_sends_many_keys_at_a_time() {
     let shard = topology.shards.iter_mut().find(|shard| shard.id == source).unwrap();
     shard.primary.port = far(port, &Arc::default());
     // Enough time for a server that waits for a processor: this is about the way.
-    let driver = driver(Settings { busy: Duration::from_millis(5), ..Settings::default() });
+    let driver = driver(Settings { max_block_time: Duration::from_millis(5), ..Settings::default() });
     driver.execute(&cluster.job(&Arc::new(topology), 0, 2, &[(SLOT, SLOT)])).await.unwrap();
     assert_eq!(usize::try_from(cluster.servers[2].keys_in(SLOT)), Ok(KEYS));
     let stats = cluster.servers[0].text(&["INFO", "commandstats"]);
@@ -359,7 +359,7 @@ async fn aborted_slots_keep_their_keys_when_moved_again(flavor: Flavor) {
     cmd("SET").arg(key_in(SLOT, 1)).arg("kept").exec(&mut there).unwrap();
     let job = Job { ending: true, ..cluster.job(&topology, 0, 1, &[(SLOT, LAST)]) };
     let ended = driver(Settings { big_key_bytes: 100_000, ..classic.clone() }).execute(&job).await;
-    assert!(matches!(ended, Err(DriverError::Halt(_))), "{ended:?}");
+    assert!(matches!(ended, Err(DriverError::Failed(_))), "{ended:?}");
     cluster.assert_owned(LAST, 0);
 
     // Migrate again. The source announces its slots just before the handover, and that message arrives late.

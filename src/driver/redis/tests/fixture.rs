@@ -16,8 +16,8 @@ use crate::domain::{
     Action, ActionId, ActionKind, ClusterId, ClusterName, DriverKind, Epoch, Generation, NodeId, PlanId, ShardId, Slot,
     SlotRange, Topology, TopologyShard, Version,
 };
-use crate::driver::redis::{Links, Redis, Settings};
-use crate::driver::{Direction, Driver as _, DriverError, Job, Lease, Waits};
+use crate::driver::redis::{ConnectionPool, Redis, Settings};
+use crate::driver::{Direction, Driver as _, DriverError, Job, Lease, ProgressReporter};
 
 pub use self::server::Server;
 pub use crate::test_support::free_port;
@@ -181,7 +181,7 @@ impl Cluster {
             failed_over: BTreeSet::new(),
             ending: false,
             lease: Lease::new(1, || true),
-            waits: Waits::default(),
+            progress: ProgressReporter::default(),
         }
     }
 
@@ -194,8 +194,8 @@ impl Cluster {
     pub async fn waits(&self, job: &Job) -> String {
         let told = async {
             loop {
-                if let Some((_, why)) = job.waits.first() {
-                    return why;
+                if let Some((_, why)) = job.progress.first_waiting() {
+                    return why.to_string();
                 }
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
@@ -273,7 +273,7 @@ impl Drop for Cluster {
 }
 
 pub fn driver(settings: Settings) -> Redis {
-    Redis::new(Arc::new(Links::new(settings)))
+    Redis::new(Arc::new(ConnectionPool::new(settings)))
 }
 
 /// A key of a slot: distinct for each number.

@@ -81,7 +81,7 @@ async fn move_recovers_slots_and_reattaches_node(flavor: Flavor) {
     cluster.assert_owned(0, PROMOTED);
     assert_keys_readable(&cluster);
     assert!(!cluster.servers[FORMER].is_master());
-    assert_eq!(job.waits.pending_data_loss(), None);
+    assert_eq!(job.progress.pending_data_loss(), None);
 }
 test_on!(move_recovers_slots_and_reattaches_node: redis7, redis8, valkey);
 
@@ -95,7 +95,7 @@ test_on!(rollback_recovers_slots: redis7, redis8, valkey);
 
 async fn assert_blocked(cluster: &Cluster, job: &Job) {
     let result = cluster.execute(job).await;
-    assert!(matches!(&result, Err(DriverError::Open(cause)) if cause.contains(LOST_NODE_ACK)), "{result:?}");
+    assert!(matches!(&result, Err(DriverError::Incomplete(cause)) if cause.contains(LOST_NODE_ACK)), "{result:?}");
 }
 
 async fn move_waits_for_unreachable_owner(flavor: Flavor) {
@@ -117,6 +117,6 @@ async fn unreachable_owner_loses_slots_only_when_acknowledged() {
     cluster.servers[FORMER].kill();
     assert_blocked(&cluster, &cluster.job_of(&job.topology, repair)).await;
     cluster.execute(&Job { acks: Arc::new([format!("{LOST_NODE_ACK}{former}")].into()), ..job.clone() }).await.unwrap();
-    assert_eq!(job.waits.pending_data_loss().unwrap().1.to_string(), "0-2");
+    assert_eq!(job.progress.pending_data_loss().unwrap().1.to_string(), "0-2");
     cluster.assert_owned(0, PROMOTED);
 }

@@ -47,7 +47,7 @@ async fn the_slots_of_a_server_that_still_reads_its_data_are_not_given_away() {
     let ranges = vec![SlotRange::new(Slot::new(0).unwrap(), Slot::new(9).unwrap()).unwrap()];
     let assign = ActionKind::AssignSlots { from: Some(lost), to: cluster.shard(1), ranges };
     let refused = cluster.execute(&cluster.job_of(&topology, assign)).await;
-    assert!(matches!(&refused, Err(DriverError::Abort(why)) if why.contains("runs again")), "{refused:?}");
+    assert!(matches!(&refused, Err(DriverError::Abort(why)) if why.contains("is running again")), "{refused:?}");
     cluster.servers[0].ask(&["CONFIG", "SET", "key-load-delay", "0"]);
     reading.join().unwrap().unwrap();
     cluster.assert_owned(5, 0);
@@ -164,7 +164,7 @@ async fn slots_with_keys_in_several_databases_do_not_go_key_by_key(flavor: Flavo
     cluster.servers[2].ask(&["CLUSTER", "SETSLOT", "900", "IMPORTING", ids[0].as_str()]);
     cluster.servers[0].ask(&["CLUSTER", "SETSLOT", "900", "MIGRATING", ids[1].as_str()]);
     let refused = cluster.execute(&cluster.job(&topology, 0, 2, &[(SLOT, SLOT)])).await;
-    assert!(matches!(&refused, Err(DriverError::Halt(why)) if why.contains("16 databases")), "{refused:?}");
+    assert!(matches!(&refused, Err(DriverError::Failed(why)) if why.contains("16 databases")), "{refused:?}");
     assert_eq!(cluster.says(SLOT)[&cluster.servers[0].port], (Some(ids[0].clone()), None));
     let kept: String = cmd("GET").arg(key_in(SLOT, 1)).query(&mut connection).unwrap();
     assert_eq!(kept, "kept");

@@ -156,7 +156,7 @@ async fn what_clients_delete_while_the_target_refuses_the_password_stays_deleted
     changes.store(true, Ordering::Relaxed);
     let job = cluster.job(&topology, 0, 1, &[(SLOT, SLOT)]);
     let refused = driver.execute(&job).await;
-    assert!(matches!(&refused, Err(DriverError::Open(why)) if why.contains("WRONGPASS")), "{refused:?}");
+    assert!(matches!(&refused, Err(DriverError::Incomplete(why)) if why.contains("WRONGPASS")), "{refused:?}");
     client.lock().unwrap().take().unwrap().join().unwrap();
     driver.execute(&job).await.unwrap();
     assert_eq!((cluster.servers[0].keys_in(SLOT), cluster.servers[1].keys_in(SLOT)), (0, 0));
@@ -189,7 +189,7 @@ async fn keys_that_have_moved_are_served_and_come_home_though_the_target_goes_on
     let driver = driver(Settings { credentials, failpoints, ..Settings::default() });
     let mut job = cluster.job(&Arc::new(cluster.topology()), 0, 1, &[(SLOT, SLOT)]);
     let refused = driver.execute(&job).await;
-    assert!(matches!(&refused, Err(DriverError::Open(why)) if why.contains("WRONGPASS")), "{refused:?}");
+    assert!(matches!(&refused, Err(DriverError::Incomplete(why)) if why.contains("WRONGPASS")), "{refused:?}");
     let counts = || [0, 1].map(|at: usize| cluster.servers[at].keys_in(SLOT));
     assert_eq!(counts(), [20, 500], "the target has no copy of those that it refused");
     // Who deletes one of those is sent to the target for it from then on; the others are there already.
@@ -200,7 +200,7 @@ async fn keys_that_have_moved_are_served_and_come_home_though_the_target_goes_on
     }
     job.ending = true;
     let ended = driver.execute(&job).await;
-    assert!(matches!(&ended, Err(DriverError::Halt(why)) if why.contains("WRONGPASS")), "{ended:?}");
+    assert!(matches!(&ended, Err(DriverError::Failed(why)) if why.contains("WRONGPASS")), "{ended:?}");
     cluster.assert_owned(SLOT, 0);
     assert_eq!(counts(), [519, 0]);
 }
@@ -226,7 +226,7 @@ async fn a_slot_that_one_leader_held_is_taken_up_by_the_next() {
         let mut job = cluster.job(&topology, 0, 1, &[(SLOT, SLOT)]);
         job.ending = ending;
         cluster.execute(&job).await.unwrap();
-        let warning = job.waits.warning().expect("the new leader does not know which keys were in doubt");
+        let warning = job.progress.warning().expect("the new leader does not know which keys were in doubt");
         assert!(warning.contains(&format!("slots {SLOT}:")) && warning.contains("may reappear"), "{warning}");
         cluster.assert_owned(SLOT, 1);
         assert_eq!((cluster.servers[0].keys_in(SLOT), cluster.servers[1].keys_in(SLOT)), (0, ALL));
@@ -245,7 +245,7 @@ async fn a_slot_that_one_leader_held_is_taken_up_by_the_next() {
             cluster.servers[2].ask(&["CLUSTER", "SETSLOT", &SLOT.to_string(), "STABLE"]);
         }
         let refused = cluster.execute(&cluster.job(&topology, 0, 1, &[(SLOT, SLOT)])).await.unwrap_err().to_string();
-        assert!(refused.contains("has it migrating to"), "{refused}");
+        assert!(refused.contains("is migrating the slot to"), "{refused}");
         assert_eq!(cluster.servers[0].keys_in(SLOT), ALL);
     }
     cluster.ends_damaged("another tool is moving a slot");
@@ -265,8 +265,8 @@ async fn what_may_still_arrive_is_told_where_the_target_cannot_be_kept_from_read
     let job = cluster.job(&Arc::new(cluster.topology()), 0, 1, &[(SLOT, SLOT)]);
     driver(Settings { credentials: Some(mover), ..Settings::default() }).execute(&job).await.unwrap();
     cluster.assert_owned(SLOT, 1);
-    let warning = job.waits.warning().expect("it is told");
-    let told = format!("action a-1: slot 700: keys that were sent to 127.0.0.1:{} before", cluster.servers[1].port);
+    let warning = job.progress.warning().expect("it is told");
+    let told = format!("action a-1: slot 700: keys sent to 127.0.0.1:{} earlier", cluster.servers[1].port);
     assert!(warning.starts_with(&told) && warning.contains("NOPERM"), "{warning}");
 }
 
@@ -288,9 +288,9 @@ async fn copies_that_may_not_be_deleted_at_the_target_are_told() {
     let credentials = Some(Credentials { username: Some("mover".to_owned()), password: Secret::new("canary") });
     let job = cluster.job(&Arc::new(cluster.topology()), 0, 1, &[(SLOT, SLOT)]);
     let ended = driver(Settings { credentials, failpoints, ..Settings::default() }).execute(&job).await;
-    assert!(matches!(&ended, Err(DriverError::Open(why)) if why.contains("WRONGPASS")), "{ended:?}");
-    let warning = job.waits.warning().expect("it is told");
-    let told = format!("action a-1: slot 700: 127.0.0.1:{} may keep copies of keys", cluster.servers[1].port);
+    assert!(matches!(&ended, Err(DriverError::Incomplete(why)) if why.contains("WRONGPASS")), "{ended:?}");
+    let warning = job.progress.warning().expect("it is told");
+    let told = format!("action a-1: slot 700: cannot remove stale copies from 127.0.0.1:{},", cluster.servers[1].port);
     assert!(warning.starts_with(&told) && warning.contains("NOPERM"), "{warning}");
     cluster.ends_damaged("the copy is still there");
 }

@@ -41,7 +41,7 @@ fn migrate(source: &Server, target: &Server, slot: u16) {
 }
 
 fn has_two_values(ended: &Result<(), DriverError>) -> bool {
-    matches!(ended, Err(DriverError::Open(why)) if why.contains("different values"))
+    matches!(ended, Err(DriverError::Incomplete(why)) if why.contains("different values"))
 }
 
 /// Moved there and back with each attempt, slots that have nothing to do with it would miss keys each time.
@@ -69,7 +69,7 @@ async fn an_action_that_has_turned_back_is_not_begun_anew() {
     assert_eq!(epochs(), before, "the other slot has moved again");
     delete(target, 1);
     let ended = driver.execute(&job).await;
-    assert!(matches!(&ended, Err(DriverError::Halt(why)) if why.contains("different values")), "{ended:?}");
+    assert!(matches!(&ended, Err(DriverError::Failed(why)) if why.contains("different values")), "{ended:?}");
     for slot in [SLOT, OTHER] {
         cluster.assert_owned(slot, 0);
         assert_eq!((source.keys_in(slot), target.keys_in(slot)), (1, 0), "{slot}");
@@ -114,7 +114,7 @@ async fn a_target_that_imports_from_a_dead_primary_serves_again_and_gives_the_ke
         cluster.servers[2].text(&["CLUSTER", "INFO"]).contains("cluster_state:fail")
     });
     let ended = driver(Settings { big_key_bytes: 100_000, ..Settings::default() }).execute(&job).await;
-    assert!(matches!(&ended, Err(DriverError::Halt(why)) if why.contains("big-key")), "{ended:?}");
+    assert!(matches!(&ended, Err(DriverError::Failed(why)) if why.contains("big-key")), "{ended:?}");
     cluster.assert_owned(SLOT, now);
     assert_eq!([now, 2].map(|at| cluster.servers[at].keys_in(SLOT)), [2, 0]);
     cluster.settle();
@@ -177,9 +177,9 @@ async fn keys_at_a_target_that_stays_away_are_told_and_come_home_with_a_repair()
     delete(&cluster.servers[0], 1);
     cluster.servers[2].kill();
     let ended = driver.execute(&job).await;
-    assert!(matches!(ended, Err(DriverError::Halt(_))), "{ended:?}");
-    let told = format!("action a-1: slot 700: 127.0.0.1:{} may have keys", cluster.servers[2].port);
-    let warning = job.waits.warning().expect("it is told");
+    assert!(matches!(ended, Err(DriverError::Failed(_))), "{ended:?}");
+    let told = format!("action a-1: slot 700: 127.0.0.1:{} is unreachable and may hold keys", cluster.servers[2].port);
+    let warning = job.progress.warning().expect("it is told");
     assert!(warning.starts_with(&told) && warning.contains("plan create --repair"), "{warning}");
 
     cluster.servers[2].run();

@@ -64,7 +64,7 @@ async fn unexplained_loss_names_the_slots(flavor: Flavor) {
         run(target, "GET a");
     })
     .await;
-    let (_, slots, message) = job.waits.pending_data_loss().expect("the loss is reported");
+    let (_, slots, message) = job.progress.pending_data_loss().expect("the loss is reported");
     assert_eq!(slots.to_string(), "100");
     assert!(message.contains("20 fewer keys"), "{message}");
 }
@@ -73,8 +73,8 @@ test_on!(unexplained_loss_names_the_slots: redis7, redis8, valkey);
 async fn deletes_expiry_and_eviction_are_not_loss(flavor: Flavor) {
     let cluster = Cluster::start_of(&flavor.binary(), (2, 0, 0), &[]);
     let assert_quiet = |job: Job| {
-        assert_eq!(job.waits.pending_data_loss(), None);
-        assert_eq!(job.waits.warning(), None);
+        assert_eq!(job.progress.pending_data_loss(), None);
+        assert_eq!(job.progress.warning(), None);
     };
     for (slot, failpoints, server) in [(100, BEFORE, SOURCE), (200, AFTER, TARGET)] {
         fill(&cluster, slot, &[]);
@@ -114,7 +114,7 @@ async fn rejected_import_is_reported_on_redis8() {
     let job =
         migrate_with(&cluster, 100, BEFORE, TARGET, |target| run(target, "CONFIG SET min-replicas-to-write 1")).await;
     assert_eq!(cluster.servers[TARGET].keys_in(100), 0);
-    let (_, slots, message) = job.waits.pending_data_loss().expect("the loss is reported");
+    let (_, slots, message) = job.progress.pending_data_loss().expect("the loss is reported");
     assert_eq!(slots.to_string(), "100-101");
     assert!(message.contains("unexpected_error_replies"), "{message}");
 }

@@ -97,7 +97,7 @@ async fn databases_are_detected_without_config(flavor: Flavor) {
     let repair = cluster.job_of(&topology, ActionKind::RepairSlot { slot, owner: cluster.shard(0) });
     let error = format!("{:?}", auto.execute(&repair).await);
     assert!(error.contains("5 databases") && !error.contains("STABLE"), "{error}");
-    let error = format!("{:?}", auto.closed(&topology, &[slot].into_iter().collect()).await);
+    let error = format!("{:?}", auto.verify_slots_closed(&topology, &[slot].into_iter().collect()).await);
     assert!(error.contains("every database") && !error.contains("STABLE"), "{error}");
     importer.ask(&["CLUSTER", "SETSLOT", "2", "STABLE"]);
 }

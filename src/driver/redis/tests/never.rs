@@ -281,7 +281,7 @@ fn each_rule_finds_its_own_breach() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_move_that_is_taken_back_closes_the_target_only_when_it_has_no_key() {
     let (trace, (source, target), done, cluster) = watched(true).await;
-    assert!(matches!(&done, Err(DriverError::Halt(_))), "{done:?}");
+    assert!(matches!(&done, Err(DriverError::Failed(_))), "{done:?}");
     for slot in SLOTS {
         cluster.assert_owned(slot, 0);
         assert_eq!((cluster.servers[0].keys_in(slot), cluster.servers[2].keys_in(slot)), (151, 0), "slot {slot}");

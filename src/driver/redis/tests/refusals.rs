@@ -33,14 +33,14 @@ async fn a_target_without_room_is_told_and_waited_for() {
     fill(&cluster);
     cluster.servers[1].ask(&["CONFIG", "SET", "maxmemory", "1"]);
     let told = async {
-        job.waits.changed().await;
-        let (_, told) = job.waits.first().unwrap();
+        job.progress.changed().await;
+        let (_, told) = job.progress.first_waiting().unwrap();
         cluster.servers[1].ask(&["CONFIG", "SET", "maxmemory", "0"]);
         told
     };
     let (done, told) = timeout(PATIENCE, async { tokio::join!(cluster.execute(&job), told) }).await.unwrap();
     done.unwrap();
-    assert!(told.contains("OOM") && told.contains("make room at the target"), "{told}");
+    assert!(told.contains("OOM") && told.contains("free memory on the target"), "{told}");
     assert_moved(&cluster);
 }
 
@@ -65,10 +65,10 @@ async fn a_slot_that_is_stuck_is_told_while_clients_go_on_deleting() {
         deleted.count()
     });
     let told = async {
-        job.waits.changed().await;
+        job.progress.changed().await;
         cluster.servers[1].ask(&["CONFIG", "SET", "maxmemory", "0"]);
         enough.store(true, Ordering::Relaxed);
-        job.waits.first().unwrap().1
+        job.progress.first_waiting().unwrap().1
     };
     let (done, told) = timeout(PATIENCE, async { tokio::join!(cluster.execute(&job), told) }).await.unwrap();
     done.unwrap();
@@ -88,8 +88,8 @@ async fn a_user_that_the_target_does_not_let_write_stops_the_slot_until_it_does(
     let mover = Credentials { username: Some("mover".to_owned()), password: Secret::new("canary") };
     let driver = driver(Settings { credentials: Some(mover), ..Settings::default() });
     let answer = driver.execute(&job).await;
-    let Err(DriverError::Open(why)) = answer else { panic!("{answer:?}") };
-    assert!(why.contains("NOPERM") && why.contains("at both servers") && !why.contains("canary"), "{why}");
+    let Err(DriverError::Incomplete(why)) = answer else { panic!("{answer:?}") };
+    assert!(why.contains("NOPERM") && why.contains("on both servers") && !why.contains("canary"), "{why}");
     assert_eq!(cluster.servers[0].keys_in(SLOT), 20, "it has not moved any");
     cluster.servers[1].ask(&["ACL", "SETUSER", "mover", "+restore-asking"]);
     driver.execute(&job).await.unwrap();
@@ -150,7 +150,7 @@ async fn keys_above_the_limit_that_have_moved_come_home_when_the_rollout_ends() 
         cmd("SET").arg(key_in(slot, 1)).arg(&large).exec(&mut there).unwrap();
     }
     let ended = driver(Settings { big_key_bytes: 1 << 20, ..Settings::default() }).execute(&job).await;
-    assert!(matches!(&ended, Err(DriverError::Halt(why)) if why.contains("more than")), "{ended:?}");
+    assert!(matches!(&ended, Err(DriverError::Failed(why)) if why.contains("more than")), "{ended:?}");
     for (slot, keys) in [(SLOT, 1), (HALF, 2)] {
         cluster.assert_owned(slot, 0);
         assert_eq!((source.keys_in(slot), target.keys_in(slot)), (keys, 0), "slot {slot}");
@@ -231,7 +231,7 @@ async fn a_new_primary_still_has_a_key(log: &[&str]) {
     there(4, b"written after it was given away");
     let now = cluster.fail_over(0);
     let answer = cluster.execute(&job).await;
-    let Err(DriverError::Open(why)) = answer else { panic!("{answer:?}") };
+    let Err(DriverError::Incomplete(why)) = answer else { panic!("{answer:?}") };
     let key = String::from_utf8(key_in(SLOT, 4)).unwrap();
     assert!(why.contains(&key) && why.contains("different values"), "{why}");
     assert!(!why.contains(&String::from_utf8(key_in(SLOT, 3)).unwrap()), "{why}");
@@ -257,7 +257,7 @@ async fn a_new_primary_still_has_a_key(log: &[&str]) {
             job.failed_over.insert(home.clone());
         }
         let answer = cluster.execute(&job).await;
-        assert!(matches!(&answer, Err(DriverError::Open(why)) if why.contains("different values")), "{answer:?}");
+        assert!(matches!(&answer, Err(DriverError::Incomplete(why)) if why.contains("different values")), "{answer:?}");
         let mut target = cluster.servers[2].connect().unwrap();
         cmd("ASKING").exec(&mut target).unwrap();
         let kept: String = cmd("GET").arg(key_in(SLOT, 4)).query(&mut target).unwrap();

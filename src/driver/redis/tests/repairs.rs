@@ -118,7 +118,7 @@ async fn keys_of_a_slot_that_was_closed_before_they_were_home_are_found(flavor: 
     let ranges = vec![SlotRange::single(Slot::at(OTHER.into()))];
     let assign = ActionKind::AssignSlots { from: None, to: cluster.shard(0), ranges };
     let refused = cluster.execute(&cluster.job_of(&topology, assign)).await;
-    assert!(matches!(&refused, Err(DriverError::Pause(why)) if why.contains("has keys of slot 701")), "{refused:?}");
+    assert!(matches!(&refused, Err(DriverError::Pause(why)) if why.contains("has keys in slot 701")), "{refused:?}");
     // Nobody owns it, and the table's owner has none of its keys.
     cluster.execute(&repair(&cluster, &topology, OTHER, 0)).await.unwrap();
     assert_whole(&cluster, OTHER, 0, 10);

@@ -70,9 +70,9 @@ async fn a_key_on_both_ends_is_one_when_it_is_equal_and_a_persons_business_when_
     asking(&cluster.servers[1], cmd("SET").arg(key_in(701, 4)).arg("newer or older"));
     let job = cluster.job(&topology, 0, 1, &[(700, 702)]);
     // All keys of a slot go in one portion, however slow the servers are.
-    let settings = Settings { busy: std::time::Duration::from_millis(100), ..Settings::default() };
+    let settings = Settings { max_block_time: std::time::Duration::from_millis(100), ..Settings::default() };
     let why = match driver(settings).execute(&job).await {
-        Err(DriverError::Open(why)) => why,
+        Err(DriverError::Incomplete(why)) => why,
         other => panic!("{other:?}"),
     };
     let key = String::from_utf8(key_in(701, 4)).unwrap();
@@ -104,7 +104,7 @@ async fn equal_values_that_live_differently_long_are_different() {
     let expires = |at: usize| asking(&cluster.servers[at], cmd("EXPIRE").arg(key_in(SLOT, 1)).arg(100));
     expires(0);
     let refused = cluster.execute(&job).await;
-    assert!(matches!(&refused, Err(DriverError::Open(why)) if why.contains("different values")), "{refused:?}");
+    assert!(matches!(&refused, Err(DriverError::Incomplete(why)) if why.contains("different values")), "{refused:?}");
     for at in [0, 1] {
         expires(at);
     }
@@ -148,7 +148,7 @@ async fn a_source_that_gets_its_first_replica_in_the_middle_is_as_right_as_befor
 fn stuck(cluster: &Cluster, slot: u16, settings: Settings) -> Settings {
     let mut connection = cluster.servers[0].connect().unwrap();
     cmd("SET").arg(key_in(slot, 99)).arg(vec![7_u8; 200_000]).exec(&mut connection).unwrap();
-    Settings { big_key_bytes: 100_000, busy: std::time::Duration::from_millis(100), ..settings }
+    Settings { big_key_bytes: 100_000, max_block_time: std::time::Duration::from_millis(100), ..settings }
 }
 
 /// The target gave it nothing but keys that it had.
@@ -164,7 +164,7 @@ async fn on_the_way_back_the_target_is_right_that_had_every_key() {
         open(&cluster, slot);
     }
     let ended = driver(settings).execute(&Job { ending: true, ..job }).await;
-    assert!(matches!(&ended, Err(DriverError::Halt(why)) if why.contains("big-key")), "{ended:?}");
+    assert!(matches!(&ended, Err(DriverError::Failed(why)) if why.contains("big-key")), "{ended:?}");
     assert_eq!(value(&cluster, 4).as_deref(), Some("4"));
     for (slot, keys) in [(SLOT, 10), (701, 1)] {
         cluster.assert_owned(slot, 0);
@@ -190,7 +190,7 @@ async fn what_clients_do_at_home_to_keys_at_both_ends_is_not_undone_when_a_slot_
         asking(&cluster.servers[1], cmd("SET").arg(key_in(SLOT, number)).arg(number));
     }
     let ended = driver(settings).execute(&Job { ending: true, ..job }).await;
-    assert!(matches!(&ended, Err(DriverError::Halt(why)) if why.contains("big-key")), "{ended:?}");
+    assert!(matches!(&ended, Err(DriverError::Failed(why)) if why.contains("big-key")), "{ended:?}");
     cluster.assert_owned(SLOT, 0);
     assert_eq!([0, 1].map(|number| value(&cluster, number)), [None, Some("2".to_owned())]);
     assert_eq!((cluster.servers[0].keys_in(SLOT), cluster.servers[1].keys_in(SLOT)), (2, 0));
@@ -217,7 +217,10 @@ async fn a_source_that_started_anew_is_right_only_when_it_writes_its_log_first()
             assert_eq!(value(&cluster, 4).as_deref(), Some("4"));
             cluster.assert_owned(SLOT, 1);
         } else {
-            assert!(matches!(&done, Err(DriverError::Open(why)) if why.contains("started anew")), "{done:?}");
+            assert!(
+                matches!(&done, Err(DriverError::Incomplete(why)) if why.contains("restarted or was promoted")),
+                "{done:?}"
+            );
             cluster.ends_damaged("a person has to say which copy of a key is right");
         }
     }
@@ -286,7 +289,7 @@ async fn a_key_whose_move_may_take_half_of_the_node_timeout_is_a_big_one() {
     let mut connection = cluster.servers[0].connect().unwrap();
     cmd("SET").arg(key_in(SLOT, 1)).arg(vec![7_u8; 12_000_000]).exec(&mut connection).unwrap();
     let done = cluster.execute(&job).await;
-    assert!(matches!(&done, Err(DriverError::Halt(why)) if why.contains("more than 10000000")), "{done:?}");
+    assert!(matches!(&done, Err(DriverError::Failed(why)) if why.contains("more than 10000000")), "{done:?}");
     cluster.assert_owned(SLOT, 0);
     for server in &cluster.servers {
         server.ask(&["CONFIG", "SET", "cluster-node-timeout", "15000"]);
@@ -313,7 +316,7 @@ async fn a_big_key_is_moved_only_with_a_persons_word() {
     // Nothing was opened: it is as before, and the rest of the plan goes on.
     let done = driver().execute(&job).await;
     assert!(
-        matches!(&done, Err(DriverError::Halt(why)) if why.contains(&shown) && why.contains("slot 700")),
+        matches!(&done, Err(DriverError::Failed(why)) if why.contains(&shown) && why.contains("slot 700")),
         "{done:?}"
     );
     cluster.assert_owned(SLOT, 0);
@@ -324,11 +327,11 @@ async fn a_big_key_is_moved_only_with_a_persons_word() {
     migrate.arg("127.0.0.1").arg(cluster.servers[1].port).arg("").arg(0).arg(500).arg("KEYS").arg(key_in(SLOT, 1));
     migrate.exec(&mut connection).unwrap();
     let done = driver().execute(&job).await;
-    assert!(matches!(&done, Err(DriverError::Open(why)) if why.contains(&shown)), "{done:?}");
+    assert!(matches!(&done, Err(DriverError::Incomplete(why)) if why.contains(&shown)), "{done:?}");
     cluster.assert_owned(701, 1);
     job.ending = true;
     let done = driver().execute(&job).await;
-    assert!(matches!(&done, Err(DriverError::Halt(why)) if why.contains(&shown)), "{done:?}");
+    assert!(matches!(&done, Err(DriverError::Failed(why)) if why.contains(&shown)), "{done:?}");
     for (slot, keys) in [(SLOT, 11), (701, 10)] {
         cluster.assert_owned(slot, 0);
         assert_eq!((cluster.servers[0].keys_in(slot), cluster.servers[1].keys_in(slot)), (keys, 0));
@@ -394,7 +397,7 @@ async fn a_target_that_gives_everything_back_keeps_what_it_imports_until_that_is
     let mut job = cluster.job(&topology, 0, 2, &[(SLOT, 701)]);
     job.ending = true;
     let done = driver(settings).execute(&job).await;
-    assert!(matches!(&done, Err(DriverError::Halt(why)) if why.contains("more than")), "{done:?}");
+    assert!(matches!(&done, Err(DriverError::Failed(why)) if why.contains("more than")), "{done:?}");
     for (slot, keys) in [(SLOT, 3001), (701, 3000)] {
         cluster.assert_owned(slot, 0);
         assert_eq!(cluster.servers[0].keys_in(slot), keys, "slot {slot}");
@@ -437,7 +440,7 @@ async fn slots_are_taken_back_a_few_at_a_time_and_the_others_serve_every_key() {
     let mut job = cluster.job(&topology, 0, 1, &[(slots.start, slots.end - 1)]);
     job.ending = true;
     let done = driver(settings).execute(&job).await;
-    assert!(matches!(&done, Err(DriverError::Halt(why)) if why.contains("more than")), "{done:?}");
+    assert!(matches!(&done, Err(DriverError::Failed(why)) if why.contains("more than")), "{done:?}");
     for slot in slots {
         cluster.assert_owned(slot, 0);
         assert_eq!((cluster.servers[0].keys_in(slot), cluster.servers[1].keys_in(slot)), (121, 0), "slot {slot}");

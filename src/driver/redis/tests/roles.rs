@@ -7,7 +7,7 @@ use redis::cmd;
 use super::fixture::{Cluster, driver, key_in};
 use crate::domain::{ActionKind, Slot, SlotRange};
 use crate::driver::redis::{Credentials, Failpoints, Secret, Settings};
-use crate::driver::{Direction, Driver as _, DriverError, Lease};
+use crate::driver::{Direction, Driver as _, DriverError, Lease, Reason};
 use crate::test_support::{Flavor, test_on};
 
 fn slot(number: u16) -> Slot {
@@ -45,7 +45,7 @@ async fn a_replica_is_promoted_and_follows_again(flavor: Flavor) {
     );
     let follow = ActionKind::SetReplicaOf { node: primary, shard: cluster.shard(0) };
     let refused = driver.execute(&cluster.job_of(&topology, follow)).await;
-    assert!(matches!(&refused, Err(DriverError::Halt(why)) if why.contains("owns slots")), "{refused:?}");
+    assert!(matches!(&refused, Err(DriverError::Failed(why)) if why.contains("owns slots")), "{refused:?}");
 }
 test_on!(a_replica_is_promoted_and_follows_again: redis7, redis8, valkey);
 
@@ -70,8 +70,12 @@ async fn a_replica_that_had_lost_its_primary_takes_over_by_force_only_where_that
     // That slots of another shard are given up says nothing of this one.
     job.acks = Arc::new(["data-loss".to_owned()].into());
     let refused = driver(Settings::default()).execute(&job).await;
-    let says = |why: &str| why.contains("by force, and the copy that it has ends ") && why.contains("; do: start ");
-    assert!(matches!(&refused, Err(DriverError::Halt(why)) if says(why)), "{refused:?}");
+    let says = |why: &Reason| {
+        why.contains("cannot force a failover")
+            && why.contains("the replica missed the last ")
+            && why.contains("; hint: restart ")
+    };
+    assert!(matches!(&refused, Err(DriverError::Failed(why)) if says(why)), "{refused:?}");
     assert!(!cluster.servers[4].is_master());
     job.acks = Arc::new(["stale-replica".to_owned()].into());
     driver(Settings::default()).execute(&job).await.unwrap();
@@ -93,7 +97,7 @@ async fn slots_of_nobody_and_of_a_lost_shard_get_an_owner(flavor: Flavor) {
     let job = cluster.job_of(&topology, assign);
     // It has come back since it was given up: what clients write there would go with its slots.
     let refused = driver(Settings::default()).execute(&job).await;
-    assert!(matches!(&refused, Err(DriverError::Abort(why)) if why.contains("runs again")), "{refused:?}");
+    assert!(matches!(&refused, Err(DriverError::Abort(why)) if why.contains("is running again")), "{refused:?}");
     cluster.assert_owned(12288, 3);
     cluster.servers[3].kill();
     cluster.wait("it is known to be dead", || {
@@ -125,7 +129,7 @@ async fn the_slots_of_a_lost_shard_are_not_given_away_once_its_replica_is_back(f
     });
     cluster.servers[3].run();
     let refused = cluster.execute(&job).await;
-    assert!(matches!(&refused, Err(DriverError::Abort(why)) if why.contains("runs again")), "{refused:?}");
+    assert!(matches!(&refused, Err(DriverError::Abort(why)) if why.contains("is running again")), "{refused:?}");
     assert_eq!(cluster.servers[3].keys_in(700), 1);
     cluster.ends_damaged("a primary is dead, and nobody takes over");
 }
@@ -141,7 +145,7 @@ async fn a_replica_that_cannot_copy_another_shard_goes_back_when_the_rollout_end
     job.ending = true;
     let refused = driver(Settings::default()).execute(&job).await;
     assert!(
-        matches!(&refused, Err(DriverError::Halt(why)) if why.contains("does not become a replica")),
+        matches!(&refused, Err(DriverError::Failed(why)) if why.contains("did not become a replica")),
         "{refused:?}"
     );
     let its_own = format!("master_port:{}", cluster.servers[1].port);
@@ -163,14 +167,15 @@ async fn a_replica_whose_primary_died_stays_and_takes_over_before_it_may_copy_an
     let mut job = cluster.job_of(&topology, follow);
     job.ending = true;
     let stays = cluster.execute(&job).await;
-    let is_told = |why: &str| why.contains("may have the last copy of its shard") && why.contains("; do: start it");
-    assert!(matches!(&stays, Err(DriverError::Halt(why)) if is_told(why)), "{stays:?}");
-    let (_, told) = job.waits.first().unwrap();
+    let is_told =
+        |why: &Reason| why.contains("may have the last copy of its shard") && why.contains("; hint: start the node");
+    assert!(matches!(&stays, Err(DriverError::Failed(why)) if is_told(why)), "{stays:?}");
+    let (_, told) = job.progress.first_waiting().unwrap();
     assert!(is_told(&told), "{told}");
     cluster.servers[4].ask(&["CONFIG", "SET", "cluster-replica-no-failover", "no"]);
     cluster.wait("it takes over", || cluster.servers[4].is_master());
     let leads = cluster.execute(&job).await;
-    assert!(matches!(&leads, Err(DriverError::Halt(why)) if why.contains("owns slots")), "{leads:?}");
+    assert!(matches!(&leads, Err(DriverError::Failed(why)) if why.contains("owns slots")), "{leads:?}");
     assert_eq!(cluster.servers[4].keys_in(6000), 20);
 }
 test_on!(a_replica_whose_primary_died_stays_and_takes_over_before_it_may_copy_another_shard: redis7, redis8, valkey);
@@ -206,9 +211,9 @@ async fn a_replica_that_copies_another_shard_is_not_promoted_by_force(flavor: Fl
     });
     let told = tokio::select! {
         done = cluster.execute(&job) => panic!("{done:?}"),
-        () = job.waits.changed() => job.waits.first().unwrap().1,
+        () = job.progress.changed() => job.progress.first_waiting().unwrap().1,
     };
-    assert!(told.contains("it is no replica of "), "{told}");
+    assert!(told.contains("the node is not a replica of "), "{told}");
     assert!(cluster.servers[0].is_master() && !cluster.servers[4].is_master());
     cluster.servers[1].run();
     cluster.settle();
@@ -225,7 +230,7 @@ async fn a_master_without_slots_is_no_new_primary(flavor: Flavor) {
     shard.replicas.push(empty.clone());
     let promote = ActionKind::Promote { shard: shard.id.clone(), from: shard.primary.id.clone(), to: empty.id };
     let refused = driver(Settings::default()).execute(&cluster.job_of(&Arc::new(topology), promote)).await;
-    assert!(matches!(&refused, Err(DriverError::Halt(why)) if why.contains("master without slots")), "{refused:?}");
+    assert!(matches!(&refused, Err(DriverError::Failed(why)) if why.contains("primary without slots")), "{refused:?}");
 }
 test_on!(a_master_without_slots_is_no_new_primary: redis7, redis8, valkey);
 

@@ -13,8 +13,8 @@ use std::thread;
 
 use super::fixture::{PATIENCE, key_in, topology_from};
 use crate::domain::{Action, ActionId, ActionKind, ClusterName, DriverKind, PlanId, ShardId, SlotRange};
-use crate::driver::redis::atomic::Dialect;
-use crate::driver::redis::{Links, Redis, Settings};
+use crate::driver::redis::actions::atomic::protocol::Dialect;
+use crate::driver::redis::{ConnectionPool, Redis, Settings};
 use crate::driver::{Direction, Driver as _, DriverError, Job, Lease};
 
 const SOURCE: &str = "00000000000000000000000000000000000000aa";
@@ -249,7 +249,7 @@ fn start(
 
 /// The driver asked to move the slots 0-3 and 5-9.
 async fn moved(world: &Shared) -> Result<(), DriverError> {
-    Redis::new(Arc::new(Links::new(Settings::default()))).execute(&job(world)).await
+    Redis::new(Arc::new(ConnectionPool::new(Settings::default()))).execute(&job(world)).await
 }
 
 fn job(world: &Shared) -> Job {
@@ -272,7 +272,7 @@ fn job(world: &Shared) -> Job {
         failed_over: BTreeSet::new(),
         ending: false,
         lease: Lease::new(1, || true),
-        waits: crate::driver::Waits::default(),
+        progress: crate::driver::ProgressReporter::default(),
     }
 }
 
@@ -335,8 +335,8 @@ async fn a_move_that_fails_again_and_again_is_given_up_with_the_server_s_words()
         }
     });
     let error = moved(&world).await.unwrap_err();
-    let why = "the servers gave up 5 times: failed: Target node refused";
-    assert_eq!(error, DriverError::Halt(why.to_owned()));
+    let why = "atomic migration failed 5 times: failed: Target node refused";
+    assert_eq!(error, DriverError::Failed(why.into()));
     assert_eq!(world.lock().unwrap().asked.len(), 5);
 }
 
@@ -348,7 +348,7 @@ async fn what_redis_84_tries_for_ever_is_cancelled() {
         }
     });
     let error = moved(&world).await.unwrap_err();
-    assert_eq!(error, DriverError::Halt("the target tried 5 times: failed: Target out of memory".to_owned()));
+    assert_eq!(error, DriverError::Failed("the import failed 5 times: failed: Target out of memory".into()));
     let asked = world.lock().unwrap().asked.clone();
     assert_eq!(
         asked,
@@ -360,8 +360,8 @@ async fn what_redis_84_tries_for_ever_is_cancelled() {
 async fn what_a_server_refuses_is_told_in_its_words() {
     let world = start(Some(Dialect::Valkey), |_, _, _| {});
     world.lock().unwrap().refuses = Some("ERR Slots are not served by this node.");
-    let DriverError::Halt(why) = moved(&world).await.unwrap_err() else { panic!("given up") };
-    assert!(why.ends_with("does not move the slots: ERR Slots are not served by this node."), "{why}");
+    let DriverError::Failed(why) = moved(&world).await.unwrap_err() else { panic!("given up") };
+    assert!(why.message.ends_with("rejected the migration: ERR Slots are not served by this node."), "{why}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -372,7 +372,7 @@ async fn a_part_that_arrived_is_for_a_person() {
             (task.state, task.words) = ("failed", "gone");
         }
     });
-    assert!(matches!(moved(&world).await.unwrap_err(), DriverError::Open(_)));
+    assert!(matches!(moved(&world).await.unwrap_err(), DriverError::Incomplete(_)));
     let asked = world.lock().unwrap().asked.clone();
     assert_eq!(asked.last().unwrap(), &format!("source: CLUSTER MIGRATESLOTS SLOTSRANGE 1 3 5 9 NODE {TARGET}"));
 }
@@ -387,40 +387,40 @@ async fn what_waits_for_its_turn_is_told_and_given_up_when_the_rollout_ends() {
             moved.extend(all());
         }
     });
-    let driver = Redis::new(Arc::new(Links::new(Settings::default())));
+    let driver = Redis::new(Arc::new(ConnectionPool::new(Settings::default())));
     let mut job = job(&world);
     job.limits.bytes_per_second = Some(10_000);
     driver.execute(&job).await.unwrap();
     // All of it goes back, and is to come again: nine million bytes are to be waited for first.
     world.lock().unwrap().moved.clear();
     let ends = async {
-        job.waits.changed().await;
-        let (_, told) = job.waits.first().unwrap();
-        job.waits.end();
-        told
+        job.progress.changed().await;
+        let (_, told) = job.progress.first_waiting().unwrap();
+        job.progress.mark_ending();
+        told.to_string()
     };
     let both = async { tokio::join!(driver.execute(&job), ends) };
     let (answer, told) = tokio::time::timeout(PATIENCE, both).await.unwrap();
     let words: Vec<&str> = told.split_whitespace().collect();
-    assert!(words[4].parse::<u64>().is_ok_and(|seconds| (800..=900).contains(&seconds)), "{told}");
-    assert!(told.ends_with("s: the plan allows 10000 bytes a second"), "{told}");
-    let why = "the rollout was ended before its turn came (bytes_per_second)";
-    assert_eq!(answer, Err(DriverError::Halt(why.to_owned())));
+    assert!(words[5].parse::<u64>().is_ok_and(|seconds| (800..=900).contains(&seconds)), "{told}");
+    assert!(told.ends_with("s: the plan allows 10000 bytes per second"), "{told}");
+    let why = "the rollout ended before the migration started (bytes_per_second)";
+    assert_eq!(answer, Err(DriverError::Failed(why.into())));
     assert_eq!(world.lock().unwrap().asked.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_does_not_come_on_is_told_long_before_it_is_given_up() {
     let world = start(Some(Dialect::Valkey), |_, _, _| {});
-    let (job, driver) = (job(&world), Redis::new(Arc::new(Links::new(Settings::default()))));
+    let (job, driver) = (job(&world), Redis::new(Arc::new(ConnectionPool::new(Settings::default()))));
     let told = async {
         tokio::select! {
             answer = driver.execute(&job) => panic!("{answer:?}"),
-            () = job.waits.changed() => job.waits.first().unwrap().1,
+            () = job.progress.changed() => job.progress.first_waiting().unwrap().1,
         }
     };
     let told = tokio::time::timeout(PATIENCE, told).await.unwrap();
-    assert!(told.contains("their task does not come on: connecting; do: "), "{told}");
+    assert!(told.contains("the task is not progressing: connecting; hint: "), "{told}");
 }
 
 /// What was asked for by the time that the first slot is opened by hand.

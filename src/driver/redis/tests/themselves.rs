@@ -11,7 +11,7 @@ use redis::cmd;
 
 use super::fixture::{Cluster, Server, key_in};
 use crate::domain::Topology;
-use crate::driver::redis::atomic::Dialect;
+use crate::driver::redis::actions::atomic::protocol::Dialect;
 
 const KEYS: usize = 12;
 

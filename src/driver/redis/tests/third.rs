@@ -5,7 +5,7 @@ use std::sync::Arc;
 use redis::cmd;
 
 use super::fixture::{Cluster, driver, key_in};
-use crate::domain::{ActionKind, NodeId, Slot, SlotRange, SlotSet, split_advice};
+use crate::domain::{ActionKind, NodeId, Slot, SlotRange, SlotSet};
 use crate::driver::redis::Settings;
 use crate::driver::{Direction, Driver as _, DriverError, Job};
 
@@ -46,14 +46,13 @@ async fn a_slot_that_a_third_node_got_is_named_and_left_to_a_repair_when_the_rol
     for at in [1, 0, 2, 3] {
         set(&cluster, at, "NODE", &third);
     }
-    let doubt = driver(Settings::default()).closed(&topology, &slots()).await;
+    let doubt = driver(Settings::default()).verify_slots_closed(&topology, &slots()).await;
     let told = doubt.unwrap_err().to_string();
     assert!(told.contains(&format!("slots {SLOT} of the plan open")) && told.contains("STABLE"), "{told}");
-    let Err(DriverError::Open(why)) = cluster.execute(&job).await else { panic!("it is open") };
-    let (why, advice) = split_advice(&why);
+    let Err(DriverError::Incomplete(why)) = cluster.execute(&job).await else { panic!("it is open") };
+    let (why, advice) = (why.message, why.hint.to_string());
     let at = |server: usize| format!("127.0.0.1:{}", cluster.servers[server].port);
-    assert!(why.contains(&format!("slot {SLOT}: ")) && why.contains(&format!("{} owns it", at(1))), "{why}");
-    let advice = advice.unwrap();
+    assert!(why.contains(&format!("slot {SLOT}: ")) && why.contains(&format!("{} owns the slot", at(1))), "{why}");
     let back =
         format!("redis-cli --cluster call {} CLUSTER SETSLOT {SLOT} NODE {source} --cluster-only-masters", at(0));
     assert!(advice.starts_with(&back) && advice.ends_with("rollout abort, then plan create --repair"), "{advice}");
@@ -61,11 +60,14 @@ async fn a_slot_that_a_third_node_got_is_named_and_left_to_a_repair_when_the_rol
     // Aborted: the rest is at home, and this one with whoever has it, closed everywhere.
     let ending = Job { ending: true, ..job };
     let ended = cluster.execute(&ending).await;
-    assert!(matches!(&ended, Err(DriverError::Halt(why)) if why.ends_with("do: plan create --repair")), "{ended:?}");
+    assert!(
+        matches!(&ended, Err(DriverError::Failed(why)) if why.hint.to_string() == "plan create --repair"),
+        "{ended:?}"
+    );
     cluster.assert_owned(SLOT, 1);
     cluster.assert_owned(OTHER, 0);
     assert_eq!(cluster.servers[0].keys_in(OTHER), 10);
-    driver(Settings::default()).closed(&topology, &slots()).await.unwrap();
+    driver(Settings::default()).verify_slots_closed(&topology, &slots()).await.unwrap();
     cluster.assert_sound();
     let repair = ActionKind::RepairSlot { slot: Slot::new(SLOT).unwrap(), owner: cluster.shard(0) };
     let repair = cluster.job_of(&topology, repair);
@@ -87,17 +89,17 @@ async fn a_slot_that_another_tool_has_half_moved_is_left_to_it_and_never_advised
     }
     set(&cluster, 1, "IMPORTING", &cluster.servers[0].id());
     set(&cluster, 0, "MIGRATING", &cluster.servers[1].id());
-    let untouched = driver(Settings::default()).closed(&topology, &slots()).await.unwrap_err().to_string();
+    let untouched = driver(Settings::default()).verify_slots_closed(&topology, &slots()).await.unwrap_err().to_string();
     assert!(untouched.contains("SETSLOT 700 STABLE"), "{untouched}");
     let mut migrate = cmd("MIGRATE");
     migrate.arg("127.0.0.1").arg(cluster.servers[1].port).arg("").arg(0).arg(500).arg("KEYS").arg(key_in(SLOT, 1));
     migrate.exec(&mut connection).unwrap();
-    let parted = driver(Settings::default()).closed(&topology, &slots()).await.unwrap_err().to_string();
+    let parted = driver(Settings::default()).verify_slots_closed(&topology, &slots()).await.unwrap_err().to_string();
     assert!(parted.contains("--cluster fix") && !parted.contains("STABLE"), "{parted}");
     for ending in [false, true] {
         let job = Job { ending, ..cluster.job(&topology, 0, 3, &[(SLOT, SLOT)]) };
-        let Err(DriverError::Open(why)) = cluster.execute(&job).await else { panic!("it was taken over") };
-        assert!(why.contains("has it migrating to") && !why.contains("STABLE"), "{why}");
+        let Err(DriverError::Incomplete(why)) = cluster.execute(&job).await else { panic!("it was taken over") };
+        assert!(why.contains("is migrating the slot to") && !why.contains("STABLE"), "{why}");
         assert_eq!([0, 1, 3].map(|at: usize| cluster.servers[at].keys_in(SLOT)), [3, 1, 0]);
     }
     cluster.ends_damaged("another tool is moving a slot");
@@ -119,14 +121,14 @@ async fn keys_that_the_target_imported_are_not_closed_in_there_and_the_command_g
     for at in [1, 0, 2] {
         set(&cluster, at, "NODE", &third);
     }
-    let Err(DriverError::Open(why)) = cluster.execute(&job).await else { panic!("the key could not be reached") };
+    let Err(DriverError::Incomplete(why)) = cluster.execute(&job).await else { panic!("the key could not be reached") };
     assert_eq!(cluster.servers[3].keys_in(SLOT), 1);
-    let advice = split_advice(&why).1.unwrap();
+    let advice = why.hint.to_string();
     let words: Vec<&str> = advice.split(',').next().unwrap().split_whitespace().collect();
     let given = std::process::Command::new(words[0]).args(&words[1..]).output().unwrap();
     assert!(given.status.success(), "{words:?}: {}", String::from_utf8_lossy(&given.stdout));
     let ended = cluster.execute(&job).await;
-    assert!(ended.is_ok() || matches!(ended, Err(DriverError::Halt(_))), "{ended:?}");
+    assert!(ended.is_ok() || matches!(ended, Err(DriverError::Failed(_))), "{ended:?}");
     let owner = if cluster.servers[3].keys_in(SLOT) == 1 { 3 } else { 0 };
     assert_eq!(owner == 3, ended.is_ok(), "it has arrived, or is at home");
     cluster.assert_owned(SLOT, owner);
@@ -145,7 +147,7 @@ async fn a_repair_takes_no_slot_from_a_node_that_is_not_in_the_table() {
     let repair = ActionKind::RepairSlot { slot: Slot::new(SLOT).unwrap(), owner: cluster.shard(0) };
     let refused = cluster.execute(&cluster.job_of(&topology, repair)).await;
     let Err(DriverError::Pause(why)) = refused else { panic!("{refused:?}") };
-    assert!(why.contains("is not in the table") && why.contains("reshard"), "{why}");
+    assert!(why.contains("is not in the topology") && why.contains("reshard"), "{why}");
     cluster.assert_owned(SLOT, 3);
     assert_eq!(cluster.servers[3].keys_in(SLOT), 1);
     // On its way there the slot is as much its own.
@@ -175,7 +177,7 @@ async fn a_repair_takes_no_slot_from_a_node_that_is_down_and_not_in_the_table() 
     cluster.assert_owned(SLOT, 3);
     assert_eq!(cluster.servers[3].keys_in(SLOT), 1);
     let Err(DriverError::Pause(why)) = refused else { panic!("{refused:?}") };
-    assert!(why.contains("is not in the table and is down") && why.contains("unreachable-masters"), "{why}");
+    assert!(why.contains("is not in the topology and is down") && why.contains("unreachable-masters"), "{why}");
 }
 
 /// By the table it copies the owner, so that it is not asked: it would hear of the claim and delete the keys.
@@ -208,7 +210,7 @@ async fn slots_of_nobody_are_not_given_away_from_the_keys_that_are_in_them() {
         cluster.job_of(&topology, ActionKind::AssignSlots { from: None, to: cluster.shard(to), ranges })
     };
     let refused = cluster.execute(&assign(SLOT, 3)).await;
-    assert!(matches!(&refused, Err(DriverError::Pause(why)) if why.contains("has keys of slot 700")), "{refused:?}");
+    assert!(matches!(&refused, Err(DriverError::Pause(why)) if why.contains("has keys in slot 700")), "{refused:?}");
     cluster.execute(&assign(OTHER, 3)).await.unwrap();
     cluster.execute(&assign(SLOT, 0)).await.unwrap();
     let value: String = cluster.on_owner(&key_in(SLOT, 1), cmd("GET").arg(key_in(SLOT, 1)));
@@ -227,7 +229,7 @@ async fn a_move_from_a_server_that_was_removed_since_ends() {
         server.ask(&["CLUSTER", "FORGET", gone.as_str()]);
     }
     let ended = cluster.execute(&job).await;
-    assert!(matches!(ended, Err(DriverError::Halt(_))), "{ended:?}");
+    assert!(matches!(ended, Err(DriverError::Failed(_))), "{ended:?}");
     cluster.assert_owned(SLOT, 0);
 }
 
@@ -247,8 +249,8 @@ async fn moves_from_servers_that_were_removed_since_and_run_end() {
         }
     }
     let (by_hand, removed) = futures::join!(cluster.execute(&by_hand), cluster.execute(&removed));
-    for (ended, told) in [(by_hand, "do not know each other"), (removed, "it says that it is")] {
-        assert!(matches!(&ended, Err(DriverError::Halt(why)) if why.contains(told)), "{told}: {ended:?}");
+    for (ended, told) in [(by_hand, "do not know each other"), (removed, "unexpected node id")] {
+        assert!(matches!(&ended, Err(DriverError::Failed(why)) if why.contains(told)), "{told}: {ended:?}");
     }
     // They say of themselves that nobody owns anything.
     for server in &mut cluster.servers[3..] {

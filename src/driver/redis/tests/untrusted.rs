@@ -11,7 +11,7 @@ use redis::cmd;
 use super::fixture::{Server, free_port};
 use super::link::{node, ping};
 use crate::domain::ClusterName;
-use crate::driver::redis::{Access, Credentials, Fault, LinkError, Links, Secret, Settings, Tls};
+use crate::driver::redis::{Access, ConnectionError, ConnectionPool, Credentials, NodeError, Secret, Settings, Tls};
 
 /// Listens, and answers the first question of each connection with a beginning, and then the same piece for ever; how many
 /// bytes it could send.
@@ -51,7 +51,7 @@ async fn an_answer_without_an_end_is_given_up_before_it_fills_the_memory() {
     ] {
         let (port, sent) = endless(beginning, piece);
         let given_up = ping(Settings { reply_bytes: MOST, ..Settings::default() }, port).await;
-        let Err(LinkError::Lost { why, at }) = given_up else { panic!("{given_up:?}") };
+        let Err(ConnectionError::Lost { reason: why, address: at }) = given_up else { panic!("{given_up:?}") };
         assert!(why.contains("more than 1048576 bytes") && at.ends_with(&port.to_string()), "{why}");
         assert!(sent.load(Ordering::Relaxed) < MOST + ROOM, "{} bytes were taken", sent.load(Ordering::Relaxed));
     }
@@ -59,13 +59,16 @@ async fn an_answer_without_an_end_is_given_up_before_it_fills_the_memory() {
     let (port, _) = endless(b"$999999999999\r\n", b"x");
     let credentials = Some(Credentials { username: None, password: Secret::new("canary") });
     let given_up = ping(Settings { reply_bytes: MOST, credentials, ..Settings::default() }, port).await;
-    assert!(matches!(&given_up, Err(LinkError::Unreachable { why, .. }) if why.contains("more than")), "{given_up:?}");
+    assert!(
+        matches!(&given_up, Err(ConnectionError::Unreachable { reason: why, .. }) if why.contains("more than")),
+        "{given_up:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn answers_within_the_bound_are_taken_however_many() {
     let server = Server::start(&[]);
-    let links = Links::new(Settings { reply_bytes: 1 << 20, ..Settings::default() });
+    let links = ConnectionPool::new(Settings { reply_bytes: 1 << 20, ..Settings::default() });
     let name = ClusterName::new("c").unwrap();
     server.ask(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
     server.wait_whole();
@@ -101,31 +104,34 @@ async fn tls_on_one_side_only_is_named_and_so_is_the_user_that_is_not_let_in() {
     let tls = Some(Tls { ca: std::fs::read(&ca).unwrap(), identity: None, server_name: None });
     ping(Settings { tls: tls.clone(), ..Settings::default() }, tls_port).await.unwrap();
     let plain = ping(Settings { tls, ..Settings::default() }, server.port).await.unwrap_err().to_string();
-    assert!(plain.contains("it answers without TLS"), "{plain}");
+    assert!(plain.contains("the server does not use TLS"), "{plain}");
     let spoken = ping(Settings::default(), tls_port).await.unwrap_err().to_string();
-    assert!(spoken.contains("it speaks TLS: set tls in [redis]"), "{spoken}");
+    assert!(spoken.contains("the server requires TLS: set tls in [redis]"), "{spoken}");
     let elsewhere = |servers: &str, credentials: Option<Credentials>| Settings {
-        elsewhere: vec![Access { servers: vec![servers.parse().unwrap()], credentials, tls: None }],
+        overrides: vec![Access { servers: vec![servers.parse().unwrap()], credentials, tls: None }],
         ..Settings::default()
     };
     let spoken = ping(elsewhere("127.0.0.0/8", None), tls_port).await.unwrap_err().to_string();
-    assert!(spoken.contains("it speaks TLS: set tls in [[redis.access]] of 127.0.0.0/8"), "{spoken}");
+    assert!(spoken.contains("the server requires TLS: set tls in [[redis.access]] of 127.0.0.0/8"), "{spoken}");
     let spoken = ping(elsewhere("10.0.0.0/8", None), tls_port).await.unwrap_err().to_string();
-    assert!(spoken.contains("it speaks TLS: set tls in [redis]"), "{spoken}");
+    assert!(spoken.contains("the server requires TLS: set tls in [redis]"), "{spoken}");
     let credentials = |user: Option<&str>| Settings {
         credentials: Some(Credentials { username: user.map(str::to_owned), password: Secret::new("canary") }),
         ..Settings::default()
     };
     let spoken = ping(credentials(Some("mover")), tls_port).await.unwrap_err().to_string();
-    assert!(spoken.contains("it speaks TLS"), "{spoken}");
+    assert!(spoken.contains("the server requires TLS"), "{spoken}");
     server.ask(&["CONFIG", "SET", "requirepass", "another"]);
     for (user, named) in [(Some("mover"), "user \"mover\""), (None, "user \"default\"")] {
         let denied = ping(credentials(user), server.port).await;
-        let Err(denied @ LinkError::Denied { .. }) = denied else { panic!("{denied:?}") };
+        let Err(denied @ ConnectionError::Denied { .. }) = denied else { panic!("{denied:?}") };
         assert!(denied.to_string().contains(named) && !denied.to_string().contains("canary"), "{denied}");
-        assert!(Fault::from(denied.clone()).why().contains("let the user of [redis] in"), "{denied:?}");
+        assert!(
+            NodeError::from(denied.clone()).reason().contains("check the credentials in [redis] and"),
+            "{denied:?}"
+        );
     }
     let denied = ping(elsewhere("127.0.0.1", credentials(None).credentials), server.port).await.unwrap_err();
-    let told = Fault::from(denied);
-    assert!(told.why().contains("let the user of [[redis.access]] of 127.0.0.1 in"), "{told:?}");
+    let told = NodeError::from(denied);
+    assert!(told.reason().contains("check the credentials in [[redis.access]] of 127.0.0.1 and"), "{told:?}");
 }

@@ -44,7 +44,10 @@ async fn foreign_claim_blocks_rollout_but_not_abort() {
     })
     .await;
     let cause = blocked["cause"]["message"].as_str().unwrap();
-    assert!(cause.contains(&format!("slot {slot}: ")) && cause.contains(&format!("{claimant} owns it")), "{blocked}");
+    assert!(
+        cause.contains(&format!("slot {slot}: ")) && cause.contains(&format!("{claimant} owns the slot")),
+        "{blocked}"
+    );
     assert!(blocked["cause"]["hint"].as_str().unwrap().starts_with(&fix_command), "{blocked}");
     let shown = fixture.member.cli_ok(&["rollout", "show"]);
     assert!(shown.contains(&format!("\n      hint: {fix_command}")), "{shown}");
@@ -89,7 +92,7 @@ async fn running_rollout_reports_unreachable_source() {
     })
     .await;
     assert_eq!(waiting["state"], "running", "{waiting}");
-    assert!(waiting["cause"]["hint"].as_str().unwrap().starts_with("start it"), "{waiting}");
+    assert!(waiting["cause"]["hint"].as_str().unwrap().starts_with("start the node"), "{waiting}");
     fixture.cluster.servers[0].restart();
     eventually("the rollout succeeds", || async {
         let rollout = fixture.member.get(&path).await.expect(200);

@@ -102,7 +102,7 @@ async fn import_rejects_invalid_seed_or_unhealthy_cluster() {
         stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").unwrap();
     });
     let reason = import(at.clone()).await;
-    assert!(reason.contains("is it a Redis server") && reason.contains(&at), "{reason}");
+    assert!(reason.contains("check that it is a Redis server") && reason.contains(&at), "{reason}");
     web.join().unwrap();
     let single = Options { extra_args: vec!["--cluster-enabled".to_owned(), "no".to_owned()], ..Options::default() };
     let single = Server::start(dir.path(), &single);
@@ -129,7 +129,7 @@ async fn import_rejects_invalid_seed_or_unhealthy_cluster() {
     second.signal("STOP");
     let reason = import(part.address().to_string()).await;
     second.signal("CONT");
-    assert!(reason.contains(&second.address().to_string()) && reason.contains("did not answer"), "{reason}");
+    assert!(reason.contains(&second.address().to_string()) && reason.contains("did not reply"), "{reason}");
     member.post(&format!("{CLUSTER}/import"), json!({"seed": part.address().to_string()})).await.expect(200);
 }
 

@@ -9,9 +9,9 @@ use super::super::fenced::that_stands_still_at;
 use super::super::fixture::{PATIENCE, driver};
 use super::{SOURCE, Shared, TARGET, job, moved, start, task};
 use crate::domain::{ActionKind, ShardId};
-use crate::driver::redis::atomic::Dialect;
-use crate::driver::redis::{Settings, advice};
-use crate::driver::{Driver as _, DriverError, Job};
+use crate::driver::redis::actions::atomic::protocol::Dialect;
+use crate::driver::redis::{Settings, hints};
+use crate::driver::{Driver as _, DriverError, Hint, Job, Reason};
 
 const BOTH: [Dialect; 2] = [Dialect::Valkey, Dialect::Redis];
 
@@ -20,8 +20,8 @@ const BOTH: [Dialect; 2] = [Dialect::Valkey, Dialect::Redis];
 async fn who_forgets_every_task_is_not_asked_without_end() {
     for dialect in BOTH {
         let world = start(Some(dialect), |tasks, _, _| tasks.clear());
-        let DriverError::Halt(why) = moved(&world).await.unwrap_err() else { panic!("nothing has moved") };
-        assert!(why.starts_with("the servers gave up 5 times: the task is not known any more: "), "{why}");
+        let DriverError::Failed(why) = moved(&world).await.unwrap_err() else { panic!("nothing has moved") };
+        assert!(why.message.starts_with("atomic migration failed 5 times: the task has disappeared: "), "{why}");
         assert_eq!(world.lock().unwrap().asked.len(), 5);
     }
 }
@@ -31,7 +31,7 @@ async fn what_has_not_begun_is_not_asked_for_when_the_rollout_is_being_ended() {
     for dialect in BOTH {
         let world = start(Some(dialect), |_, _, _| {});
         let answer = driver(Settings::default()).execute(&Job { ending: true, ..job(&world) }).await;
-        assert_eq!(answer, Err(DriverError::Halt("the rollout was ended before its turn came".to_owned())));
+        assert_eq!(answer, Err(DriverError::Failed("the rollout ended before the migration started".into())));
         assert_eq!(world.lock().unwrap().asked, [""; 0]);
     }
 }
@@ -68,11 +68,11 @@ async fn what_waits_for_another_snapshot_is_told() {
         let first = async {
             tokio::select! {
                 answer = driver.execute(&job) => panic!("{answer:?}"),
-                () = job.waits.changed() => job.waits.first().unwrap().1,
+                () = job.progress.changed() => job.progress.first_waiting().unwrap().1,
             }
         };
         let told = timeout(PATIENCE, first).await.unwrap();
-        assert!(told.contains(&format!("their task does not come on: {state}; do: ")), "{told}");
+        assert!(told.contains(&format!("the task is not progressing: {state}; hint: ")), "{told}");
     };
     tokio::join!(told(Dialect::Valkey, "waiting-to-snapshot"), told(Dialect::Redis, "init-rdbchannel"));
 }
@@ -101,7 +101,7 @@ async fn who_waits_for_another_task_pauses_between_looks_also_when_the_rollout_i
         sleep(Duration::from_millis(10)).await;
     }
     let (job, before) = (moving(&world, &["0", "10"]), world.lock().unwrap().looks);
-    job.waits.end();
+    job.progress.mark_ending();
     assert!(timeout(Duration::from_secs(1), driver.execute(&job)).await.is_err(), "the other one goes on");
     let looks = world.lock().unwrap().looks - before;
     assert!(looks < 100, "{looks} looks in a second");
@@ -123,11 +123,11 @@ async fn what_an_earlier_leader_asked_for_is_no_more_though_its_target_does_not_
         (answer, asked)
     };
     let (valkey, redis) = tokio::join!(given_up(Dialect::Valkey), given_up(Dialect::Redis));
-    assert!(matches!(valkey.0, Err(DriverError::Halt(_))), "{valkey:?}");
+    assert!(matches!(valkey.0, Err(DriverError::Failed(_))), "{valkey:?}");
     assert_eq!(valkey.1, ["source: CLUSTER CANCELSLOTMIGRATIONS"]);
     // Only its target could end it.
-    let told = "still moves them by itself is not known";
-    assert!(matches!(&redis.0, Err(DriverError::Open(why)) if why.contains(told)), "{redis:?}");
+    let told = "is still migrating the slots: ";
+    assert!(matches!(&redis.0, Err(DriverError::Incomplete(why)) if why.contains(told)), "{redis:?}");
     assert_eq!(redis.1, [""; 0]);
 }
 
@@ -135,20 +135,21 @@ async fn what_an_earlier_leader_asked_for_is_no_more_though_its_target_does_not_
 #[tokio::test(flavor = "multi_thread")]
 async fn what_to_do_fits_how_the_rollout_stands() {
     let job = job(&start(None, |_, _, _| {}));
-    let told = |error: DriverError| advice::and_then(&job, error).to_string();
-    let away = || "it is away; do: start it".to_owned();
-    let big = || format!("it is big; do: {}", advice::BIG_KEY);
-    assert_eq!(told(DriverError::Open(away())), "it is away; do: start it, then rollout resume");
-    assert_eq!(told(DriverError::Pause(big())), big());
-    let later = "then rollout resume once nothing else is under way";
-    assert_eq!(told(DriverError::Halt(away())), format!("it is away; do: start it, {later}"));
-    assert_eq!(told(DriverError::Halt(big())), big().replace("then rollout resume", later));
+    let hint = |error: DriverError| hints::add_follow_up(&job, error).reason().hint.to_string();
+    let down = || Reason::new("node is down", Hint::fix("start it"));
+    let big = || Reason::new("key is too large", hints::big_key());
+    let (fix, alternative) = ("delete or shrink the key", "rollout abort, and approve a new plan with --ack big-key");
+    assert_eq!(hint(DriverError::Incomplete(down())), "start it, then rollout resume");
+    assert_eq!(hint(DriverError::Pause(big())), format!("{fix}, then rollout resume; or {alternative}"));
+    let later = "then rollout resume after the other actions have finished";
+    assert_eq!(hint(DriverError::Failed(down())), format!("start it, {later}"));
+    assert_eq!(hint(DriverError::Failed(big())), format!("{fix}, {later}; or {alternative}"));
 
-    // Aborted while the driver was at it.
-    job.waits.end();
-    assert_eq!(told(DriverError::Open(away())), "it is away; do: start it; the rollout ends by itself then");
-    assert_eq!(told(DriverError::Halt(away())), away());
-    for error in [DriverError::Open(big()), DriverError::Halt(big())] {
-        assert!(!told(error).contains("rollout resume"));
+    // The rollout is aborted while the action runs.
+    job.progress.mark_ending();
+    assert_eq!(hint(DriverError::Incomplete(down())), "start it; the rollout then ends automatically");
+    assert_eq!(hints::add_follow_up(&job, DriverError::Failed(down())), DriverError::Failed(down()));
+    for error in [DriverError::Incomplete(big()), DriverError::Failed(big())] {
+        assert!(!hint(error).contains("rollout resume"));
     }
 }

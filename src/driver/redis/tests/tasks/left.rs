@@ -8,10 +8,10 @@ use tokio::time::{sleep, timeout};
 use super::super::fixture::{PATIENCE, driver};
 use super::{Listed, SOURCE, Shared, TARGET, all, job, moved, start, task, until_opened};
 use crate::domain::{Node, NodeId, ShardId, Slot};
-use crate::driver::redis::atomic::Dialect;
-use crate::driver::redis::tasks::Spoken;
-use crate::driver::redis::{Links, Settings};
-use crate::driver::{Driver as _, DriverError, Job};
+use crate::driver::redis::actions::atomic::capability::DialectCache;
+use crate::driver::redis::actions::atomic::protocol::Dialect;
+use crate::driver::redis::{ConnectionPool, Settings};
+use crate::driver::{Driver as _, DriverError, Job, Reason};
 
 /// Every task comes to its end, so long after it was first seen.
 fn comes_about(dialect: Dialect, after: Duration) -> Shared {
@@ -142,10 +142,10 @@ async fn a_source_that_moves_the_slots_already_is_waited_for() {
 }
 
 async fn withdrawn(world: &Shared) -> Result<(), String> {
-    let (job, links) = (job(world), Arc::new(Links::new(Settings::default())));
+    let (job, links) = (job(world), Arc::new(ConnectionPool::new(Settings::default())));
     let shard = |id: &str| job.topology.shards.iter().find(|shard| shard.id.as_str() == id).unwrap();
     let slots: Vec<Slot> = all().into_iter().map(|slot| Slot::new(slot).unwrap()).collect();
-    Spoken::default().withdraw(&links, &job, (shard(SOURCE), shard(TARGET)), &slots).await
+    DialectCache::default().cancel_tasks(&links, &job, (shard(SOURCE), shard(TARGET)), &slots).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -165,8 +165,10 @@ async fn what_was_given_up_and_cannot_be_withdrawn_is_told() {
     // Its list cannot be read.
     world.lock().unwrap().exports.push(task(7, "none", "failed"));
     let answer = driver(Settings::default()).execute(&Job { ending: true, ..job(&world) }).await;
-    let told = |why: &str| why.starts_with("the rollout was ended before its turn came; whether 127.0.0.1:");
-    assert!(matches!(&answer, Err(DriverError::Open(why)) if told(why)), "{answer:?}");
+    let told = |why: &Reason| {
+        why.message.starts_with("the rollout ended before the migration started; cannot determine whether 127.0.0.1:")
+    };
+    assert!(matches!(&answer, Err(DriverError::Incomplete(why)) if told(why)), "{answer:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -175,12 +177,12 @@ async fn what_arrives_in_that_moment_is_not_taken_for_withdrawn() {
         let world = start(Some(Dialect::Redis), |_, _, _| {});
         world.lock().unwrap().tasks.push(task(7, "0-3 5-9", state));
         let why = withdrawn(&world).await.unwrap_err();
-        assert!(why.ends_with(&format!(" is taking them over: {state}")), "{why}");
+        assert!(why.ends_with(&format!(" is taking over the slots: {state}")), "{why}");
         assert_eq!(world.lock().unwrap().asked, [""; 0], "the source may have stopped its writes");
     }
     let world = start(Some(Dialect::Redis), |_, _, _| {});
     world.lock().unwrap().tasks.push(task(7, "0-3 5-9", "accumulate-buffer"));
     world.lock().unwrap().late = true;
     let why = withdrawn(&world).await.unwrap_err();
-    assert!(why.ends_with(" came to the end of importing them in that moment"), "{why}");
+    assert!(why.ends_with(" ended before it could be cancelled"), "{why}");
 }

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::super::binaries::dialect_of;
 use super::super::fixture::{Cluster, PATIENCE, driver};
 use super::{asked, assert_there, cluster, fill, states, tasks};
-use crate::driver::redis::atomic::Dialect;
+use crate::driver::redis::actions::atomic::protocol::Dialect;
 use crate::driver::redis::{Failpoints, Settings};
 use crate::driver::{Driver as _, DriverError, Job};
 use crate::test_support::{Flavor, test_on};
@@ -160,7 +160,7 @@ async fn a_replica_takes_over_in_the_middle(flavor: Flavor) {
         // Longer than the driver of the tests waits, on a slow machine: then it is told and tried again.
         match moved {
             Ok(()) => {}
-            Err(DriverError::Open(why)) if why.contains("no primary that answers") => {
+            Err(DriverError::Incomplete(why)) if why.contains("no reachable primary") => {
                 println!("told: {why}");
                 cluster.execute(&cluster.job(&topology, 0, 3, &[(300, 303)])).await.unwrap();
             }
@@ -198,8 +198,8 @@ async fn what_is_cancelled_once_is_asked_for_again_and_given_up_when_it_always_i
         stop.store(true, Ordering::Relaxed);
         answer
     };
-    let Err(DriverError::Halt(why)) = tokio::join!(spoiling, moving).1 else { panic!("it is given up") };
-    assert!(why.starts_with(&format!("the servers gave up 5 times: {cancelled}")), "{why}");
+    let Err(DriverError::Failed(why)) = tokio::join!(spoiling, moving).1 else { panic!("it is given up") };
+    assert!(why.message.starts_with(&format!("atomic migration failed 5 times: {cancelled}")), "{why}");
     assert_eq!(states(&cluster, dialect, (0, 3)).len(), 2 + 5);
     assert_there(&cluster, 402..=403, 0);
 }
@@ -237,9 +237,9 @@ async fn what_was_given_up_stays_though_its_source_comes_back(flavor: Flavor) {
     cluster.servers[0].kill();
     Hold::Replicating.set(&cluster, dialect, false);
     let answer = moving.await.unwrap();
-    assert!(matches!(answer, Err(DriverError::Open(_))), "{answer:?}");
+    assert!(matches!(answer, Err(DriverError::Incomplete(_))), "{answer:?}");
     let answer = execute(Job { ending: true, ..job }).await;
-    assert!(matches!(answer, Err(DriverError::Halt(_))), "{answer:?}");
+    assert!(matches!(answer, Err(DriverError::Failed(_))), "{answer:?}");
     cluster.servers[0].run();
     cluster.settle();
     tokio::time::sleep(Duration::from_secs(3)).await;
@@ -287,15 +287,15 @@ async fn what_has_not_had_its_turn_is_given_up_with_the_rollout(flavor: Flavor) 
     let job = cluster.job(&topology, 1, 3, &[(6000, 6003)]);
     let ends = async {
         tokio::time::sleep(Duration::from_millis(500)).await;
-        job.waits.end();
+        job.progress.mark_ending();
     };
     let both = async { tokio::join!(driver.execute(&job), ends) };
     let (answer, ()) = timeout(Duration::from_secs(5), both).await.expect("long before the first has ended");
-    assert_eq!(answer, Err(DriverError::Halt("the rollout was ended before its turn came".to_owned())));
+    assert_eq!(answer, Err(DriverError::Failed("the rollout ended before the migration started".into())));
     // Nor does a controller that knows of the first by the servers alone.
     let job = Job { ending: true, ..cluster.job(&topology, 1, 3, &[(6000, 6003)]) };
     let answer = timeout(Duration::from_secs(4), execute(job)).await.expect("long before the first has ended");
-    assert_eq!(answer, Err(DriverError::Halt("the rollout was ended before its turn came".to_owned())));
+    assert_eq!(answer, Err(DriverError::Failed("the rollout ended before the migration started".into())));
     first.await.unwrap().unwrap();
     assert_eq!(asked(&cluster, dialect, (0, 3)).len(), 1);
     assert_there(&cluster, 900..=903, 3);
@@ -309,9 +309,9 @@ async fn abort_cancels_slow_atomic_migration(flavor: Flavor) {
     let job = cluster.job(&topology, 0, 3, &[(500, 503)]);
     Hold::Replicating.set(&cluster, dialect, true);
     begun(&cluster, dialect, Hold::Replicating, execute(job.clone())).await.abort();
-    let Err(DriverError::Halt(why)) = execute(Job { ending: true, ..job }).await else { panic!("it is ended") };
+    let Err(DriverError::Failed(why)) = execute(Job { ending: true, ..job }).await else { panic!("it is ended") };
     let cancelled = ends(dialect).1;
-    assert!(why.starts_with(&format!("the servers gave up once: {cancelled}")), "{why}");
+    assert!(why.message.starts_with(&format!("atomic migration failed once: {cancelled}")), "{why}");
     assert_eq!(states(&cluster, dialect, (0, 3)), [cancelled]);
     assert_there(&cluster, 500..=503, 0);
 }
@@ -361,20 +361,28 @@ async fn what_does_not_come_on_is_told_and_ended_with_the_rollout(flavor: Flavor
     let job = cluster.job(&topology, 0, 3, &[(500, 503)]);
     Hold::Replicating.set(&cluster, dialect, true);
     let told = async {
-        job.waits.changed().await;
-        (job.waits.first(), std::time::Instant::now())
+        job.progress.changed().await;
+        (job.progress.first_waiting(), std::time::Instant::now())
     };
     let both = async { tokio::join!(told, async { (cluster.execute(&job).await, std::time::Instant::now()) }) };
     let ((told, told_at), (answer, answered_at)) = timeout(PATIENCE, both).await.expect("it is told");
     let (_, told) = told.expect("what it waits for");
-    assert!(told.contains("slots 500-503 by themselves: their task does not come on: waiting-to-pause"), "{told}");
+    assert!(
+        told.contains("atomic migration of slots 500-503 ")
+            && told.contains("the task is not progressing: waiting-to-pause"),
+        "{told}"
+    );
     assert!(told_at < answered_at, "long before it is given up");
-    let Err(DriverError::Open(why)) = answer else { panic!("{answer:?}") };
-    assert!(why.contains("slots 500-503 by themselves: their task does not come on: waiting-to-pause; do: "), "{why}");
+    let Err(DriverError::Incomplete(why)) = answer else { panic!("{answer:?}") };
+    assert!(
+        why.contains("atomic migration of slots 500-503 ")
+            && why.contains("the task is not progressing: waiting-to-pause; hint: "),
+        "{why}"
+    );
     assert_eq!(states(&cluster, dialect, (0, 3)), ["waiting-to-pause"], "it stays in flight");
     // The rollout is aborted.
     let answer = cluster.execute(&Job { ending: true, ..job.clone() }).await;
-    assert_eq!(answer, Err(DriverError::Halt("the servers gave up once: cancelled".to_owned())));
+    assert_eq!(answer, Err(DriverError::Failed("atomic migration failed once: cancelled".into())));
     assert_eq!(states(&cluster, dialect, (0, 3)), ["cancelled"]);
     assert_there(&cluster, 500..=503, 0);
     // It is nobody's fault that it was ended.

@@ -10,7 +10,7 @@ use super::super::binaries::dialect_of;
 use super::super::fixture::{Cluster, driver, key_in};
 use super::super::moves::fill_with_every_type;
 use super::{asked, assert_there, cluster, fill};
-use crate::driver::redis::atomic::{self, Dialect};
+use crate::driver::redis::actions::atomic::protocol::{self, Dialect};
 use crate::driver::redis::{Credentials, Failpoints, Secret, Settings};
 use crate::driver::{Driver as _, Job, Lease};
 use crate::test_support::{Flavor, test_on};
@@ -299,5 +299,5 @@ test_on!(an_emptied_source_may_become_a_replica: redis8, valkey);
 
 #[test]
 fn slots_are_written_as_they_are_read() {
-    assert_eq!(atomic::slots("100-163 200-200").unwrap().len(), 65);
+    assert_eq!(protocol::slots("100-163 200-200").unwrap().len(), 65);
 }
