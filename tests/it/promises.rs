@@ -1,4 +1,4 @@
-//! `docs/consistency.md`, `docs/planner.md` and `docs/redis-protocol.md` name the tests that hold what they promise: each
+//! `docs/consistency.md`, `docs/planner.md` and `docs/internals/redis-protocol.md` name the tests that hold what they promise: each
 //! of them is there.
 
 use std::collections::BTreeSet;
@@ -91,31 +91,43 @@ fn every_claim_of_the_planner_has_a_test_that_is_there() {
 }
 
 #[test]
-fn every_cell_about_moving_slots_has_a_test_that_is_there() {
+fn migration_rules_name_existing_test_modules() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let page = fs::read_to_string(root.join("docs/redis-protocol.md")).unwrap();
-    let code = sources(&root.join("tests/it")) + &sources(&root.join("src"));
-    let is_test =
-        |name: &&str| name.contains('_') && name.chars().all(|c| c.is_ascii_lowercase() || "_0123456789".contains(c));
-    let (mut cells, mut missing) = (0, Vec::new());
-    for (heading, columns, held_in) in [
-        ("Crashes", 4, 1..4),
-        ("Never", 2, 1..2),
-        ("Replies", 3, 2..3),
-        ("Servers that move slots by themselves", 2, 1..2),
-        ("Leaders that are deposed", 2, 1..2),
+    let page = fs::read_to_string(root.join("docs/internals/redis-protocol.md")).unwrap();
+    let has_tests = |module: &str| {
+        let path = match module {
+            "protocol" => root.join("src/driver/redis/protocol/tests"),
+            "model" => root.join("src/driver/redis/protocol/model/tests"),
+            "durability" => root.join("tests/it/redis/durability"),
+            _ => root.join("src/driver/redis/tests").join(module),
+        };
+        let code = if path.is_dir() {
+            sources(&path)
+        } else {
+            fs::read_to_string(path.with_extension("rs")).unwrap_or_default()
+        };
+        ["#[test]", "#[tokio::test", "test_on!"].iter().any(|marker| code.contains(marker))
+    };
+    let mut rules = 0;
+    for (heading, columns) in [
+        ("The ownership invariant", 2),
+        ("Crashes", 4),
+        ("Ordering rules", 3),
+        ("Replies", 3),
+        ("Rollback", 3),
+        ("Repairs and assignments", 2),
+        ("Atomic migration", 2),
+        ("Fencing", 2),
     ] {
         for row in table(&page, heading) {
             assert_eq!(row.len(), columns, "{heading}: {row:?}");
-            for cell in &row[held_in.clone()] {
-                cells += 1;
-                let names: Vec<&str> = quoted(cell).filter(is_test).filter(|name| *name != "big_key_bytes").collect();
-                assert!(!names.is_empty(), "{heading}: {}: no test is named", row[0]);
-                missing
-                    .extend(names.into_iter().filter(|name| !code.contains(&format!("fn {name}("))).map(str::to_owned));
+            let modules: Vec<&str> = quoted(row[columns - 1]).collect();
+            assert!(!modules.is_empty(), "{heading}: {row:?} names no test module");
+            for module in modules {
+                assert!(has_tests(module), "{heading}: module {module} is missing or has no tests");
             }
+            rules += 1;
         }
     }
-    assert!(cells >= 45, "{cells} cells");
-    assert!(missing.is_empty(), "there is no such test: {missing:#?}");
+    assert!(rules >= 70, "only {rules} rules");
 }

@@ -80,8 +80,8 @@ pub(crate) async fn authorize_claim(
     Ok(())
 }
 
-/// Makes `loser` import `slots` from `winner` instead of claiming them. `DELSLOTS` keeps the keys, and an importing node
-/// ignores the gossip that would make it delete them.
+/// Makes `loser` import `slots` from `winner` instead of claiming them. `DELSLOTS` keeps the keys, and an importing
+/// node ignores the gossip that would make it delete them.
 pub(crate) async fn withdraw_claim(
     pool: &ConnectionPool,
     job: &Job,

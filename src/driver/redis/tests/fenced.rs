@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use super::fixture::{Cluster, Server, driver, topology_from};
-use super::never::parse;
+use super::forbidden_commands::parse;
 use crate::domain::{Address, ClusterName, Node, NodeState};
 use crate::driver::nodes::{Candidate, LeaseGuard, NodesError};
 use crate::driver::redis::{Credentials, Failpoints, Redis, Secret, Settings};

@@ -6,8 +6,8 @@ use std::time::Duration;
 use redis::cmd;
 use tokio::time::sleep;
 
-use super::far::{assert_whole, names, repair};
 use super::fixture::{Cluster, driver, key_in};
+use super::network_latency::{assert_whole, names, repair};
 use crate::domain::{ActionKind, Slot, SlotRange};
 use crate::driver::redis::{Failpoints, Settings};
 use crate::driver::{Driver as _, DriverError, Job};

@@ -64,7 +64,7 @@ pub struct Journal {
     /// Whether writers delete keys. Disabled in failover tests, where a deletion may not reach the replica.
     pub allow_deletes: AtomicBool,
     /// Slots whose source was killed during migration. After its restart, a key can be on both source and target, and
-    /// can reappear if it is deleted before the migration resumes (`docs/redis-protocol.md`).
+    /// can reappear if it is deleted before the migration resumes (`docs/internals/redis-protocol.md`).
     in_doubt: Mutex<BTreeSet<u16>>,
     /// Partially migrated slots that are being rolled back. Reads can miss keys there, and a write could create a
     /// second copy (`docs/redis.md`).

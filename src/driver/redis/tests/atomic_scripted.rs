@@ -1,5 +1,5 @@
 //! The atomic protocols against two scripted nodes: what of them no real server does at will. They answer as Valkey 9.1 and
-//! Redis 8.8 were seen to (`themselves.rs` has the real ones).
+//! Redis 8.8 were seen to (`atomic_real.rs` has the real ones).
 
 mod ends;
 mod left;
