@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Input, Looked, check, checks, plan};
+use super::{Input, ReviewInput, check, checks, plan};
 use crate::domain::{
     Check, DriverKind, Goal, Limits, NodeId, PlanBody, Shard, ShardId, ShardState, Slot, SlotRange, SlotTable,
     Statistics, Tolerance, Weight,
@@ -96,7 +96,7 @@ impl Cluster {
 
     /// Returns the plan's review check called `name`.
     pub fn review_check(&self, goal: Goal, body: &PlanBody, name: &str) -> Option<Check> {
-        let looked = Looked {
+        let review = ReviewInput {
             input: self.input(),
             nodes: &BTreeMap::new(),
             moving: 0,
@@ -108,7 +108,7 @@ impl Cluster {
             reverts: false,
             facts: None,
         };
-        checks(&looked).into_iter().find(|check| check.name == name)
+        checks(&review).into_iter().find(|check| check.name == name)
     }
 
     /// Returns a verified plan.

@@ -43,7 +43,13 @@ async fn the_slots_of_a_server_that_still_reads_its_data_are_not_given_away() {
     cluster
         .wait("it reads", || cluster.servers[0].try_ask(&["PING"]).is_err_and(|error| error.code() == Some("LOADING")));
     let survey = driver(Settings::default()).nodes().unwrap().survey(&topology, Depth::Views).await;
-    assert_eq!((survey.nodes[&home].loading, survey.nodes[&others].loading), (true, false));
+    assert_eq!(
+        (
+            matches!(survey.nodes[&home].report, Err(NodesError::Loading(_))),
+            matches!(survey.nodes[&others].report, Err(NodesError::Loading(_)))
+        ),
+        (true, false)
+    );
     let ranges = vec![SlotRange::new(Slot::new(0).unwrap(), Slot::new(9).unwrap()).unwrap()];
     let assign = ActionKind::AssignSlots { from: Some(lost), to: cluster.shard(1), ranges };
     let refused = cluster.execute(&cluster.job_of(&topology, assign)).await;
