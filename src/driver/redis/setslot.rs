@@ -16,7 +16,7 @@ use super::conn::reply::command;
 use super::deadline::{self, deadline_check, deadline_ms, is_late};
 use super::probe::NodeProbe;
 use super::throttle::pipeline_size;
-use crate::domain::{Node, NodeId, SLOT_COUNT, Slot};
+use crate::domain::{NodeId, SLOT_COUNT, Slot};
 use crate::driver::Lease;
 
 /// How long to wait for the source to learn the new owner through gossip. It redirects clients in the meantime.

@@ -57,7 +57,7 @@ pub(crate) async fn dump_key(conn: &Connection, key: &Key, asking: bool) -> Resu
         Some(Ok(dump)) => dump,
         // A redirect means that the key is no longer on this server.
         Some(Err(error_reply)) if matches!(error_reply.code(), "ASK" | "MOVED") => return Ok(None),
-        Some(Err(error_reply)) => return Err(conn.received_at(error_reply).into()),
+        Some(Err(error_reply)) => return Err(conn.reply_error(error_reply).into()),
         None => return Err(conn.unexpected("reply to DUMP").into()),
     };
     let Some(dump) = bytes(&dump).map(<[u8]>::to_vec) else { return Ok(None) };

@@ -207,11 +207,11 @@ impl Dialect {
     /// Returns whether the status from [`Next::Wait`] means that data is being transferred.
     #[must_use]
     pub fn sends(self, status: &str) -> bool {
-        let states: &[&str] = match self {
+        let transferring: &[&str] = match self {
             Self::Valkey => &["snapshotting"],
             Self::Redis => &["accumulate-buffer", "streaming-buffer", "wait-stream-eof"],
         };
-        states.contains(&status)
+        transferring.contains(&status)
     }
 
     /// Returns whether the status can legitimately last long: a transfer, or a wait for another snapshot.
