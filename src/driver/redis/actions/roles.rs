@@ -183,7 +183,7 @@ struct Replication {
     offset: u64,
     link_lost_ms: Option<u64>,
     /// The current replication id, followed by the one from before a promotion.
-    replication_ids: Vec<String>,
+    ids: Vec<String>,
 }
 
 async fn replication(pool: &ConnectionPool, job: &Job, node: &Node) -> Result<Replication, NodeError> {
@@ -191,13 +191,13 @@ async fn replication(pool: &ConnectionPool, job: &Job, node: &Node) -> Result<Re
     let value = conn.call(&command(&["INFO"])).await?;
     let info = text(&value).ok_or_else(|| conn.unexpected("INFO"))?;
     let offset = field(info, "slave_repl_offset").or_else(|| field(info, "master_repl_offset"));
-    let replication_ids = ["master_replid", "master_replid2"].into_iter().filter_map(|name| field(info, name));
+    let ids = ["master_replid", "master_replid2"].into_iter().filter_map(|name| field(info, name));
     Ok(Replication {
         link_up: field(info, "master_link_status") == Some("up"),
         in_progress: field(info, "master_sync_in_progress") == Some("1"),
         offset: offset.and_then(|text| text.parse().ok()).ok_or_else(|| conn.unexpected("replication offset"))?,
         link_lost_ms: link_lost_ms(info),
-        replication_ids: replication_ids.map(str::to_owned).collect(),
+        ids: ids.map(str::to_owned).collect(),
     })
 }
 
@@ -390,7 +390,6 @@ async fn last_copy_risk(
     // A replica that was moved to the shard but never synced still has only the data of `new`.
     let (replica_state, primary_state) =
         (replication(pool, job, &replica.node).await?, replication(pool, job, &new.node).await?);
-    let has_nothing =
-        replica_state.replication_ids.first().is_some_and(|id| primary_state.replication_ids.contains(id));
+    let has_nothing = replica_state.ids.first().is_some_and(|id| primary_state.ids.contains(id));
     Ok((!has_nothing).then(|| reason.context(format_args!("{} may have the last copy of its shard", replica.node))))
 }

@@ -31,7 +31,7 @@ pub struct Connection {
     address: String,
     /// The name of the configuration table for this server.
     table: String,
-    connection: MultiplexedConnection,
+    inner: MultiplexedConnection,
     /// The task that reads replies. It is aborted on drop.
     reader: AbortHandle,
     budget: Arc<Budget>,
@@ -129,7 +129,7 @@ impl Connection {
             Err(error) => return Err(error),
         };
         Ok(Self {
-            connection,
+            inner: connection,
             reader,
             budget,
             socket_addr,
@@ -181,7 +181,7 @@ impl Connection {
     /// # Errors
     /// Fails if no reply arrives. The server may still have executed the command.
     pub async fn request(&self, command: &Cmd, time_limit: Duration) -> Result<Reply, ConnectionError> {
-        let mut connection = self.connection.clone();
+        let mut connection = self.inner.clone();
         let value = self.await_reply(time_limit, connection.send_packed_command(command)).await?;
         Ok(reply(value))
     }
@@ -199,7 +199,7 @@ impl Connection {
         for command in commands {
             pipeline.add_command(command);
         }
-        let mut connection = self.connection.clone();
+        let mut connection = self.inner.clone();
         let values = self.await_reply(time_limit, connection.send_packed_commands(&pipeline, 0, count)).await?;
         if values.len() != count {
             self.broken.store(true, Ordering::Release);

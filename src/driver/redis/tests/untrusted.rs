@@ -78,7 +78,7 @@ async fn answers_within_the_bound_are_taken_however_many() {
         let value = link.call(cmd("GET").arg("{06S}value")).await.unwrap();
         assert!(matches!(value, redis::Value::BulkString(bytes) if bytes.len() == 700_000));
     }
-    link.expect(4 << 20);
+    link.raise_reply_limit(4 << 20);
     let twice = vec![cmd("GET").arg("{06S}value").clone(), cmd("GET").arg("{06S}value").clone()];
     assert_eq!(link.pipeline(twice, link.timeout()).await.unwrap().len(), 2);
 }

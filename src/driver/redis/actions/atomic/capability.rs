@@ -46,7 +46,7 @@ impl DialectCache {
                     return dialect;
                 }
                 Err(NodeError::Transient(reason)) if since.elapsed() < STALL_TIMEOUT => {
-                    hints::report_wait(job, since, || reason)
+                    hints::report_wait(job, since, || reason);
                 }
                 Err(_) => return None,
             }
