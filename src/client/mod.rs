@@ -4,9 +4,11 @@ mod backoff;
 mod cache;
 mod error;
 mod http;
+mod keyslot;
 mod routes;
 
 pub use cache::{CacheError, CacheOptions, CacheStatus, TopologyCache};
 pub use error::ClientError;
 pub use http::{Client, ClientBuilder, Cluster, Download, PlanHandle, PollResponse, RawResponse, Request, Steer};
+pub use keyslot::slot_of_key;
 pub use routes::Routes;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::slot_of_key;
 use crate::domain::tree::Tree;
 use crate::domain::{ClusterId, Node, Serving, Slot, Topology, TopologyShard, Version};
 
@@ -47,7 +48,7 @@ impl Routes {
     #[inline]
     #[must_use]
     pub fn route(&self, key: &[u8]) -> Option<&Arc<Node>> {
-        self.node(Slot::of_key(key))
+        self.node(slot_of_key(key))
     }
 
     /// Returns the primary for `slot`, or `None` if it is unassigned.

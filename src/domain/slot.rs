@@ -1,4 +1,7 @@
 //! Slot numbers and the Redis Cluster key hash.
+//!
+//! The shipped implementation is the `crc16` crate; the SDK has a faster table of its own and is
+//! tested against this one.
 
 use std::fmt;
 
