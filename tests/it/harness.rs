@@ -1,5 +1,4 @@
-//! Starts the real binary on free loopback ports, talks to it over HTTP and the command line, kills it with -9 and starts
-//! it again. Everything started is ended when it goes out of scope.
+//! Runs the real binary on loopback ports and drives it over HTTP and the CLI. Processes are killed on drop.
 
 use std::fs::File;
 use std::os::unix::fs::PermissionsExt as _;
@@ -15,37 +14,37 @@ pub use crate::test_support::free_port;
 
 pub const BINARY: &str = env!("CARGO_BIN_EXE_slotkeeper");
 
-/// How long anything may take before a test fails; generous, since two cores run everything at once.
+/// Upper bound on any wait. It is generous because tests run in parallel on small machines.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Numbers the idempotency keys of this run.
+/// Counter for unique idempotency keys.
 static KEYS: AtomicU64 = AtomicU64::new(0);
 
-/// The text of a real `CLUSTER NODES` output.
+/// Reads a captured `CLUSTER NODES` reply from `tests/fixtures/redis`.
 pub fn fixture(name: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/redis").join(name);
     std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// One controller process and its folder.
+/// A controller process. Its log is printed if the test fails.
 pub struct Member {
     child: Option<Child>,
     args: Vec<String>,
     env: Vec<(String, String)>,
     log: PathBuf,
-    /// Base URL of its HTTP interface.
+    /// Base URL of the HTTP API.
     pub url: String,
     /// Bearer token sent with every request; empty for none.
     pub token: String,
 }
 
 impl Member {
-    /// `slotkeeper dev` in this folder: no tokens.
+    /// Starts `slotkeeper dev`, which requires no token.
     pub fn dev(folder: &Path) -> Self {
         Self::dev_with(folder, &[])
     }
 
-    /// The same with more arguments.
+    /// Like [`Self::dev`], with extra arguments.
     pub fn dev_with(folder: &Path, more: &[&str]) -> Self {
         let listen = format!("127.0.0.1:{}", free_port());
         let dir = folder.join("dev");
@@ -54,12 +53,12 @@ impl Member {
         Self::spawn(args, Vec::new(), folder.join("dev.log"), format!("http://{listen}"))
     }
 
-    /// `slotkeeper serve` over this data directory: alone, no tokens, with arguments and an environment of one's own.
+    /// Starts `slotkeeper serve --insecure-dev` with `dir` as the data directory.
     pub fn serve(dir: &Path, more: &[&str], env: Vec<(String, String)>) -> Self {
         Self::serve_on(free_port(), dir, more, env)
     }
 
-    /// The same at this port.
+    /// Like [`Self::serve`], on the given port.
     pub fn serve_on(port: u16, dir: &Path, more: &[&str], env: Vec<(String, String)>) -> Self {
         let listen = format!("127.0.0.1:{port}");
         let dir_text = dir.to_str().unwrap();
@@ -69,7 +68,7 @@ impl Member {
         Self::spawn(args, env, dir.with_file_name(format!("{name}.log")), format!("http://{listen}"))
     }
 
-    /// `slotkeeper serve` in this folder with these arguments besides; with tokens.
+    /// Starts `slotkeeper serve` with authentication enabled and its data in the subdirectory `name`.
     pub fn serve_with(folder: &Path, name: &str, args: &[&str]) -> Self {
         let listen = format!("127.0.0.1:{}", free_port());
         let dir = folder.join(name);
@@ -78,12 +77,12 @@ impl Member {
         Self::spawn(args, Vec::new(), folder.join(format!("{name}.log")), format!("http://{listen}"))
     }
 
-    /// Gives it one more argument at its next start.
+    /// Appends arguments for subsequent starts.
     pub fn add_args(&mut self, args: &[&str]) {
         self.args.extend(args.iter().map(ToString::to_string));
     }
 
-    /// Gives it this variable at its next start.
+    /// Sets an environment variable for subsequent starts.
     pub fn set_env(&mut self, name: &str, value: String) {
         self.env.retain(|(other, _)| other != name);
         self.env.push((name.to_owned(), value));
@@ -95,9 +94,9 @@ impl Member {
         member
     }
 
-    /// Starts the process (again) with the same arguments and folder.
+    /// Starts or restarts the process.
     pub fn start(&mut self) {
-        assert!(self.child.is_none(), "it runs already");
+        assert!(self.child.is_none(), "the member is already running");
         let log = File::options().create(true).append(true).open(&self.log).unwrap();
         let child = Command::new(BINARY)
             .args(&self.args)
@@ -121,53 +120,52 @@ impl Member {
         })
     }
 
-    /// SIGKILL, at once.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill_9(&mut self) {
-        let mut child = self.child.take().expect("it runs");
+        let mut child = self.child.take().expect("the member is not running");
         child.kill().unwrap();
         child.wait().unwrap();
     }
 
     /// Sends a signal such as `STOP` to the process.
     pub fn signal(&self, name: &str) {
-        let child = self.child.as_ref().expect("it runs");
+        let child = self.child.as_ref().expect("the member is not running");
         let sent = Command::new("kill").args(["-s", name, &child.id().to_string()]).status().unwrap();
         assert!(sent.success(), "kill -s {name}: {sent}");
     }
 
-    /// SIGTERM; returns the exit status.
+    /// Sends SIGTERM and waits for the process to exit.
     pub fn terminate(&mut self) -> std::process::ExitStatus {
-        let mut child = self.child.take().expect("it runs");
+        let mut child = self.child.take().expect("the member is not running");
         Command::new("kill").arg(child.id().to_string()).status().unwrap();
         let deadline = Instant::now() + PATIENCE;
         loop {
             if let Some(status) = child.try_wait().unwrap() {
                 return status;
             }
-            assert!(Instant::now() < deadline, "it did not end; log:\n{}", self.log_text());
+            assert!(Instant::now() < deadline, "the member did not exit; log:\n{}", self.log_text());
             std::thread::sleep(Duration::from_millis(2));
         }
     }
 
-    /// The exit code, once the process has ended by itself.
+    /// Returns the exit code once, after the process has exited. Does not block.
     pub fn ended(&mut self) -> Option<i32> {
         let status = self.child.as_mut()?.try_wait().unwrap()?;
         self.child = None;
-        Some(status.code().expect("it ended by itself"))
+        Some(status.code().expect("the member was killed by a signal"))
     }
 
-    /// Its data directory.
     pub fn data_dir(&self) -> PathBuf {
         PathBuf::from(self.argument("--data-dir"))
     }
 
-    /// What follows this flag.
+    /// Returns the value of a command-line flag.
     pub fn argument(&self, flag: &str) -> String {
         let position = self.args.iter().position(|arg| arg == flag).unwrap();
         self.args[position + 1].clone()
     }
 
-    /// Has this follow the flag from its next start on.
+    /// Replaces the value of a command-line flag for subsequent starts.
     pub fn set_argument(&mut self, flag: &str, value: &str) {
         let position = self.args.iter().position(|arg| arg == flag).unwrap();
         value.clone_into(&mut self.args[position + 1]);
@@ -181,7 +179,7 @@ impl Member {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// One request; the body is sent as JSON unless it is a string (then as text).
+    /// Sends one request. A string body is sent as plain text, and any other body as JSON.
     pub async fn request(&self, method: Method, path: &str, body: Option<Value>) -> reqwest::Result<Answer> {
         self.request_with(method, path, body, &[]).await
     }
@@ -218,12 +216,11 @@ impl Member {
         self.request(Method::GET, path, None).await.unwrap_or_else(|error| panic!("GET {path}: {error}"))
     }
 
-    /// Retried like a careful client does: a 503 says that the outcome is unknown or that no leader is there, and the
-    /// idempotency key makes asking again safe.
+    /// Sends a POST and retries on 503. An idempotency key makes the retries safe.
     pub async fn post(&self, path: &str, body: Value) -> Answer {
         let key = format!("test-{}-{}", std::process::id(), KEYS.fetch_add(1, Ordering::Relaxed));
         let headers = [("idempotency-key", key.as_str())];
-        eventually(&format!("an answer to POST {path}"), || async {
+        eventually(&format!("a response to POST {path}"), || async {
             let answer = self.request_with(Method::POST, path, Some(body.clone()), &headers).await;
             let answer = answer.unwrap_or_else(|error| panic!("POST {path}: {error}"));
             (answer.status != StatusCode::SERVICE_UNAVAILABLE).then_some(answer)
@@ -231,7 +228,7 @@ impl Member {
         .await
     }
 
-    /// Waits until the member is ready and its group is in use: the first cluster is there.
+    /// Waits until the member is ready and the default cluster exists.
     pub async fn ready(&self) {
         eventually("ready", || async {
             let ready = self.request(Method::GET, "/readyz", None).await.ok()?;
@@ -241,12 +238,12 @@ impl Member {
         .await;
     }
 
-    /// The command line against this member.
+    /// Runs a CLI command against this member.
     pub fn cli(&self, args: &[&str]) -> Output {
         self.command(args).output().unwrap()
     }
 
-    /// The same, still to be started.
+    /// Builds a CLI command with this member's endpoint and token.
     pub fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(BINARY);
         command.args(args).args(["--endpoint", &self.url]).stdin(Stdio::null());
@@ -259,7 +256,7 @@ impl Member {
         command
     }
 
-    /// The command line, expected to succeed; its standard output.
+    /// Runs a CLI command, asserts that it succeeds, and returns stdout.
     pub fn cli_ok(&self, args: &[&str]) -> String {
         let output = self.cli(args);
         let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
@@ -280,7 +277,7 @@ impl Drop for Member {
     }
 }
 
-/// An answer, whole.
+/// A buffered HTTP response. A body that is not JSON is stored as a string.
 #[derive(Debug)]
 pub struct Answer {
     pub status: StatusCode,
@@ -289,7 +286,7 @@ pub struct Answer {
 }
 
 impl Answer {
-    /// The body of an answer that must have this status.
+    /// Asserts the status and returns the body.
     #[track_caller]
     pub fn expect(self, status: u16) -> Value {
         assert_eq!(self.status.as_u16(), status, "{}", self.body);
@@ -297,24 +294,24 @@ impl Answer {
     }
 }
 
-/// Members that form one group.
+/// A Raft group. The member at index `i` starts with ID `i + 1`.
 pub struct Group {
     pub members: Vec<Member>,
 }
 
-/// What differs from group to group. The first member is the first entry of every list.
+/// Ports and environment of a group. The port lists are indexed like [`Group::members`].
 #[derive(Clone, Debug, Default)]
 pub struct Setting {
     /// Ports of the peer listeners.
     pub peers: Vec<u16>,
-    /// Ports at which the members know each other; the peer listeners' own unless something stands in between.
+    /// Advertised peer ports. They differ from `peers` only behind proxies.
     pub advertised: Vec<u16>,
-    /// Environment of every process; `{id}` in a value is the member's.
+    /// Environment of every process. `{id}` in a value expands to the member ID.
     pub env: Vec<(String, String)>,
 }
 
 impl Setting {
-    /// So many members that reach each other directly.
+    /// Configures `count` members without proxies.
     pub fn direct(count: usize) -> Self {
         let peers: Vec<u16> = (0..count).map(|_| free_port()).collect();
         Self { advertised: peers.clone(), peers, env: Vec::new() }
@@ -322,12 +319,12 @@ impl Setting {
 }
 
 impl Group {
-    /// Starts three members in the order given and takes the first admin token.
+    /// Starts three members without proxies. See [`Self::start_with`].
     pub async fn start(folder: &Path, order: [usize; 3]) -> Self {
         Self::start_with(folder, &order, &Setting::direct(3)).await
     }
 
-    /// Starts members in the order given and takes the first admin token.
+    /// Starts the members in `order` and waits until they are ready. Requests use the initial admin token.
     pub async fn start_with(folder: &Path, order: &[usize], setting: &Setting) -> Self {
         let list = setting.advertised.iter().enumerate();
         let list: Vec<String> = list.map(|(index, peer)| format!("{}=127.0.0.1:{peer}", index + 1)).collect();
@@ -366,7 +363,7 @@ impl Group {
         group
     }
 
-    /// Index of the member that leads, by what the running members say.
+    /// Waits until a running member reports that it is the leader, and returns its index.
     pub async fn leader(&self) -> usize {
         eventually("a leader", || async {
             for (index, member) in self.members.iter().enumerate().filter(|(_, member)| member.is_running()) {
@@ -383,15 +380,15 @@ impl Group {
     }
 }
 
-/// Asks again and again until there is an answer; fails after [`PATIENCE`].
-pub async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut ask: impl FnMut() -> F) -> T {
+/// Calls `poll` until it returns a value. Panics after [`TIMEOUT`].
+pub async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut poll: impl FnMut() -> F) -> T {
     let deadline = Instant::now() + PATIENCE;
-    let mut pause = tokio::time::interval(Duration::from_millis(25));
+    let mut interval = tokio::time::interval(Duration::from_millis(25));
     loop {
-        pause.tick().await;
-        if let Some(answer) = ask().await {
-            return answer;
+        interval.tick().await;
+        if let Some(value) = poll().await {
+            return value;
         }
-        assert!(Instant::now() < deadline, "not within {PATIENCE:?}: {what}");
+        assert!(Instant::now() < deadline, "timed out after {TIMEOUT:?} waiting for: {what}");
     }
 }

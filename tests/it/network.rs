@@ -1,10 +1,9 @@
-//! The network between the members of a group: one proxy in front of each peer listener, at the address by which the
-//! others know it. A proxy tells who is calling by the header that every request of a member carries, so that each
-//! ordered pair can be cut, slowed down and healed by itself while all members are given the same list of addresses,
-//! as `--initial-members` wants, and the binary needs nothing for the tests.
+//! Fault-injecting TCP proxies between Raft members.
 //!
-//! What is cut is held back and comes late, after the healing, as on a real network where TCP sends again; a connection
-//! that was not yet established then is dropped.
+//! Each member advertises a proxy in front of its peer listener. The proxy identifies the sender by a request header,
+//! so each directed link can be cut or delayed separately although all members share one `--initial-members` list.
+//!
+//! Data on a cut link is delivered after healing, like a TCP retransmission. New connections on a cut link are dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -19,42 +18,41 @@ use super::harness::{Setting, free_port};
 
 const MEMBER_HEADER: &str = "x-slotkeeper-member:";
 
-/// What is wrong with the network now; members are named by their index.
+/// Active faults. A link is a `(from, to)` pair of member indexes.
 #[derive(Clone, Debug, Default)]
 struct Faults {
     cut: BTreeSet<(usize, usize)>,
     delays: BTreeMap<(usize, usize), Duration>,
-    /// What a tripwire waits for stands still.
+    /// Whether connections that match the trigger are stalled.
     stalled: bool,
 }
 
-/// A whole request as one member sent it to another.
+/// A complete peer request.
 #[derive(Clone)]
 pub struct Recorded {
-    /// The sender.
+    /// Index of the sender.
     pub from: usize,
-    /// Whom it was for.
+    /// Index of the receiver.
     pub to: usize,
-    /// What was asked: `append`, `vote`, `submit`, …
+    /// Last path segment, such as `append` or `vote`.
     pub verb: String,
-    /// Every byte, head and body.
+    /// The raw request, including headers.
     pub bytes: Vec<u8>,
 }
 
 impl Recorded {
-    /// The body.
     pub fn body(&self) -> &[u8] {
         let head = self.bytes.windows(4).position(|window| window == b"\r\n\r\n").unwrap();
         &self.bytes[head + 4..]
     }
 }
 
-/// Ways that are cut when a member sends something.
+/// Injects a fault just before `text` is forwarded to a member in `to`.
 struct Tripwire {
     text: String,
     to: Vec<usize>,
     cut: Box<dyn Fn(usize) -> Vec<(usize, usize)> + Send>,
-    /// The connection stands still, now and whenever this is to be sent again, and no other does.
+    /// Whether to stall every connection that carries `text`, including retries.
     stalls: bool,
     sender: Option<usize>,
 }
@@ -66,18 +64,18 @@ pub struct Network {
     _proxies: JoinSet<()>,
 }
 
-/// What every connection shares.
+/// State shared by all proxied connections.
 #[derive(Clone)]
 struct Wires {
     faults: Arc<watch::Sender<Faults>>,
     tape: Arc<Mutex<Option<Vec<Recorded>>>>,
     tripwire: Arc<Mutex<Option<Tripwire>>>,
-    /// How often what a member had sent was lost.
+    /// Number of [`Network::discard_pending`] calls per sender.
     losses: Arc<Mutex<BTreeMap<usize, u64>>>,
 }
 
 impl Network {
-    /// Proxies for so many members.
+    /// Starts proxies for `count` members.
     pub async fn start(count: usize) -> Self {
         let mut setting = Setting::direct(count);
         let faults = Arc::new(watch::Sender::new(Faults::default()));
@@ -99,17 +97,17 @@ impl Network {
         Self { setting, wires, _proxies: proxies }
     }
 
-    /// For [`Group::start_with`](super::harness::Group::start_with).
+    /// Returns the configuration for [`Group::start_with`](super::harness::Group::start_with).
     pub fn setting(&self) -> &Setting {
         &self.setting
     }
 
-    /// Nothing gets from one member to another any more, neither requests nor answers; the way back is open.
+    /// Blocks requests and responses in one direction.
     pub fn cut(&self, from: usize, to: usize) {
         self.wires.faults.send_modify(|faults| _ = faults.cut.insert((from, to)));
     }
 
-    /// Cuts both ways between a member and others.
+    /// Blocks both directions between `member` and each of `others`.
     pub fn cut_off(&self, member: usize, others: impl IntoIterator<Item = usize>) {
         for other in others {
             self.cut(member, other);
@@ -117,52 +115,51 @@ impl Network {
         }
     }
 
-    /// Everything from one member to another takes so much longer.
+    /// Adds latency in one direction.
     pub fn delay(&self, from: usize, to: usize, by: Duration) {
         self.wires.faults.send_modify(|faults| _ = faults.delays.insert((from, to), by));
     }
 
-    /// Cuts some ways the moment that this text is about to be sent to one of these members, depending on who sends it: it
-    /// arrives only where its own way stays open.
+    /// Cuts the links returned by `cut(sender)` just before `text` is forwarded to a member in `to`.
+    /// The matching data is still delivered unless its own link is cut.
     pub fn trip(&self, text: &str, to: Vec<usize>, cut: impl Fn(usize) -> Vec<(usize, usize)> + Send + 'static) {
         let tripwire = Tripwire { text: text.to_owned(), to, cut: Box::new(cut), stalls: false, sender: None };
         *self.wires.tripwire.lock().unwrap() = Some(tripwire);
     }
 
-    /// Holds a connection back, until the network heals, when this text is about to be sent on it to a member. Others between
-    /// the same members go on.
+    /// Stalls connections that carry `text` to member `to` until the network heals. Other connections are unaffected.
     pub fn stall(&self, text: &str, to: usize) {
         let cut = Box::new(|_| Vec::new());
         let tripwire = Tripwire { text: text.to_owned(), to: vec![to], cut, stalls: true, sender: None };
         *self.wires.tripwire.lock().unwrap() = Some(tripwire);
     }
 
-    /// Who was about to send it, once somebody was.
+    /// Returns the sender that fired the trigger, if it has fired.
     pub fn tripped(&self) -> Option<usize> {
         self.wires.tripwire.lock().unwrap().as_ref()?.sender
     }
 
-    /// Everything gets through again; what was held back first.
+    /// Removes all faults and delivers pending data.
     pub fn heal(&self) {
         self.wires.faults.send_replace(Faults::default());
     }
 
-    /// What is held back of all that a member has sent will not arrive, as when its machine dies with it.
+    /// Discards a member's data that is pending on cut links, as if its host had crashed.
     pub fn lose(&self, from: usize) {
         *self.wires.losses.lock().unwrap().entry(from).or_default() += 1;
     }
 
-    /// Keeps every request from now on.
+    /// Starts recording requests.
     pub fn record(&self) {
         *self.wires.tape.lock().unwrap() = Some(Vec::new());
     }
 
-    /// The requests kept so far.
+    /// Returns the requests recorded so far.
     pub fn recorded(&self) -> Vec<Recorded> {
         self.wires.tape.lock().unwrap().clone().unwrap_or_default()
     }
 
-    /// Sends a recorded request once more, past the proxies; status and body of the answer.
+    /// Resends a request, bypassing the proxies. Returns the response status and body.
     pub async fn replay(&self, recorded: &Recorded) -> (u16, String) {
         let mut stream = TcpStream::connect(("127.0.0.1", self.setting.peers[recorded.to])).await.unwrap();
         stream.write_all(&recorded.bytes).await.unwrap();
@@ -176,29 +173,29 @@ impl Network {
                     return (status, body.to_owned());
                 }
             }
-            assert!(read > 0, "no answer: {text}");
+            assert!(read > 0, "connection closed without a response: {text}");
         }
     }
 }
 
 impl Wires {
-    /// One connection from its first byte to its last.
+    /// Proxies one connection until it closes.
     async fn carry(self, mut dialer: TcpStream, to: usize, peer: u16) {
         let mut head = Vec::new();
         let Some(from) = caller(&mut dialer, &mut head).await else { return };
         let faults = self.faults.borrow().clone();
         if faults.cut.contains(&(from, to)) || faults.cut.contains(&(to, from)) {
-            // Not established: nothing of it may ever arrive.
+            // The handshake would have failed on a real network, so no data may be delivered later.
             return self.open(to, from).await;
         }
         let Ok(listener) = TcpStream::connect(("127.0.0.1", peer)).await else { return };
         drop((dialer.set_nodelay(true), listener.set_nodelay(true)));
         let (dialer_read, dialer_write) = dialer.into_split();
         let (listener_read, listener_write) = listener.into_split();
-        let tape = Tape { wires: self.clone(), from, to, pending: Vec::new() };
-        let there = self.pump((from, to), head, dialer_read, listener_write, Some(tape));
+        let recorder = Tape { wires: self.clone(), from, to, pending: Vec::new() };
+        let there = self.pump((from, to), head, dialer_read, listener_write, Some(recorder));
         let back = self.pump((to, from), Vec::new(), listener_read, dialer_write, None);
-        // Either end's end is the end of both: HTTP leaves no connection half open.
+        // Peers do not half-close connections, so EOF in either direction closes both.
         tokio::select! {
             () = there => {}
             () = back => {}
@@ -211,15 +208,15 @@ impl Wires {
         mut held: Vec<u8>,
         mut source: impl AsyncRead + Unpin,
         mut sink: impl AsyncWrite + Unpin,
-        mut tape: Option<Tape>,
+        mut recorder: Option<Tape>,
     ) {
-        // Room for whole requests: each piece waits for its own delay.
+        // The delay applies per read, so the buffer should fit a complete request.
         held.reserve(64 << 10);
         let mut sent = Vec::new();
         let lost = self.lost(from);
         loop {
             if !held.is_empty() {
-                if self.watch((from, to), &mut sent, &held) {
+                if self.check_trigger((from, to), &mut sent, &held) {
                     let mut faults = self.faults.subscribe();
                     let _ = faults.wait_for(|faults| !faults.stalled).await;
                 }
@@ -230,8 +227,8 @@ impl Wires {
                 if !was_open && self.lost(from) != lost {
                     return;
                 }
-                if let Some(tape) = &mut tape {
-                    tape.keep(&held);
+                if let Some(recorder) = &mut recorder {
+                    recorder.keep(&held);
                 }
                 if sink.write_all(&held).await.is_err() {
                     return;
@@ -245,9 +242,9 @@ impl Wires {
         }
     }
 
-    /// Looks whether what is about to be sent is what a tripwire waits for, and whether it is to stand still; `sent` is the
-    /// end of what went before.
-    fn watch(&self, (from, to): (usize, usize), sent: &mut Vec<u8>, held: &[u8]) -> bool {
+    /// Fires the trigger if `buffer` matches, and returns whether the connection must stall.
+    /// `tail` keeps the end of the previous data, because a match can span two reads.
+    fn check_trigger(&self, (from, to): (usize, usize), sent: &mut Vec<u8>, held: &[u8]) -> bool {
         let mut tripwire = self.tripwire.lock().unwrap();
         let again = self.faults.borrow().stalled;
         let waits = |tripwire: &&mut Tripwire| (tripwire.sender.is_none() || again) && tripwire.to.contains(&to);
@@ -277,19 +274,19 @@ impl Wires {
         self.losses.lock().unwrap().get(&from).copied().unwrap_or_default()
     }
 
-    /// Waits until there is a way, and for an established connection until its bytes can pass.
+    /// Waits until the link is not cut.
     async fn open(&self, from: usize, to: usize) {
         let mut faults = self.faults.subscribe();
         let _ = faults.wait_for(|faults| !faults.cut.contains(&(from, to))).await;
     }
 }
 
-/// Reads as far as the header that names the caller; its index.
+/// Reads into `head` until the member header is complete, and returns the sender's index.
 async fn caller(stream: &mut TcpStream, head: &mut Vec<u8>) -> Option<usize> {
     loop {
         let text = String::from_utf8_lossy(head).to_ascii_lowercase();
-        let whole = text.rsplit_once("\r\n").map_or("", |(lines, _)| lines);
-        if let Some(id) = whole.split("\r\n").find_map(|line| line.strip_prefix(MEMBER_HEADER)) {
+        let complete_lines = text.rsplit_once("\r\n").map_or("", |(lines, _)| lines);
+        if let Some(id) = complete_lines.split("\r\n").find_map(|line| line.strip_prefix(MEMBER_HEADER)) {
             return id.trim().parse::<usize>().ok()?.checked_sub(1);
         }
         if stream.read_buf(head).await.ok()? == 0 {
@@ -298,7 +295,7 @@ async fn caller(stream: &mut TcpStream, head: &mut Vec<u8>) -> Option<usize> {
     }
 }
 
-/// Cuts what one member sends on one connection into requests.
+/// Splits the client side of a connection into requests and records them.
 struct Tape {
     wires: Wires,
     from: usize,

@@ -1,4 +1,4 @@
-//! A controller that answers what the test tells it to: every request waits until the test replies.
+//! A mock controller. Each request stays pending until the test responds to it.
 
 use std::time::Duration;
 
@@ -11,17 +11,17 @@ use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 
-/// The longest a test waits for anything.
+/// Upper bound on any wait.
 pub const DEADLINE: Duration = Duration::from_secs(20);
 
-/// The server; it ends, with its connections, when it is dropped.
+/// A mock HTTP server that stops on drop.
 pub struct Scripted {
     pub address: String,
     requests: mpsc::UnboundedReceiver<Asked>,
     task: JoinHandle<()>,
 }
 
-/// A request that waits for its reply.
+/// A request that is waiting for its response.
 #[derive(Debug)]
 pub struct Asked {
     pub method: Method,
@@ -36,9 +36,9 @@ impl Scripted {
         Self::at("127.0.0.1:0").await
     }
 
-    /// Starts at an address, such as that of a server that was dropped.
+    /// Starts at a fixed address, for example to simulate a restart.
     pub async fn at(address: &str) -> Self {
-        let listener = TcpListener::bind(address).await.expect("the address is free");
+        let listener = TcpListener::bind(address).await.expect("cannot bind the mock server");
         let address = listener.local_addr().unwrap().to_string();
         let (sender, requests) = mpsc::unbounded_channel();
         let router = axum::Router::new().fallback(ask).with_state(sender);
@@ -46,12 +46,12 @@ impl Scripted {
         Self { address, requests, task }
     }
 
-    /// The next request.
+    /// Waits for the next request.
     pub async fn asked(&mut self) -> Asked {
-        within(self.requests.recv()).await.expect("the server runs as long as this value")
+        within(self.requests.recv()).await.expect("the mock server stopped")
     }
 
-    /// Whether a request waits that was not looked at.
+    /// Returns whether a request is queued.
     pub fn is_asked(&mut self) -> bool {
         !self.requests.is_empty()
     }
@@ -66,7 +66,7 @@ impl Drop for Scripted {
 impl Asked {
     pub fn reply(self, status: u16, body: &Value) {
         let response = Response::builder().status(status).header("content-type", "application/json");
-        // The client may have given up on the answer; then there is nobody to tell.
+        // Sending fails if the client has cancelled the request.
         let _ = self.reply.send(response.body(Body::from(body.to_string())).unwrap());
     }
 
@@ -74,7 +74,7 @@ impl Asked {
         let _ = self.reply.send(Response::builder().status(status).body(Body::from(body)).unwrap());
     }
 
-    /// The end of a wait without news.
+    /// Responds like a long poll that timed out without a change.
     pub fn reply_unchanged(self) {
         let _ = self.reply.send(Response::builder().status(204).body(Body::empty()).unwrap());
     }
@@ -88,7 +88,7 @@ impl Asked {
         self.headers.get(name).map_or("", |value| value.to_str().unwrap())
     }
 
-    /// Returns once the client has given up on the answer.
+    /// Waits until the client cancels the request.
     pub async fn given_up(mut self) {
         within(self.reply.closed()).await;
     }
@@ -103,12 +103,12 @@ async fn ask(State(sender): State<mpsc::UnboundedSender<Asked>>, request: Reques
     replied.await.unwrap_or_else(|_| Response::builder().status(500).body(Body::empty()).unwrap())
 }
 
-/// Awaits, but not for ever.
+/// Awaits `future`. Panics after [`DEADLINE`].
 pub async fn within<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(DEADLINE, future).await.expect("it takes no 20 seconds")
+    tokio::time::timeout(DEADLINE, future).await.expect("timed out")
 }
 
-/// A topology of one node that owns every slot; its port tells the map apart.
+/// Builds a topology in which one node owns every slot. Tests distinguish topologies by `port`.
 pub fn topology(cluster: &str, generation: u64, epoch: u64, port: u16) -> Value {
     json!({
         "kind": "full", "cluster_id": cluster, "generation": generation, "epoch": epoch, "slots": 16384,
@@ -119,7 +119,7 @@ pub fn topology(cluster: &str, generation: u64, epoch: u64, port: u16) -> Value 
     })
 }
 
-/// An address where nobody listens.
+/// Returns a loopback address with no listener.
 pub async fn nobody() -> String {
     TcpListener::bind(("127.0.0.1", crate::test_support::free_port())).await.unwrap().local_addr().unwrap().to_string()
 }

@@ -1,5 +1,4 @@
-//! What the operator of a group does beside the clusters: it is in the audit, with who and when; and how to get back in
-//! when no token opens the door any more.
+//! Auditing of group administration, and recovery from a lost admin token.
 
 use serde_json::json;
 use slotkeeper::domain::{Instant, Principal, PrincipalName, Role};
@@ -26,13 +25,13 @@ async fn who_moved_the_lead_or_carried_a_backup_away_is_in_the_audit() {
     let audit = audit_is_whole(&group.members[leader]).await;
     let of = |action: &str| audit.iter().filter(|record| record["action"] == action).collect::<Vec<_>>();
     let transfers = of("member.transfer");
-    assert_eq!(transfers.len(), 1, "where the lead is already nothing was asked for: {transfers:?}");
+    assert_eq!(transfers.len(), 1, "a no-op transfer must not be audited: {transfers:?}");
     let record = transfers[0];
     assert_eq!((&record["subject"], &record["reason"]), (&json!(to), &json!("a new kernel")));
     assert_eq!((&record["by"]["name"], &record["by"]["role"]), (&json!("admin"), &json!("admin")));
     let backups = of("snapshot.save");
     assert_eq!((backups.len(), &backups[0]["by"]["name"]), (1, &json!("admin")));
-    // The one that is carried away knows of itself.
+    // The backup contains its own audit record.
     let text = std::fs::read_to_string(&file).unwrap();
     assert!(text.contains(backups[0]["hash"].as_str().unwrap()), "{text}");
 }
@@ -73,7 +72,7 @@ async fn a_token_that_expires_takes_no_admins_place_and_a_loopback_start_lets_on
     assert!(refused.status.code() == Some(3) && said.contains("without an expiry"), "{said}");
     assert_eq!(member.get("/v1/tokens").await.status, 200);
 
-    // The secret is lost: whoever has the machine gets in over loopback and makes another.
+    // An operator who lost the secret restarts with `--insecure-dev` and creates a new token.
     "sk_first_lost".clone_into(&mut member.token);
     assert_eq!(member.get("/v1/tokens").await.status, 401);
     assert!(member.terminate().success());
@@ -86,11 +85,11 @@ async fn a_token_that_expires_takes_no_admins_place_and_a_loopback_start_lets_on
     member.ready().await;
     member.cli_ok(&["token", "revoke", "first", "--yes"]);
     let audit = audit_is_whole(&member).await;
-    let by = audit.iter().rev().find(|record| record["action"] == "token.create").unwrap();
-    assert_eq!(by["by"]["name"], "dev", "that it was nobody with a token is to be seen");
+    let record = audit.iter().rev().find(|record| record["action"] == "token.create").unwrap();
+    assert_eq!(record["by"]["name"], "dev", "unauthenticated access must be visible in the audit log");
 }
 
-/// A backup whose audit begins in the middle, as that of a group that has been used for years.
+/// Writes a backup whose first 12 audit records have been pruned. Returns the retained records.
 async fn aged_backup(path: &std::path::Path) -> Vec<AuditRecord> {
     let mut state = State::default();
     let mut records = Vec::new();
@@ -128,7 +127,7 @@ async fn an_audit_that_begins_later_says_where_and_stays_one_chain_over_backup_a
     let numbers: Vec<u64> = records["items"].as_array().unwrap().iter().map(|r| r["seq"].as_u64().unwrap()).collect();
     assert!(numbers.len() > 9 && numbers.iter().copied().eq(13..13 + numbers.len() as u64), "{numbers:?}");
 
-    // What was kept is in the next backup as it was, and the chain from it on is whole.
+    // The next backup contains the retained records unchanged and continues their chain.
     let again = folder.path().join("again");
     member.cli_ok(&["snapshot", "save", again.to_str().unwrap()]);
     let text = std::fs::read_to_string(&again).unwrap();
@@ -140,9 +139,9 @@ async fn an_audit_that_begins_later_says_where_and_stays_one_chain_over_backup_a
     assert_eq!(end.seq, 12 + found.len() as u64);
     let summary = slotkeeper::raft::inspect(&again).unwrap();
     assert_eq!(summary.audit, Some((13, end.seq)));
-    // A whole audit begins without a word.
+    // A complete audit log produces no retention notice.
     let young = Member::dev(folder.path());
     young.ready().await;
-    let said = young.cli(&["audit", "list"]);
-    assert!(!String::from_utf8_lossy(&said.stderr).contains("no longer retained"), "{said:?}");
+    let output = young.cli(&["audit", "list"]);
+    assert!(!String::from_utf8_lossy(&output.stderr).contains("no longer retained"), "{output:?}");
 }

@@ -1,5 +1,4 @@
-//! Backups: saved from a running controller, looked into, restored into new groups; and the group that is made of the
-//! one member that is left.
+//! Saving, inspecting and restoring backups, and `force-new-group`.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -20,7 +19,7 @@ fn value(output: &Output) -> Value {
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-/// What a command that must fail says.
+/// Runs a command, asserts its exit code, and returns stderr.
 fn refused(args: &[&str], code: i32) -> String {
     let output = slotkeeper(args);
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -57,11 +56,11 @@ async fn a_backup_is_saved_checked_and_restored_and_clients_take_the_restored_ma
     let status = old.get("/v1/status").await.expect(200);
     assert_eq!((&saved["group_id"], &saved["state_hash"]), (&status["group_id"], &status["state_hash"]));
     let again = old.cli(&["snapshot", "save", text(&file)]);
-    assert_eq!(again.status.code(), Some(3), "an old backup is not written over");
+    assert_eq!(again.status.code(), Some(3), "an existing backup must not be overwritten");
     assert_eq!(value(&slotkeeper(&["snapshot", "status", text(&file), "-o", "json"])), saved);
     assert!(old.cli_ok(&["snapshot", "status", text(&file)]).contains("records 1 to "));
 
-    // What came after the backup is gone in the restored group, and a client that saw it takes the older map.
+    // The restore loses this change. A client that has cached it must still accept the restored topology.
     old.post(&format!("{CLUSTER}/nodes"), json!({"name": "late", "host": "127.0.0.1", "port": 21009}))
         .await
         .expect(201);
@@ -82,9 +81,9 @@ async fn a_backup_is_saved_checked_and_restored_and_clients_take_the_restored_ma
     assert!(refused(&restore, 2).contains("is not empty"));
     let new = Member::serve_on(port, &new_dir, &[], Vec::new());
     new.ready().await;
-    let taken = held.wait_for(|held| held.is_some_and(|held| held > newest));
-    let taken = tokio::time::timeout(PATIENCE, taken).await.expect("the client takes it").unwrap().unwrap();
-    assert_eq!((taken.generation.0, taken.epoch.0), version(&new).await);
+    let updated = held.wait_for(|held| held.is_some_and(|held| held > newest));
+    let updated = tokio::time::timeout(PATIENCE, updated).await.expect("the cache did not update").unwrap().unwrap();
+    assert_eq!((updated.generation.0, updated.epoch.0), version(&new).await);
     let restored = version(&new).await;
     assert!(restored.0 > after.0 && restored.1 == before.1, "{restored:?} after {after:?}");
     assert!(new.get(&format!("{CLUSTER}/nodes/late")).await.status == 404);
@@ -94,7 +93,7 @@ async fn a_backup_is_saved_checked_and_restored_and_clients_take_the_restored_ma
     assert_eq!(record["by"]["name"], "alice");
     audit_is_whole(&new).await;
 
-    // Damage anywhere, and what is no snapshot at all.
+    // Corrupt, unsupported and missing snapshots are rejected.
     let bytes = std::fs::read(&file).unwrap();
     for at in [5, 60, bytes.len() / 3, bytes.len() - 200, bytes.len() - 40] {
         let mut bent = bytes.clone();
@@ -113,7 +112,7 @@ async fn a_backup_is_saved_checked_and_restored_and_clients_take_the_restored_ma
     );
     assert!(refused(&["snapshot", "status", "."], 2).contains("is a directory"));
     let said = refused(&["snapshot", "status", text(&folder.path().join("nowhere"))], 2);
-    assert!(!said.contains("data directory"), "it is a file: {said}");
+    assert!(!said.contains("data directory"), "the error must refer to a file: {said}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -139,15 +138,15 @@ async fn a_rollout_that_was_restored_waits_with_all_that_it_had_in_flight() {
     assert_eq!(found["cause"]["code"], "restored", "{found}");
     assert!(found["cause"]["hint"].as_str().unwrap().contains("rollout resume"), "{found}");
     assert_ne!(found["progress"]["slots_in_flight"], 0);
-    let held = topology(&new).await;
-    // Twice the time after which a flip ends.
+    let paused_topology = topology(&new).await;
+    // Twice the overlap period, after which a running flip would have finished.
     tokio::time::sleep(std::time::Duration::from_secs(2)).await;
     assert_eq!(rollout(&new, &plan).await, found);
-    assert_eq!(topology(&new).await, held);
+    assert_eq!(topology(&new).await, paused_topology);
 
     new.cli_ok(&["rollout", "resume"]);
     until_slots_done(&new, &plan, 1000).await;
-    // The map is taken anew from the nodes once nothing is under way.
+    // A reimport is rejected until the rollout has ended.
     let nodes = folder.path().join("nodes.txt");
     std::fs::write(&nodes, fixture("01-3m3r.nodes.txt")).unwrap();
     let import = ["cluster", "import", text(&nodes), "--replace", "--yes"];
@@ -165,7 +164,7 @@ async fn a_snapshot_is_taken_on_request_and_needs_an_admin() {
     let group = Group::start(folder.path(), [0, 1, 2]).await;
     let follower = (group.leader().await + 1) % 3;
     let taken = group.members[follower].post("/v1/snapshots", json!(null)).await;
-    // Not even null is a body.
+    // The endpoint accepts no body, not even `null`.
     assert_eq!(taken.status, 400);
     let member = &group.members[follower];
     let taken = member.request(Method::POST, "/v1/snapshots", None).await.unwrap().expect(200);
@@ -189,7 +188,7 @@ async fn a_snapshot_that_is_asked_for_while_another_is_written_comes_too() {
     let folder = tempfile::tempdir().unwrap();
     let member = Member::dev(folder.path());
     member.ready().await;
-    // Enough of it that writing it takes longer than the writes in between.
+    // Make the state large enough that a snapshot takes longer than the writes below.
     let line =
         |n: u32| format!("{n:040x} 10.0.0.1:{}@0 master - 0 0 {n} connected {}-{}\n", n + 1, n * 16, n * 16 + 15);
     let nodes: String = (0..1024).map(line).collect();
@@ -228,15 +227,15 @@ async fn three_members_restored_alike_are_one_group_and_one_restored_otherwise_i
         args.extend(at.iter().flat_map(|at| ["--at", at]));
         slotkeeper(&args)
     };
-    let asked = restore(1, None);
-    assert_eq!(asked.status.code(), Some(2));
-    assert!(String::from_utf8_lossy(&asked.stderr).contains("--at is required"), "{asked:?}");
+    let output = restore(1, None);
+    assert_eq!(output.status.code(), Some(2));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("--at is required"), "{output:?}");
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
     let at = now.as_secs() * 1000 + 60_000;
     for far in [now.as_secs(), now.as_secs() * 1_000_000_000, at - 25 * 3_600_000, at + 25 * 3_600_000] {
-        let refused = restore(1, Some(&far.to_string()));
-        let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-        assert!(refused.status.code() == Some(2) && said.contains(&format!("--at {far} is more than")), "{said}");
+        let output = restore(1, Some(&far.to_string()));
+        let said = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert!(output.status.code() == Some(2) && said.contains(&format!("--at {far} is more than")), "{said}");
         assert!(!dir(1).exists());
     }
     let made: Vec<Value> = (1..=3).map(|id| value(&restore(id, Some(&at.to_string())))).collect();
@@ -253,7 +252,7 @@ async fn three_members_restored_alike_are_one_group_and_one_restored_otherwise_i
         .collect();
     members[0].ready().await;
     members[1].ready().await;
-    eventually("the stranger is refused", || async {
+    eventually("the mismatched member is rejected", || async {
         members[2].log_text().contains("rejected this member").then_some(())
     })
     .await;
@@ -289,7 +288,7 @@ async fn the_one_member_left_goes_on_alone_and_the_others_are_refused_when_they_
         member.kill_9();
     }
     assert!(refused(&force[..5], 2).contains("--confirm-data-loss"));
-    // Whatever stops it half-way, the old group can go on with this store: also with other entries than the last ones here.
+    // A failed attempt must leave the store usable by the old group, which may overwrite the last log entries.
     let store = rusqlite::Connection::open(dir.join("slotkeeper.db")).unwrap();
     let records = |sql: &str| {
         store.execute_batch(sql).unwrap();
@@ -300,12 +299,12 @@ async fn the_one_member_left_goes_on_alone_and_the_others_are_refused_when_they_
     refused(&force, 2);
     assert_eq!(records(""), written);
     std::fs::remove_dir(dir.join("snapshot.new")).unwrap();
-    // Closing it would take the write-ahead log away, which a member misses.
+    // Closing the connection would delete the WAL, and the member would reject the store.
     std::mem::forget(store);
     let made = value(&slotkeeper(&[&force[..], &["-o", "json"]].concat()));
     assert_eq!((&made["old_group_id"], &made["member_id"]), (&old_group, &json!(last + 1)));
 
-    // With the arguments it always had: the flag is no part of them.
+    // The member restarts with its original arguments.
     group.members[last].start();
     group.members[last].ready().await;
     let member = &group.members[last];
@@ -321,7 +320,7 @@ async fn the_one_member_left_goes_on_alone_and_the_others_are_refused_when_they_
 
     let back = (last + 1) % 3;
     group.members[back].start();
-    eventually("it is refused", || async {
+    eventually("the old member is rejected", || async {
         group.members[back].log_text().contains("rejected this member").then_some(())
     })
     .await;

@@ -1,4 +1,4 @@
-//! The command line against a controller: every group that asks one, its output and its exit codes.
+//! Output and exit codes of the CLI commands that contact a controller.
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::process::{Child, Command, Stdio};
@@ -7,23 +7,17 @@ use std::sync::mpsc;
 use super::*;
 use crate::harness::{BINARY, PATIENCE};
 
-/// Masters of `01-3m3r.nodes.txt`.
+/// Primaries in `01-3m3r.nodes.txt`.
 const FIRST: &str = "256f8fad71da49fc9bd8d75955ece32c6c0cd817";
 const LAST: &str = "3ff99ba2b5e26e3974d67804ec06fc2106c86fea";
-/// A replica of the last.
+/// The replica of `LAST`.
 const REPLICA: &str = "80ad6197a3463699a3e5cf35e01b589d759c2136";
-/// Keeps a rollout of 4096 slots going for more than a minute.
+/// At this rate, moving 4096 slots takes more than a minute.
 const SLOW: [&str; 2] = ["--slots-per-second", "50"];
-/// Ends it within seconds.
+/// At this rate, moving 4096 slots takes about a second.
 const FAST: [&str; 2] = ["--slots-per-second", "4000"];
 
-/// What the command said as JSON.
-fn json(member: &Member, args: &[&str]) -> Value {
-    let out = member.cli_ok(&[args, &["-o", "json"]].concat());
-    serde_json::from_str(&out).unwrap_or_else(|error| panic!("{args:?}: {error}\n{out}"))
-}
-
-/// The command ends with this code; what it said on stderr.
+/// Runs a command, asserts its exit code, and returns stderr.
 #[track_caller]
 fn ends(member: &Member, args: &[&str], code: i32) -> String {
     let output = member.cli(args);
@@ -33,12 +27,12 @@ fn ends(member: &Member, args: &[&str], code: i32) -> String {
     err.into_owned()
 }
 
-/// The command says all of this on stdout.
+/// Runs a command, asserts that stdout contains every `expected` string, and returns stdout.
 #[track_caller]
 fn says(member: &Member, args: &[&str], expected: &[&str]) -> String {
     let out = member.cli_ok(args);
     for words in expected {
-        assert!(out.contains(words), "{args:?} does not say {words:?}:\n{out}");
+        assert!(out.contains(words), "output of {args:?} lacks {words:?}:\n{out}");
     }
     out
 }
@@ -47,7 +41,7 @@ fn names<'a>(list: &'a Value, field: &str) -> Vec<&'a str> {
     list.as_array().unwrap().iter().map(|item| item[field].as_str().unwrap()).collect()
 }
 
-/// A plan proposed over the command line.
+/// Runs `plan create` and returns the plan.
 fn propose_by_hand(member: &Member, args: &[&str]) -> Value {
     let answer = json(member, &[&["plan", "create"], args].concat());
     answer["plan"].clone()
@@ -58,7 +52,7 @@ fn text<'a>(value: &'a Value, field: &str) -> &'a str {
     value[field].as_str().unwrap_or_else(|| panic!("no {field} in {value}"))
 }
 
-/// Approves with every acknowledgement that is asked for.
+/// Approves the plan with all required acknowledgements.
 fn approve(member: &Member, plan: &Value) {
     let mut args = vec!["plan", "approve", text(plan, "id"), "--digest", text(plan, "digest")];
     for check in plan["checks"].as_array().unwrap().iter().filter(|check| check["needs_ack"] == true) {
@@ -67,7 +61,7 @@ fn approve(member: &Member, plan: &Value) {
     says(member, &args, &["is approved (1 of 1 approvals)", "plan start"]);
 }
 
-/// A command that runs until it is ended: a line of its output at a time.
+/// A long-running command whose stdout is read line by line.
 struct Running {
     child: Child,
     lines: mpsc::Receiver<String>,
@@ -75,7 +69,7 @@ struct Running {
 
 impl Running {
     fn start(member: &Member, args: &[&str]) -> Self {
-        // What started the tests in the background may have left Ctrl-C ignored, and that is inherited.
+        // A shell ignores SIGINT in background jobs, and child processes inherit that setting.
         let mut command = Command::new("env");
         command.args(["--default-signal=INT", BINARY]).args(args).args(["--endpoint", &member.url]);
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -85,7 +79,7 @@ impl Running {
         Self { child, lines }
     }
 
-    /// The next line with these words.
+    /// Waits for the next line that contains `needle`.
     fn until(&mut self, words: &str) -> String {
         let mut seen = Vec::new();
         loop {
@@ -94,7 +88,7 @@ impl Running {
                 Ok(line) => seen.push(line),
                 Err(error) => {
                     drop(self.child.kill());
-                    panic!("no line says {words:?} ({error}): {seen:#?}\n{}", self.stderr());
+                    panic!("no line contains {words:?} ({error}): {seen:#?}\n{}", self.stderr());
                 }
             }
         }
@@ -106,7 +100,7 @@ impl Running {
         text
     }
 
-    /// Ctrl-C; the exit code, none when the signal ended it, and what stderr said.
+    /// Sends SIGINT. Returns the exit code (`None` if the signal killed the process) and stderr.
     fn interrupt(mut self) -> (Option<i32>, String) {
         Command::new("kill").args(["-INT", &self.child.id().to_string()]).status().unwrap();
         self.end()
@@ -125,7 +119,7 @@ impl Drop for Running {
     }
 }
 
-/// A controller whose cluster `default` is the real one of the fixture.
+/// Starts a controller and imports `01-3m3r.nodes.txt` into the default cluster.
 async fn adopted(folder: &std::path::Path) -> Member {
     let member = Member::dev(folder);
     member.ready().await;
@@ -133,7 +127,7 @@ async fn adopted(folder: &std::path::Path) -> Member {
     std::fs::write(&file, fixture("01-3m3r.nodes.txt")).unwrap();
     let said = says(&member, &["cluster", "import", file.to_str().unwrap()], &["6 nodes in 3 shards"]);
     assert!(said.contains("0 slots unassigned"), "{said}");
-    // Published too, once a linearizable read has seen it.
+    // This linearizable read also waits until the topology is published.
     says(&member, &["cluster", "check"], &["3 shards, 3 ranges, 16384 of 16384 slots assigned"]);
     member
 }
@@ -165,7 +159,7 @@ async fn clusters_members_tokens_and_settings() {
     ends(m, &["cluster", "show", "nobody"], 5);
     ends(m, &["cluster", "check", "other"], 3);
 
-    // What is exported can be adopted again, with the same owners.
+    // Export followed by import preserves slot ownership.
     let exported = folder.path().join("exported.txt");
     std::fs::write(&exported, m.cli_ok(&["cluster", "export"])).unwrap();
     says(m, &["--cluster", "other", "cluster", "import", exported.to_str().unwrap()], &["6 nodes in 3 shards"]);
@@ -227,7 +221,7 @@ async fn nodes_and_shards_change_what_is_desired() {
     assert_eq!(json(m, &["node", "list"]).as_array().unwrap().len(), 8);
     says(m, &["node", "list"], &["NODE", "new-1", &FIRST[..8]]);
     says(m, &["node", "set", "new-1", "--zone", "b"], &[" updated; epoch"]);
-    // By a beginning of the id, by address.
+    // Nodes can be selected by name, address or ID prefix.
     assert_eq!(json(m, &["node", "show", "new-1"])["zone"], "b");
     assert_eq!(json(m, &["node", "show", "127.0.0.1:21000"])["id"], FIRST);
     assert_eq!(json(m, &["node", "show", &REPLICA[..6]])["shard"], LAST);
@@ -237,7 +231,7 @@ async fn nodes_and_shards_change_what_is_desired() {
     says(m, &["node", "remove", "new-2", "--yes"], &["new-2 removed"]);
     ends(m, &["node", "show", "new-2"], 5);
 
-    // Its shard has another node, so that the shard stays.
+    // The shard has another node, so it stays active.
     assert!(ends(m, &["node", "drain", LAST], 8).contains("--yes"));
     let drained = json(m, &["node", "drain", LAST, "--yes"]);
     assert_eq!(drained["node"]["state"], "draining", "{drained}");
@@ -260,7 +254,7 @@ async fn nodes_and_shards_change_what_is_desired() {
     says(m, &["shard", "undrain", LAST], &["is active again"]);
     ends(m, &["shard", "show", "nobody"], 5);
 
-    // Ids are short for people, whole where asked for.
+    // IDs are abbreviated except in wide and JSON output.
     let shown = says(m, &["slot", "show", "5"], &[&FIRST[..8], "127.0.0.1:21000"]);
     assert!(!shown.contains(FIRST), "{shown}");
     says(m, &["slot", "show", "5", "-o", "wide"], &[FIRST]);
@@ -275,14 +269,14 @@ async fn nodes_and_shards_change_what_is_desired() {
     let adds = json(m, &["audit", "list", "--action", "node.add"]);
     assert_eq!(names(&adds, "subject"), ["new-1", "new-2"]);
 
-    // The tail prints what is there, and then what comes.
+    // `audit tail` prints existing records and then follows new ones.
     let mut tail = Running::start(m, &["audit", "tail", "--action", "token.create"]);
     m.cli_ok(&["token", "create", "bob", "--role", "viewer"]);
     tail.until("bob");
     m.cli_ok(&["token", "create", "carol", "--role", "viewer"]);
     tail.until("carol");
-    let (_, said) = tail.interrupt();
-    assert_eq!(said, "");
+    let (_, stderr) = tail.interrupt();
+    assert_eq!(stderr, "");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -307,7 +301,7 @@ async fn plans_are_proposed_compared_and_reviewed() {
     let check = ["plan", "check", file.to_str().unwrap(), "--nodes", nodes.to_str().unwrap()];
     says(m, &check, &["passed verification"]);
 
-    // The same again, and one that asks for something else.
+    // Compare with an identical plan, then with plans that differ.
     let same = propose_by_hand(m, &["--reason", "more"]);
     let said = m.cli_ok(&["plan", "diff", id, text(&same, "id")]);
     assert!(said.contains("identical inputs and moves") && !said.contains("0 moves"), "{said}");
@@ -333,7 +327,7 @@ async fn plans_are_proposed_compared_and_reviewed() {
     let listed = json(m, &["plan", "list", "--state", "rejected"]);
     assert_eq!(names(&listed, "id"), [last]);
 
-    // A change of the cluster makes a plan stale; refreshed it can be taken back.
+    // A cluster change makes the plan stale. Its refreshed successor can be withdrawn.
     let stale = propose_by_hand(m, &["--weight", &format!("{}=2", &FIRST[..8])]);
     says(m, &["shard", "set", FIRST, "--weight", "3", "--no-propose"], &[" updated; epoch"]);
     let refused = ends(m, &["plan", "approve", text(&stale, "id"), "--digest", text(&stale, "digest")], 3);
@@ -363,9 +357,9 @@ async fn rollouts_are_watched_and_steered() {
 
     let mut watch = Running::start(m, &["rollout", "watch"]);
     watch.until("running");
-    let (code, said) = watch.interrupt();
-    assert_eq!(code, Some(130), "{said}");
-    assert!(said.contains("the rollout continues") && said.contains(id), "{said}");
+    let (code, stderr) = watch.interrupt();
+    assert_eq!(code, Some(130), "{stderr}");
+    assert!(stderr.contains("the rollout continues") && stderr.contains(id), "{stderr}");
     assert_eq!(json(m, &["rollout", "show"])["state"], "running");
 
     says(m, &["rollout", "throttle", "--slots-per-second", "20"], &["throttled to 20 slots/s (approved: 50 slots/s)"]);
@@ -381,7 +375,7 @@ async fn rollouts_are_watched_and_steered() {
     ends(m, &["rollout", "watch", id], 7);
     assert_eq!(json(m, &["rollout", "show", id])["state"], "aborted");
 
-    // The rest, back, and to the end.
+    // Plan the remaining moves, roll them back, then plan again and run to completion.
     let plan = propose_by_hand(m, &SLOW);
     approve(m, &plan);
     m.cli_ok(&["plan", "start", text(&plan, "id"), "--yes"]);
@@ -404,7 +398,7 @@ async fn rollouts_are_watched_and_steered() {
     assert_eq!(undo["reverts"], plan["id"]);
     says(m, &["plan", "withdraw", text(&undo, "id")], &["is withdrawn"]);
 
-    // What a plan was asked for with stays desired without it: also the end of a drain.
+    // Withdrawing a plan keeps its changes to desired state, including an undrain.
     let drain = json(m, &["node", "drain", "new-1", "--yes"])["plan"].clone();
     approve(m, &json(m, &["plan", "show", text(&drain, "id")]));
     m.cli_ok(&["plan", "start", text(&drain, "id"), "--yes", "--watch"]);

@@ -1,8 +1,8 @@
-//! Comparing hash families over HTTP: the figures of the command line, and what cannot be, by field.
+//! Hash family comparisons: parity between the HTTP API and the CLI, and request validation.
 
 use super::*;
 
-/// Without what the clock says.
+/// Removes the timing measurements, which vary between runs.
 fn timeless(mut comparison: Value) -> Value {
     for family in comparison["families"].as_array_mut().unwrap() {
         if let Some(figures) = family.get_mut("metrics").and_then(Value::as_object_mut) {
@@ -44,15 +44,15 @@ async fn a_comparison_over_http_has_the_figures_of_the_command_line() {
         assert_eq!((family["refused"].is_string(), family["metrics"].is_object()), (refused, !refused), "{family}");
     }
 
-    // The shards of the cluster, of which one leaves.
+    // Compare using the shards of the current cluster, with one drained.
     import(m, "01-3m3r.nodes.txt").await;
     topology(m).await;
     let current =
         told(m, &["compare", "--current", "--drain", "256f8fad71da49fc9bd8d75955ece32c6c0cd817", "--sample", "2000"]);
     assert_eq!((current["before"].as_array().unwrap().len(), current["after"].as_array().unwrap().len()), (3, 2));
     let by_beginning = told(m, &["compare", "--current", "--drain", "256f8fad", "--sample", "2000"]);
-    assert_eq!(timeless(by_beginning), timeless(current.clone()), "as `shard list` shows it");
-    // One that is drained, and empty, was no node before the event.
+    assert_eq!(timeless(by_beginning), timeless(current.clone()), "an ID prefix must select the same shard");
+    // An empty, draining shard is not part of the initial node set.
     let spare = told(m, &["node", "add", "10.0.0.9:7000", "--no-propose"])["node"]["shard"].clone();
     m.cli_ok(&["shard", "drain", spare.as_str().unwrap(), "--no-propose", "--yes"]);
     topology(m).await;

@@ -1,4 +1,4 @@
-//! kill -9 of the only member, in the middle of a rollout.
+//! Crash recovery and shutdown of a single-member group.
 
 use serde_json::json;
 

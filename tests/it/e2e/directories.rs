@@ -1,5 +1,4 @@
-//! Data directories as they come: a mounted volume, a directory of a service user in one of root's, one in which a restore
-//! was cut off. And who may read what is in them.
+//! Data directories: mount points, ownership, permissions and interrupted restores.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -11,10 +10,10 @@ use super::disk::Small;
 use super::*;
 use crate::harness::{BINARY, Group};
 
-/// The user `nobody`, for whom a service may run.
+/// UID and GID of an unprivileged service user.
 const SERVICE: u32 = 65534;
 
-/// A backup that everybody may read, in a folder that everybody may enter.
+/// Creates a world-readable backup and returns its path.
 async fn backup(folder: &Path) -> PathBuf {
     let mut member = Member::dev(folder);
     member.ready().await;
@@ -30,7 +29,7 @@ async fn backup(folder: &Path) -> PathBuf {
 fn restore(program: &Path, file: &Path, dir: &Path) -> Command {
     let mut command = Command::new(program);
     command.args(["snapshot", "restore"]).arg(file).arg("--data-dir").arg(dir).args(["--by", "me", "--reason", "fire"]);
-    // Nobody is asked, so no token is needed: it may be on another machine.
+    // A restore is offline, so it must not read the token file.
     command.env("SLOTKEEPER_TOKEN_FILE", "/nowhere");
     command
 }
@@ -40,12 +39,12 @@ fn succeeded(output: &Output) {
     assert!(output.status.success(), "{}: {}", output.status, String::from_utf8_lossy(&output.stderr));
 }
 
-/// Owner and mode of everything in a directory, and of the directory itself.
+/// Returns the name, UID and mode of `dir` and each of its entries.
 fn owners(dir: &Path) -> Vec<(String, u32, u32)> {
     let all = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).chain([dir.to_owned()]);
     let look = |path: PathBuf| {
-        let found = fs::metadata(&path).unwrap();
-        (path.file_name().unwrap().to_str().unwrap().to_owned(), found.uid(), found.mode() & 0o777)
+        let metadata = fs::metadata(&path).unwrap();
+        (path.file_name().unwrap().to_str().unwrap().to_owned(), metadata.uid(), metadata.mode() & 0o777)
     };
     all.map(look).collect()
 }
@@ -56,7 +55,7 @@ async fn restore_into_mount_point_succeeds_on_tmpfs() {
     let folder = tempfile::tempdir().unwrap();
     let file = backup(folder.path()).await;
     let volume = Small::mount(&folder.path().join("volume"));
-    // As ext4 has it at its top.
+    // The root of an ext4 volume contains this directory.
     fs::create_dir(volume.0.join("lost+found")).unwrap();
     succeeded(&restore(Path::new(BINARY), &file, &volume.0).output().unwrap());
     let member = Member::serve(&volume.0, &[], Vec::new());
@@ -88,7 +87,7 @@ async fn restore_keeps_ownership_as_service_user_and_as_root() {
         };
         check();
 
-        // The service can use it; and root can make a new group of it, and leaves it to the service.
+        // The service user can use the store both before and after root runs `force-new-group`.
         let force = || {
             let mut command = Command::new(&program);
             command.args(["force-new-group", "--confirm-data-loss", "--reason", "fire", "--data-dir"]).arg(&dir);
@@ -109,7 +108,7 @@ async fn half_a_restored_store_is_refused_by_name_and_restored_again() {
     succeeded(&restore(Path::new(BINARY), &file, &whole).output().unwrap());
     let names: Vec<_> = fs::read_dir(&whole).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     assert!(names.iter().any(|name| name == "slotkeeper.db") && names.len() == 3, "{names:?}");
-    // Cut off when so many files were at their place.
+    // Simulate an interruption after `moved` files have left the staging directory.
     for moved in 0..=names.len() {
         let dir = folder.path().join(format!("half-{moved}"));
         let inside = dir.join("slotkeeper.restoring");
@@ -122,7 +121,7 @@ async fn half_a_restored_store_is_refused_by_name_and_restored_again() {
         assert!(member.log_text().contains("slotkeeper.restoring, the restored store"), "{}", member.log_text());
         fs::write(dir.join("mine"), "").unwrap();
         let refused = restore(Path::new(BINARY), &file, &dir).output().unwrap();
-        assert_eq!(refused.status.code(), Some(2), "what is not of a restore is not cleared away: {refused:?}");
+        assert_eq!(refused.status.code(), Some(2), "a restore must not delete unrelated files: {refused:?}");
         fs::remove_file(dir.join("mine")).unwrap();
         succeeded(&restore(Path::new(BINARY), &file, &dir).output().unwrap());
         member.start();
@@ -145,7 +144,7 @@ async fn only_its_owner_reads_a_data_directory() {
         }
     };
     check();
-    // As an earlier version left them.
+    // Startup tightens permissions that are too open.
     member.kill_9();
     for entry in fs::read_dir(&dir).unwrap() {
         fs::set_permissions(entry.unwrap().path(), fs::Permissions::from_mode(0o644)).unwrap();

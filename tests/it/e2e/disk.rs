@@ -1,6 +1,5 @@
-//! Disks that fail: syncs that say no, and no space left. The process ends with the reason, retries nothing, and starts
-//! again with everything that it acknowledged. The failures come from a library compiled here and loaded before the C
-//! library (`disk_shim.c`), and, where a file system may be mounted, from one that is really full.
+//! Failed syncs and full disks. The member must exit with the reason, never retry a sync, and keep every acknowledged
+//! write. Faults come from the `LD_PRELOAD` library `disk_shim.c` or from a full tmpfs.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -8,14 +7,14 @@ use std::process::Command;
 
 use super::*;
 
-/// A member whose disk does what a file says.
+/// A member whose disk faults are selected through a control file.
 struct Failing {
     member: Member,
-    file: PathBuf,
+    control_file: PathBuf,
     dir: PathBuf,
 }
 
-/// The library, in the folder.
+/// Compiles `disk_shim.c` and returns the path of the library.
 pub(super) fn shim(folder: &Path) -> PathBuf {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/e2e/disk_shim.c");
     let library = folder.join("disk_shim.so");
@@ -27,19 +26,19 @@ pub(super) fn shim(folder: &Path) -> PathBuf {
 impl Failing {
     async fn start(folder: &Path) -> Self {
         let folder = folder.canonicalize().unwrap();
-        let (library, file, dir) = (shim(&folder), folder.join("fault"), folder.join("member"));
-        let env = [("LD_PRELOAD", &library), ("DISK_SHIM_FILE", &file), ("DISK_SHIM_UNDER", &dir)];
+        let (library, control_file, dir) = (shim(&folder), folder.join("fault"), folder.join("member"));
+        let env = [("LD_PRELOAD", &library), ("DISK_SHIM_FILE", &control_file), ("DISK_SHIM_UNDER", &dir)];
         let env = env.map(|(name, path)| (name.to_owned(), path.display().to_string())).to_vec();
         let member = Member::serve(&dir, &[], env);
         member.ready().await;
-        Self { member, file, dir }
+        Self { member, control_file, dir }
     }
 
     fn fail(&self, how: &str) {
-        std::fs::write(&self.file, how).unwrap();
+        std::fs::write(&self.control_file, how).unwrap();
     }
 
-    /// Creates clusters until one is not acknowledged; how many were.
+    /// Creates clusters numbered `from..limit`. Returns the first number that fails, or `limit`.
     async fn create_until_refused(&self, from: usize, most: usize) -> usize {
         for number in from..most {
             if !create(&self.member, number).await {
@@ -56,13 +55,13 @@ async fn create(member: &Member, number: usize) -> bool {
     answer.is_ok_and(|answer| answer.status == 201)
 }
 
-async fn ended(member: &mut Member) -> i32 {
+async fn poll_until_exit(member: &mut Member) -> i32 {
     let deadline = std::time::Instant::now() + crate::harness::PATIENCE;
     loop {
         if let Some(code) = member.ended() {
             return code;
         }
-        assert!(std::time::Instant::now() < deadline, "it goes on; log:\n{}", member.log_text());
+        assert!(std::time::Instant::now() < deadline, "the member did not exit; log:\n{}", member.log_text());
         tokio::task::yield_now().await;
     }
 }
@@ -80,16 +79,16 @@ async fn a_sync_that_fails_ends_the_process_at_once_and_nothing_acknowledged_is_
     let mut disk = Failing::start(folder.path()).await;
     assert_eq!(disk.create_until_refused(0, 20).await, 20);
     disk.fail("eio");
-    assert!(!create(&disk.member, 20).await, "what is not on the disk is not acknowledged");
-    assert_eq!(ended(&mut disk.member).await, 10);
+    assert!(!create(&disk.member, 20).await, "an unsynced write was acknowledged");
+    assert_eq!(poll_until_exit(&mut disk.member).await, 10);
     let log = disk.member.log_text();
     assert!(log.contains("fatal error: failed to write to the store: disk I/O error"), "{log}");
-    let calls = std::fs::read_to_string(disk.file.with_extension("calls")).unwrap();
-    assert_eq!(calls, "d", "a commit waits for its own bytes (fdatasync), and a failed sync is not tried again");
+    let calls = std::fs::read_to_string(disk.control_file.with_extension("calls")).unwrap();
+    assert_eq!(calls, "d", "expected one fdatasync and no retry");
 
-    // With the disk still failing it does not come up as if nothing were wrong.
+    // Startup fails while the fault persists.
     disk.member.start();
-    assert_ne!(ended(&mut disk.member).await, 0);
+    assert_ne!(poll_until_exit(&mut disk.member).await, 0);
     disk.fail("");
     disk.member.start();
     disk.member.ready().await;
@@ -97,7 +96,7 @@ async fn a_sync_that_fails_ends_the_process_at_once_and_nothing_acknowledged_is_
     assert!(create(&disk.member, 21).await);
 }
 
-/// What is in the write-ahead log goes into the database from time to time.
+/// The database file is synced when the WAL is checkpointed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sync_of_the_database_that_fails_ends_the_process_too() {
     let folder = tempfile::tempdir().unwrap();
@@ -111,13 +110,13 @@ async fn a_sync_of_the_database_that_fails_ends_the_process_too() {
             break;
         }
         written += 1;
-        assert!(written < 1000, "it goes on, or the log is never taken into the database");
+        assert!(written < 1000, "the failed sync was ignored, or no checkpoint ran");
     }
-    assert_eq!(ended(&mut disk.member).await, 10);
+    assert_eq!(poll_until_exit(&mut disk.member).await, 10);
     let log = disk.member.log_text();
     assert!(log.contains("failed to write to the store: disk I/O error"), "{log}");
-    let calls = std::fs::read_to_string(disk.file.with_extension("calls")).unwrap();
-    assert_eq!(calls.len(), 1, "it is not tried again: {calls}");
+    let calls = std::fs::read_to_string(disk.control_file.with_extension("calls")).unwrap();
+    assert_eq!(calls.len(), 1, "a failed sync must not be retried: {calls}");
 
     disk.fail("");
     disk.member.start();
@@ -133,7 +132,7 @@ async fn a_snapshot_whose_sync_fails_ends_the_process_too() {
     assert_eq!(disk.create_until_refused(0, 3).await, 3);
     disk.fail("eio");
     drop(disk.member.request(Method::POST, "/v1/snapshots", None).await);
-    assert_eq!(ended(&mut disk.member).await, 10);
+    assert_eq!(poll_until_exit(&mut disk.member).await, 10);
     disk.fail("");
     disk.member.start();
     disk.member.ready().await;
@@ -147,12 +146,12 @@ async fn a_full_disk_ends_the_process_with_the_reason_and_it_starts_again_when_t
     assert_eq!(disk.create_until_refused(0, 10).await, 10);
     disk.fail("full");
     assert!(!create(&disk.member, 10).await);
-    assert_eq!(ended(&mut disk.member).await, 10);
+    assert_eq!(poll_until_exit(&mut disk.member).await, 10);
     let log = disk.member.log_text();
     assert!(log.contains("failed to write to the store: database or disk is full"), "{log}");
-    // Not 2, which supervisors take for a setting: they would not start it again.
+    // Exit code 2 means a configuration error, after which a supervisor would not restart the member.
     disk.member.start();
-    assert_eq!(ended(&mut disk.member).await, 10, "{}", disk.member.log_text());
+    assert_eq!(poll_until_exit(&mut disk.member).await, 10, "{}", disk.member.log_text());
     disk.fail("");
     disk.member.start();
     disk.member.ready().await;
@@ -161,7 +160,7 @@ async fn a_full_disk_ends_the_process_with_the_reason_and_it_starts_again_when_t
     assert!(disk.dir.join("slotkeeper.db").exists());
 }
 
-/// A small file system, unmounted at the end.
+/// A 4 MiB tmpfs that is unmounted on drop.
 pub(super) struct Small(pub(super) PathBuf);
 
 impl Small {
@@ -192,16 +191,16 @@ async fn full_disk_keeps_acknowledged_writes_on_tmpfs() {
     let filler = small.0.join("filler");
     let mut file = std::fs::File::create(&filler).unwrap();
     while file.write_all(&[0; 4096]).is_ok() {}
-    // What the write-ahead log has room for already goes well; then nothing does.
+    // Writes succeed until the space already allocated to the WAL runs out.
     let mut acknowledged = 5;
     while create(&member, acknowledged).await {
         acknowledged += 1;
-        assert!(acknowledged < 250, "a full disk takes no more");
+        assert!(acknowledged < 250, "writes still succeed on a full disk");
     }
-    assert_eq!(ended(&mut member).await, 10);
+    assert_eq!(poll_until_exit(&mut member).await, 10);
     assert!(member.log_text().contains("database or disk is full"), "{}", member.log_text());
     member.start();
-    assert_eq!(ended(&mut member).await, 10, "not 2, as above: {}", member.log_text());
+    assert_eq!(poll_until_exit(&mut member).await, 10, "expected a storage error: {}", member.log_text());
     drop(file);
     std::fs::remove_file(&filler).unwrap();
     member.start();

@@ -1,4 +1,4 @@
-//! Why plans by load and by bytes move one slot and leave another, over HTTP and on the command line: the same sentences.
+//! Explanations of load and byte plans over HTTP and the CLI.
 
 use super::*;
 
@@ -11,13 +11,13 @@ fn statistics() -> String {
     "slot,ops,bytes\n".to_owned() + &(0..16384).map(row).collect::<String>()
 }
 
-/// What is said over HTTP, after the command line was found to say as much.
+/// Returns the explanation from the HTTP API after asserting that the CLI prints the same text.
 async fn because(member: &Member, plan: &str, what: &str, of: &str) -> Vec<String> {
     let path = format!("{CLUSTER}/plans/{plan}/explain?{what}={of}");
     let answer = member.get(&path).await.expect(200);
     assert_eq!((answer["plan"].as_str(), answer[what].to_string().trim_matches('"')), (Some(plan), of));
-    let told = told(member, &["plan", "show", plan, &format!("--{what}"), of]);
-    assert_eq!(told["explanation"], answer["messages"]);
+    let cli_output = told(member, &["plan", "show", plan, &format!("--{what}"), of]);
+    assert_eq!(cli_output["explanation"], answer["messages"]);
     let text = member.cli_ok(&["plan", "show", plan, &format!("--{what}"), of, "-o", "wide"]);
     let said: Vec<String> = serde_json::from_value(answer["explanation"].clone()).unwrap();
     for sentence in &said {
@@ -38,7 +38,7 @@ async fn plans_by_load_and_by_bytes_are_explained_in_the_same_words_everywhere()
     std::fs::write(&stats, statistics()).unwrap();
     let stats = stats.to_str().unwrap();
 
-    // 64510 operations, 9900 of them too many, of 173740: shares of 57913.3, and within 1 % 57335 to 58492.
+    // The first shard has 64510 of 173740 ops. Its share is 57913.3, so the 1% band is 57335..=58492.
     let plan = told(m, &["plan", "create", "--metric", "ops", "--tolerance", "1", "--stats", stats])["plan"].clone();
     let id = plan["id"].as_str().unwrap();
     let moved = plan["moves"][0]["ranges"][0][0].to_string();
@@ -61,7 +61,7 @@ async fn plans_by_load_and_by_bytes_are_explained_in_the_same_words_everywhere()
         asked.trim_start().starts_with("1 %  ") && curve.contains(&format!("Plan {id} moves {slots} slots and")),
         "{curve}"
     );
-    // The slot itself tells of the newest plan.
+    // `slot explain` includes the latest plan.
     let told_of = m.cli_ok(&["slot", "explain", &moved, "-o", "wide"]);
     assert!(told_of.contains(&format!("plan {id} is proposed:")) && told_of.contains(&has), "{told_of}");
 

@@ -1,10 +1,10 @@
-//! Every real `CLUSTER NODES` output: adopted and planned, or refused for the reason it should be.
+//! Import and planning for each captured `CLUSTER NODES` reply.
 
 use serde_json::json;
 
 use super::*;
 
-/// Name, and the fewest moves for one shard more (by hand: the share of the fourth of four shards).
+/// Fixture name and the minimum number of slots to move when adding a fourth shard (16384 / 4).
 const PLANNED: [(&str, u64); 9] = [
     ("01-3m3r.nodes.txt", 4096),
     ("02-midmigration-bystander.nodes.txt", 4096),
@@ -42,11 +42,11 @@ async fn each_real_output_is_adopted_and_planned_or_refused_with_the_reason() {
 
     let text = Value::String(fixture("05-fresh-single-node-empty-ip.nodes.txt"));
     let refused = member.post("/v1/clusters/open/import", text).await;
-    assert_eq!(refused.status, 422, "no host is told: {}", refused.body);
+    assert_eq!(refused.status, 422, "the node has no host: {}", refused.body);
     let body = json!({"nodes_text": fixture("06-handshake.nodes.txt"), "default_host": "127.0.0.1"});
     let adopted = member.post("/v1/clusters/open/import", body).await.expect(200);
     assert_eq!((&adopted["cluster"]["nodes"], &adopted["cluster"]["unassigned"]), (&json!(1), &json!(16383)));
-    // One master with slot 100 alone: the rest has no owner, and two shards end with half each.
+    // The only primary owns just slot 100. The plan assigns the other slots so that both shards own half.
     let request = json!({"add": [{"name": "new-1", "host": "127.0.0.9", "port": 7000}]});
     let plan = member.post("/v1/clusters/open/plans", request).await.expect(201)["plan"].clone();
     assert_eq!((&plan["summary"]["slots"], &plan["summary"]["assigned"]), (&json!(0), &json!(16383)));

@@ -1,4 +1,4 @@
-//! Three members: any start order, writes through any of them, and the leader killed in mid-rollout.
+//! Three-member groups: bootstrap, request forwarding, leader failover and loss of quorum.
 
 use serde_json::json;
 
@@ -13,7 +13,7 @@ async fn the_leader_killed_in_mid_rollout_is_replaced_and_the_rollout_goes_on() 
     let follower = (leader + 1) % 3;
     let survivor = (leader + 2) % 3;
 
-    // Everything is asked of a follower: it forwards.
+    // Send every request to a follower to exercise forwarding.
     let member = &group.members[follower];
     import(member, "01-3m3r.nodes.txt").await;
     set_limits(member, json!({"slots_per_second": 1000})).await;
@@ -43,7 +43,7 @@ async fn the_leader_killed_in_mid_rollout_is_replaced_and_the_rollout_goes_on() 
     assert_eq!(counts(&group.members[follower]).await, target(&plan));
     assert_eq!(target(&plan)[drained], 0);
 
-    // The killed member comes back and agrees, to the byte.
+    // The killed member restarts and converges on the same state.
     group.members[leader].start();
     group.members[leader].ready().await;
     eventually("all members have the same state", || async {
@@ -74,12 +74,12 @@ async fn all_three_killed_at_once_lose_nothing_acknowledged_and_one_alone_takes_
         member.kill_9();
     }
     group.members[1].start();
-    let alone = eventually("it answers", || async {
+    let response = eventually("the member responds", || async {
         group.members[1].request(Method::POST, "/v1/clusters", Some(json!({"name": "x", "driver": "flip"}))).await.ok()
     })
     .await;
-    assert_eq!(alone.status, 503, "no quorum: {}", alone.body);
-    assert!(alone.headers.contains_key("retry-after"));
+    assert_eq!(response.status, 503, "no quorum: {}", response.body);
+    assert!(response.headers.contains_key("retry-after"));
     group.members[0].start();
     group.members[2].start();
     for member in &group.members {
@@ -93,7 +93,7 @@ async fn all_three_killed_at_once_lose_nothing_acknowledged_and_one_alone_takes_
     }
 }
 
-/// The one that is left is the leader: it still leads as far as it knows, and nobody follows.
+/// The survivor is the former leader, which never learns of a higher term.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_of_three_left_alone_names_no_leader_and_goes_on_serving_the_topology() {
     let folder = tempfile::tempdir().unwrap();
@@ -104,7 +104,7 @@ async fn one_of_three_left_alone_names_no_leader_and_goes_on_serving_the_topolog
     group.members[gone].kill_9();
     group.members[other].kill_9();
     let alone = &group.members[leader];
-    eventually("it is not ready", || async { (alone.get("/readyz").await.status == 503).then_some(()) }).await;
+    eventually("the member is not ready", || async { (alone.get("/readyz").await.status == 503).then_some(()) }).await;
     let status = alone.get("/v1/status").await.expect(200);
     assert_eq!((&status["leader"], &status["ready"]), (&Value::Null, &json!(false)), "{status}");
     let topology = alone.get("/v1/clusters/default/topology").await;
@@ -113,9 +113,9 @@ async fn one_of_three_left_alone_names_no_leader_and_goes_on_serving_the_topolog
     assert!(topology.headers.contains_key("slotkeeper-stale-ms"));
     assert_eq!(alone.get("/livez").await.status, 200);
 
-    // The command line says so too, and why, whichever endpoint is asked last.
-    let said = alone.cli_ok(&["status"]);
-    assert!(said.contains("leader none") && said.contains("NOT READY") && said.contains("default"), "{said}");
+    // The CLI reports the missing quorum regardless of which endpoint it tries last.
+    let stdout = alone.cli_ok(&["status"]);
+    assert!(stdout.contains("leader none") && stdout.contains("NOT READY") && stdout.contains("default"), "{stdout}");
     let dead = group.members[gone].url.clone();
     for args in [&["cluster", "list"][..], &["cluster", "list", "--endpoint", &dead], &["cluster", "create", "x"]] {
         let refused = alone.cli(args);
@@ -126,7 +126,7 @@ async fn one_of_three_left_alone_names_no_leader_and_goes_on_serving_the_topolog
         );
     }
 
-    // Changes of the group, which a leader tries for longer, are refused as soon as writes.
+    // Membership changes have a longer timeout, but without a quorum they must fail as fast as writes.
     for change in ["promote", "transfer-leadership"] {
         let began = std::time::Instant::now();
         let path = format!("/v1/members/{}/{change}", other + 1);
@@ -135,20 +135,20 @@ async fn one_of_three_left_alone_names_no_leader_and_goes_on_serving_the_topolog
         assert!(answer.status == 503 && took.as_secs() < 5, "{change}: {} after {took:?}", answer.body);
     }
 
-    // Who is away is in the log once, and once more when it is back.
+    // Each peer is logged once when it becomes unreachable and once when it recovers.
     let lines = |what: &str| alone.log_text().lines().filter(|line| line.contains(what)).count();
-    eventually("the log says who is away", || async { (lines("is unreachable") == 2).then_some(()) }).await;
-    // The commands above took half a minute, and each second would have had a dozen.
+    eventually("both peers are logged as unreachable", || async { (lines("is unreachable") == 2).then_some(()) }).await;
+    // Without suppression, openraft would have logged about a dozen lines per second for half a minute.
     assert!(lines("openraft::") < 20, "{}", alone.log_text());
     group.members[gone].start();
     let alone = &group.members[leader];
-    eventually("the log says who is back", || async { alone.log_text().contains("is reachable again").then_some(()) })
+    eventually("the recovery is logged", || async { alone.log_text().contains("is reachable again").then_some(()) })
         .await;
     let told = alone.log_text().lines().filter(|line| line.contains("is unreachable")).count();
     assert_eq!(told, 2, "{}", alone.log_text());
 }
 
-/// An older copy of a member's own store has forgotten what it acknowledged: it is refused, and the others go on.
+/// An outdated store lacks entries that the member has acknowledged.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_with_an_older_copy_of_its_own_store_is_refused_and_the_others_go_on() {
     let folder = tempfile::tempdir().unwrap();
@@ -169,7 +169,7 @@ async fn a_member_with_an_older_copy_of_its_own_store_is_refused_and_the_others_
     copy_dir(&old, &dir);
     group.members[follower].start();
 
-    let code = eventually("the old store's member has ended", || {
+    let code = eventually("the outdated member exits", || {
         let ended = group.members[follower].ended();
         async move { ended }
     })
@@ -177,7 +177,7 @@ async fn a_member_with_an_older_copy_of_its_own_store_is_refused_and_the_others_
     assert_eq!(code, 10);
     assert!(group.members[follower].log_text().contains("rejected this member"));
     for index in [leader, other] {
-        assert_eq!(group.members[index].ended(), None, "the others live");
+        assert_eq!(group.members[index].ended(), None, "healthy members must keep running");
     }
     group.members[other].post("/v1/clusters", json!({"name": "after", "driver": "flip"})).await.expect(201);
     let clusters = group.members[other].get("/v1/clusters").await.expect(200);

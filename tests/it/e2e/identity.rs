@@ -1,5 +1,4 @@
-//! Stores that are copied, put back, emptied or cut: refused by the peers or by the member itself, and never at the
-//! expense of those that are as they should be.
+//! Copied, outdated, emptied and truncated stores must be rejected without disrupting healthy members.
 
 use serde_json::json;
 
@@ -8,7 +7,7 @@ use super::*;
 use crate::harness::{Group, free_port};
 use crate::network::{Network, Recorded};
 
-/// What is done to a database and its write-ahead log.
+/// Corrupts a store, given the paths of its database and WAL.
 type Damage = fn(&std::path::Path, &std::path::Path);
 
 async fn create(member: &Member, name: &str) {
@@ -29,7 +28,7 @@ async fn a_copy_that_runs_elsewhere_is_refused_and_the_original_goes_on() {
     let mut copy = Member::serve_with(folder.path(), "copy", &args);
     assert_eq!(end_of(&mut copy).await, 10, "{}", copy.log_text());
     assert!(copy.log_text().contains("outdated or copied data directory"), "{}", copy.log_text());
-    // The refusal is kept: the next start does not even ask.
+    // The rejection is persisted, so the next start fails without contacting peers.
     copy.start();
     assert_eq!(end_of(&mut copy).await, 10);
     assert!(copy.log_text().contains("can no longer be used"), "{}", copy.log_text());
@@ -42,7 +41,7 @@ async fn a_copy_that_runs_elsewhere_is_refused_and_the_original_goes_on() {
     }
 }
 
-/// Nobody saw another start of the member in between: only what it acknowledged tells.
+/// The member does not restart between the copy and the rollback, so only its acknowledged log index reveals it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_store_put_back_behind_what_it_acknowledged_is_refused_by_a_leader_that_lives() {
     let folder = tempfile::tempdir().unwrap();
@@ -56,7 +55,7 @@ async fn a_store_put_back_behind_what_it_acknowledged_is_refused_by_a_leader_tha
     for number in 0..5 {
         create(&group.members[follower], &format!("c{number}")).await;
     }
-    assert_eq!(group.leader().await, leader, "the same leader, or nobody could know");
+    assert_eq!(group.leader().await, leader, "this scenario requires a stable leader");
     group.members[follower].kill_9();
     std::fs::remove_dir_all(&dir).unwrap();
     copy_dir(&old, &dir);
@@ -64,14 +63,14 @@ async fn a_store_put_back_behind_what_it_acknowledged_is_refused_by_a_leader_tha
     assert_eq!(end_of(&mut group.members[follower]).await, 10, "{}", group.members[follower].log_text());
     assert!(group.members[follower].log_text().contains("rejected this member"));
     for index in [leader, (leader + 2) % 3] {
-        assert_eq!(group.members[index].ended(), None, "the others live");
+        assert_eq!(group.members[index].ended(), None, "healthy members must keep running");
         create(&group.members[index], &format!("after-{index}")).await;
     }
     let text = group.members[leader].log_text();
     assert!(!text.contains("panicked"), "{text}");
 }
 
-/// Whether one member has told another that everything up to an index is committed and on its disk.
+/// Returns whether `from` has reported to `to` that its log is committed and durable up to `index`.
 fn has_told(network: &Network, from: usize, to: usize, index: u64) -> bool {
     let between = |one: &&Recorded| one.from == from && one.to == to;
     network.recorded().iter().filter(between).any(|one| {
@@ -81,7 +80,7 @@ fn has_told(network: &Network, from: usize, to: usize, index: u64) -> bool {
     })
 }
 
-/// The leader that had its word is not there any more, and its starts say nothing: what it told the others of itself does.
+/// Neither the leader's replication state nor the boot history reveals this rollback. Only the watermark does.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_store_put_back_while_the_leader_changes_is_refused_by_whoever_heard_how_far_it_was() {
     let folder = tempfile::tempdir().unwrap();
@@ -98,7 +97,7 @@ async fn a_store_put_back_while_the_leader_changes_is_refused_by_whoever_heard_h
     }
     let applied = group.members[follower].get("/v1/status").await.expect(200)["applied"].as_u64().unwrap();
     network.record();
-    eventually("the others know how far it is", || async {
+    eventually("both peers receive the watermark", || async {
         [leader, other].iter().all(|&to| has_told(&network, follower, to, applied)).then_some(())
     })
     .await;
@@ -106,14 +105,14 @@ async fn a_store_put_back_while_the_leader_changes_is_refused_by_whoever_heard_h
     group.members[leader].kill_9();
     std::fs::remove_dir_all(&dir).unwrap();
     copy_dir(&old, &dir);
-    // Neither who led nor anybody else has a word of this term from it.
+    // After the leader restarts, no member has an acknowledgement from the follower in the current term.
     group.members[leader].start();
     group.members[follower].start();
     assert_eq!(end_of(&mut group.members[follower]).await, 10, "{}", group.members[follower].log_text());
     assert!(group.members[follower].log_text().contains("outdated or copied data directory"));
     for index in [leader, other] {
         create(&group.members[index], &format!("after-{index}")).await;
-        assert_eq!(group.members[index].ended(), None, "the others live");
+        assert_eq!(group.members[index].ended(), None, "healthy members must keep running");
         for number in 0..5 {
             group.members[index].get(&format!("/v1/clusters/c{number}")).await.expect(200);
         }
@@ -126,18 +125,18 @@ async fn an_emptied_or_cut_store_is_not_taken_for_a_new_one() {
     let mut member = Member::dev(folder.path());
     member.ready().await;
     create(&member, "kept").await;
-    // A young store has nearly everything in its write-ahead log.
+    // Before the first checkpoint, almost all data is in the WAL.
     member.kill_9();
     let (database, log) = (member.data_dir().join("slotkeeper.db"), member.data_dir().join("slotkeeper.db-wal"));
     let whole = (std::fs::read(&database).unwrap(), std::fs::read(&log).unwrap());
     assert!(whole.1.len() > whole.0.len(), "{} {}", whole.0.len(), whole.1.len());
     let damages: [(&str, Damage); 3] = [
-        ("the log removed", |_, log| std::fs::remove_file(log).unwrap()),
-        ("the database emptied", |database, log| {
+        ("WAL removed", |_, log| std::fs::remove_file(log).unwrap()),
+        ("database emptied", |database, log| {
             std::fs::write(database, "").unwrap();
             std::fs::remove_file(log).unwrap();
         }),
-        ("the database removed", |database, log| {
+        ("database removed", |database, log| {
             std::fs::remove_file(database).unwrap();
             std::fs::remove_file(log).unwrap();
         }),
@@ -156,10 +155,10 @@ async fn an_emptied_or_cut_store_is_not_taken_for_a_new_one() {
     }
     member.start();
     member.ready().await;
-    assert_eq!(member.get("/v1/clusters/kept").await.status, 200, "as it was, it starts");
+    assert_eq!(member.get("/v1/clusters/kept").await.status, 200, "the intact store must be usable");
 }
 
-/// Once SQLite has taken some of the log into the database, that looks like the store of a short while ago.
+/// After a checkpoint, the database without its WAL looks like a valid but slightly older store.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_alone_that_lost_its_write_ahead_log_is_refused_also_when_the_database_is_nearly_whole() {
     let folder = tempfile::tempdir().unwrap();
@@ -171,7 +170,7 @@ async fn a_member_alone_that_lost_its_write_ahead_log_is_refused_also_when_the_d
     while std::fs::metadata(&database).unwrap().len() <= young {
         super::group::token(&member, &format!("t-{written}"), "viewer").await;
         written += 1;
-        assert!(written < 1000, "the log is never taken into the database");
+        assert!(written < 1000, "no checkpoint ran");
     }
     create(&member, "last").await;
     member.kill_9();
@@ -183,7 +182,7 @@ async fn a_member_alone_that_lost_its_write_ahead_log_is_refused_also_when_the_d
             Some(bytes) => std::fs::write(&log, &whole.1[..bytes]).unwrap(),
         }
         drop(std::fs::remove_file(&shm));
-        // However often: the refusal itself must not make it a store that is as it should be.
+        // Start twice, because a failed start must not make the store appear valid.
         for _ in 0..2 {
             member.start();
             assert_eq!(end_of(&mut member).await, 10, "{left:?}: {}", member.log_text());
@@ -202,7 +201,7 @@ async fn a_member_alone_that_lost_its_write_ahead_log_is_refused_also_when_the_d
     member.ready().await;
     member.get("/v1/clusters/last").await.expect(200);
 
-    // After an orderly end there is none, and none is missed; nor after a new group was made of what a crash left.
+    // No WAL is expected after a clean shutdown, or after `force-new-group` on a crashed store.
     assert!(member.terminate().success());
     assert!(!log.exists());
     member.start();
@@ -217,7 +216,6 @@ async fn a_member_alone_that_lost_its_write_ahead_log_is_refused_also_when_the_d
     member.get("/v1/clusters/last").await.expect(200);
 }
 
-/// A process that is killed at any moment of its start or its end leaves a store that starts.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_killed_while_it_starts_or_ends_is_never_refused_for_its_log() {
     let folder = tempfile::tempdir().unwrap();
@@ -230,10 +228,10 @@ async fn a_member_killed_while_it_starts_or_ends_is_never_refused_for_its_log() 
             member.ready().await;
             member.signal("TERM");
         }
-        // Not a wait for anything: the moment at which it dies.
+        // Vary the point at which the process is killed.
         std::thread::sleep(std::time::Duration::from_millis(turn * 2));
         match member.ended() {
-            Some(code) => assert_eq!(code, 0, "turn {turn}: {}", member.log_text()),
+            Some(code) => assert_eq!(code, 0, "round {turn}: {}", member.log_text()),
             None => member.kill_9(),
         }
     }

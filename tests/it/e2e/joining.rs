@@ -1,4 +1,4 @@
-//! Processes that are to join a group, and what comes between.
+//! Interruptions while a member joins a group.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
@@ -11,14 +11,14 @@ use super::membership::{joiner, listed};
 use super::*;
 use crate::harness::{PATIENCE, free_port};
 
-/// Writes the file with which a process is to join.
+/// Writes the member's join token file.
 fn give_token(joining: &Member, token: &str) {
     let path = joining.argument("--join-token-file");
     std::fs::write(&path, token).unwrap();
     std::fs::set_permissions(path, Permissions::from_mode(0o600)).unwrap();
 }
 
-/// It died when its files were there and did not say yet whose they are.
+/// Simulates a crash after the database file was created but before the store identity was written.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_joiner_that_was_cut_off_in_its_first_start_joins_at_the_next() {
     let folder = tempfile::tempdir().unwrap();
@@ -39,7 +39,7 @@ async fn a_joiner_that_was_cut_off_in_its_first_start_joins_at_the_next() {
     std::fs::create_dir_all(joining.data_dir()).unwrap();
     std::fs::write(joining.data_dir().join("slotkeeper.db"), "").unwrap();
     joining.start();
-    // A group of its own would not know the token.
+    // If the member had bootstrapped its own group, it would reject the admin token.
     joining.ready().await;
     let members = [(1, "voter".to_owned(), true), (2, "learner".to_owned(), false)];
     assert_eq!(listed(&first).await, members);
@@ -48,13 +48,13 @@ async fn a_joiner_that_was_cut_off_in_its_first_start_joins_at_the_next() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_process_that_waits_to_be_taken_in_ends_when_it_is_told_to() {
     let folder = tempfile::tempdir().unwrap();
-    // Takes connections and never answers.
+    // This listener accepts connections but never responds.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let through = format!("http://{}", silent.local_addr().unwrap());
     let (mut joining, _) = joiner(folder.path(), "m1", &through, "", free_port());
     give_token(&joining, "sk_join_secret");
     joining.start();
-    let (_asked, _) = timeout(PATIENCE, silent.accept()).await.expect("it asks in time").unwrap();
+    let (_asked, _) = timeout(PATIENCE, silent.accept()).await.expect("no join request arrived").unwrap();
     let status = joining.terminate();
     assert!(status.success(), "{status}: {}", joining.log_text());
 }

@@ -1,4 +1,4 @@
-//! Groups that grow, shrink, lose members for good and hand the lead over, with clients at work all the time.
+//! Membership changes, rolling restarts and leadership transfers under load.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -25,7 +25,7 @@ impl Load {
         let (stop, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let clients = (0..3)
             .map(|number: usize| {
-                // Each has another favourite.
+                // Each client prefers a different member.
                 let urls: Vec<String> = (0..urls.len()).map(|n| urls[(n + number) % urls.len()].clone()).collect();
                 let client = Client::builder(urls).token(token).timeout(Duration::from_secs(20)).build().unwrap();
                 let (stop, written) = (Arc::clone(&stop), Arc::clone(&written));
@@ -56,13 +56,13 @@ impl Load {
 
     async fn go_on(&self, writes: u64) {
         let wanted = self.written.load(Ordering::Relaxed) + writes;
-        eventually("the clients' writes go on", || async {
+        eventually("more writes complete", || async {
             (self.written.load(Ordering::Relaxed) >= wanted).then_some(())
         })
         .await;
     }
 
-    /// No write failed, after the retries that every client makes.
+    /// Stops the clients, asserts that no write failed after SDK retries, and returns the number of writes.
     async fn finish(self) -> u64 {
         self.stop.store(true, Ordering::Relaxed);
         for client in self.clients {
@@ -73,19 +73,19 @@ impl Load {
     }
 }
 
-/// A member that joins: the arguments are known before its process runs.
+/// Returns a stopped member that is configured to join through `join_url`, and its peer address.
 pub(super) fn joiner(folder: &Path, name: &str, through: &str, token: &str, port: u16) -> (Member, String) {
     let peer = format!("127.0.0.1:{port}");
     let token_file = folder.join(format!("{name}.join"));
     let args = ["--peer-listen", &peer, "--join", through, "--join-token-file", token_file.to_str().unwrap()];
     let mut member = Member::serve_with(folder, name, &args);
-    // Without the token it ends at once: it is started when that is there.
+    // The member cannot run without a join token. The caller restarts it once the token exists.
     member.kill_9();
     token.clone_into(&mut member.token);
     (member, peer)
 }
 
-/// Adds a member as a voter through the command line, the process started as soon as its token is there.
+/// Runs `member add --voter` and starts `joining` once its token is written. Returns the new member ID.
 pub(super) async fn add_voter(asked: &Member, joining: &mut Member, peer: &str) -> u64 {
     let token_file = joining.argument("--join-token-file");
     let args =
@@ -101,7 +101,7 @@ pub(super) async fn add_voter(asked: &Member, joining: &mut Member, peer: &str) 
     serde_json::from_str::<Value>(&out).unwrap()["member_id"].as_u64().unwrap()
 }
 
-/// `(number, standing, leads)` of each member.
+/// Returns `(id, role, is_leader)` for each member.
 pub(super) async fn listed(member: &Member) -> Vec<(u64, String, bool)> {
     let answer = member.get("/v1/members").await.expect(200);
     let items = answer["items"].as_array().unwrap().iter();
@@ -138,13 +138,13 @@ async fn a_group_grows_to_five_and_shrinks_to_one_and_no_write_fails() {
     let refused = first.post("/v1/members", json!({"peer_address": "127.0.0.1:9"})).await;
     assert!(refused.status == 409 && refused.body["detail"].as_str().unwrap().contains("--peer-listen"), "{refused:?}");
 
-    // It began alone; with an address for others it can have some.
+    // A single member needs a peer listener before others can join.
     assert!(first.terminate().success());
     let peer = format!("127.0.0.1:{}", free_port());
     first.add_args(&["--peer-listen", &peer]);
     first.start();
     first.ready().await;
-    // Ready is ready for others.
+    // The peer address must be registered by the time the member is ready.
     let members = first.get("/v1/members").await.expect(200);
     assert_eq!(members["items"][0]["peer_address"], peer.as_str());
     let mut joiners = Vec::new();
@@ -162,14 +162,14 @@ async fn a_group_grows_to_five_and_shrinks_to_one_and_no_write_fails() {
     assert_eq!(voters(&first).await, [1, 2, 3, 4, 5]);
     for (member, _) in &joiners[..4] {
         member.ready().await;
-        // Fresh as of now, confirmed by the leader's lease: every member answers.
-        eventually("a read by lease", || async {
+        // Every member serves lease reads.
+        eventually("a lease read succeeds", || async {
             (member.get("/v1/clusters/default?consistency=lease").await.status == 200).then_some(())
         })
         .await;
     }
 
-    // A dead member is replaced: its number goes with it.
+    // Replace a dead member. Its ID is not reused.
     joiners[3].0.kill_9();
     first.cli_ok(&["member", "remove", "5", "--yes"]);
     let (joining, peer) = &mut joiners[4];
@@ -177,18 +177,18 @@ async fn a_group_grows_to_five_and_shrinks_to_one_and_no_write_fails() {
     load.go_on(10).await;
     assert_eq!(voters(&first).await, [1, 2, 3, 4, 6]);
 
-    // The lead goes where it is told to go.
+    // Transfer leadership to a specific member.
     joiners[0].0.cli_ok(&["member", "transfer", "3"]);
     assert_eq!(leader_id(&first).await, 3);
     load.go_on(10).await;
 
-    // A leader is removed, then one that is none; each learns of it and ends.
+    // Remove the leader, then all other members but one. Each removed member exits.
     let third = &joiners[1].0;
     third.cli_ok(&["member", "remove", "3", "--yes", "--reason", "smaller"]);
     assert_eq!(end_of(&mut joiners[1].0).await, 10);
     assert!(joiners[1].0.log_text().contains("was removed from the group"), "{}", joiners[1].0.log_text());
     joiners[1].0.start();
-    assert_eq!(end_of(&mut joiners[1].0).await, 10, "its store is of no use any more");
+    assert_eq!(end_of(&mut joiners[1].0).await, 10, "a removed member must not restart");
     for id in ["2", "4", "1"] {
         joiners[4].0.cli_ok(&["member", "remove", id, "--yes"]);
         load.go_on(10).await;
@@ -216,9 +216,9 @@ async fn a_removal_that_would_leave_no_majority_is_refused() {
     let (dead, other) = ((leader + 1) % 3, (leader + 2) % 3);
     group.members[dead].kill_9();
     let number = |index: usize| (index + 1).to_string();
-    let refused = eventually("the dead one is noticed", || async {
+    let refused = eventually("the leader detects the dead member", || async {
         let output = group.members[leader].cli(&["member", "remove", &number(other), "--yes"]);
-        assert!(!output.status.success(), "two voters of which one is dead");
+        assert!(!output.status.success(), "the removal would leave one live voter of two");
         let why = String::from_utf8_lossy(&output.stderr).into_owned();
         why.contains("would remain, 2 needed").then_some((output.status.code(), why))
     })
@@ -228,10 +228,10 @@ async fn a_removal_that_would_leave_no_majority_is_refused() {
     assert_eq!(promoted.status.code(), Some(5), "{promoted:?}");
     let dead_leader = group.members[leader].cli(&["member", "transfer", &number(dead)]);
     assert_eq!(dead_leader.status.code(), Some(3), "{dead_leader:?}");
-    // The dead one can go, and the group of two goes on.
+    // Removing the dead member preserves the quorum.
     group.members[leader].cli_ok(&["member", "remove", &number(dead), "--yes"]);
     group.members[other].post("/v1/clusters", json!({"name": "after", "driver": "flip"})).await.expect(201);
-    // Nobody disturbs them: the removed one is told when it comes back.
+    // The removed member learns of its removal when it restarts, and exits.
     group.members[dead].start();
     assert_eq!(end_of(&mut group.members[dead]).await, 10);
     assert!(group.members[dead].log_text().contains("was removed"), "{}", group.members[dead].log_text());
@@ -269,8 +269,8 @@ async fn a_rollout_is_handed_on_and_on_and_nothing_is_done_twice() {
     set_limits(asked, json!({"slots_per_second": 400, "overlap_ms": 50})).await;
     let answer = asked.get(CLUSTER).await;
     let etag = answer.headers["etag"].to_str().unwrap().to_owned();
-    let alone = json!({"policy": {"author_may_approve": true}});
-    asked.request_with(Method::PATCH, CLUSTER, Some(alone), &[("if-match", &etag)]).await.unwrap().expect(200);
+    let policy = json!({"policy": {"author_may_approve": true}});
+    asked.request_with(Method::PATCH, CLUSTER, Some(policy), &[("if-match", &etag)]).await.unwrap().expect(200);
     let plan = propose(asked, json!({"add": [{"name": "new-1", "host": "127.0.0.1", "port": 21003}]})).await;
     approve_and_start(asked, asked, &plan).await;
 
@@ -288,8 +288,8 @@ async fn a_rollout_is_handed_on_and_on_and_nothing_is_done_twice() {
                 group.members[leader].ready().await;
             }
             1 => {
-                let answer = format!("/v1/members/{}/transfer-leadership", next + 1);
-                group.members[leader].post(&answer, json!({})).await.expect(200);
+                let path = format!("/v1/members/{}/transfer-leadership", next + 1);
+                group.members[leader].post(&path, json!({})).await.expect(200);
             }
             _ => {
                 group.members[leader].signal("STOP");
@@ -301,19 +301,18 @@ async fn a_rollout_is_handed_on_and_on_and_nothing_is_done_twice() {
                 group.members[leader].signal("CONT");
             }
         }
-        // It was handed on, and in the middle.
+        // Confirm that the term changed while the rollout was running.
         assert_eq!(before["state"], "running");
         eventually("another term", || async { (term_of(&group.members[next]).await > term).then_some(()) }).await;
     }
     until_state(&group.members[0], &plan, "succeeded").await;
     assert_eq!(counts(&group.members[0]).await, target(&plan));
 
-    // Every action was begun once and done once, whoever led.
     let audit = audit_is_whole(&group.members[0]).await;
     each_action_once(&audit, &plan);
 }
 
-/// Every action of the plan was begun once and finished once, and no other.
+/// Asserts that the audit log counts as many started and finished actions as the plan contains.
 pub(super) fn each_action_once(audit: &[Value], plan: &Value) {
     let actions = plan["actions"].as_array().unwrap().len();
     for action in ["action.begin", "action.finish"] {
@@ -328,7 +327,7 @@ async fn term_of(member: &Member) -> u64 {
     member.get("/v1/status").await.expect(200)["term"].as_u64().unwrap()
 }
 
-/// `started 3 actions (48 slots): …` is 3.
+/// Parses the count from a summary such as `started 3 actions (48 slots): …`.
 fn numbered(summary: &str) -> usize {
     summary.split(' ').nth(1).and_then(|count| count.parse().ok()).unwrap_or_else(|| panic!("{summary}"))
 }

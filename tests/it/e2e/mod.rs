@@ -1,25 +1,25 @@
-//! End to end: the real binary, over HTTP and the command line, killed with -9 and started again.
+//! End-to-end tests that drive the real binary over HTTP and the CLI.
 
 mod administration;
 mod backup;
-mod command_line;
+mod cli;
 mod comparisons;
 mod crash;
-mod directories;
+mod data_dir;
 mod disk;
-mod explained;
+mod explain;
 mod faults;
-mod fixtures;
 mod group;
-mod identity;
+mod import;
 mod joining;
 mod membership;
-mod moving;
 mod on_call;
+mod peer_address;
 mod peer_auth;
 mod placement;
 mod removal;
-mod slice;
+mod smoke;
+mod store_identity;
 
 use std::collections::BTreeMap;
 
@@ -30,12 +30,12 @@ use super::harness::{Member, eventually, fixture};
 
 const CLUSTER: &str = "/v1/clusters/default";
 
-/// Adopts a real `CLUSTER NODES` output.
+/// Imports a `CLUSTER NODES` fixture into the default cluster.
 async fn import(member: &Member, name: &str) -> Value {
     member.post(&format!("{CLUSTER}/import"), Value::String(fixture(name))).await.expect(200)
 }
 
-/// Sets the pace of later plans; both the cluster's approvals and author rule stay.
+/// Sets the limits for future plans without changing the rest of the policy.
 async fn set_limits(member: &Member, limits: Value) {
     let answer = member.get(CLUSTER).await;
     let etag = answer.headers["etag"].to_str().unwrap().to_owned();
@@ -43,13 +43,13 @@ async fn set_limits(member: &Member, limits: Value) {
     member.request_with(Method::PATCH, CLUSTER, Some(body), &[("if-match", &etag)]).await.unwrap().expect(200);
 }
 
-/// Proposes and returns the plan.
+/// Creates a plan and returns it.
 async fn propose(member: &Member, request: Value) -> Value {
     let answer = member.post(&format!("{CLUSTER}/plans"), request).await.expect(201);
     answer["plan"].clone()
 }
 
-/// Approves with every acknowledgement the plan asks for, and starts.
+/// Approves the plan with all required acknowledgements and starts its rollout.
 async fn approve_and_start(approver: &Member, operator: &Member, plan: &Value) {
     let path = format!("{CLUSTER}/plans/{}", plan["id"].as_str().unwrap());
     let acks: Vec<&Value> =
@@ -59,13 +59,13 @@ async fn approve_and_start(approver: &Member, operator: &Member, plan: &Value) {
     operator.post(&format!("{path}/rollout"), json!({})).await.expect(201);
 }
 
-/// What a command said as JSON.
+/// Runs a CLI command with `-o json` and parses its output.
 pub fn told(member: &Member, args: &[&str]) -> Value {
     let out = member.cli_ok(&[args, &["-o", "json"]].concat());
     serde_json::from_str(&out).unwrap_or_else(|error| panic!("{args:?}: {error}\n{out}"))
 }
 
-/// Approves on the command line as the plan's screen says, and starts; returns once the rollout has succeeded.
+/// Approves and starts the plan through the CLI, then waits for the rollout to succeed.
 pub fn review_and_carry_out(member: &Member, plan: &Value) {
     let (id, digest) = (plan["id"].as_str().unwrap(), plan["digest"].as_str().unwrap());
     let mut args = vec!["plan", "approve", id, "--digest", digest];
@@ -77,7 +77,7 @@ pub fn review_and_carry_out(member: &Member, plan: &Value) {
     assert_eq!(told(member, &["plan", "show", id])["state"], "succeeded");
 }
 
-/// The rollout's body, or null while the member cannot tell.
+/// Returns the plan's rollout, or null if the request fails.
 async fn rollout(member: &Member, plan: &Value) -> Value {
     let path = format!("{CLUSTER}/plans/{}/rollout", plan["id"].as_str().unwrap());
     match member.request(Method::GET, &path, None).await {
@@ -101,12 +101,12 @@ async fn until_slots_done(member: &Member, plan: &Value, slots: u64) {
     .await;
 }
 
-/// The topology as of now: what is published may be 50 ms behind what was answered.
+/// Reads the topology linearizably, because the published copy can lag an acknowledged write by 50 ms.
 async fn topology(member: &Member) -> Value {
     member.get(&format!("{CLUSTER}/topology?consistency=linearizable")).await.expect(200)
 }
 
-/// Slots of each shard, as of now.
+/// Returns the current slot count of each shard.
 async fn counts(member: &Member) -> BTreeMap<String, u64> {
     counts_in(&topology(member).await)
 }
@@ -120,13 +120,13 @@ fn counts_in(topology: &Value) -> BTreeMap<String, u64> {
     shards.iter().map(|shard| (shard["id"].as_str().unwrap().to_owned(), count(shard))).collect()
 }
 
-/// What the plan says each shard will own.
+/// Returns the slot count that each shard will have after the plan.
 fn target(plan: &Value) -> BTreeMap<String, u64> {
     let shards = plan["shards"].as_array().unwrap();
     shards.iter().map(|shard| (shard["id"].as_str().unwrap().to_owned(), shard["after"].as_u64().unwrap())).collect()
 }
 
-/// A client that long-polls until it is dropped, over restarts and changes of leader, and keeps every version it saw.
+/// Long-polls the topology across restarts and leader changes, and records every version received.
 struct Watcher {
     seen: std::sync::Arc<std::sync::Mutex<Vec<(u64, u64)>>>,
     task: tokio::task::JoinHandle<()>,
@@ -163,23 +163,23 @@ impl Watcher {
         Self { seen, task }
     }
 
-    /// The versions seen so far; each must exceed the one before.
+    /// Stops polling, asserts that the versions increase strictly, and returns them.
     fn finish(self) -> Vec<(u64, u64)> {
         self.task.abort();
         let seen = self.seen.lock().unwrap().clone();
         for pair in seen.windows(2) {
-            assert!(pair[0] < pair[1], "a long poll after {:?} answered {:?}", pair[0], pair[1]);
+            assert!(pair[0] < pair[1], "a long poll after {:?} returned {:?}", pair[0], pair[1]);
         }
         seen
     }
 }
 
-/// The audit is one chain without gaps.
+/// Reads the audit log, asserts that it forms one chain without gaps, and returns it.
 async fn audit_is_whole(member: &Member) -> Vec<Value> {
     let mut records: Vec<Value> = Vec::new();
     let mut path = "/v1/audit?limit=500".to_owned();
     loop {
-        let page = eventually("a page of the audit", || async {
+        let page = eventually("an audit log page", || async {
             let answer = member.get(&path).await;
             (answer.status != 503).then_some(answer)
         })
@@ -200,9 +200,9 @@ async fn audit_is_whole(member: &Member) -> Vec<Value> {
     records
 }
 
-/// The exit code of a process that ends by itself.
+/// Waits for the process to exit and returns its exit code.
 async fn end_of(member: &mut Member) -> i32 {
-    eventually("it has ended", || {
+    eventually("the member exits", || {
         let ended = member.ended();
         async move { ended }
     })

@@ -1,4 +1,4 @@
-//! A member whose machine has another address.
+//! Changing a member's peer address.
 
 use super::membership::listed;
 use super::*;
@@ -14,7 +14,7 @@ async fn a_member_that_was_started_at_another_address_is_heard_once_the_group_is
     let address = format!("127.0.0.1:{}", free_port());
     let update = ["member", "update", &id, "--advertise-peer-address", &address, "--reason", "another rack"];
 
-    // Nobody is there yet, and nothing changes.
+    // The update is rejected until the member listens on the new address.
     let refused = group.members[other].cli(&update);
     let why = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(
@@ -28,16 +28,16 @@ async fn a_member_that_was_started_at_another_address_is_heard_once_the_group_is
         group.members[other].cli(&["member", "update", "9", "--advertise-peer-address", &address]).status.code(),
         Some(5)
     );
-    eventually("it answers there", || async { group.members[other].cli(&update).status.success().then_some(()) }).await;
+    eventually("the update succeeds", || async { group.members[other].cli(&update).status.success().then_some(()) }).await;
     group.members[moved].ready().await;
     let peers = group.members[moved].get("/v1/members").await.expect(200);
     assert_eq!(peers["items"][moved]["peer_address"], address.as_str(), "{peers}");
 
-    // The leader that was there goes on with it: without the third one it is needed for every write.
+    // With the third member down, a write commits only if the existing leader uses the new address.
     group.members[other].kill_9();
     group.members[leader].post("/v1/clusters", json!({"name": "after", "driver": "flip"})).await.expect(201);
     assert_eq!(group.leader().await, leader);
-    // The third one, which was away, finds it; and it can lead.
+    // The third member uses the new address after a restart, and the moved member can become leader.
     group.members[other].start();
     group.members[other].ready().await;
     group.members[other].cli_ok(&["member", "transfer", &id]);
@@ -49,6 +49,6 @@ async fn a_member_that_was_started_at_another_address_is_heard_once_the_group_is
     group.members[other].cli_ok(&update);
     let audit = audit_is_whole(&group.members[other]).await;
     let updates: Vec<&Value> = audit.iter().filter(|record| record["action"] == "member.update").collect();
-    assert_eq!(updates.len(), 1, "what is so already is not asked for again: {updates:?}");
+    assert_eq!(updates.len(), 1, "a no-op update must not be audited: {updates:?}");
     assert_eq!((&updates[0]["subject"], &updates[0]["reason"]), (&json!(id), &json!("another rack")));
 }

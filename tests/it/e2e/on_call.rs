@@ -1,18 +1,18 @@
-//! What somebody needs who is woken up: which cluster is stuck, how everything is stopped, and how to act alone.
+//! On-call workflows: pausing all rollouts, following CLI hints and retrying commands.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::Stdio;
 
 use super::*;
 
-/// Exit code, standard output and standard error of a command.
+/// Runs a command and returns its exit code, stdout and stderr.
 fn said(member: &Member, args: &[&str]) -> (Option<i32>, String, String) {
     let output = member.cli(args);
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     (output.status.code(), text(&output.stdout), text(&output.stderr))
 }
 
-/// Two clusters whose slots nobody moves, each with a rollout under way; the ids of the plans.
+/// Starts a rollout in each of two clusters with the manual driver. Returns the plan IDs.
 fn two_rollouts(member: &Member, folder: &std::path::Path) -> [String; 2] {
     let file = folder.join("nodes.txt");
     std::fs::write(&file, fixture("01-3m3r.nodes.txt")).unwrap();
@@ -39,7 +39,7 @@ async fn every_rollout_is_paused_at_once_and_the_clusters_say_why_theirs_stand()
     assert!(member.cli_ok(&["cluster", "list"]).contains(&format!("  {east} running\n")));
     let paused = format!("east: {east} is paused\nwest: {west} is paused\n");
     assert_eq!(member.cli_ok(&["rollout", "pause", "--all", "--reason", "the room burns"]), paused);
-    assert_eq!(member.cli_ok(&["rollout", "pause", "--all"]), paused, "it may be said twice");
+    assert_eq!(member.cli_ok(&["rollout", "pause", "--all"]), paused, "pausing must be idempotent");
 
     let here = format!("--endpoint {} --cluster west", member.url);
     let why = format!("west: paused: the room burns\n      slotkeeper {here} rollout show\n");
@@ -50,7 +50,7 @@ async fn every_rollout_is_paused_at_once_and_the_clusters_say_why_theirs_stand()
     let shown = member.cli_ok(&["--cluster", "west", "rollout", "show"]);
     assert!(shown.starts_with(&format!("Rollout of {west} in cluster west: paused, ")), "{shown}");
 
-    // One that is undone goes on with that, and keeps nobody from pausing the others.
+    // A rollback cannot be paused, but that must not prevent pausing the other rollouts.
     let plan = format!("/v1/clusters/east/plans/{east}");
     member.post(&format!("{plan}/rollout/resume"), json!({})).await.expect(200);
     let first = member.get(&plan).await.body["waves"][0][0].as_str().unwrap().to_owned();
@@ -80,7 +80,7 @@ async fn who_is_alone_is_told_how_to_approve_a_plan_of_his_own() {
     assert_eq!(code, Some(4), "{err}");
     let next = err.lines().find_map(|line| line.trim().strip_prefix("next: ")).unwrap_or_else(|| panic!("{err}"));
 
-    // What is told is typed, and then it works.
+    // Run the commands from the hint.
     let (commands, _) = next.split_once('#').unwrap();
     for command in commands.split("&&") {
         let words: Vec<&str> = command.split_whitespace().skip(1).collect();
@@ -94,7 +94,8 @@ async fn who_is_alone_is_told_how_to_approve_a_plan_of_his_own() {
     assert!(member.cli_ok(&["plan", "approve", id, "--digest", digest]).contains("is approved"));
 }
 
-/// Neither its reviewer nor a refresh is led astray: the one would become its author, the other would be advised for ever.
+/// A reviewer who refreshed the plan would become its author. A refresh that finds nothing to do must suggest
+/// withdrawal, or the hints would loop.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stale_plan_whose_work_another_one_did_is_left_to_its_proposer_and_then_withdrawn() {
     let folder = tempfile::tempdir().unwrap();
@@ -123,7 +124,7 @@ async fn a_command_whose_answer_was_lost_is_given_again_and_succeeds() {
     let member = Member::dev(folder.path());
     member.ready().await;
     import(&member, "01-3m3r.nodes.txt").await;
-    // For more than a minute.
+    // Keep the rollout running for more than a minute.
     member.cli_ok(&["cluster", "configure", "--slots-per-second", "50"]);
     let first = told(&member, &["plan", "create", "--add", "127.0.0.1:21003,name=new-1"])["plan"].clone();
     let second = told(&member, &["plan", "create"])["plan"].clone();
@@ -140,7 +141,7 @@ async fn a_command_whose_answer_was_lost_is_given_again_and_succeeds() {
     };
     twice(&["plan", "start", ids[0], "--yes"], "running");
     let (code, _, err) = said(&member, &["plan", "start", ids[1], "--yes"]);
-    assert!(code == Some(3) && err.contains(ids[0]), "another one is under way: {err}");
+    assert!(code == Some(3) && err.contains(ids[0]), "expected a conflict with the active rollout: {err}");
     twice(&["rollout", "pause"], "paused");
     twice(&["rollout", "resume"], "running");
 
@@ -150,7 +151,7 @@ async fn a_command_whose_answer_was_lost_is_given_again_and_succeeds() {
     lines.read_line(&mut line).unwrap();
     assert!(line.starts_with("running, "), "{line}");
     twice(&["rollout", "abort", ids[0], "--yes"], "aborted");
-    assert_eq!(watch.wait().unwrap().code(), Some(7), "it was watched to its end");
+    assert_eq!(watch.wait().unwrap().code(), Some(7), "the watch must report the abort");
     let (code, _, err) = said(&member, &["plan", "start", ids[0], "--yes"]);
-    assert_eq!(code, Some(3), "what was aborted is not started: {err}");
+    assert_eq!(code, Some(3), "an aborted plan must not restart: {err}");
 }

@@ -1,9 +1,9 @@
-//! Copies are placed over zones from the command line: proposed, read, approved, carried out, and seen by clients.
+//! Replica placement across zones, from planning to the published topology.
 
 use super::*;
 
-/// Three hosts in three zones with two nodes each. The copies of the first shard are on one host, and the primaries of the
-/// other two on another: two nodes have to change, and one primary.
+/// Three hosts in three zones, with two nodes each. Both nodes of the first shard share a host, and so do the other two
+/// primaries. Fixing this takes two shard changes and one failover.
 const NODES: [(&str, u8, &str); 6] = [
     ("a1", 1, "master - 0 0 1 connected 0-5460"),
     ("a2", 1, "slave a1 0 0 1 connected"),
@@ -13,7 +13,7 @@ const NODES: [(&str, u8, &str); 6] = [
     ("c2", 3, "slave c1 0 0 3 connected"),
 ];
 
-/// A node id as servers have them: forty digits.
+/// Expands two characters to a 40-character Redis node ID.
 fn id(short: &str) -> String {
     short.repeat(20)
 }
@@ -57,7 +57,7 @@ async fn copies_come_into_different_zones_and_primaries_onto_different_hosts() {
         "{screen}"
     );
 
-    // Why: the same over HTTP and on the command line.
+    // The HTTP API and the CLI give the same explanation.
     let shard = id("a1");
     let path = format!("{CLUSTER}/plans/{id_of}/explain?shard={shard}");
     let because = m.get(&path).await.expect(200)["explanation"].clone();
@@ -66,8 +66,8 @@ async fn copies_come_into_different_zones_and_primaries_onto_different_hosts() {
                  fewer than 2 nodes";
     assert!(because.contains(&bound), "{because:#?}");
     assert!(because.iter().any(|said| said.contains("becomes a replica of") && said.contains(&shard)), "{because:#?}");
-    let said = m.cli_ok(&["plan", "show", id_of, "--shard", &shard]);
-    assert!(said.contains("2 nodes change shard and 1 shards fail over in total"), "{said}");
+    let stdout = m.cli_ok(&["plan", "show", id_of, "--shard", &shard]);
+    assert!(stdout.contains("2 nodes change shard and 1 shards fail over in total"), "{stdout}");
 
     review_and_carry_out(m, &plan);
     let topology = topology(m).await;

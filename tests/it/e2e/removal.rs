@@ -1,4 +1,4 @@
-//! Members that are taken out while others do not answer: what `--force` does, and what it does not do.
+//! Member removal while members are unreachable, with and without `--force`.
 
 use serde_json::json;
 
@@ -10,7 +10,7 @@ fn number(index: usize) -> String {
     (index + 1).to_string()
 }
 
-/// Exit code and what was said of a command that does not succeed.
+/// Runs a command that must fail. Returns its exit code and stderr.
 fn refused(member: &Member, args: &[&str]) -> (i32, String) {
     let output = member.cli(args);
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -18,9 +18,9 @@ fn refused(member: &Member, args: &[&str]) -> (i32, String) {
     (output.status.code().unwrap(), said)
 }
 
-/// Until a leader says that it has not heard of this member, at all or for so long that it is taken for dead.
+/// Waits until the leader reports no contact with member `index` in the last 2 s.
 async fn silent(asked: &Member, index: usize) {
-    eventually("its silence is noticed", || async {
+    eventually("the member is reported unreachable", || async {
         let members = asked.get("/v1/members").await.expect(200);
         let members = members["items"].as_array().unwrap();
         let led = members.iter().any(|member| member["leader"] == true);
@@ -47,9 +47,9 @@ async fn a_removal_by_force_that_leaves_no_majority_says_so_and_is_done_when_the
     let removal = ["member", "remove", &number(other), "--yes", "--force", "--reason", "in doubt"];
     let (code, said) = refused(&group.members[leader], &removal);
     let consequence = "1 of 2 remaining voters reachable, 2 required; writes and the removal";
-    assert!(said.contains(&format!("warning: {consequence}")), "before it is sent: {said}");
+    assert!(said.contains(&format!("warning: {consequence}")), "missing warning: {said}");
     assert!(code == 6 && said.contains(&format!("removal started but not completed: {consequence}")), "{code}: {said}");
-    // As it was told: nobody takes a write, and nobody is gone.
+    // As the warning states, writes fail and the removal stays pending.
     for index in [leader, other] {
         let body = json!({"name": "meanwhile", "driver": "flip"});
         let answer = group.members[index].request(Method::POST, "/v1/clusters", Some(body)).await.unwrap();
@@ -95,11 +95,11 @@ async fn force_stands_in_for_no_majority_of_those_that_vote_now() {
     for member in &group.members {
         member.ready().await;
     }
-    assert_eq!(voters(&group.members[leader]).await, [1, 2, 3], "nothing was begun");
+    assert_eq!(voters(&group.members[leader]).await, [1, 2, 3], "the voters must be unchanged");
     let audit = audit_is_whole(&group.members[leader]).await;
     assert!(audit.iter().all(|record| record["action"] != "member.remove"));
 
-    // Down to one, which is the group and stays.
+    // The last voter cannot be removed, even with `--force`.
     for index in others {
         group.members[leader].cli_ok(&["member", "remove", &number(index), "--yes"]);
     }
@@ -108,7 +108,7 @@ async fn force_stands_in_for_no_majority_of_those_that_vote_now() {
     creates(&group.members[leader], "alone").await;
 }
 
-/// Whether the member is dead or only slow is not known: it goes, and learns of it when it can.
+/// The leader cannot distinguish a paused member from a dead one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_does_not_answer_is_removed_without_force_and_ends_when_it_wakes() {
     let folder = tempfile::tempdir().unwrap();

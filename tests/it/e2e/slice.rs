@@ -1,4 +1,4 @@
-//! The main job on one member: import, plan, approve, start, and a client that sees it.
+//! The main workflow on a single member: import, plan, approve and roll out.
 
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -15,7 +15,7 @@ async fn import_plan_approve_start_and_a_client_sees_every_step() {
 
     let add = json!({"add": [{"name": "new-1", "host": "127.0.0.1", "port": 21003}], "reason": "capacity"});
     let plan = propose(&member, add).await;
-    // planner.md, 3→4: 4096 is the fewest.
+    // Growing from three shards to four moves at least 16384 / 4 slots.
     assert_eq!((&plan["summary"]["slots"], &plan["summary"]["lower_bound"]), (&json!(4096), &json!(4096)));
     assert_eq!(plan["state"], "proposed");
 
@@ -35,7 +35,7 @@ async fn import_plan_approve_start_and_a_client_sees_every_step() {
         (watcher.seen.lock().unwrap().last() == Some(&last)).then_some(())
     })
     .await;
-    assert!(watcher.finish().len() > 10, "a trickle, not one leap");
+    assert!(watcher.finish().len() > 10, "expected incremental topology updates");
 
     let shown = member.get(&format!("{CLUSTER}/plans/{}", plan["id"].as_str().unwrap())).await.expect(200);
     assert_eq!(shown["state"], "succeeded");
@@ -73,7 +73,7 @@ async fn pausing_aborting_and_rolling_back_leave_no_slot_open() {
     member.post(&format!("{path}/resume"), json!({})).await.expect(200);
     until_slots_done(&member, &plan, done + 100).await;
     let refused = member.post(&format!("{path}/rollback"), json!({})).await.expect(409);
-    assert_eq!(refused["code"], "acknowledgement-missing", "rolling a flip back revives stale values");
+    assert_eq!(refused["code"], "acknowledgement-missing", "rolling back a flip exposes stale values");
     member.post(&format!("{path}/rollback"), json!({"acks": ["stale-cache"]})).await.expect(200);
     until_state(&member, &plan, "rolled_back").await;
     let end = topology(&member).await;
@@ -92,7 +92,7 @@ async fn an_outside_mover_carries_a_plan_out_by_hand() {
     member.post("/v1/clusters", body).await.expect(201);
     let cluster = "/v1/clusters/hand";
     let fresh = member.get(&format!("{cluster}/topology")).await;
-    assert_eq!(fresh.status, 200, "a cluster that was just created is waited for: {}", fresh.body);
+    assert_eq!(fresh.status, 200, "the read must wait for a new cluster to be published: {}", fresh.body);
     member
         .post(&format!("{cluster}/import"), Value::String(fixture("04a-hostname-set-pref-ip.nodes.txt")))
         .await
@@ -112,7 +112,7 @@ async fn an_outside_mover_carries_a_plan_out_by_hand() {
 
     let first = plan["waves"][0][0].as_str().unwrap();
     let early = member.post(&format!("{path}/rollout/actions/{first}/done"), json!({})).await;
-    assert_eq!(early.status, 409, "not begun yet: {}", early.body);
+    assert_eq!(early.status, 409, "the action has not started: {}", early.body);
     let mut movers = Vec::new();
     for name in ["mover-1", "mover-2"] {
         let created = member.post("/v1/tokens", json!({"name": name, "role": "mover"})).await.expect(201);

@@ -1,5 +1,5 @@
-//! Faults at random, one or two at a time, from a seed. The processes run freely, so that a seed gives the same faults
-//! and not the same run. `SLOTKEEPER_CHAOS_ROUNDS` makes it longer.
+//! Random faults, one or two per round. `SLOTKEEPER_SEED` reproduces the faults but not process scheduling.
+//! `SLOTKEEPER_CHAOS_ROUNDS` sets the number of rounds.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -19,7 +19,7 @@ async fn whatever_happens_the_clients_see_one_history() {
     let mut random = StdRng::seed_from_u64(trial.seed);
     let registers = Registers::start(&trial, 4).await;
     registers.go_on(&trial, 5).await;
-    // Slow enough to be under way until the end.
+    // The rate limit keeps the rollout running throughout the faults.
     let plan = start_rollout(trial.member(0), json!({"slots_per_second": 150, "overlap_ms": 50})).await;
     let watcher = Watcher::start(vec![trial.member(0).url.clone()], trial.member(0).token.clone());
     for round in 0..rounds {
@@ -44,7 +44,7 @@ async fn whatever_happens_the_clients_see_one_history() {
         trial.network().heal();
         registers.go_on(&trial, 5).await;
     }
-    // The rollout comes to its end whatever happened to whoever led, and every step of it was taken once.
+    // The rollout must complete and execute each action exactly once.
     until_state(trial.member(0), &plan, "succeeded").await;
     assert_eq!(counts(trial.member(0)).await, target(&plan));
     watcher.finish();
@@ -68,15 +68,15 @@ fn strike(trial: &mut Trial, random: &mut StdRng, stopped: &mut Vec<usize>) {
             stopped.push(one);
         }
         4 => {
-            trial.note(format!("{} is cut off", one + 1));
+            trial.note(format!("member {} is isolated", one + 1));
             trial.network().cut_off(one, (0..3).filter(|&index| index != one));
         }
         5 => {
-            trial.note(format!("{} is not heard by {}", one + 1, other + 1));
+            trial.note(format!("link {} -> {} is cut", one + 1, other + 1));
             trial.network().cut(one, other);
         }
         _ => {
-            trial.note(format!("slow from {} to {}", one + 1, other + 1));
+            trial.note(format!("link {} -> {} is delayed", one + 1, other + 1));
             trial.network().delay(one, other, Duration::from_millis(random.random_range(5..150)));
         }
     }

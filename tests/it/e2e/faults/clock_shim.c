@@ -1,4 +1,5 @@
-/* Moves the wall clock of a process by the seconds in a file, read at every look, and leaves its other clocks alone. */
+/* LD_PRELOAD library that offsets the wall clock by the number of seconds in the file $CLOCK_SHIM_FILE.
+ * The file is read on every call. Monotonic clocks are unaffected. */
 #define _GNU_SOURCE
 #include <fcntl.h>
 #include <stdlib.h>
@@ -7,7 +8,7 @@
 #include <time.h>
 #include <unistd.h>
 
-static long shift(void) {
+static long read_offset(void) {
     char text[32] = {0};
     const char *path = getenv("CLOCK_SHIM_FILE");
     int file = path ? open(path, O_RDONLY | O_CLOEXEC) : -1;
@@ -19,7 +20,7 @@ static long shift(void) {
 
 int clock_gettime(clockid_t clock, struct timespec *now) {
     int failed = (int)syscall(SYS_clock_gettime, clock, now);
-    if (!failed && (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE)) now->tv_sec += shift();
+    if (!failed && (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE)) now->tv_sec += read_offset();
     return failed;
 }
 

@@ -1,5 +1,4 @@
-//! Wall clocks that are a day ahead or behind, and jump. A library compiled here and loaded before the C library
-//! (`clock_shim.c`) moves the wall clock of each process by what a file says, and no other clock.
+//! Wall clock skew and jumps, injected by the `LD_PRELOAD` library `clock_shim.c`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -15,7 +14,7 @@ use crate::e2e::{counts, target, until_slots_done, until_state};
 const DAY_S: i64 = 24 * 3600;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
-/// The library, in the folder.
+/// Compiles `clock_shim.c` and returns the path of the library.
 fn shim(folder: &Path) -> PathBuf {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/e2e/faults/clock_shim.c");
     let library = folder.join("clock_shim.so");
@@ -24,9 +23,9 @@ fn shim(folder: &Path) -> PathBuf {
     library
 }
 
-/// Moves the clock of a member to so many seconds beside the right time.
+/// Offsets a member's wall clock from real time.
 fn shift(trial: &Trial, clocks: &Path, index: usize, seconds: i64) {
-    trial.note(format!("the clock of {} is {seconds} s off", index + 1));
+    trial.note(format!("clock offset of member {} is {seconds} s", index + 1));
     let new = clocks.join("new");
     std::fs::write(&new, seconds.to_string()).unwrap();
     std::fs::rename(&new, clocks.join((index + 1).to_string())).unwrap();
@@ -53,7 +52,7 @@ async fn clocks_a_day_off_that_jump_change_what_is_displayed_and_nothing_else() 
         shift(&trial, clocks.path(), follower, of_follower);
         registers.go_on(&trial, 15).await;
     }
-    let before = trial.undisturbed(before, 1, "four clocks that jumped").await;
+    let before = trial.undisturbed(before, 1, "four clock jumps").await;
     let others: Vec<usize> = (0..3).filter(|&index| index != before.0).collect();
     let done = crate::e2e::rollout(trial.member(other), &plan).await["progress"]["slots_done"].as_u64().unwrap();
     until_slots_done(trial.member(other), &plan, done + 100).await;
@@ -67,7 +66,7 @@ async fn clocks_a_day_off_that_jump_change_what_is_displayed_and_nothing_else() 
 
     let (audit, _) = registers.finish(&trial).await;
     let times: Vec<u64> = audit.iter().map(millis).collect();
-    assert!(times.is_sorted(), "the time of the audit went back: {times:?}");
+    assert!(times.is_sorted(), "audit timestamps decreased: {times:?}");
     let now = u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis()).unwrap();
     assert!(times[0] < now && *times.last().unwrap() > now + DAY_MS / 2, "no clock was ahead: {times:?}");
 }

@@ -1,5 +1,4 @@
-//! One of three members has a disk on which everything goes wrong, while clients write and read: syncs fail, there is no
-//! space, a byte changes. The library that makes it fail is that of `e2e::disk`.
+//! Failed syncs, a full disk and corruption on one of three members, under client load.
 
 use super::*;
 use crate::e2e::end_of;
@@ -7,16 +6,16 @@ use crate::e2e::faults::registers::Registers;
 use crate::e2e::faults::slow_disks::on_disks;
 use crate::e2e::membership::{add_voter, joiner};
 
-/// A name that stands in the log and in the audit, and in no other row of the store.
+/// A cluster name that appears only in the log and audit rows of the store.
 const WRITTEN: &str = "written-and-damaged";
 
-/// The member ends by itself with the exit code of a store that is of no use as it is, and says this.
+/// Waits for the member to exit with a storage error, and asserts that it logged `reason`.
 async fn gives_up(trial: &mut Trial, index: usize, why: &str) {
     let member = &mut trial.group.members[index];
     assert_eq!(end_of(member).await, 10, "{}", member.log_text());
     let log = member.log_text();
     assert!(log.contains(why), "{why}: {log}");
-    trial.note(format!("member {} has ended: {why}", index + 1));
+    trial.note(format!("member {} exited: {why}", index + 1));
 }
 
 /// Stops the member and changes one byte of a row in its database.
@@ -29,10 +28,10 @@ async fn damage(trial: &mut Trial, index: usize) {
     let at = bytes.windows(WRITTEN.len()).position(|text| text == WRITTEN.as_bytes()).expect("a row with the name");
     bytes[at] ^= 1;
     std::fs::write(&database, bytes).unwrap();
-    trial.note(format!("byte {at} of the database of {} is another one", index + 1));
+    trial.note(format!("corrupted byte {at} in the database of member {}", index + 1));
 }
 
-/// As `docs/operations.md` says: the member goes with its number, and a new one with an empty directory takes its place.
+/// Follows the documented procedure: removes the member, then adds one with a new ID and an empty data directory.
 async fn replace(trial: &mut Trial, index: usize) {
     let asked = trial.member((index + 1) % 3);
     asked.cli_ok(&["member", "remove", &(index + 1).to_string(), "--yes"]);
@@ -51,11 +50,11 @@ async fn whatever_one_disk_does_the_clients_see_one_history() {
     let registers = Registers::start(&trial, 3).await;
     registers.go_on(&trial, 10).await;
 
-    // The leader at first, so that it is also replaced.
+    // Pick the leader, so that the first fault also forces an election.
     let (struck, _) = trial.leader().await;
     let disk = disks.path().join((struck + 1).to_string());
     for (fault, why) in [("eio", "disk I/O error"), ("full", "database or disk is full")] {
-        trial.note(format!("the disk of {}: {fault}", struck + 1));
+        trial.note(format!("disk fault on member {}: {fault}", struck + 1));
         std::fs::write(&disk, fault).unwrap();
         gives_up(&mut trial, struck, &format!("failed to write to the store: {why}")).await;
         registers.go_on(&trial, 10).await;

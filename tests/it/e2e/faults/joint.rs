@@ -1,15 +1,14 @@
-//! The leader killed in the middle of a change of who has a vote: raft changes them in two steps, through a
-//! configuration that needs the majorities of both sets. Whoever leads next finishes the change or takes it back, and
-//! never leaves the group between the two.
+//! Leader crashes during a joint consensus membership change. The next leader must complete or discard the change, and
+//! must never leave the group in the joint configuration.
 
 use super::*;
 use crate::e2e::membership::{joiner, listed};
 
-/// The two steps from three voters to four, as they are written in entries.
+/// The two steps from three voters to four, as serialized in log entries.
 const JOINT: &str = r#""configs":[[1,2,3],[1,2,3,4]]"#;
 const UNIFORM: &str = r#""configs":[[1,2,3,4]]"#;
 
-/// Three voters, and a learner that has caught up.
+/// Starts three voters and a learner, and waits for the learner to catch up.
 async fn three_and_a_learner() -> Trial {
     let mut trial = Trial::with(3, Some(Network::start(4).await), Vec::new()).await;
     let setting = trial.network().setting().clone();
@@ -31,8 +30,8 @@ async fn three_and_a_learner() -> Trial {
     trial
 }
 
-/// Asks for a vote for member 4 and kills the leader when it is about to send this to one of some: what is not cut, of the
-/// ways between the leader and the others, arrives. The one that was killed, and the term before.
+/// Promotes member 4. When the leader sends `text` to a member in `to`, cuts the links `cut(leader, other)` for every
+/// other member and kills the leader. Returns its index and the term before the promotion.
 async fn kill_in_mid_change(
     trial: &mut Trial,
     text: &str,
@@ -45,13 +44,13 @@ async fn kill_in_mid_change(
     });
     let url = format!("{}/v1/members/4/promote", trial.member(before.0).url);
     let request = reqwest::Client::new().post(url).bearer_auth(&trial.member(0).token);
-    // Refused while the learner does not answer in time, as on a machine with too much to do.
+    // Retry, because promotion is rejected while the learner responds slowly on a loaded machine.
     let asking = tokio::spawn(async move {
-        while request.try_clone().expect("it has no body").send().await.is_ok() {
+        while request.try_clone().expect("the request has no body").send().await.is_ok() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     });
-    let leader = eventually("the change is on its way", || async { trial.network().tripped() }).await;
+    let leader = eventually("the leader sends the change", || async { trial.network().tripped() }).await;
     asking.abort();
     trial.note(format!("{} was about to send {text}", leader + 1));
     trial.kill(leader);
@@ -60,7 +59,7 @@ async fn kill_in_mid_change(
     (leader, before.1)
 }
 
-/// What this member applied last of who has a vote, as its own snapshot tells.
+/// Takes a snapshot and returns its voter sets, which reflect the last applied membership entry.
 async fn configurations(member: &Member) -> Value {
     eventually("a snapshot", || async {
         let taken = member.request(Method::POST, "/v1/snapshots", None).await.unwrap();
@@ -74,26 +73,26 @@ async fn configurations(member: &Member) -> Value {
     head["meta"]["last_membership"]["membership"]["configs"].clone()
 }
 
-/// Every running member comes to these voters.
+/// Waits until every running member has applied these voter sets.
 async fn comes_to(trial: &Trial, voters: Value) {
     for index in trial.running() {
         eventually("one set of voters is left", || async {
             let found = configurations(trial.member(index)).await;
-            trial.note(format!("the voters at {}: {found}", index + 1));
+            trial.note(format!("voters on member {}: {found}", index + 1));
             (found == voters).then_some(())
         })
         .await;
     }
 }
 
-/// Afterwards: writes go on, the one that was killed is back, and the command can be given once more.
+/// Restarts the killed member, repeats the promotion, and checks that the group accepts writes.
 async fn can_be_repeated(mut trial: Trial, killed: (usize, u64)) {
     trial.restart(killed.0);
     trial.member(killed.0).ready().await;
-    let asked = (killed.0 + 1) % 3;
-    trial.member(asked).post("/v1/members/4/promote", json!({})).await.expect(200);
+    let survivor = (killed.0 + 1) % 3;
+    trial.member(survivor).post("/v1/members/4/promote", json!({})).await.expect(200);
     comes_to(&trial, json!([[1, 2, 3, 4]])).await;
-    assert!(listed(trial.member(asked)).await.iter().all(|(_, standing, _)| standing == "voter"));
+    assert!(listed(trial.member(survivor)).await.iter().all(|(_, standing, _)| standing == "voter"));
     let (answer, _) = trial.create(3, "after").await;
     assert_eq!(answer.status, 201, "{}", answer.body);
     trial.all_agree().await;
@@ -113,7 +112,8 @@ async fn a_change_of_voters_that_nobody_else_has_is_taken_back_when_the_leader_d
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_change_of_voters_that_others_have_is_finished_when_the_leader_dies() {
-    // The first step arrives at a voter and is not known to be committed; or it is, and the second one goes nowhere.
+    // Case 1: the joint entry reaches a voter but is not known to be committed.
+    // Case 2: the joint entry is committed, but the uniform entry is lost.
     type Cut = fn(usize, usize) -> Vec<(usize, usize)>;
     let cases: [(&str, Vec<usize>, Cut); 2] = [
         (JOINT, vec![0, 1, 2], |leader, other| vec![(other, leader)]),

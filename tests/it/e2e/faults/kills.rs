@@ -1,4 +1,4 @@
-//! kill -9, also of all members at once.
+//! SIGKILL of a follower, the leader, and all members at once.
 
 use super::*;
 use crate::e2e::faults::registers::Registers;

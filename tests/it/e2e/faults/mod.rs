@@ -1,5 +1,4 @@
-//! What a group of real processes does when members are killed, stopped, cut off from each other, or told a wrong time:
-//! while clients write and read. Every trial ends with the same checks.
+//! Process, network, disk and clock faults in a group of real processes under client load.
 
 mod chaos;
 mod clocks;
@@ -27,23 +26,23 @@ use super::audit_is_whole;
 use crate::harness::{Answer, Group, Member, Setting, eventually};
 use crate::network::Network;
 
-/// A group under test. When it fails, what was done to it is printed with the logs of the members.
+/// A group under test. If the test fails, the timeline of faults is printed with the member logs.
 struct Trial {
     group: Group,
     network: Option<Network>,
     timeline: Timeline,
-    /// For everything that is chosen at random.
+    /// Seed for all random choices. `SLOTKEEPER_SEED` overrides it.
     seed: u64,
     folder: TempDir,
 }
 
 impl Trial {
-    /// Three members that reach each other directly.
+    /// Starts three members without proxies.
     async fn start() -> Self {
         Self::with(3, None, Vec::new()).await
     }
 
-    /// So many members with the proxies between them.
+    /// Starts `count` members behind fault-injecting proxies.
     async fn behind_proxies(count: usize) -> Self {
         Self::with(count, Some(Network::start(count).await), Vec::new()).await
     }
@@ -51,7 +50,7 @@ impl Trial {
     async fn with(count: usize, network: Option<Network>, env: Vec<(String, String)>) -> Self {
         let (folder, timeline) = (tempfile::tempdir().unwrap(), Timeline::default());
         let mut setting = network.as_ref().map_or_else(|| Setting::direct(count), |network| network.setting().clone());
-        // Those that are left over are for members that join.
+        // Any extra proxies are reserved for members that join later.
         setting.peers.truncate(count);
         setting.advertised.truncate(count);
         let order: Vec<usize> = (0..count).collect();
@@ -63,7 +62,7 @@ impl Trial {
     }
 
     fn network(&self) -> &Network {
-        self.network.as_ref().expect("a trial behind proxies")
+        self.network.as_ref().expect("the fixture was started without proxies")
     }
 
     fn note(&self, what: impl Display) {
@@ -89,7 +88,7 @@ impl Trial {
         self.member(index).signal(name);
     }
 
-    /// A client that asks this member first, then the others.
+    /// Builds a client that tries member `first` before the others.
     fn client(&self, first: usize) -> Client {
         let members = &self.group.members;
         let urls = (0..members.len()).map(|offset| members[(first + offset) % members.len()].url.clone());
@@ -103,7 +102,7 @@ impl Trial {
         answer.status.is_success().then_some(answer.body)
     }
 
-    /// The member that leads in the highest term by what these say, and the term.
+    /// Waits for a leader among `members`. Returns the index and term of the leader with the highest term.
     async fn leader_of(&self, members: &[usize]) -> (usize, u64) {
         eventually("a leader", || async {
             let mut leader = None;
@@ -122,16 +121,16 @@ impl Trial {
         self.leader_of(&self.running()).await
     }
 
-    /// The leader, if no more terms than this have come and gone: a fault that disturbs the leader costs one each time
-    /// that it strikes, a machine with too much to do costs one now and then.
+    /// Asserts that the term grew by at most `max_terms`, and returns the current leader and term.
+    /// The allowance covers occasional spurious elections on a loaded machine.
     async fn undisturbed(&self, before: (usize, u64), most: u64, what: &str) -> (usize, u64) {
         let now = self.leader().await;
         self.note(format!("{what}: from term {} to {}", before.1, now.1));
-        assert!(now.1 <= before.1 + most, "{what}: the leader was disturbed, from term {} to {}", before.1, now.1);
+        assert!(now.1 <= before.1 + most, "{what}: too many elections, from term {} to {}", before.1, now.1);
         now
     }
 
-    /// A leader of these other than one that led before.
+    /// Waits for a leader among `members` with a higher term than `before`.
     async fn successor(&self, members: &[usize], before: (usize, u64)) -> (usize, u64) {
         let started = Instant::now();
         let next = eventually("another leader", || async {
@@ -147,8 +146,8 @@ impl Trial {
         (0..self.group.members.len()).filter(|&index| self.member(index).is_running()).collect()
     }
 
-    /// Everyone is there again, one leads, all follow it, and all have the same state to the byte and the same audit,
-    /// one chain; the audit and the term.
+    /// Waits until all members agree on the leader, term and state hash, then asserts that their audit logs are intact
+    /// and identical. Returns the audit log and the term.
     async fn all_agree(&self) -> (Vec<Value>, u64) {
         let term = eventually("all members have one leader and the same state", || async {
             let mut seen = BTreeSet::new();
@@ -166,12 +165,12 @@ impl Trial {
             audits.push(audit_is_whole(member).await);
         }
         let audit = audits.pop().unwrap();
-        assert!(audits.iter().all(|other| *other == audit), "the members' audits differ");
-        self.note(format!("all agree in term {term}"));
+        assert!(audits.iter().all(|other| *other == audit), "audit logs differ between members");
+        self.note(format!("converged in term {term}"));
         (audit, term)
     }
 
-    /// One write to one member and what became of it, however long it takes; the name is the cluster's.
+    /// Creates a cluster through one member without retrying. Returns the response and its latency.
     async fn create(&self, index: usize, name: &str) -> (Answer, Duration) {
         let (started, body) = (Instant::now(), json!({"name": name, "driver": "flip"}));
         let answer = self.member(index).request(Method::POST, "/v1/clusters", Some(body)).await.unwrap();
@@ -181,7 +180,7 @@ impl Trial {
     }
 }
 
-/// What was done and seen, and when; printed when the test fails.
+/// Timestamped test events. Printed on failure or if `SLOTKEEPER_TIMELINE` is set.
 #[derive(Clone)]
 struct Timeline {
     started: Instant,

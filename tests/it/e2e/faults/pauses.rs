@@ -1,14 +1,14 @@
-//! SIGSTOP and SIGCONT: a process that stands still and goes on as if nothing had happened.
+//! Process pauses, injected with SIGSTOP and SIGCONT.
 
 use super::*;
 use crate::e2e::faults::registers::Registers;
 use crate::e2e::{CLUSTER, approve_and_start, counts, import, propose, rollout, set_limits, target, until_slots_done};
 use crate::e2e::{Watcher, until_state};
 
-/// How often a follower stands still.
+/// Number of times the follower is paused.
 const FLAPS: usize = 5;
 
-/// Starts the rollout of 4096 slots to a new shard, at this pace; the plan.
+/// Starts a rollout that moves 4096 slots to a new shard under `limits`. Returns the plan.
 pub async fn start_rollout(member: &Member, limits: Value) -> Value {
     import(member, "01-3m3r.nodes.txt").await;
     set_limits(member, limits).await;
@@ -37,25 +37,25 @@ async fn a_leader_that_stood_still_for_ten_seconds_does_nothing_when_it_wakes() 
 
     trial.signal("STOP", before.0);
     let stopped = Instant::now();
-    // Waiting in its socket while it stands still.
+    // This request waits in the socket buffer during the pause.
     let body = json!({"name": "asked-while-asleep", "driver": "flip"});
-    let asked = trial.member(before.0).request(Method::POST, "/v1/clusters", Some(body));
+    let request = trial.member(before.0).request(Method::POST, "/v1/clusters", Some(body));
     let meanwhile = async {
         trial.successor(&others, before).await;
         registers.go_on(&trial, 20).await;
         let done = rollout(member, &plan).await["progress"]["slots_done"].as_u64().unwrap();
         until_slots_done(member, &plan, done + 200).await;
-        trial.note(format!("the successor goes on from {done} slots after {:?}", stopped.elapsed()));
+        trial.note(format!("the new leader continued from {done} slots after {:?}", stopped.elapsed()));
         tokio::time::sleep(Duration::from_secs(10).saturating_sub(stopped.elapsed())).await;
         trial.signal("CONT", before.0);
     };
-    let (asked, ()) = tokio::join!(asked, meanwhile);
+    let (response, ()) = tokio::join!(request, meanwhile);
     let asked = asked.unwrap();
-    trial.note(format!("what was asked meanwhile is answered {}", asked.status));
+    trial.note(format!("the request sent during the pause returned {}", asked.status));
     assert!([201, 503].contains(&asked.status.as_u16()), "{asked:?}");
 
-    // It knows that it leads no more, and its executor rests, though the rollout is under way.
-    eventually("it has woken to the new term", || async {
+    // The old leader must step down and stop its executor although the rollout is still running.
+    eventually("the old leader learns the new term", || async {
         let status = trial.status(before.0).await?;
         (status["term"].as_u64()? > before.1 && status["role"] == "follower").then_some(())
     })
@@ -64,7 +64,7 @@ async fn a_leader_that_stood_still_for_ten_seconds_does_nothing_when_it_wakes() 
     let done = rollout(member, &plan).await["progress"]["slots_done"].as_u64().unwrap();
     until_slots_done(member, &plan, done + 200).await;
     let since = trial.member(before.0).log_text()[awake..].to_owned();
-    assert!(!since.contains("slotkeeper::executor"), "the executor of a follower: {since}");
+    assert!(!since.contains("slotkeeper::executor"), "the executor ran on a follower: {since}");
     until_state(member, &plan, "succeeded").await;
     assert_eq!(counts(member).await, target(&plan));
     watcher.finish();
@@ -96,11 +96,11 @@ async fn a_member_that_stands_still_every_other_second_costs_neither_writes_nor_
         still += pace().await;
         trial.signal("CONT", follower);
     }
-    trial.note(format!("{moving} writes while the follower moves, {still} while it stands still"));
-    assert!(still >= moving / 4, "a follower costs the others their writes: {moving} became {still}");
-    trial.undisturbed(before, 1, "a follower that stands still again and again").await;
+    trial.note(format!("{moving} writes with the follower running, {still} with it paused"));
+    assert!(still >= moving / 4, "a paused follower reduced writes from {moving} to {still}");
+    trial.undisturbed(before, 1, "flapping follower").await;
 
-    // A flapping leader is replaced each time that it stands still, and that is all.
+    // Each pause of the leader should cause one election.
     let first = trial.leader().await;
     for _ in 0..3 {
         let before = trial.leader().await;
@@ -109,15 +109,15 @@ async fn a_member_that_stands_still_every_other_second_costs_neither_writes_nor_
         trial.successor(&others, before).await;
         registers.go_on(&trial, 5).await;
         trial.signal("CONT", before.0);
-        eventually("it has woken to the new term", || async {
+        eventually("the old leader learns the new term", || async {
             (trial.status(before.0).await?["term"].as_u64()? > before.1).then_some(())
         })
         .await;
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     registers.go_on(&trial, 10).await;
-    // Three elections, of which one or another was split.
-    trial.undisturbed(first, 3 + 2, "a leader that stands still three times").await;
+    // Allow three elections and two split votes.
+    trial.undisturbed(first, 3 + 2, "three leader pauses").await;
     let topology = trial.member(0).get("/v1/clusters/registers/topology?consistency=linearizable").await.expect(200);
     let (audit, _) = registers.finish(&trial).await;
     let visible = audit.iter().filter(|record| record["cluster"] == "registers").count() as u64;

@@ -1,5 +1,7 @@
-//! Clients that read and write registers through the SDK, and what they saw. A register is the zone of a node: a read
-//! is linearizable, a write names the revision it expects and a value that nobody else writes.
+//! A register workload that runs through the SDK and records its history.
+//!
+//! Each register is the zone of a node. Reads are linearizable. Each write is conditional on a revision and stores a
+//! unique value.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -18,38 +20,38 @@ use super::Trial;
 use crate::harness::{eventually, fixture};
 use crate::linearizability::{Answer, Call, Operation, check};
 
-/// Nobody's value: what a register holds at first.
+/// The initial value of every register. No client writes it.
 const FIRST: &str = "none";
 const CLUSTER: &str = "registers";
 
-/// Clients at work.
+/// A running workload.
 pub struct Registers {
     nodes: Vec<NodeId>,
     clients: Vec<JoinHandle<()>>,
-    record: Arc<Record>,
+    history: Arc<Record>,
 }
 
-/// What all clients saw.
+/// The operations of all clients.
 struct Record {
     clock: Instant,
     stopped: AtomicBool,
     written: AtomicUsize,
     operations: Mutex<BTreeMap<NodeId, Vec<Operation>>>,
-    /// The revision that each value of each register had.
+    /// The revision at which each register value was observed.
     revisions: Mutex<BTreeMap<(NodeId, String), u64>>,
 }
 
 impl Registers {
-    /// Makes the registers and starts so many clients, each with another member as its favourite.
+    /// Creates the registers and starts the clients. Preferred members are assigned round-robin.
     pub async fn start(trial: &Trial, clients: usize) -> Self {
         let member = trial.member(0);
         member.post("/v1/clusters", json!({"name": CLUSTER, "driver": "flip"})).await.expect(201);
         let nodes = Value::String(fixture("01-3m3r.nodes.txt"));
         member.post(&format!("/v1/clusters/{CLUSTER}/import"), nodes).await.expect(200);
         let nodes = cluster(&trial.client(0)).nodes().await.unwrap();
-        // Few, so that clients get in each other's way.
+        // Use few registers to create contention.
         let nodes: Vec<NodeId> = nodes.into_iter().take(4).map(|node| node.id).collect();
-        let record = Arc::new(Record {
+        let history = Arc::new(Record {
             clock: Instant::now(),
             stopped: AtomicBool::new(false),
             written: AtomicUsize::new(0),
@@ -62,36 +64,36 @@ impl Registers {
                     number,
                     cluster: cluster(&trial.client(number)),
                     nodes: nodes.clone(),
-                    record: Arc::clone(&record),
+                    history: Arc::clone(&history),
                     random: StdRng::seed_from_u64(trial.seed.wrapping_add(number as u64)),
                 };
                 tokio::spawn(worker.work())
             })
             .collect();
-        Self { nodes, clients, record }
+        Self { nodes, clients, history }
     }
 
-    /// Waits until so many more writes were acknowledged.
+    /// Waits until `writes` more writes have been acknowledged.
     pub async fn go_on(&self, trial: &Trial, writes: usize) {
         let started = Instant::now();
-        let before = self.record.written.load(Ordering::Relaxed);
+        let before = self.history.written.load(Ordering::Relaxed);
         let wanted = before + writes;
-        eventually("the clients' writes go on", || async {
-            (self.record.written.load(Ordering::Relaxed) >= wanted).then_some(())
+        eventually("more writes are acknowledged", || async {
+            (self.history.written.load(Ordering::Relaxed) >= wanted).then_some(())
         })
         .await;
         trial.note(format!("{writes} more writes in {:?}", started.elapsed()));
     }
 
-    /// Writes that were acknowledged so far.
+    /// Returns the number of acknowledged writes.
     pub fn written(&self) -> usize {
-        self.record.written.load(Ordering::Relaxed)
+        self.history.written.load(Ordering::Relaxed)
     }
 
-    /// Ends the clients, lets everyone agree, and checks: every history is linearizable, what was acknowledged is in the
-    /// audit once, and what is read at the end is there on every member. Returns the audit and the term.
+    /// Stops the clients, reads every register from every member, and waits for convergence. Asserts that each history
+    /// is linearizable and matches the audit log. Returns the audit log and the term.
     pub async fn finish(self, trial: &Trial) -> (Vec<Value>, u64) {
-        self.record.stopped.store(true, Ordering::Relaxed);
+        self.history.stopped.store(true, Ordering::Relaxed);
         for client in self.clients {
             client.await.unwrap();
         }
@@ -99,21 +101,21 @@ impl Registers {
             let client = Client::builder([trial.member(index).url.clone()]).token(trial.member(0).token.clone());
             let cluster = cluster(&client.build().unwrap());
             for id in &self.nodes {
-                read(&self.record, 100 + index, &cluster, id).await.expect("everyone is there again");
+                read(&self.history, 100 + index, &cluster, id).await.expect("the final read failed");
             }
         }
         let (audit, term) = trial.all_agree().await;
-        let operations = self.record.operations.lock().unwrap().clone();
+        let operations = self.history.operations.lock().unwrap().clone();
         for (id, operations) in &operations {
             if let Err(violation) = check(FIRST, operations) {
                 let all: Vec<String> = operations.iter().map(ToString::to_string).collect();
-                panic!("node {id}: {violation}\nthe whole history:\n{}", all.join("\n"));
+                panic!("node {id}: {violation}\nfull history:\n{}", all.join("\n"));
             }
         }
         let all = || operations.values().flatten();
-        let count = |wanted: &dyn Fn(&Operation) -> bool| all().filter(|operation| wanted(operation)).count();
+        let count = |predicate: &dyn Fn(&Operation) -> bool| all().filter(|operation| predicate(operation)).count();
         trial.note(format!(
-            "{} operations: {} swapped, {} refused, {} writes of unknown outcome",
+            "{} operations: {} swapped, {} rejected, {} writes of unknown outcome",
             all().count(),
             count(&|operation| matches!(operation.end, Some((_, Answer::Swapped(true))))),
             count(&|operation| matches!(operation.end, Some((_, Answer::Swapped(false))))),
@@ -128,7 +130,7 @@ fn cluster(client: &Client) -> Cluster {
     client.cluster(&ClusterName::new(CLUSTER).unwrap())
 }
 
-/// What was acknowledged is there once, what was refused is not, and what is unknown not twice.
+/// Asserts that acknowledged writes appear once, rejected writes never, and indeterminate writes at most once.
 fn audit_has_each_once<'a>(audit: &[Value], operations: impl Iterator<Item = &'a Operation>) {
     let mut written: BTreeMap<&str, usize> = BTreeMap::new();
     for record in audit.iter().filter(|record| record["cluster"] == CLUSTER) {
@@ -140,9 +142,9 @@ fn audit_has_each_once<'a>(audit: &[Value], operations: impl Iterator<Item = &'a
         let Call::Swap { new, .. } = &operation.call else { continue };
         let times = written.get(new.as_str()).copied().unwrap_or_default();
         match &operation.end {
-            Some((_, Answer::Swapped(true))) => assert_eq!(times, 1, "times in the audit: {operation}"),
-            Some(_) => assert_eq!(times, 0, "times in the audit: {operation}"),
-            None => assert!(times <= 1, "{times} times in the audit: {operation}"),
+            Some((_, Answer::Swapped(true))) => assert_eq!(times, 1, "audit record count for {operation}"),
+            Some(_) => assert_eq!(times, 0, "audit record count for {operation}"),
+            None => assert!(times <= 1, "{times} audit records for {operation}"),
         }
     }
 }
@@ -151,16 +153,16 @@ struct Worker {
     number: usize,
     cluster: Cluster,
     nodes: Vec<NodeId>,
-    record: Arc<Record>,
+    history: Arc<Record>,
     random: StdRng,
 }
 
 impl Worker {
     async fn work(mut self) {
         let mut number = 0;
-        while !self.record.stopped.load(Ordering::Relaxed) {
+        while !self.history.stopped.load(Ordering::Relaxed) {
             let id = self.nodes[self.random.random_range(0..self.nodes.len())].clone();
-            let Some(seen) = read(&self.record, self.number, &self.cluster, &id).await else { continue };
+            let Some(seen) = read(&self.history, self.number, &self.cluster, &id).await else { continue };
             self.rest().await;
             if self.random.random_bool(0.6) {
                 number += 1;
@@ -169,48 +171,48 @@ impl Worker {
         }
     }
 
-    /// A pause, so that the load is bounded and a value that was read has time to grow old.
+    /// Sleeps briefly to limit the load and to let the value just read become stale.
     async fn rest(&mut self) {
         tokio::time::sleep(Duration::from_millis(self.random.random_range(2..25))).await;
     }
 
     async fn swap(&self, id: &NodeId, seen: &NodeView, new: &str) {
-        let from = self.record.now();
+        let from = self.history.now();
         let patch = NodePatch { zone: Some(Some(Zone::new(new).unwrap())), ..NodePatch::default() };
         let answer = match self.cluster.set_node(id, seen.revision, &patch).await {
             Ok(changed) => {
-                self.record.written.fetch_add(1, Ordering::Relaxed);
-                // The answer may be newer than the write: another client's came in between.
+                self.history.written.fetch_add(1, Ordering::Relaxed);
+                // The response may already reflect a later write by another client.
                 if changed.node.zone.as_ref().is_some_and(|zone| zone.as_str() == new) {
-                    self.record.seen(id, &changed.node);
+                    self.history.check_revision(id, &changed.node);
                 }
                 Some(Answer::Swapped(true))
             }
             Err(error) if error.status() == Some(412) => Some(Answer::Swapped(false)),
             Err(error) if is_passing(&error) => None,
-            Err(error) => panic!("a write was refused: {error}"),
+            Err(error) => panic!("unexpected write error: {error}"),
         };
-        let end = answer.map(|answer| (self.record.now(), answer));
+        let end = answer.map(|answer| (self.history.now(), answer));
         let call = Call::Swap { expected: value(seen).to_owned(), new: new.to_owned() };
-        self.record.keep(id, Operation { client: self.number, call, from, end });
+        self.history.keep(id, Operation { client: self.number, call, from, end });
     }
 }
 
-async fn read(record: &Record, client: usize, cluster: &Cluster, id: &NodeId) -> Option<NodeView> {
-    let from = record.now();
+async fn read(history: &Record, client: usize, cluster: &Cluster, id: &NodeId) -> Option<NodeView> {
+    let from = history.now();
     match cluster.node(id).await {
         Ok(node) => {
-            record.seen(id, &node);
-            let end = Some((record.now(), Answer::Value(value(&node).to_owned())));
-            record.keep(id, Operation { client, call: Call::Read, from, end });
+            history.check_revision(id, &node);
+            let end = Some((history.now(), Answer::Value(value(&node).to_owned())));
+            history.keep(id, Operation { client, call: Call::Read, from, end });
             Some(node)
         }
         Err(error) if is_passing(&error) => None,
-        Err(error) => panic!("a read was refused: {error}"),
+        Err(error) => panic!("unexpected read error: {error}"),
     }
 }
 
-/// No member answered: what became of a write is unknown.
+/// Returns whether the error is retryable. Such an error leaves the outcome of a write unknown.
 fn is_passing(error: &ClientError) -> bool {
     match error {
         ClientError::Problem(problem) => problem.status == 503,
@@ -232,8 +234,8 @@ impl Record {
         self.operations.lock().unwrap().entry(id.clone()).or_default().push(operation);
     }
 
-    /// A value has one revision, whoever sees it: a history that forked and came together would show here.
-    fn seen(&self, id: &NodeId, node: &NodeView) {
+    /// Asserts that a value is always observed at the same revision, which detects a temporarily forked history.
+    fn check_revision(&self, id: &NodeId, node: &NodeView) {
         let key = (id.clone(), value(node).to_owned());
         let first = *self.revisions.lock().unwrap().entry(key).or_insert(node.revision.0);
         assert_eq!(first, node.revision.0, "revisions of {} at node {id}", value(node));

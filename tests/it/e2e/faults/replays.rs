@@ -1,4 +1,4 @@
-//! Requests between members that come twice, late and in another order: recorded on the way and sent again.
+//! Duplicated, delayed and reordered peer requests.
 
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
@@ -8,7 +8,7 @@ use super::*;
 use crate::e2e::faults::registers::Registers;
 use crate::network::Recorded;
 
-/// As many as this at once: bounded load.
+/// Maximum number of replay candidates per route.
 const REPLAYS: usize = 40;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -22,9 +22,9 @@ async fn requests_that_come_twice_late_and_out_of_order_change_nothing() {
     registers.go_on(&trial, 15).await;
     replay(&trial, &mut random, &trial.network().recorded(), None).await;
     registers.go_on(&trial, 10).await;
-    let before = trial.undisturbed(before, 1, "requests of the past").await;
+    let before = trial.undisturbed(before, 1, "replayed requests").await;
 
-    // Those of an earlier term, to who leads now as well.
+    // Replay requests from an earlier term, including to the new leader.
     let old = trial.network().recorded();
     trial.kill(before.0);
     let after = trial.successor(&[(before.0 + 1) % 3, (before.0 + 2) % 3], before).await;
@@ -32,12 +32,12 @@ async fn requests_that_come_twice_late_and_out_of_order_change_nothing() {
     trial.member(before.0).ready().await;
     replay(&trial, &mut random, &old, Some(before.0)).await;
     registers.go_on(&trial, 10).await;
-    trial.undisturbed(after, 1, "requests of an earlier term").await;
+    trial.undisturbed(after, 1, "replayed requests from an earlier term").await;
     registers.finish(&trial).await;
 }
 
-/// Sends some of each kind again, most of them those that carry something. What one has sent who was started again since
-/// is not heard any more.
+/// Replays a shuffled sample of each route, preferring large bodies. Requests that the `restarted` member sent before
+/// its restart must be rejected.
 async fn replay(trial: &Trial, random: &mut StdRng, recorded: &[Recorded], restarted: Option<usize>) {
     let of = |verb: &str| recorded.iter().filter(|one| one.verb == verb).cloned().collect::<Vec<_>>();
     let mut chosen = Vec::new();
@@ -53,7 +53,7 @@ async fn replay(trial: &Trial, random: &mut StdRng, recorded: &[Recorded], resta
     chosen.shuffle(random);
     for one in &chosen {
         let (status, body) = trial.network().replay(one).await;
-        trial.note(format!("{} of {} to {} again: {status} {body:.120}", one.verb, one.from + 1, one.to + 1));
+        trial.note(format!("replayed {} from {} to {}: {status} {body:.120}", one.verb, one.from + 1, one.to + 1));
         let expected = if restarted == Some(one.from) { 409 } else { 200 };
         assert_eq!(status, expected, "{body}");
     }

@@ -1,8 +1,8 @@
-//! SIGTERM while clients wait.
+//! Graceful shutdown with pending long polls.
 
 use super::*;
 
-/// What a shutdown may take: 2 s for what is under way; the rest is for a slow machine.
+/// In-flight requests get 2 s to finish. The remainder allows for a slow machine.
 const ENDS_WITHIN: Duration = Duration::from_secs(6);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -18,7 +18,7 @@ async fn clients_that_wait_are_answered_when_the_member_ends() {
     for _ in 0..200 {
         waiting.spawn(client.get(&url).send());
     }
-    eventually("all of them wait", || async {
+    eventually("all long polls are pending", || async {
         (member.get("/v1/status").await.expect(200)["waiting"] == 200).then_some(())
     })
     .await;
@@ -29,6 +29,6 @@ async fn clients_that_wait_are_answered_when_the_member_ends() {
     assert!(took < ENDS_WITHIN, "{took:?}");
     let answers = waiting.join_all().await;
     for answer in answers {
-        assert_eq!(answer.expect("an answer, not a broken connection").status(), 204);
+        assert_eq!(answer.expect("connection closed without a response").status(), 204);
     }
 }

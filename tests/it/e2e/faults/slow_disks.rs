@@ -1,10 +1,10 @@
-//! Disks whose syncs take longer than the shortest silence after which a leader is replaced. The library that makes them slow is that of `e2e::disk`.
+//! Disk syncs that take longer than the minimum election timeout.
 
 use super::*;
 use crate::e2e::disk::shim;
 use crate::e2e::faults::registers::Registers;
 
-/// Three members, each with a disk that does what the file with its number in this folder says.
+/// Starts three members with `disk_shim.c` loaded. Each control file in `disks` is named after its member ID.
 pub(super) async fn on_disks(disks: &TempDir) -> Trial {
     let env = [
         ("LD_PRELOAD", shim(disks.path()).display().to_string()),
@@ -40,7 +40,7 @@ async fn slow_disks_cost_time_and_no_leader() {
     registers.finish(&trial).await;
 }
 
-/// A voter answers when its vote is on its disk.
+/// Elections are slow too, because a voter responds only after syncing its vote.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_killed_while_all_disks_are_slow_is_replaced() {
     let disks = tempfile::tempdir().unwrap();
