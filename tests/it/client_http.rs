@@ -10,7 +10,7 @@ use slotkeeper::wire::{
 };
 use tokio::time::Instant;
 
-use crate::scripted::{Scripted, nobody, topology, within};
+use crate::support::mock_server::{MockServer, topology, unused_address, within};
 
 fn default() -> ClusterName {
     ClusterName::new("default").unwrap()
@@ -22,23 +22,23 @@ fn receipt() -> Value {
 
 #[tokio::test]
 async fn a_problem_is_an_answer_and_is_not_asked_for_twice() {
-    let (mut first, mut second) = (Scripted::start().await, Scripted::start().await);
+    let (mut first, mut second) = (MockServer::start().await, MockServer::start().await);
     let client = Client::new([&*first.address, &*second.address]).unwrap();
     let plan = client.cluster(&default()).plan(&PlanId::new("p-1").unwrap());
     let call = tokio::spawn(async move { plan.withdraw(&EndRequest::default()).await });
-    let asked = first.asked().await;
+    let asked = first.next_request().await;
     assert_eq!((asked.method.as_str(), &*asked.target), ("POST", "/v1/clusters/default/plans/p-1/withdrawal"));
     assert_eq!(asked.header("content-type"), "application/json");
-    asked.refuse(409, "invalid-plan-state");
+    asked.reply_problem(409, "invalid-plan-state");
     let error = within(call).await.unwrap().unwrap_err();
     assert_eq!((error.status(), error.code()), (Some(409), Some("invalid-plan-state")));
     assert_eq!(error.to_string(), "invalid-plan-state! (invalid-plan-state)");
-    assert!(!first.is_asked() && !second.is_asked());
+    assert!(!first.has_request() && !second.has_request());
 }
 
 #[tokio::test]
 async fn a_write_goes_to_the_next_endpoint_under_the_same_key() {
-    let (mut first, mut second) = (Scripted::start().await, Scripted::start().await);
+    let (mut first, mut second) = (MockServer::start().await, MockServer::start().await);
     let endpoints = [format!("http://{}/", first.address), second.address.clone()];
     let client = Client::builder(endpoints).token("sk_t_secret").build().unwrap();
     let cluster = client.cluster(&default()).with_reason(Text::new("no longer needed").unwrap());
@@ -47,11 +47,11 @@ async fn a_write_goes_to_the_next_endpoint_under_the_same_key() {
         tokio::spawn(async move { cluster.delete(Revision(3)).await })
     };
     let call = delete();
-    let asked = first.asked().await;
+    let asked = first.next_request().await;
     let key = asked.header("idempotency-key").to_owned();
     assert_eq!(key.len(), 32);
-    asked.refuse(503, "unavailable");
-    let asked = second.asked().await;
+    asked.reply_problem(503, "unavailable");
+    let asked = second.next_request().await;
     assert_eq!((asked.method.as_str(), &*asked.target), ("DELETE", "/v1/clusters/default?reason=no%20longer%20needed"));
     assert_eq!(asked.header("idempotency-key"), key);
     assert_eq!(asked.header("authorization"), "Bearer sk_t_secret");
@@ -61,80 +61,80 @@ async fn a_write_goes_to_the_next_endpoint_under_the_same_key() {
     assert_eq!(within(call).await.unwrap().unwrap().epoch, 5);
 
     let call = delete();
-    let asked = second.asked().await;
+    let asked = second.next_request().await;
     assert_ne!(asked.header("idempotency-key"), key, "another write");
     asked.reply(200, &receipt());
     within(call).await.unwrap().unwrap();
-    assert!(!first.is_asked(), "the endpoint that answered last is asked first");
+    assert!(!first.has_request(), "the endpoint that answered last is asked first");
 }
 
 #[tokio::test]
 async fn a_connection_that_breaks_is_tried_again() {
-    let mut first = Scripted::start().await;
+    let mut first = MockServer::start().await;
     let address = first.address.clone();
     let client = Client::new([&*address]).unwrap();
     let call = tokio::spawn(async move { client.clusters().await });
-    let asked = first.asked().await;
+    let asked = first.next_request().await;
     assert_eq!(asked.target, "/v1/clusters?limit=1000");
     asked.reply_text(502, "<html>a proxy without its server</html>");
-    first.asked().await.reply(200, &json!({"items": []}));
+    first.next_request().await.reply(200, &json!({"items": []}));
     assert_eq!(within(call).await.unwrap().unwrap(), []);
 }
 
 #[tokio::test]
 async fn an_endpoint_that_hangs_leaves_time_for_the_next() {
-    let (mut first, mut second) = (Scripted::start().await, Scripted::start().await);
+    let (mut first, mut second) = (MockServer::start().await, MockServer::start().await);
     let client = Client::builder([&*first.address, &*second.address]).timeout(Duration::from_secs(2)).build().unwrap();
     let call = tokio::spawn(async move { client.clusters().await });
-    let hanging = first.asked().await;
-    second.asked().await.reply(200, &json!({"items": []}));
+    let hanging = first.next_request().await;
+    second.next_request().await.reply(200, &json!({"items": []}));
     within(call).await.unwrap().unwrap();
-    hanging.given_up().await;
+    hanging.wait_for_cancel().await;
 }
 
 #[tokio::test]
 async fn what_nodes_are_asked_for_goes_to_a_controller_that_answers() {
-    let (mut silent, mut other) = (Scripted::start().await, Scripted::start().await);
+    let (mut silent, mut other) = (MockServer::start().await, MockServer::start().await);
     let client = Client::builder([&*silent.address, &*other.address]).timeout(Duration::from_secs(4)).build().unwrap();
     let cluster = client.cluster(&default());
     let call = tokio::spawn(async move { cluster.drift().await });
-    let hanging = silent.asked().await;
+    let hanging = silent.next_request().await;
     assert_eq!(hanging.target, "/livez");
-    let asked = other.asked().await;
+    let asked = other.next_request().await;
     assert_eq!(asked.target, "/livez");
     asked.reply(200, &json!({"status": "ok"}));
-    let asked = other.asked().await;
+    let asked = other.next_request().await;
     assert_eq!(asked.target, "/v1/clusters/default/drift");
-    asked.refuse(409, "conflict");
+    asked.reply_problem(409, "conflict");
     assert_eq!(within(call).await.unwrap().unwrap_err().code(), Some("conflict"));
-    hanging.given_up().await;
-    assert!(!silent.is_asked());
+    hanging.wait_for_cancel().await;
+    assert!(!silent.has_request());
 }
 
 #[tokio::test]
 async fn the_topology_is_that_of_a_member_that_is_not_cut_off() {
     const FRESH: &str = "/v1/clusters/default/topology?max_stale=10000";
-    let (mut alone, mut other) = (Scripted::start().await, Scripted::start().await);
+    let (mut alone, mut other) = (MockServer::start().await, MockServer::start().await);
     let cluster = Client::new([&*alone.address, &*other.address]).unwrap().cluster(&default());
     let map = topology("c", 7, 6, 2);
     let call = tokio::spawn({
         let cluster = cluster.clone();
         async move { cluster.topology().await }
     });
-    let asked = alone.asked().await;
+    let asked = alone.next_request().await;
     assert_eq!(asked.target, FRESH);
-    asked.refuse(503, "stale-member");
-    other.asked().await.reply(200, &map);
+    asked.reply_problem(503, "stale-member");
+    other.next_request().await.reply(200, &map);
     assert_eq!(within(call).await.unwrap().unwrap().version.to_string(), "7.6");
 
     // Where all are, an old one is better than none.
     let call = tokio::spawn(async move { cluster.topology_body().await });
     for server in [&mut other, &mut alone] {
-        let asked = server.asked().await;
+        let asked = server.next_request().await;
         assert_eq!(asked.target, FRESH);
-        asked.refuse(503, "stale-member");
+        asked.reply_problem(503, "stale-member");
     }
-    let asked = other.asked().await;
+    let asked = other.next_request().await;
     assert_eq!(asked.target, "/v1/clusters/default/topology");
     asked.reply(200, &map);
     assert_eq!(within(call).await.unwrap().unwrap().epoch, 6);
@@ -142,7 +142,7 @@ async fn the_topology_is_that_of_a_member_that_is_not_cut_off() {
 
 #[tokio::test]
 async fn nobody_there_names_every_endpoint() {
-    let (first, second) = (nobody().await, nobody().await);
+    let (first, second) = (unused_address().await, unused_address().await);
     let client = Client::new([&*first, &*second]).unwrap();
     let error = within(client.whoami()).await.unwrap_err();
     assert!(matches!(&error, ClientError::Unreachable { tried } if tried.len() == 2), "{error}");
@@ -153,10 +153,10 @@ async fn nobody_there_names_every_endpoint() {
 
 #[tokio::test]
 async fn no_answer_in_time_is_told_apart() {
-    let mut server = Scripted::start().await;
+    let mut server = MockServer::start().await;
     let client = Client::builder([&*server.address]).timeout(Duration::from_millis(200)).build().unwrap();
     let call = tokio::spawn(async move { client.whoami().await });
-    server.asked().await.given_up().await;
+    server.next_request().await.wait_for_cancel().await;
     let error = within(call).await.unwrap().unwrap_err();
     assert!(matches!(error, ClientError::Timeout { .. }), "{error}");
 }
@@ -198,15 +198,15 @@ async fn what_nodes_are_asked_for_may_take_a_minute() {
 
 /// What a call ends with when its attempts meet these, in this order; 0 stands for no answer.
 async fn end_of(write: bool, statuses: &[(u16, &str)]) -> ClientError {
-    let mut server = Scripted::start().await;
+    let mut server = MockServer::start().await;
     let client = Client::builder([&*server.address]).timeout(Duration::from_millis(1500)).build().unwrap();
     let cluster = client.cluster(&default());
     let call = tokio::spawn(async move {
         if write { cluster.delete(Revision(1)).await.map(drop) } else { client.clusters().await.map(drop) }
     });
     for (status, code) in statuses {
-        let asked = server.asked().await;
-        if *status == 0 { asked.given_up().await } else { asked.refuse(*status, code) }
+        let asked = server.next_request().await;
+        if *status == 0 { asked.wait_for_cancel().await } else { asked.reply_problem(*status, code) }
     }
     within(call).await.unwrap().unwrap_err()
 }
@@ -224,13 +224,13 @@ async fn the_reason_is_told_and_not_how_the_last_attempt_failed() {
     assert_eq!(write.code(), Some("outcome-unknown"), "{write}");
 
     // Another endpoint that is not there says nothing of the one that is.
-    let (mut server, nobody) = (Scripted::start().await, nobody().await);
+    let (mut server, nobody) = (MockServer::start().await, unused_address().await);
     let there = server.address.clone();
     for endpoints in [[&there, &nobody], [&nobody, &there]] {
         let client = Client::new(endpoints.map(String::as_str)).unwrap();
         let call = tokio::spawn(async move { client.clusters().await });
         for _ in 0..4 {
-            server.asked().await.refuse(503, "unavailable");
+            server.next_request().await.reply_problem(503, "unavailable");
         }
         let error = within(call).await.unwrap().unwrap_err();
         assert_eq!(error.code(), Some("unavailable"), "{error}");
@@ -239,14 +239,14 @@ async fn the_reason_is_told_and_not_how_the_last_attempt_failed() {
 
 #[tokio::test]
 async fn answers_of_something_else_are_told_apart() {
-    let mut server = Scripted::start().await;
+    let mut server = MockServer::start().await;
     let client = Client::new([&*server.address]).unwrap();
     for (status, body) in [(200, "<html>hello</html>"), (404, "not here"), (302, "")] {
         let call = tokio::spawn({
             let client = client.clone();
             async move { client.whoami().await }
         });
-        server.asked().await.reply_text(status, body);
+        server.next_request().await.reply_text(status, body);
         let error = within(call).await.unwrap().unwrap_err();
         assert!(matches!(error, ClientError::Protocol { .. }), "{status}: {error}");
     }
@@ -254,12 +254,12 @@ async fn answers_of_something_else_are_told_apart() {
 
 #[tokio::test]
 async fn every_page_of_a_list_is_read() {
-    let mut server = Scripted::start().await;
+    let mut server = MockServer::start().await;
     let client = Client::new([&*server.address]).unwrap();
     let call = tokio::spawn(async move { client.tokens().await });
     let token = |id: &str| json!({"id": id, "name": "ops", "role": "viewer", "created_at": "2026-03-02T14:05:00Z", "expires_at": null, "later": 1});
-    server.asked().await.reply(200, &json!({"items": [token("a")], "next": "61"}));
-    let asked = server.asked().await;
+    server.next_request().await.reply(200, &json!({"items": [token("a")], "next": "61"}));
+    let asked = server.next_request().await;
     assert_eq!(asked.target, "/v1/tokens?limit=1000&cursor=61");
     asked.reply(200, &json!({"items": [token("b")]}));
     let ids: Vec<String> = within(call).await.unwrap().unwrap().iter().map(|token| token.id.to_string()).collect();
@@ -268,12 +268,12 @@ async fn every_page_of_a_list_is_read() {
 
 #[tokio::test]
 async fn keys_are_bytes() {
-    let mut server = Scripted::start().await;
+    let mut server = MockServer::start().await;
     let cluster = Client::new([&*server.address]).unwrap().cluster(&default());
     let call = tokio::spawn(async move { cluster.key_slot(b"a b{\0\xff}&=%").await });
-    let asked = server.asked().await;
+    let asked = server.next_request().await;
     assert_eq!(asked.target, "/v1/clusters/default/keyslot?key=a%20b%7B%00%FF%7D%26%3D%25");
-    asked.refuse(404, "not-found");
+    asked.reply_problem(404, "not-found");
     within(call).await.unwrap().unwrap_err();
 }
 
@@ -296,10 +296,10 @@ fn bad_settings_are_refused() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn a_connection_without_an_answer_is_looked_after_within_seconds() {
-    let mut server = Scripted::start().await;
+    let mut server = MockServer::start().await;
     let client = Client::new([&*server.address]).unwrap();
     let call = tokio::spawn(async move { client.whoami().await });
-    let _waits = server.asked().await;
+    let _waits = server.next_request().await;
     // Until then it waits for the request to be acknowledged.
     tokio::time::sleep(Duration::from_millis(300)).await;
     let port: u16 = server.address.rsplit_once(':').unwrap().1.parse().unwrap();

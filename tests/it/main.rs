@@ -1,4 +1,4 @@
-//! The one integration binary. Mirrors the rooms of `src/`; end-to-end tests start the real binary.
+//! Integration tests. They share one binary to keep link time low.
 
 mod architecture;
 #[cfg(feature = "server")]
@@ -6,20 +6,10 @@ mod cli;
 #[cfg(feature = "server")]
 mod client_http;
 #[cfg(feature = "server")]
-mod e2e;
-#[cfg(feature = "server")]
-mod harness;
-mod keyslot;
-mod linearizability;
-#[cfg(feature = "server")]
-mod redis;
-#[cfg(feature = "server")]
-#[path = "../support/mod.rs"]
-mod test_support;
-#[cfg(feature = "server")]
-mod network;
-#[cfg(feature = "server")]
 mod cluster_nodes;
+#[cfg(feature = "server")]
+mod e2e;
+mod keyslot;
 #[cfg(feature = "server")]
 mod openapi;
 #[cfg(feature = "server")]
@@ -28,13 +18,17 @@ mod promises;
 #[cfg(feature = "server")]
 mod raft;
 #[cfg(feature = "server")]
+mod redis;
+#[cfg(feature = "server")]
 mod rollout;
 #[cfg(feature = "server")]
 mod simulation;
 #[cfg(feature = "server")]
 mod state;
+mod support;
 #[cfg(feature = "server")]
-mod scripted;
+#[path = "../support/mod.rs"]
+mod test_support;
 #[cfg(feature = "server")]
 mod tls;
 #[cfg(feature = "server")]

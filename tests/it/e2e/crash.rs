@@ -5,9 +5,9 @@ use serde_json::json;
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_only_member_killed_in_mid_rollout_goes_on_and_no_epoch_goes_back() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut member = Member::dev(folder.path());
+async fn rollout_survives_crashes_and_epochs_never_decrease() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut member = Member::dev(temp_dir.path());
     member.ready().await;
     import(&member, "01-3m3r.nodes.txt").await;
     set_limits(&member, json!({"slots_per_second": 1000, "overlap_ms": 20})).await;
@@ -21,22 +21,22 @@ async fn the_only_member_killed_in_mid_rollout_goes_on_and_no_epoch_goes_back() 
 
     let total = plan["summary"]["slots"].as_u64().unwrap();
     for part in 1..=3 {
-        until_slots_done(&member, &plan, total * part / 4).await;
+        wait_for_slots_done(&member, &plan, total * part / 4).await;
         member.kill_9();
         member.start();
         member.ready().await;
     }
-    until_state(&member, &plan, "succeeded").await;
-    assert_eq!(counts(&member).await, target(&plan));
-    let seen = watcher.finish();
-    assert!(seen.len() > 10, "{seen:?}");
-    audit_is_whole(&member).await;
+    wait_for_state(&member, &plan, "succeeded").await;
+    assert_eq!(slot_counts(&member).await, target_counts(&plan));
+    let versions = watcher.finish();
+    assert!(versions.len() > 10, "{versions:?}");
+    verify_audit_log(&member).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_acknowledged_write_survives_kill_9_and_a_retry_is_answered_once() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut member = Member::dev(folder.path());
+async fn acknowledged_write_and_idempotency_key_survive_a_crash() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut member = Member::dev(temp_dir.path());
     member.ready().await;
     let body = json!({"name": "kept", "driver": "flip"});
     let key = [("idempotency-key", "create-kept")];
@@ -45,20 +45,20 @@ async fn an_acknowledged_write_survives_kill_9_and_a_retry_is_answered_once() {
     member.kill_9();
     member.start();
     member.ready().await;
-    let again = member.request_with(Method::POST, path, Some(body.clone()), &key).await.unwrap();
-    assert!(again.status.is_success(), "{again:?}");
-    assert_eq!(again.body["generation"], first["generation"]);
+    let retry = member.request_with(Method::POST, path, Some(body.clone()), &key).await.unwrap();
+    assert!(retry.status.is_success(), "{retry:?}");
+    assert_eq!(retry.body["generation"], first["generation"]);
     let other = json!({"name": "kept", "driver": "manual"});
-    let refused = member.request_with(Method::POST, path, Some(other), &key).await.unwrap();
-    assert_eq!(refused.status, 422, "{}", refused.body);
-    let plain = member.post(path, body).await;
-    assert_eq!(plain.status, 409, "{}", plain.body);
+    let rejected = member.request_with(Method::POST, path, Some(other), &key).await.unwrap();
+    assert_eq!(rejected.status, 422, "{}", rejected.body);
+    let without_key = member.post(path, body).await;
+    assert_eq!(without_key.status, 409, "{}", without_key.body);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sigterm_ends_it_cleanly() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut member = Member::dev(folder.path());
+async fn sigterm_shuts_down_cleanly() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut member = Member::dev(temp_dir.path());
     member.ready().await;
     let status = member.terminate();
     assert!(status.success(), "{status}\n{}", member.log_text());

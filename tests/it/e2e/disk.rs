@@ -8,25 +8,25 @@ use std::process::Command;
 use super::*;
 
 /// A member whose disk faults are selected through a control file.
-struct Failing {
+struct FaultyDisk {
     member: Member,
     control_file: PathBuf,
     dir: PathBuf,
 }
 
 /// Compiles `disk_shim.c` and returns the path of the library.
-pub(super) fn shim(folder: &Path) -> PathBuf {
+pub(super) fn build_shim(temp_dir: &Path) -> PathBuf {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/e2e/disk_shim.c");
-    let library = folder.join("disk_shim.so");
-    let built = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&library).arg(&source).output().unwrap();
-    assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
+    let library = temp_dir.join("disk_shim.so");
+    let output = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&library).arg(&source).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     library
 }
 
-impl Failing {
-    async fn start(folder: &Path) -> Self {
-        let folder = folder.canonicalize().unwrap();
-        let (library, control_file, dir) = (shim(&folder), folder.join("fault"), folder.join("member"));
+impl FaultyDisk {
+    async fn start(temp_dir: &Path) -> Self {
+        let temp_dir = temp_dir.canonicalize().unwrap();
+        let (library, control_file, dir) = (build_shim(&temp_dir), temp_dir.join("fault"), temp_dir.join("member"));
         let env = [("LD_PRELOAD", &library), ("DISK_SHIM_FILE", &control_file), ("DISK_SHIM_UNDER", &dir)];
         let env = env.map(|(name, path)| (name.to_owned(), path.display().to_string())).to_vec();
         let member = Member::serve(&dir, &[], env);
@@ -34,31 +34,31 @@ impl Failing {
         Self { member, control_file, dir }
     }
 
-    fn fail(&self, how: &str) {
-        std::fs::write(&self.control_file, how).unwrap();
+    fn set_fault(&self, mode: &str) {
+        std::fs::write(&self.control_file, mode).unwrap();
     }
 
     /// Creates clusters numbered `from..limit`. Returns the first number that fails, or `limit`.
-    async fn create_until_refused(&self, from: usize, most: usize) -> usize {
-        for number in from..most {
+    async fn create_until_failure(&self, from: usize, limit: usize) -> usize {
+        for number in from..limit {
             if !create(&self.member, number).await {
                 return number;
             }
         }
-        most
+        limit
     }
 }
 
 async fn create(member: &Member, number: usize) -> bool {
     let body = json!({"name": format!("c-{number}"), "driver": "flip"});
-    let answer = member.request(Method::POST, "/v1/clusters", Some(body)).await;
-    answer.is_ok_and(|answer| answer.status == 201)
+    let response = member.request(Method::POST, "/v1/clusters", Some(body)).await;
+    response.is_ok_and(|response| response.status == 201)
 }
 
 async fn poll_until_exit(member: &mut Member) -> i32 {
-    let deadline = std::time::Instant::now() + crate::harness::PATIENCE;
+    let deadline = std::time::Instant::now() + crate::support::harness::TIMEOUT;
     loop {
-        if let Some(code) = member.ended() {
+        if let Some(code) = member.exit_code() {
             return code;
         }
         assert!(std::time::Instant::now() < deadline, "the member did not exit; log:\n{}", member.log_text());
@@ -66,19 +66,19 @@ async fn poll_until_exit(member: &mut Member) -> i32 {
     }
 }
 
-async fn all_there(member: &Member, count: usize) {
+async fn assert_clusters_exist(member: &Member, count: usize) {
     for number in 0..count {
         member.get(&format!("/v1/clusters/c-{number}")).await.expect(200);
     }
-    audit_is_whole(member).await;
+    verify_audit_log(member).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sync_that_fails_ends_the_process_at_once_and_nothing_acknowledged_is_lost() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut disk = Failing::start(folder.path()).await;
-    assert_eq!(disk.create_until_refused(0, 20).await, 20);
-    disk.fail("eio");
+async fn failed_wal_sync_exits_and_keeps_acknowledged_writes() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut disk = FaultyDisk::start(temp_dir.path()).await;
+    assert_eq!(disk.create_until_failure(0, 20).await, 20);
+    disk.set_fault("eio");
     assert!(!create(&disk.member, 20).await, "an unsynced write was acknowledged");
     assert_eq!(poll_until_exit(&mut disk.member).await, 10);
     let log = disk.member.log_text();
@@ -89,24 +89,24 @@ async fn a_sync_that_fails_ends_the_process_at_once_and_nothing_acknowledged_is_
     // Startup fails while the fault persists.
     disk.member.start();
     assert_ne!(poll_until_exit(&mut disk.member).await, 0);
-    disk.fail("");
+    disk.set_fault("");
     disk.member.start();
     disk.member.ready().await;
-    all_there(&disk.member, 20).await;
+    assert_clusters_exist(&disk.member, 20).await;
     assert!(create(&disk.member, 21).await);
 }
 
 /// The database file is synced when the WAL is checkpointed.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sync_of_the_database_that_fails_ends_the_process_too() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut disk = Failing::start(folder.path()).await;
-    disk.fail("base");
+async fn failed_checkpoint_sync_exits() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut disk = FaultyDisk::start(temp_dir.path()).await;
+    disk.set_fault("base");
     let mut written = 0;
     loop {
         let body = json!({"name": format!("t-{written}"), "role": "viewer"});
-        let answer = disk.member.request(Method::POST, "/v1/tokens", Some(body)).await;
-        if !answer.is_ok_and(|answer| answer.status == 201) {
+        let response = disk.member.request(Method::POST, "/v1/tokens", Some(body)).await;
+        if !response.is_ok_and(|response| response.status == 201) {
             break;
         }
         written += 1;
@@ -118,33 +118,33 @@ async fn a_sync_of_the_database_that_fails_ends_the_process_too() {
     let calls = std::fs::read_to_string(disk.control_file.with_extension("calls")).unwrap();
     assert_eq!(calls.len(), 1, "a failed sync must not be retried: {calls}");
 
-    disk.fail("");
+    disk.set_fault("");
     disk.member.start();
     disk.member.ready().await;
-    let audit = audit_is_whole(&disk.member).await;
+    let audit = verify_audit_log(&disk.member).await;
     assert!(audit.iter().filter(|record| record["action"] == "token.create").count() >= written);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_whose_sync_fails_ends_the_process_too() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut disk = Failing::start(folder.path()).await;
-    assert_eq!(disk.create_until_refused(0, 3).await, 3);
-    disk.fail("eio");
+async fn failed_snapshot_sync_exits() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut disk = FaultyDisk::start(temp_dir.path()).await;
+    assert_eq!(disk.create_until_failure(0, 3).await, 3);
+    disk.set_fault("eio");
     drop(disk.member.request(Method::POST, "/v1/snapshots", None).await);
     assert_eq!(poll_until_exit(&mut disk.member).await, 10);
-    disk.fail("");
+    disk.set_fault("");
     disk.member.start();
     disk.member.ready().await;
-    all_there(&disk.member, 3).await;
+    assert_clusters_exist(&disk.member, 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_disk_ends_the_process_with_the_reason_and_it_starts_again_when_there_is_space() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut disk = Failing::start(folder.path()).await;
-    assert_eq!(disk.create_until_refused(0, 10).await, 10);
-    disk.fail("full");
+async fn full_disk_exits_and_recovers_when_space_is_freed() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut disk = FaultyDisk::start(temp_dir.path()).await;
+    assert_eq!(disk.create_until_failure(0, 10).await, 10);
+    disk.set_fault("full");
     assert!(!create(&disk.member, 10).await);
     assert_eq!(poll_until_exit(&mut disk.member).await, 10);
     let log = disk.member.log_text();
@@ -152,27 +152,27 @@ async fn a_full_disk_ends_the_process_with_the_reason_and_it_starts_again_when_t
     // Exit code 2 means a configuration error, after which a supervisor would not restart the member.
     disk.member.start();
     assert_eq!(poll_until_exit(&mut disk.member).await, 10, "{}", disk.member.log_text());
-    disk.fail("");
+    disk.set_fault("");
     disk.member.start();
     disk.member.ready().await;
-    all_there(&disk.member, 10).await;
+    assert_clusters_exist(&disk.member, 10).await;
     assert!(create(&disk.member, 10).await);
     assert!(disk.dir.join("slotkeeper.db").exists());
 }
 
 /// A 4 MiB tmpfs that is unmounted on drop.
-pub(super) struct Small(pub(super) PathBuf);
+pub(super) struct Tmpfs(pub(super) PathBuf);
 
-impl Small {
-    pub(super) fn mount(at: &Path) -> Self {
-        std::fs::create_dir(at).unwrap();
-        let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", "size=4m", "tmpfs"]).arg(at).output().unwrap();
-        assert!(mounted.status.success(), "cannot mount a tmpfs: {mounted:?}");
-        Self(at.to_owned())
+impl Tmpfs {
+    pub(super) fn mount(path: &Path) -> Self {
+        std::fs::create_dir(path).unwrap();
+        let output = Command::new("mount").args(["-t", "tmpfs", "-o", "size=4m", "tmpfs"]).arg(path).output().unwrap();
+        assert!(output.status.success(), "cannot mount a tmpfs: {output:?}");
+        Self(path.to_owned())
     }
 }
 
-impl Drop for Small {
+impl Drop for Tmpfs {
     fn drop(&mut self) {
         drop(Command::new("umount").arg("-l").arg(&self.0).status());
     }
@@ -181,14 +181,14 @@ impl Drop for Small {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires permission to mount"]
 async fn full_disk_keeps_acknowledged_writes_on_tmpfs() {
-    let folder = tempfile::tempdir().unwrap();
-    let small = Small::mount(&folder.path().join("small"));
-    let mut member = Member::serve(&small.0.join("member"), &[], Vec::new());
+    let temp_dir = tempfile::tempdir().unwrap();
+    let tmpfs = Tmpfs::mount(&temp_dir.path().join("small"));
+    let mut member = Member::serve(&tmpfs.0.join("member"), &[], Vec::new());
     member.ready().await;
     for number in 0..5 {
         assert!(create(&member, number).await);
     }
-    let filler = small.0.join("filler");
+    let filler = tmpfs.0.join("filler");
     let mut file = std::fs::File::create(&filler).unwrap();
     while file.write_all(&[0; 4096]).is_ok() {}
     // Writes succeed until the space already allocated to the WAL runs out.
@@ -205,6 +205,6 @@ async fn full_disk_keeps_acknowledged_writes_on_tmpfs() {
     std::fs::remove_file(&filler).unwrap();
     member.start();
     member.ready().await;
-    all_there(&member, acknowledged).await;
+    assert_clusters_exist(&member, acknowledged).await;
     drop(member);
 }

@@ -3,12 +3,12 @@
 use serde_json::json;
 
 use super::*;
-use crate::harness::Group;
+use crate::support::harness::Group;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_leader_killed_in_mid_rollout_is_replaced_and_the_rollout_goes_on() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut group = Group::start(folder.path(), [2, 0, 1]).await;
+async fn rollout_continues_after_leader_crash() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut group = Group::start(temp_dir.path(), [2, 0, 1]).await;
     let leader = group.leader().await;
     let follower = (leader + 1) % 3;
     let survivor = (leader + 2) % 3;
@@ -31,17 +31,17 @@ async fn the_leader_killed_in_mid_rollout_is_replaced_and_the_rollout_goes_on() 
     let watcher = Watcher::start(urls, group.members[0].token.clone());
     let admin = group.members[follower].token.clone();
     group.members[follower].token = approver;
-    let reviewed = json!({"digest": plan["digest"], "acks": acks(&plan)});
+    let approval = json!({"digest": plan["digest"], "acks": acks(&plan)});
     let path = format!("{CLUSTER}/plans/{}", plan["id"].as_str().unwrap());
-    group.members[follower].post(&format!("{path}/approvals"), reviewed).await.expect(200);
+    group.members[follower].post(&format!("{path}/approvals"), approval).await.expect(200);
     group.members[follower].token = admin;
     group.members[follower].post(&format!("{path}/rollout"), json!({})).await.expect(201);
 
-    until_slots_done(&group.members[follower], &plan, 500).await;
+    wait_for_slots_done(&group.members[follower], &plan, 500).await;
     group.members[leader].kill_9();
-    until_state(&group.members[survivor], &plan, "succeeded").await;
-    assert_eq!(counts(&group.members[follower]).await, target(&plan));
-    assert_eq!(target(&plan)[drained], 0);
+    wait_for_state(&group.members[survivor], &plan, "succeeded").await;
+    assert_eq!(slot_counts(&group.members[follower]).await, target_counts(&plan));
+    assert_eq!(target_counts(&plan)[drained], 0);
 
     // The killed member restarts and converges on the same state.
     group.members[leader].start();
@@ -55,17 +55,17 @@ async fn the_leader_killed_in_mid_rollout_is_replaced_and_the_rollout_goes_on() 
         hashes.windows(2).all(|pair| pair[0] == pair[1]).then_some(())
     })
     .await;
-    let seen = watcher.finish();
-    assert!(seen.len() > 10, "{seen:?}");
+    let versions = watcher.finish();
+    assert!(versions.len() > 10, "{versions:?}");
     for member in &group.members {
-        audit_is_whole(member).await;
+        verify_audit_log(member).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_three_killed_at_once_lose_nothing_acknowledged_and_one_alone_takes_no_write() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut group = Group::start(folder.path(), [0, 1, 2]).await;
+async fn full_group_crash_keeps_writes_and_needs_quorum_to_resume() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut group = Group::start(temp_dir.path(), [0, 1, 2]).await;
     for number in 0..5 {
         let body = json!({"name": format!("c{number}"), "driver": "flip"});
         group.members[number % 3].post("/v1/clusters", body).await.expect(201);
@@ -95,68 +95,69 @@ async fn all_three_killed_at_once_lose_nothing_acknowledged_and_one_alone_takes_
 
 /// The survivor is the former leader, which never learns of a higher term.
 #[tokio::test(flavor = "multi_thread")]
-async fn one_of_three_left_alone_names_no_leader_and_goes_on_serving_the_topology() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut group = Group::start(folder.path(), [0, 1, 2]).await;
+async fn member_without_quorum_reports_no_leader_and_serves_topology() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut group = Group::start(temp_dir.path(), [0, 1, 2]).await;
     let leader = group.leader().await;
-    let (gone, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let (killed, other) = ((leader + 1) % 3, (leader + 2) % 3);
     group.members[leader].ready().await;
-    group.members[gone].kill_9();
+    group.members[killed].kill_9();
     group.members[other].kill_9();
-    let alone = &group.members[leader];
-    eventually("the member is not ready", || async { (alone.get("/readyz").await.status == 503).then_some(()) }).await;
-    let status = alone.get("/v1/status").await.expect(200);
+    let survivor = &group.members[leader];
+    eventually("the member is not ready", || async { (survivor.get("/readyz").await.status == 503).then_some(()) })
+        .await;
+    let status = survivor.get("/v1/status").await.expect(200);
     assert_eq!((&status["leader"], &status["ready"]), (&Value::Null, &json!(false)), "{status}");
-    let topology = alone.get("/v1/clusters/default/topology").await;
+    let topology = survivor.get("/v1/clusters/default/topology").await;
     assert_eq!(topology.status, 200);
     assert!(!topology.headers.contains_key("slotkeeper-leader"));
     assert!(topology.headers.contains_key("slotkeeper-stale-ms"));
-    assert_eq!(alone.get("/livez").await.status, 200);
+    assert_eq!(survivor.get("/livez").await.status, 200);
 
     // The CLI reports the missing quorum regardless of which endpoint it tries last.
-    let stdout = alone.cli_ok(&["status"]);
+    let stdout = survivor.cli_ok(&["status"]);
     assert!(stdout.contains("leader none") && stdout.contains("NOT READY") && stdout.contains("default"), "{stdout}");
-    let dead = group.members[gone].url.clone();
+    let dead = group.members[killed].url.clone();
     for args in [&["cluster", "list"][..], &["cluster", "list", "--endpoint", &dead], &["cluster", "create", "x"]] {
-        let refused = alone.cli(args);
-        let said = String::from_utf8_lossy(&refused.stderr);
+        let rejected = survivor.cli(args);
+        let stderr = String::from_utf8_lossy(&rejected.stderr);
         assert!(
-            refused.status.code() == Some(6) && said.contains("no leader: a majority of the Raft members"),
-            "{said}"
+            rejected.status.code() == Some(6) && stderr.contains("no leader: a majority of the Raft members"),
+            "{stderr}"
         );
     }
 
     // Membership changes have a longer timeout, but without a quorum they must fail as fast as writes.
     for change in ["promote", "transfer-leadership"] {
-        let began = std::time::Instant::now();
+        let started = std::time::Instant::now();
         let path = format!("/v1/members/{}/{change}", other + 1);
-        let answer = alone.request(Method::POST, &path, None).await.unwrap();
-        let took = began.elapsed();
-        assert!(answer.status == 503 && took.as_secs() < 5, "{change}: {} after {took:?}", answer.body);
+        let response = survivor.request(Method::POST, &path, None).await.unwrap();
+        let took = started.elapsed();
+        assert!(response.status == 503 && took.as_secs() < 5, "{change}: {} after {took:?}", response.body);
     }
 
     // Each peer is logged once when it becomes unreachable and once when it recovers.
-    let lines = |what: &str| alone.log_text().lines().filter(|line| line.contains(what)).count();
+    let lines = |needle: &str| survivor.log_text().lines().filter(|line| line.contains(needle)).count();
     eventually("both peers are logged as unreachable", || async { (lines("is unreachable") == 2).then_some(()) }).await;
     // Without suppression, openraft would have logged about a dozen lines per second for half a minute.
-    assert!(lines("openraft::") < 20, "{}", alone.log_text());
-    group.members[gone].start();
-    let alone = &group.members[leader];
-    eventually("the recovery is logged", || async { alone.log_text().contains("is reachable again").then_some(()) })
+    assert!(lines("openraft::") < 20, "{}", survivor.log_text());
+    group.members[killed].start();
+    let survivor = &group.members[leader];
+    eventually("the recovery is logged", || async { survivor.log_text().contains("is reachable again").then_some(()) })
         .await;
-    let told = alone.log_text().lines().filter(|line| line.contains("is unreachable")).count();
-    assert_eq!(told, 2, "{}", alone.log_text());
+    let warnings = survivor.log_text().lines().filter(|line| line.contains("is unreachable")).count();
+    assert_eq!(warnings, 2, "{}", survivor.log_text());
 }
 
 /// An outdated store lacks entries that the member has acknowledged.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_with_an_older_copy_of_its_own_store_is_refused_and_the_others_go_on() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut group = Group::start(folder.path(), [0, 1, 2]).await;
+async fn member_with_outdated_store_is_rejected() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut group = Group::start(temp_dir.path(), [0, 1, 2]).await;
     let leader = group.leader().await;
     let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
     group.members[follower].terminate();
-    let (dir, old) = (group.members[follower].data_dir(), folder.path().join("old"));
+    let (dir, old) = (group.members[follower].data_dir(), temp_dir.path().join("old"));
     copy_dir(&dir, &old);
     group.members[follower].start();
     group.members[follower].ready().await;
@@ -170,14 +171,14 @@ async fn a_member_with_an_older_copy_of_its_own_store_is_refused_and_the_others_
     group.members[follower].start();
 
     let code = eventually("the outdated member exits", || {
-        let ended = group.members[follower].ended();
-        async move { ended }
+        let exit_code = group.members[follower].exit_code();
+        async move { exit_code }
     })
     .await;
     assert_eq!(code, 10);
     assert!(group.members[follower].log_text().contains("rejected this member"));
     for index in [leader, other] {
-        assert_eq!(group.members[index].ended(), None, "healthy members must keep running");
+        assert_eq!(group.members[index].exit_code(), None, "healthy members must keep running");
     }
     group.members[other].post("/v1/clusters", json!({"name": "after", "driver": "flip"})).await.expect(201);
     let clusters = group.members[other].get("/v1/clusters").await.expect(200);
@@ -193,8 +194,8 @@ pub fn copy_dir(from: &std::path::Path, to: &std::path::Path) {
 }
 
 pub(super) async fn token(member: &Member, name: &str, role: &str) -> String {
-    let answer = member.post("/v1/tokens", json!({"name": name, "role": role})).await.expect(201);
-    answer["secret"].as_str().unwrap_or_else(|| panic!("{answer}")).to_owned()
+    let response = member.post("/v1/tokens", json!({"name": name, "role": role})).await.expect(201);
+    response["secret"].as_str().unwrap_or_else(|| panic!("{response}")).to_owned()
 }
 
 fn acks(plan: &Value) -> Vec<&Value> {

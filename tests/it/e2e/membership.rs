@@ -11,7 +11,7 @@ use slotkeeper::client::{Client, Request};
 use slotkeeper::wire::ClusterCreate;
 
 use super::*;
-use crate::harness::{Group, free_port};
+use crate::support::harness::{Group, free_port};
 
 /// Clients that create and delete clusters through the SDK until they are stopped.
 struct Load {
@@ -30,55 +30,53 @@ impl Load {
                 let client = Client::builder(urls).token(token).timeout(Duration::from_secs(20)).build().unwrap();
                 let (stop, written) = (Arc::clone(&stop), Arc::clone(&written));
                 tokio::spawn(async move {
-                    let mut failed = Vec::new();
+                    let mut errors = Vec::new();
                     let name = format!("load-{number}");
                     while !stop.load(Ordering::Relaxed) {
                         let body: ClusterCreate =
                             serde_json::from_value(json!({"name": name, "driver": "flip"})).unwrap();
                         match client.create_cluster(&body).await {
-                            Err(error) => failed.push(format!("create: {error}")),
+                            Err(error) => errors.push(format!("create: {error}")),
                             Ok(created) => {
                                 let delete = Request::delete(format!("/v1/clusters/{name}"));
                                 let delete = delete.if_match(created.cluster.revision);
                                 if let Err(error) = client.send(delete).await {
-                                    failed.push(format!("delete: {error}"));
+                                    errors.push(format!("delete: {error}"));
                                 }
                             }
                         }
                         written.fetch_add(2, Ordering::Relaxed);
                     }
-                    failed
+                    errors
                 })
             })
             .collect();
         Self { stop, written, clients }
     }
 
-    async fn go_on(&self, writes: u64) {
-        let wanted = self.written.load(Ordering::Relaxed) + writes;
-        eventually("more writes complete", || async {
-            (self.written.load(Ordering::Relaxed) >= wanted).then_some(())
-        })
-        .await;
+    async fn wait_for_writes(&self, writes: u64) {
+        let target = self.written.load(Ordering::Relaxed) + writes;
+        eventually("more writes complete", || async { (self.written.load(Ordering::Relaxed) >= target).then_some(()) })
+            .await;
     }
 
     /// Stops the clients, asserts that no write failed after SDK retries, and returns the number of writes.
     async fn finish(self) -> u64 {
         self.stop.store(true, Ordering::Relaxed);
         for client in self.clients {
-            let failed = client.await.unwrap();
-            assert!(failed.is_empty(), "{failed:?}");
+            let errors = client.await.unwrap();
+            assert!(errors.is_empty(), "{errors:?}");
         }
         self.written.load(Ordering::Relaxed)
     }
 }
 
 /// Returns a stopped member that is configured to join through `join_url`, and its peer address.
-pub(super) fn joiner(folder: &Path, name: &str, through: &str, token: &str, port: u16) -> (Member, String) {
+pub(super) fn prepare_joiner(temp_dir: &Path, name: &str, join_url: &str, token: &str, port: u16) -> (Member, String) {
     let peer = format!("127.0.0.1:{port}");
-    let token_file = folder.join(format!("{name}.join"));
-    let args = ["--peer-listen", &peer, "--join", through, "--join-token-file", token_file.to_str().unwrap()];
-    let mut member = Member::serve_with(folder, name, &args);
+    let token_file = temp_dir.join(format!("{name}.join"));
+    let args = ["--peer-listen", &peer, "--join", join_url, "--join-token-file", token_file.to_str().unwrap()];
+    let mut member = Member::serve_with(temp_dir, name, &args);
     // The member cannot run without a join token. The caller restarts it once the token exists.
     member.kill_9();
     token.clone_into(&mut member.token);
@@ -86,15 +84,15 @@ pub(super) fn joiner(folder: &Path, name: &str, through: &str, token: &str, port
 }
 
 /// Runs `member add --voter` and starts `joining` once its token is written. Returns the new member ID.
-pub(super) async fn add_voter(asked: &Member, joining: &mut Member, peer: &str) -> u64 {
+pub(super) async fn add_voter(member: &Member, joining: &mut Member, peer: &str) -> u64 {
     let token_file = joining.argument("--join-token-file");
     let args =
         ["member", "add", "--voter", "--advertise-peer-address", peer, "-o", "json", "--join-token-file", &token_file];
-    let adding = asked.command(&args).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let child = member.command(&args).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     eventually("the join token", || async { std::fs::read_to_string(&token_file).ok().filter(|t| t.contains('\n')) })
         .await;
     joining.start();
-    let output = tokio::task::spawn_blocking(move || adding.wait_with_output().unwrap()).await.unwrap();
+    let output = tokio::task::spawn_blocking(move || child.wait_with_output().unwrap()).await.unwrap();
     let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "{}\n{out}\n{err}", output.status);
     assert!(err.contains("is now a voter"), "{err}");
@@ -102,41 +100,44 @@ pub(super) async fn add_voter(asked: &Member, joining: &mut Member, peer: &str) 
 }
 
 /// Returns `(id, role, is_leader)` for each member.
-pub(super) async fn listed(member: &Member) -> Vec<(u64, String, bool)> {
-    let answer = member.get("/v1/members").await.expect(200);
-    let items = answer["items"].as_array().unwrap().iter();
+pub(super) async fn list_members(member: &Member) -> Vec<(u64, String, bool)> {
+    let response = member.get("/v1/members").await.expect(200);
+    let items = response["items"].as_array().unwrap().iter();
     items
         .map(|item| {
-            let standing = item["role"].as_str().unwrap().to_owned();
-            (item["id"].as_u64().unwrap(), standing, item["leader"].as_bool().unwrap())
+            let role = item["role"].as_str().unwrap().to_owned();
+            (item["id"].as_u64().unwrap(), role, item["leader"].as_bool().unwrap())
         })
         .collect()
 }
 
 pub(super) async fn voters(member: &Member) -> Vec<u64> {
-    listed(member).await.into_iter().filter(|(_, standing, _)| standing == "voter").map(|(id, _, _)| id).collect()
+    list_members(member).await.into_iter().filter(|(_, role, _)| role == "voter").map(|(id, _, _)| id).collect()
 }
 
 async fn leader_id(member: &Member) -> u64 {
     eventually("a leader", || async {
-        listed(member).await.into_iter().find(|(_, _, leads)| *leads).map(|(id, _, _)| id)
+        list_members(member).await.into_iter().find(|(_, _, is_leader)| *is_leader).map(|(id, _, _)| id)
     })
     .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_group_grows_to_five_and_shrinks_to_one_and_no_write_fails() {
-    let folder = tempfile::tempdir().unwrap();
-    let token_file = folder.path().join("admin.token");
-    let mut first = Member::serve_with(folder.path(), "m1", &["--admin-token-file", token_file.to_str().unwrap()]);
+async fn group_grows_and_shrinks_without_failed_writes() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let token_file = temp_dir.path().join("admin.token");
+    let mut first = Member::serve_with(temp_dir.path(), "m1", &["--admin-token-file", token_file.to_str().unwrap()]);
     let token = eventually("the first admin token", || async {
         std::fs::read_to_string(&token_file).ok().filter(|token| token.ends_with('\n'))
     })
     .await;
     token.trim().clone_into(&mut first.token);
     first.ready().await;
-    let refused = first.post("/v1/members", json!({"peer_address": "127.0.0.1:9"})).await;
-    assert!(refused.status == 409 && refused.body["detail"].as_str().unwrap().contains("--peer-listen"), "{refused:?}");
+    let rejected = first.post("/v1/members", json!({"peer_address": "127.0.0.1:9"})).await;
+    assert!(
+        rejected.status == 409 && rejected.body["detail"].as_str().unwrap().contains("--peer-listen"),
+        "{rejected:?}"
+    );
 
     // A single member needs a peer listener before others can join.
     assert!(first.terminate().success());
@@ -149,7 +150,7 @@ async fn a_group_grows_to_five_and_shrinks_to_one_and_no_write_fails() {
     assert_eq!(members["items"][0]["peer_address"], peer.as_str());
     let mut joiners = Vec::new();
     for name in ["m2", "m3", "m4", "m5", "m6"] {
-        joiners.push(joiner(folder.path(), name, &first.url, &first.token, free_port()));
+        joiners.push(prepare_joiner(temp_dir.path(), name, &first.url, &first.token, free_port()));
     }
     let urls: Vec<String> =
         [first.url.clone()].into_iter().chain(joiners.iter().map(|(member, _)| member.url.clone())).collect();
@@ -157,7 +158,7 @@ async fn a_group_grows_to_five_and_shrinks_to_one_and_no_write_fails() {
 
     for ((joining, peer), number) in joiners[..4].iter_mut().zip(2..) {
         assert_eq!(add_voter(&first, joining, peer).await, number);
-        load.go_on(10).await;
+        load.wait_for_writes(10).await;
     }
     assert_eq!(voters(&first).await, [1, 2, 3, 4, 5]);
     for (member, _) in &joiners[..4] {
@@ -174,56 +175,56 @@ async fn a_group_grows_to_five_and_shrinks_to_one_and_no_write_fails() {
     first.cli_ok(&["member", "remove", "5", "--yes"]);
     let (joining, peer) = &mut joiners[4];
     assert_eq!(add_voter(&first, joining, peer).await, 6);
-    load.go_on(10).await;
+    load.wait_for_writes(10).await;
     assert_eq!(voters(&first).await, [1, 2, 3, 4, 6]);
 
     // Transfer leadership to a specific member.
     joiners[0].0.cli_ok(&["member", "transfer", "3"]);
     assert_eq!(leader_id(&first).await, 3);
-    load.go_on(10).await;
+    load.wait_for_writes(10).await;
 
     // Remove the leader, then all other members but one. Each removed member exits.
     let third = &joiners[1].0;
     third.cli_ok(&["member", "remove", "3", "--yes", "--reason", "smaller"]);
-    assert_eq!(end_of(&mut joiners[1].0).await, 10);
+    assert_eq!(wait_for_exit(&mut joiners[1].0).await, 10);
     assert!(joiners[1].0.log_text().contains("was removed from the group"), "{}", joiners[1].0.log_text());
     joiners[1].0.start();
-    assert_eq!(end_of(&mut joiners[1].0).await, 10, "a removed member must not restart");
+    assert_eq!(wait_for_exit(&mut joiners[1].0).await, 10, "a removed member must not restart");
     for id in ["2", "4", "1"] {
         joiners[4].0.cli_ok(&["member", "remove", id, "--yes"]);
-        load.go_on(10).await;
+        load.wait_for_writes(10).await;
     }
     assert_eq!(voters(&joiners[4].0).await, [6]);
     for member in [&mut first].into_iter().chain(joiners.iter_mut().take(3).step_by(2).map(|(member, _)| member)) {
-        assert_eq!(end_of(member).await, 10, "{}", member.log_text());
+        assert_eq!(wait_for_exit(member).await, 10, "{}", member.log_text());
     }
-    let alone = &joiners[4].0;
-    let last = alone.cli(&["member", "remove", "6", "--yes"]);
-    let why = String::from_utf8_lossy(&last.stderr).into_owned();
-    assert!(last.status.code() == Some(3) && why.contains("only voter"), "{why}");
+    let survivor = &joiners[4].0;
+    let last = survivor.cli(&["member", "remove", "6", "--yes"]);
+    let stderr = String::from_utf8_lossy(&last.stderr).into_owned();
+    assert!(last.status.code() == Some(3) && stderr.contains("only voter"), "{stderr}");
 
     assert!(load.finish().await >= 100);
-    let audit = audit_is_whole(alone).await;
+    let audit = verify_audit_log(survivor).await;
     let count = |action: &str| audit.iter().filter(|record| record["action"] == action).count();
     assert_eq!((count("member.add"), count("member.promote"), count("member.remove")), (5, 5, 5));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removal_that_would_leave_no_majority_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut group = Group::start(folder.path(), [0, 1, 2]).await;
+async fn removal_that_would_lose_quorum_is_rejected() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut group = Group::start(temp_dir.path(), [0, 1, 2]).await;
     let leader = group.leader().await;
     let (dead, other) = ((leader + 1) % 3, (leader + 2) % 3);
     group.members[dead].kill_9();
     let number = |index: usize| (index + 1).to_string();
-    let refused = eventually("the leader detects the dead member", || async {
+    let rejected = eventually("the leader detects the dead member", || async {
         let output = group.members[leader].cli(&["member", "remove", &number(other), "--yes"]);
         assert!(!output.status.success(), "the removal would leave one live voter of two");
-        let why = String::from_utf8_lossy(&output.stderr).into_owned();
-        why.contains("would remain, 2 needed").then_some((output.status.code(), why))
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        stderr.contains("would remain, 2 needed").then_some((output.status.code(), stderr))
     })
     .await;
-    assert!(refused.0 == Some(3) && refused.1.contains("1 reachable"), "{refused:?}");
+    assert!(rejected.0 == Some(3) && rejected.1.contains("1 reachable"), "{rejected:?}");
     let promoted = group.members[leader].cli(&["member", "promote", "9"]);
     assert_eq!(promoted.status.code(), Some(5), "{promoted:?}");
     let dead_leader = group.members[leader].cli(&["member", "transfer", &number(dead)]);
@@ -233,55 +234,55 @@ async fn a_removal_that_would_leave_no_majority_is_refused() {
     group.members[other].post("/v1/clusters", json!({"name": "after", "driver": "flip"})).await.expect(201);
     // The removed member learns of its removal when it restarts, and exits.
     group.members[dead].start();
-    assert_eq!(end_of(&mut group.members[dead]).await, 10);
+    assert_eq!(wait_for_exit(&mut group.members[dead]).await, 10);
     assert!(group.members[dead].log_text().contains("was removed"), "{}", group.members[dead].log_text());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rolling_restart_fails_no_request_after_retry() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut group = Group::start(folder.path(), [0, 1, 2]).await;
+async fn rolling_restart_fails_no_request_after_retry() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut group = Group::start(temp_dir.path(), [0, 1, 2]).await;
     let urls: Vec<String> = group.members.iter().map(|member| member.url.clone()).collect();
     let load = Load::start(&urls, &group.members[0].token);
-    load.go_on(20).await;
+    load.wait_for_writes(20).await;
     for index in 0..3 {
         let before = group.leader().await;
         let status = group.members[index].terminate();
         assert!(status.success(), "{status}");
-        load.go_on(5).await;
+        load.wait_for_writes(5).await;
         if before == index {
             let text = group.members[index].log_text();
             assert!(text.contains("leadership transfer to member"), "{text}");
         }
         group.members[index].start();
         group.members[index].ready().await;
-        load.go_on(10).await;
+        load.wait_for_writes(10).await;
     }
     load.finish().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rollout_is_handed_on_and_on_and_nothing_is_done_twice() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut group = Group::start(folder.path(), [0, 1, 2]).await;
-    let asked = &group.members[0];
-    import(asked, "01-3m3r.nodes.txt").await;
-    set_limits(asked, json!({"slots_per_second": 400, "overlap_ms": 50})).await;
-    let answer = asked.get(CLUSTER).await;
-    let etag = answer.headers["etag"].to_str().unwrap().to_owned();
+async fn rollout_runs_each_action_once_across_leader_changes() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut group = Group::start(temp_dir.path(), [0, 1, 2]).await;
+    let member = &group.members[0];
+    import(member, "01-3m3r.nodes.txt").await;
+    set_limits(member, json!({"slots_per_second": 400, "overlap_ms": 50})).await;
+    let response = member.get(CLUSTER).await;
+    let etag = response.headers["etag"].to_str().unwrap().to_owned();
     let policy = json!({"policy": {"author_may_approve": true}});
-    asked.request_with(Method::PATCH, CLUSTER, Some(policy), &[("if-match", &etag)]).await.unwrap().expect(200);
-    let plan = propose(asked, json!({"add": [{"name": "new-1", "host": "127.0.0.1", "port": 21003}]})).await;
-    approve_and_start(asked, asked, &plan).await;
+    member.request_with(Method::PATCH, CLUSTER, Some(policy), &[("if-match", &etag)]).await.unwrap().expect(200);
+    let plan = propose(member, json!({"add": [{"name": "new-1", "host": "127.0.0.1", "port": 21003}]})).await;
+    approve_and_start(member, member, &plan).await;
 
     let total = plan["summary"]["slots"].as_u64().unwrap();
-    for turn in 1..=6 {
+    for round in 1..=6 {
         let leader = group.leader().await;
         let next = (leader + 1) % 3;
-        until_slots_done(&group.members[next], &plan, total * turn / 8).await;
+        wait_for_slots_done(&group.members[next], &plan, total * round / 8).await;
         let before = rollout(&group.members[next], &plan).await;
         let term = term_of(&group.members[next]).await;
-        match turn % 3 {
+        match round % 3 {
             0 => {
                 group.members[leader].kill_9();
                 group.members[leader].start();
@@ -305,20 +306,20 @@ async fn a_rollout_is_handed_on_and_on_and_nothing_is_done_twice() {
         assert_eq!(before["state"], "running");
         eventually("another term", || async { (term_of(&group.members[next]).await > term).then_some(()) }).await;
     }
-    until_state(&group.members[0], &plan, "succeeded").await;
-    assert_eq!(counts(&group.members[0]).await, target(&plan));
+    wait_for_state(&group.members[0], &plan, "succeeded").await;
+    assert_eq!(slot_counts(&group.members[0]).await, target_counts(&plan));
 
-    let audit = audit_is_whole(&group.members[0]).await;
-    each_action_once(&audit, &plan);
+    let audit = verify_audit_log(&group.members[0]).await;
+    assert_actions_ran_once(&audit, &plan);
 }
 
 /// Asserts that the audit log counts as many started and finished actions as the plan contains.
-pub(super) fn each_action_once(audit: &[Value], plan: &Value) {
+pub(super) fn assert_actions_ran_once(audit: &[Value], plan: &Value) {
     let actions = plan["actions"].as_array().unwrap().len();
     for action in ["action.begin", "action.finish"] {
         let summaries = audit.iter().filter(|record| record["action"] == action);
         let summaries: Vec<&str> = summaries.map(|record| record["summary"].as_str().unwrap()).collect();
-        let times: usize = summaries.iter().map(|text| numbered(text)).sum();
+        let times: usize = summaries.iter().map(|text| parse_action_count(text)).sum();
         assert_eq!(times, actions, "{action}: {summaries:?}");
     }
 }
@@ -328,6 +329,6 @@ async fn term_of(member: &Member) -> u64 {
 }
 
 /// Parses the count from a summary such as `started 3 actions (48 slots): …`.
-fn numbered(summary: &str) -> usize {
+fn parse_action_count(summary: &str) -> usize {
     summary.split(' ').nth(1).and_then(|count| count.parse().ok()).unwrap_or_else(|| panic!("{summary}"))
 }

@@ -26,7 +26,7 @@ use std::collections::BTreeMap;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::harness::{Member, eventually, fixture};
+use crate::support::harness::{Member, eventually, fixture};
 
 const CLUSTER: &str = "/v1/clusters/default";
 
@@ -37,16 +37,16 @@ async fn import(member: &Member, name: &str) -> Value {
 
 /// Sets the limits for future plans without changing the rest of the policy.
 async fn set_limits(member: &Member, limits: Value) {
-    let answer = member.get(CLUSTER).await;
-    let etag = answer.headers["etag"].to_str().unwrap().to_owned();
+    let response = member.get(CLUSTER).await;
+    let etag = response.headers["etag"].to_str().unwrap().to_owned();
     let body = json!({"policy": {"limits": limits}});
     member.request_with(Method::PATCH, CLUSTER, Some(body), &[("if-match", &etag)]).await.unwrap().expect(200);
 }
 
 /// Creates a plan and returns it.
 async fn propose(member: &Member, request: Value) -> Value {
-    let answer = member.post(&format!("{CLUSTER}/plans"), request).await.expect(201);
-    answer["plan"].clone()
+    let response = member.post(&format!("{CLUSTER}/plans"), request).await.expect(201);
+    response["plan"].clone()
 }
 
 /// Approves the plan with all required acknowledgements and starts its rollout.
@@ -60,13 +60,13 @@ async fn approve_and_start(approver: &Member, operator: &Member, plan: &Value) {
 }
 
 /// Runs a CLI command with `-o json` and parses its output.
-pub fn told(member: &Member, args: &[&str]) -> Value {
+pub fn cli_json(member: &Member, args: &[&str]) -> Value {
     let out = member.cli_ok(&[args, &["-o", "json"]].concat());
     serde_json::from_str(&out).unwrap_or_else(|error| panic!("{args:?}: {error}\n{out}"))
 }
 
 /// Approves and starts the plan through the CLI, then waits for the rollout to succeed.
-pub fn review_and_carry_out(member: &Member, plan: &Value) {
+pub fn approve_and_execute(member: &Member, plan: &Value) {
     let (id, digest) = (plan["id"].as_str().unwrap(), plan["digest"].as_str().unwrap());
     let mut args = vec!["plan", "approve", id, "--digest", digest];
     let needed = plan["checks"].as_array().unwrap().iter().filter(|check| check["needs_ack"] == true);
@@ -74,19 +74,19 @@ pub fn review_and_carry_out(member: &Member, plan: &Value) {
     let approved = member.cli_ok(&args);
     assert!(approved.contains("is approved"), "{approved}");
     member.cli_ok(&["plan", "start", id, "--yes", "--watch"]);
-    assert_eq!(told(member, &["plan", "show", id])["state"], "succeeded");
+    assert_eq!(cli_json(member, &["plan", "show", id])["state"], "succeeded");
 }
 
 /// Returns the plan's rollout, or null if the request fails.
 async fn rollout(member: &Member, plan: &Value) -> Value {
     let path = format!("{CLUSTER}/plans/{}/rollout", plan["id"].as_str().unwrap());
     match member.request(Method::GET, &path, None).await {
-        Ok(answer) if answer.status.is_success() => answer.body,
+        Ok(response) if response.status.is_success() => response.body,
         _ => Value::Null,
     }
 }
 
-async fn until_state(member: &Member, plan: &Value, state: &str) -> Value {
+async fn wait_for_state(member: &Member, plan: &Value, state: &str) -> Value {
     eventually(&format!("the rollout is {state}"), || async {
         let rollout = rollout(member, plan).await;
         (rollout["state"] == state).then_some(rollout)
@@ -94,7 +94,7 @@ async fn until_state(member: &Member, plan: &Value, state: &str) -> Value {
     .await
 }
 
-async fn until_slots_done(member: &Member, plan: &Value, slots: u64) {
+async fn wait_for_slots_done(member: &Member, plan: &Value, slots: u64) {
     eventually(&format!("{slots} slots are done"), || async {
         (rollout(member, plan).await["progress"]["slots_done"].as_u64()? >= slots).then_some(())
     })
@@ -107,11 +107,11 @@ async fn topology(member: &Member) -> Value {
 }
 
 /// Returns the current slot count of each shard.
-async fn counts(member: &Member) -> BTreeMap<String, u64> {
-    counts_in(&topology(member).await)
+async fn slot_counts(member: &Member) -> BTreeMap<String, u64> {
+    slot_counts_in(&topology(member).await)
 }
 
-fn counts_in(topology: &Value) -> BTreeMap<String, u64> {
+fn slot_counts_in(topology: &Value) -> BTreeMap<String, u64> {
     let count = |shard: &Value| {
         let ranges = shard["ranges"].as_array().unwrap().iter();
         ranges.map(|range| range[1].as_u64().unwrap() - range[0].as_u64().unwrap() + 1).sum()
@@ -121,67 +121,67 @@ fn counts_in(topology: &Value) -> BTreeMap<String, u64> {
 }
 
 /// Returns the slot count that each shard will have after the plan.
-fn target(plan: &Value) -> BTreeMap<String, u64> {
+fn target_counts(plan: &Value) -> BTreeMap<String, u64> {
     let shards = plan["shards"].as_array().unwrap();
     shards.iter().map(|shard| (shard["id"].as_str().unwrap().to_owned(), shard["after"].as_u64().unwrap())).collect()
 }
 
 /// Long-polls the topology across restarts and leader changes, and records every version received.
 struct Watcher {
-    seen: std::sync::Arc<std::sync::Mutex<Vec<(u64, u64)>>>,
+    versions: std::sync::Arc<std::sync::Mutex<Vec<(u64, u64)>>>,
     task: tokio::task::JoinHandle<()>,
 }
 
 impl Watcher {
     fn start(urls: Vec<String>, token: String) -> Self {
-        let seen = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
-        let keep = seen.clone();
+        let versions = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
+        let recorded = versions.clone();
         let task = tokio::spawn(async move {
             let client = reqwest::Client::new();
-            let mut turn = 0;
+            let mut attempt = 0;
             loop {
-                let url = &urls[turn % urls.len()];
-                turn += 1;
+                let url = &urls[attempt % urls.len()];
+                attempt += 1;
                 let after =
-                    keep.lock().unwrap().last().map(|(g, e)| format!("?after={g}.{e}&wait=2")).unwrap_or_default();
+                    recorded.lock().unwrap().last().map(|(g, e)| format!("?after={g}.{e}&wait=2")).unwrap_or_default();
                 let mut request = client.get(format!("{url}{CLUSTER}/topology{after}"));
                 if !token.is_empty() {
                     request = request.bearer_auth(&token);
                 }
-                let Ok(answer) = request.send().await else {
+                let Ok(response) = request.send().await else {
                     tokio::task::yield_now().await;
                     continue;
                 };
-                if answer.status() == 200
-                    && let Ok(body) = answer.json::<Value>().await
+                if response.status() == 200
+                    && let Ok(body) = response.json::<Value>().await
                 {
                     let version = (body["generation"].as_u64().unwrap(), body["epoch"].as_u64().unwrap());
-                    keep.lock().unwrap().push(version);
+                    recorded.lock().unwrap().push(version);
                 }
             }
         });
-        Self { seen, task }
+        Self { versions, task }
     }
 
     /// Stops polling, asserts that the versions increase strictly, and returns them.
     fn finish(self) -> Vec<(u64, u64)> {
         self.task.abort();
-        let seen = self.seen.lock().unwrap().clone();
-        for pair in seen.windows(2) {
+        let versions = self.versions.lock().unwrap().clone();
+        for pair in versions.windows(2) {
             assert!(pair[0] < pair[1], "a long poll after {:?} returned {:?}", pair[0], pair[1]);
         }
-        seen
+        versions
     }
 }
 
 /// Reads the audit log, asserts that it forms one chain without gaps, and returns it.
-async fn audit_is_whole(member: &Member) -> Vec<Value> {
+async fn verify_audit_log(member: &Member) -> Vec<Value> {
     let mut records: Vec<Value> = Vec::new();
     let mut path = "/v1/audit?limit=500".to_owned();
     loop {
         let page = eventually("an audit log page", || async {
-            let answer = member.get(&path).await;
-            (answer.status != 503).then_some(answer)
+            let response = member.get(&path).await;
+            (response.status != 503).then_some(response)
         })
         .await
         .expect(200);
@@ -201,10 +201,10 @@ async fn audit_is_whole(member: &Member) -> Vec<Value> {
 }
 
 /// Waits for the process to exit and returns its exit code.
-async fn end_of(member: &mut Member) -> i32 {
+async fn wait_for_exit(member: &mut Member) -> i32 {
     eventually("the member exits", || {
-        let ended = member.ended();
-        async move { ended }
+        let exit_code = member.exit_code();
+        async move { exit_code }
     })
     .await
 }

@@ -6,46 +6,46 @@ use std::process::Stdio;
 use super::*;
 
 /// Runs a command and returns its exit code, stdout and stderr.
-fn said(member: &Member, args: &[&str]) -> (Option<i32>, String, String) {
+fn run_cli(member: &Member, args: &[&str]) -> (Option<i32>, String, String) {
     let output = member.cli(args);
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     (output.status.code(), text(&output.stdout), text(&output.stderr))
 }
 
 /// Starts a rollout in each of two clusters with the manual driver. Returns the plan IDs.
-fn two_rollouts(member: &Member, folder: &std::path::Path) -> [String; 2] {
-    let file = folder.join("nodes.txt");
+fn start_two_rollouts(member: &Member, temp_dir: &std::path::Path) -> [String; 2] {
+    let file = temp_dir.join("nodes.txt");
     std::fs::write(&file, fixture("01-3m3r.nodes.txt")).unwrap();
     ["east", "west"].map(|cluster| {
         member.cli_ok(&["cluster", "create", cluster, "--driver", "manual"]);
-        let of = ["--cluster", cluster];
-        member.cli_ok(&[&of[..], &["cluster", "import", file.to_str().unwrap()]].concat());
+        let cluster_args = ["--cluster", cluster];
+        member.cli_ok(&[&cluster_args[..], &["cluster", "import", file.to_str().unwrap()]].concat());
         let add = ["plan", "create", "--add", "127.0.0.1:21003,name=new-1"];
-        let plan = told(member, &[&of[..], &add].concat())["plan"].clone();
+        let plan = cli_json(member, &[&cluster_args[..], &add].concat())["plan"].clone();
         let (id, digest) = (plan["id"].as_str().unwrap(), plan["digest"].as_str().unwrap());
-        member.cli_ok(&[&of[..], &["plan", "approve", id, "--digest", digest]].concat());
-        member.cli_ok(&[&of[..], &["plan", "start", id, "--yes"]].concat());
+        member.cli_ok(&[&cluster_args[..], &["plan", "approve", id, "--digest", digest]].concat());
+        member.cli_ok(&[&cluster_args[..], &["plan", "start", id, "--yes"]].concat());
         id.to_owned()
     })
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_rollout_is_paused_at_once_and_the_clusters_say_why_theirs_stand() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::dev(folder.path());
+async fn pause_all_pauses_every_rollout_and_shows_the_reason() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let member = Member::dev(temp_dir.path());
     member.ready().await;
     assert_eq!(member.cli_ok(&["rollout", "pause", "--all"]), "No active rollouts.\n");
-    let [east, west] = two_rollouts(&member, folder.path());
+    let [east, west] = start_two_rollouts(&member, temp_dir.path());
     assert!(member.cli_ok(&["cluster", "list"]).contains(&format!("  {east} running\n")));
     let paused = format!("east: {east} is paused\nwest: {west} is paused\n");
     assert_eq!(member.cli_ok(&["rollout", "pause", "--all", "--reason", "the room burns"]), paused);
     assert_eq!(member.cli_ok(&["rollout", "pause", "--all"]), paused, "pausing must be idempotent");
 
-    let here = format!("--endpoint {} --cluster west", member.url);
-    let why = format!("west: paused: the room burns\n      slotkeeper {here} rollout show\n");
+    let flags = format!("--endpoint {} --cluster west", member.url);
+    let reason = format!("west: paused: the room burns\n      slotkeeper {flags} rollout show\n");
     for command in [&["status"][..], &["cluster", "list"], &["cluster", "show", "west"]] {
-        let listed = member.cli_ok(command);
-        assert!(listed.contains(&format!("  {west} paused\n")) && listed.ends_with(&why), "{command:?}: {listed}");
+        let stdout = member.cli_ok(command);
+        assert!(stdout.contains(&format!("  {west} paused\n")) && stdout.ends_with(&reason), "{command:?}: {stdout}");
     }
     let shown = member.cli_ok(&["--cluster", "west", "rollout", "show"]);
     assert!(shown.starts_with(&format!("Rollout of {west} in cluster west: paused, ")), "{shown}");
@@ -56,27 +56,27 @@ async fn every_rollout_is_paused_at_once_and_the_clusters_say_why_theirs_stand()
     let first = member.get(&plan).await.body["waves"][0][0].as_str().unwrap().to_owned();
     member.post(&format!("{plan}/rollout/actions/{first}/begin"), json!({})).await.expect(200);
     member.post(&format!("{plan}/rollout/rollback"), json!({})).await.expect(200);
-    let (code, out, err) = said(&member, &["rollout", "pause", "--all"]);
+    let (code, out, err) = run_cli(&member, &["rollout", "pause", "--all"]);
     assert_eq!(code, Some(3), "{out}{err}");
     assert!(out.contains(&format!("east: {east} is NOT paused: ")), "{out}");
     let abort = format!("--cluster east rollout abort {east}    # stops the rollback\n");
     assert!(out.contains(&abort) && out.ends_with(&format!("west: {west} is paused\n")), "{out}");
     assert!(err.contains("failed to pause some rollouts"), "{err}");
-    let (_, out, _) = said(&member, &["rollout", "pause", "--all", "-o", "json"]);
+    let (_, out, _) = run_cli(&member, &["rollout", "pause", "--all", "-o", "json"]);
     let outcomes: Value = serde_json::from_str(&out).unwrap();
     assert!(outcomes[0]["error"].is_string() && outcomes[1]["state"] == "paused", "{outcomes}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_is_alone_is_told_how_to_approve_a_plan_of_his_own() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::dev(folder.path());
+async fn rejected_self_approval_prints_a_working_hint() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let member = Member::dev(temp_dir.path());
     member.ready().await;
     import(&member, "01-3m3r.nodes.txt").await;
     member.cli_ok(&["cluster", "configure", "--author-may-approve", "false"]);
-    let plan = told(&member, &["plan", "create", "--add", "127.0.0.1:21003,name=new-1"])["plan"].clone();
+    let plan = cli_json(&member, &["plan", "create", "--add", "127.0.0.1:21003,name=new-1"])["plan"].clone();
     let (id, digest) = (plan["id"].as_str().unwrap(), plan["digest"].as_str().unwrap());
-    let (code, _, err) = said(&member, &["plan", "approve", id, "--digest", digest]);
+    let (code, _, err) = run_cli(&member, &["plan", "approve", id, "--digest", digest]);
     assert_eq!(code, Some(4), "{err}");
     let next = err.lines().find_map(|line| line.trim().strip_prefix("next: ")).unwrap_or_else(|| panic!("{err}"));
 
@@ -84,11 +84,11 @@ async fn who_is_alone_is_told_how_to_approve_a_plan_of_his_own() {
     let (commands, _) = next.split_once('#').unwrap();
     for command in commands.split("&&") {
         let words: Vec<&str> = command.split_whitespace().skip(1).collect();
-        let (code, out, err) = said(&member, &words);
+        let (code, out, err) = run_cli(&member, &words);
         assert_eq!(code, Some(0), "{words:?}: {out}{err}");
     }
-    let plans = told(&member, &["plan", "list", "--state", "proposed"]);
-    let fresh = told(&member, &["plan", "show", plans[0]["id"].as_str().unwrap()]);
+    let plans = cli_json(&member, &["plan", "list", "--state", "proposed"]);
+    let fresh = cli_json(&member, &["plan", "show", plans[0]["id"].as_str().unwrap()]);
     assert_eq!(fresh["supersedes"], plan["id"]);
     let (id, digest) = (fresh["id"].as_str().unwrap(), fresh["digest"].as_str().unwrap());
     assert!(member.cli_ok(&["plan", "approve", id, "--digest", digest]).contains("is approved"));
@@ -97,61 +97,61 @@ async fn who_is_alone_is_told_how_to_approve_a_plan_of_his_own() {
 /// A reviewer who refreshed the plan would become its author. A refresh that finds nothing to do must suggest
 /// withdrawal, or the hints would loop.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stale_plan_whose_work_another_one_did_is_left_to_its_proposer_and_then_withdrawn() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::dev(folder.path());
+async fn obsolete_plan_hints_lead_to_refresh_and_withdrawal() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let member = Member::dev(temp_dir.path());
     member.ready().await;
     import(&member, "01-3m3r.nodes.txt").await;
     member.cli_ok(&["cluster", "configure", "--slots-per-second", "4000"]);
-    let first = told(&member, &["plan", "create", "--add", "127.0.0.1:21003,name=new-1"])["plan"].clone();
-    let second = told(&member, &["plan", "create"])["plan"].clone();
-    review_and_carry_out(&member, &second);
+    let first = cli_json(&member, &["plan", "create", "--add", "127.0.0.1:21003,name=new-1"])["plan"].clone();
+    let second = cli_json(&member, &["plan", "create"])["plan"].clone();
+    approve_and_execute(&member, &second);
 
     let (id, digest) = (first["id"].as_str().unwrap(), first["digest"].as_str().unwrap());
-    let (code, _, err) = said(&member, &["plan", "approve", id, "--digest", digest]);
+    let (code, _, err) = run_cli(&member, &["plan", "approve", id, "--digest", digest]);
     assert_eq!(code, Some(3), "{err}");
     assert!(err.contains(&format!("plan refresh {id}    # the author should run this")), "{err}");
     let refreshed = member.cli_ok(&["plan", "refresh", id]);
     assert!(refreshed.starts_with("No plan is needed: "), "{refreshed}");
     let next = refreshed.lines().find_map(|line| line.strip_prefix("Next: slotkeeper ")).unwrap();
-    let ended = member.cli_ok(&next.split_whitespace().collect::<Vec<_>>());
-    assert!(ended.starts_with(&format!("Plan {id} is withdrawn")), "{ended}");
+    let stdout = member.cli_ok(&next.split_whitespace().collect::<Vec<_>>());
+    assert!(stdout.starts_with(&format!("Plan {id} is withdrawn")), "{stdout}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_command_whose_answer_was_lost_is_given_again_and_succeeds() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::dev(folder.path());
+async fn repeated_rollout_commands_succeed() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let member = Member::dev(temp_dir.path());
     member.ready().await;
     import(&member, "01-3m3r.nodes.txt").await;
     // Keep the rollout running for more than a minute.
     member.cli_ok(&["cluster", "configure", "--slots-per-second", "50"]);
-    let first = told(&member, &["plan", "create", "--add", "127.0.0.1:21003,name=new-1"])["plan"].clone();
-    let second = told(&member, &["plan", "create"])["plan"].clone();
+    let first = cli_json(&member, &["plan", "create", "--add", "127.0.0.1:21003,name=new-1"])["plan"].clone();
+    let second = cli_json(&member, &["plan", "create"])["plan"].clone();
     let ids = [&first, &second].map(|plan| plan["id"].as_str().unwrap());
     for plan in [&first, &second] {
         let (id, digest) = (plan["id"].as_str().unwrap(), plan["digest"].as_str().unwrap());
         member.cli_ok(&["plan", "approve", id, "--digest", digest]);
     }
-    let twice = |args: &[&str], state: &str| {
+    let run_twice = |args: &[&str], state: &str| {
         member.cli_ok(args);
-        let (code, out, err) = said(&member, args);
+        let (code, out, err) = run_cli(&member, args);
         assert_eq!(code, Some(0), "{args:?}: {out}{err}");
         assert!(out.contains(state) && err.contains(&format!("is already {state}")), "{args:?}: {out}{err}");
     };
-    twice(&["plan", "start", ids[0], "--yes"], "running");
-    let (code, _, err) = said(&member, &["plan", "start", ids[1], "--yes"]);
+    run_twice(&["plan", "start", ids[0], "--yes"], "running");
+    let (code, _, err) = run_cli(&member, &["plan", "start", ids[1], "--yes"]);
     assert!(code == Some(3) && err.contains(ids[0]), "expected a conflict with the active rollout: {err}");
-    twice(&["rollout", "pause"], "paused");
-    twice(&["rollout", "resume"], "running");
+    run_twice(&["rollout", "pause"], "paused");
+    run_twice(&["rollout", "resume"], "running");
 
     let mut watch = member.command(&["plan", "start", ids[0], "--yes", "--watch"]);
     let mut watch = watch.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     let (mut lines, mut line) = (BufReader::new(watch.stdout.take().unwrap()), String::new());
     lines.read_line(&mut line).unwrap();
     assert!(line.starts_with("running, "), "{line}");
-    twice(&["rollout", "abort", ids[0], "--yes"], "aborted");
+    run_twice(&["rollout", "abort", ids[0], "--yes"], "aborted");
     assert_eq!(watch.wait().unwrap().code(), Some(7), "the watch must report the abort");
-    let (code, _, err) = said(&member, &["plan", "start", ids[0], "--yes"]);
+    let (code, _, err) = run_cli(&member, &["plan", "start", ids[0], "--yes"]);
     assert_eq!(code, Some(3), "an aborted plan must not restart: {err}");
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::harness::{BINARY, Group, Member, free_port};
+use crate::support::harness::{BINARY, Group, Member, free_port};
 
 const PEER_ROUTES: &[&str] = &[
     "append",

@@ -30,46 +30,49 @@ fn nodes_text() -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn copies_come_into_different_zones_and_primaries_onto_different_hosts() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::dev(folder.path());
+async fn placement_spreads_replicas_by_zone_and_primaries_by_host() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let member = Member::dev(temp_dir.path());
     member.ready().await;
     let m = &member;
-    let (nodes, zones) = (folder.path().join("nodes.txt"), folder.path().join("zones.csv"));
+    let (nodes, zones) = (temp_dir.path().join("nodes.txt"), temp_dir.path().join("zones.csv"));
     std::fs::write(&nodes, nodes_text()).unwrap();
     std::fs::write(&zones, "host,zone\n10.0.0.1,east\n10.0.0.2,west\n10.0.0.3,north\n").unwrap();
     m.cli_ok(&["cluster", "import", nodes.to_str().unwrap(), "--zones", zones.to_str().unwrap()]);
-    let before = counts(m).await;
+    let before = slot_counts(m).await;
 
     let create = ["plan", "create", "--replicas", "1", "--spread", "zone"];
-    let refused = m.cli(&["plan", "create", "--replicas", "3"]);
-    assert_eq!(refused.status.code(), Some(2));
-    let refused = String::from_utf8(refused.stderr).unwrap();
-    assert!(refused.contains("4 nodes per shard require as many hosts, but the active nodes are on 3"), "{refused}");
-    let plan = told(m, &create)["plan"].clone();
+    let rejected = m.cli(&["plan", "create", "--replicas", "3"]);
+    assert_eq!(rejected.status.code(), Some(2));
+    let rejected = String::from_utf8(rejected.stderr).unwrap();
+    assert!(rejected.contains("4 nodes per shard require as many hosts, but the active nodes are on 3"), "{rejected}");
+    let plan = cli_json(m, &create)["plan"].clone();
     let placement = &plan["placement"];
     assert_eq!((&placement["changes"], &placement["failovers"]), (&json!(2), &json!(1)), "{placement}");
     assert_eq!(plan["summary"]["slots"], 0);
-    let id_of = plan["id"].as_str().unwrap();
-    let screen = m.cli_ok(&["plan", "show", id_of]);
+    let plan_id = plan["id"].as_str().unwrap();
+    let stdout = m.cli_ok(&["plan", "show", plan_id]);
     assert!(
-        screen.contains("2 nodes change shard (bound 2), 1 failover (bound 1): 1 replica per shard, spread by zone"),
-        "{screen}"
+        stdout.contains("2 nodes change shard (bound 2), 1 failover (bound 1): 1 replica per shard, spread by zone"),
+        "{stdout}"
     );
 
     // The HTTP API and the CLI give the same explanation.
     let shard = id("a1");
-    let path = format!("{CLUSTER}/plans/{id_of}/explain?shard={shard}");
-    let because = m.get(&path).await.expect(200)["explanation"].clone();
-    let because: Vec<&str> = because.as_array().unwrap().iter().map(|said| said.as_str().unwrap()).collect();
+    let path = format!("{CLUSTER}/plans/{plan_id}/explain?shard={shard}");
+    let explanation = m.get(&path).await.expect(200)["explanation"].clone();
+    let explanation: Vec<&str> = explanation.as_array().unwrap().iter().map(|line| line.as_str().unwrap()).collect();
     let bound = "2 nodes change shard and 1 shards fail over in total; no placement of 1 replicas spread by zone changes \
                  fewer than 2 nodes";
-    assert!(because.contains(&bound), "{because:#?}");
-    assert!(because.iter().any(|said| said.contains("becomes a replica of") && said.contains(&shard)), "{because:#?}");
-    let stdout = m.cli_ok(&["plan", "show", id_of, "--shard", &shard]);
+    assert!(explanation.contains(&bound), "{explanation:#?}");
+    assert!(
+        explanation.iter().any(|line| line.contains("becomes a replica of") && line.contains(&shard)),
+        "{explanation:#?}"
+    );
+    let stdout = m.cli_ok(&["plan", "show", plan_id, "--shard", &shard]);
     assert!(stdout.contains("2 nodes change shard and 1 shards fail over in total"), "{stdout}");
 
-    review_and_carry_out(m, &plan);
+    approve_and_execute(m, &plan);
     let topology = topology(m).await;
     let mut hosts = Vec::new();
     for shard in topology["shards"].as_array().unwrap() {
@@ -80,7 +83,7 @@ async fn copies_come_into_different_zones_and_primaries_onto_different_hosts() {
     }
     hosts.sort_unstable();
     assert_eq!(hosts, ["10.0.0.1", "10.0.0.2", "10.0.0.3"], "a primary on each host");
-    assert_eq!(counts(m).await, before, "no slot moved");
+    assert_eq!(slot_counts(m).await, before, "no slot moved");
     let again = m.cli_ok(&[&create[..], &["--detailed-exitcode"]].concat());
     assert!(again.contains("replica placement already meets the goal"), "{again}");
 }

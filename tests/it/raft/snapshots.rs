@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use super::{
     Member, churn, config, create, eventually, fast_tuning, first_entry, leader_of, must_submit, wait_for_same_state,
 };
-use crate::network::Network;
+use crate::support::network::Network;
 
 /// Enough audit records for a snapshot of more than two 1 MiB chunks.
 const WRITES: usize = 1_600;
@@ -36,15 +36,15 @@ struct Fixture {
 impl Fixture {
     async fn start(tuning: Tuning) -> Self {
         let network = Network::start(3).await;
-        let setting = network.setting();
+        let ports = network.config();
         let address = |port: u16| format!("127.0.0.1:{port}");
         let dirs: Vec<TempDir> = (0..3).map(|_| TempDir::new().unwrap()).collect();
         let first: BTreeMap<MemberId, String> =
-            (1..).zip(setting.advertised[..2].iter().map(|&port| address(port))).collect();
+            (1..).zip(ports.advertised[..2].iter().map(|&port| address(port))).collect();
         let member_config = |index: usize| Config {
             member_id: Some(index as MemberId + 1),
             tuning: tuning.clone(),
-            ..config(dirs[index].path(), address(setting.peers[index]).parse().unwrap())
+            ..config(dirs[index].path(), address(ports.peers[index]).parse().unwrap())
         };
         let mut members = Vec::new();
         for index in 0..2 {
@@ -75,14 +75,14 @@ impl Fixture {
         let second = r#""offset":1048576"#;
         if silent {
             // Either member may be the leader.
-            self.network.trip(second, vec![2], |_| vec![(0, 2), (1, 2)]);
+            self.network.cut_on(second, vec![2], |_| vec![(0, 2), (1, 2)]);
         } else {
             self.network.stall(second, 2);
         }
         let learner = Member::start(self.joining.clone()).await;
-        let address = format!("127.0.0.1:{}", self.network.setting().advertised[2]);
+        let address = format!("127.0.0.1:{}", self.network.config().advertised[2]);
         self.raft().change_group(GroupChange::AddLearner { id: 3, address }).await.unwrap();
-        eventually("the snapshot transfer stalls", || async { self.network.tripped().is_some() }).await;
+        eventually("the snapshot transfer stalls", || async { self.network.triggered_by().is_some() }).await;
         learner
     }
 
@@ -138,7 +138,7 @@ async fn slow_snapshot_transfer_needs_no_second_snapshot() {
 /// Checksums of the snapshots sent to the third member.
 fn snapshots_sent(network: &Network) -> BTreeSet<String> {
     let recorded = network.recorded();
-    let chunks = recorded.iter().filter(|request| request.to == 2 && request.verb == "snapshot");
+    let chunks = recorded.iter().filter(|request| request.to == 2 && request.route == "snapshot");
     let headers = chunks.map(|request| {
         let header = request.body().split(|&byte| byte == b'\n').next().unwrap();
         serde_json::from_slice::<serde_json::Value>(header).unwrap()

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use super::resp::{Access, Connection, Reply};
 use super::server::until;
-use crate::e2e::{review_and_carry_out, told};
-use crate::harness::Member;
+use crate::e2e::{approve_and_execute, cli_json};
+use crate::support::harness::Member;
 
 fn connect(port: u16) -> Result<Connection, String> {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
@@ -60,7 +60,7 @@ async fn servers_stop_with_controller_and_keep_their_keys() {
 
     // The number of servers cannot change after the first start.
     let mut other = Member::dev_with(dir.path(), &["--with-redis", "4"]);
-    let code = until("the controller exits", || other.ended().ok_or_else(|| "still running".to_owned()));
+    let code = until("the controller exits", || other.exit_code().ok_or_else(|| "still running".to_owned()));
     assert!(code == 1 && other.log_text().contains("start with --with-redis 3"), "{code}: {}", other.log_text());
 }
 
@@ -73,9 +73,9 @@ async fn startup_message_lists_current_nodes_after_restart() {
     wait_for_import(&member).await;
     let ports = ports(&member);
     let first = format!("127.0.0.1:{}", ports[0]);
-    let drained = told(&member, &["node", "drain", &first, "--yes"]);
-    let plan = told(&member, &["plan", "show", drained["plan"]["id"].as_str().unwrap()]);
-    review_and_carry_out(&member, &plan);
+    let drained = cli_json(&member, &["node", "drain", &first, "--yes"]);
+    let plan = cli_json(&member, &["plan", "show", drained["plan"]["id"].as_str().unwrap()]);
+    approve_and_execute(&member, &plan);
     member.cli_ok(&["node", "remove", &first, "--yes"]);
     assert!(member.terminate().success());
     let before = member.log_text().len();
@@ -102,7 +102,7 @@ async fn with_redis_rejects_data_dir_created_without_it() {
     member.ready().await;
     assert!(member.terminate().success());
     let mut again = Member::dev_with(dir.path(), &["--with-redis", "1"]);
-    let code = until("the controller exits", || again.ended().ok_or_else(|| "still running".to_owned()));
+    let code = until("the controller exits", || again.exit_code().ok_or_else(|| "still running".to_owned()));
     assert!(code == 1 && again.log_text().contains("started without servers"), "{code}: {}", again.log_text());
 }
 
@@ -118,7 +118,7 @@ async fn redis_port_is_honored_and_conflicts_are_reported() {
     assert!(member.terminate().success());
     let _taken = TcpListener::bind((Ipv4Addr::LOCALHOST, chosen[0])).unwrap();
     let mut again = Member::dev_with(dir.path(), &["--with-redis", "1"]);
-    let code = until("the controller exits", || again.ended().ok_or_else(|| "still running".to_owned()));
+    let code = until("the controller exits", || again.exit_code().ok_or_else(|| "still running".to_owned()));
     let output = again.log_text();
     assert!(
         code == 1 && output.contains(&format!("needs port {}", chosen[0])) && output.contains("--redis-port"),
@@ -142,7 +142,7 @@ fn missing_redis_server_fails_without_creating_files() {
 }
 
 async fn wait_for_import(member: &Member) -> serde_json::Value {
-    crate::harness::eventually("the servers are imported", || async {
+    crate::support::harness::eventually("the servers are imported", || async {
         let cluster = member.get("/v1/clusters/default").await.expect(200);
         (cluster["nodes"] == 3 && cluster["unassigned"] == 0).then_some(cluster)
     })

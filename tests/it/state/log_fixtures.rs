@@ -14,7 +14,7 @@ use slotkeeper::state::{AuditOnlyOp, COMMAND_VERSION, Change, Command, MemberCha
 use tempfile::TempDir;
 
 use super::script_parser::{Words, command};
-use crate::harness::eventually;
+use crate::support::harness::eventually;
 
 /// The script from which the store and the backup are recorded.
 const STORED: &str = "03-grow-with-manual";
@@ -278,7 +278,7 @@ async fn open(dir: &Path) -> Raft {
     let config = Config { tuning, on_fatal, ..Config::new(dir, "127.0.0.1:0") };
     let (raft, _) = Raft::open(config).await.unwrap();
     let mut recovered = raft.recovered();
-    tokio::time::timeout(crate::harness::PATIENCE, recovered.wait_for(|&yes| yes)).await.unwrap().unwrap();
+    tokio::time::timeout(crate::support::harness::TIMEOUT, recovered.wait_for(|&yes| yes)).await.unwrap().unwrap();
     raft
 }
 

@@ -9,23 +9,23 @@ use slotkeeper::wire::Timestamp;
 use super::pauses::start_rollout;
 use super::*;
 use crate::e2e::faults::registers::Registers;
-use crate::e2e::{counts, target, until_slots_done, until_state};
+use crate::e2e::{slot_counts, target_counts, wait_for_slots_done, wait_for_state};
 
 const DAY_S: i64 = 24 * 3600;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
 /// Compiles `clock_shim.c` and returns the path of the library.
-fn shim(folder: &Path) -> PathBuf {
+fn build_shim(temp_dir: &Path) -> PathBuf {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/e2e/faults/clock_shim.c");
-    let library = folder.join("clock_shim.so");
-    let built = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&library).arg(&source).output().unwrap();
-    assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
+    let library = temp_dir.join("clock_shim.so");
+    let output = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&library).arg(&source).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     library
 }
 
 /// Offsets a member's wall clock from real time.
-fn shift(trial: &Trial, clocks: &Path, index: usize, seconds: i64) {
-    trial.note(format!("clock offset of member {} is {seconds} s", index + 1));
+fn set_clock_offset(testbed: &Testbed, clocks: &Path, index: usize, seconds: i64) {
+    testbed.note(format!("clock offset of member {} is {seconds} s", index + 1));
     let new = clocks.join("new");
     std::fs::write(&new, seconds.to_string()).unwrap();
     std::fs::rename(&new, clocks.join((index + 1).to_string())).unwrap();
@@ -36,35 +36,35 @@ fn millis(record: &Value) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clocks_a_day_off_that_jump_change_what_is_displayed_and_nothing_else() {
+async fn wall_clock_jumps_affect_only_timestamps() {
     let clocks = tempfile::tempdir().unwrap();
     let file = clocks.path().join("{id}").display().to_string();
-    let preload = shim(clocks.path()).display().to_string();
+    let preload = build_shim(clocks.path()).display().to_string();
     let env = vec![("LD_PRELOAD".to_owned(), preload), ("CLOCK_SHIM_FILE".to_owned(), file)];
-    let mut trial = Trial::with(3, None, env).await;
-    let registers = Registers::start(&trial, 3).await;
-    let before = trial.leader().await;
+    let mut testbed = Testbed::with(3, None, env).await;
+    let registers = Registers::start(&testbed, 3).await;
+    let before = testbed.leader().await;
     let (leader, follower, other) = (before.0, (before.0 + 1) % 3, (before.0 + 2) % 3);
-    let plan = start_rollout(trial.member(other), json!({"slots_per_second": 400, "overlap_ms": 300})).await;
+    let plan = start_rollout(testbed.member(other), json!({"slots_per_second": 400, "overlap_ms": 300})).await;
 
-    for (of_leader, of_follower) in [(DAY_S, -DAY_S), (-DAY_S, DAY_S)] {
-        shift(&trial, clocks.path(), leader, of_leader);
-        shift(&trial, clocks.path(), follower, of_follower);
-        registers.go_on(&trial, 15).await;
+    for (leader_offset, follower_offset) in [(DAY_S, -DAY_S), (-DAY_S, DAY_S)] {
+        set_clock_offset(&testbed, clocks.path(), leader, leader_offset);
+        set_clock_offset(&testbed, clocks.path(), follower, follower_offset);
+        registers.wait_for_writes(&testbed, 15).await;
     }
-    let before = trial.undisturbed(before, 1, "four clock jumps").await;
+    let before = testbed.assert_stable_leader(before, 1, "four clock jumps").await;
     let others: Vec<usize> = (0..3).filter(|&index| index != before.0).collect();
-    let done = crate::e2e::rollout(trial.member(other), &plan).await["progress"]["slots_done"].as_u64().unwrap();
-    until_slots_done(trial.member(other), &plan, done + 100).await;
-    trial.kill(before.0);
-    trial.successor(&others, before).await;
-    registers.go_on(&trial, 15).await;
-    trial.restart(before.0);
-    trial.member(before.0).ready().await;
-    until_state(trial.member(other), &plan, "succeeded").await;
-    assert_eq!(counts(trial.member(other)).await, target(&plan));
+    let done = crate::e2e::rollout(testbed.member(other), &plan).await["progress"]["slots_done"].as_u64().unwrap();
+    wait_for_slots_done(testbed.member(other), &plan, done + 100).await;
+    testbed.kill(before.0);
+    testbed.wait_for_new_leader(&others, before).await;
+    registers.wait_for_writes(&testbed, 15).await;
+    testbed.restart(before.0);
+    testbed.member(before.0).ready().await;
+    wait_for_state(testbed.member(other), &plan, "succeeded").await;
+    assert_eq!(slot_counts(testbed.member(other)).await, target_counts(&plan));
 
-    let (audit, _) = registers.finish(&trial).await;
+    let (audit, _) = registers.finish(&testbed).await;
     let times: Vec<u64> = audit.iter().map(millis).collect();
     assert!(times.is_sorted(), "audit timestamps decreased: {times:?}");
     let now = u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis()).unwrap();

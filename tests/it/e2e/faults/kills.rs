@@ -4,35 +4,35 @@ use super::*;
 use crate::e2e::faults::registers::Registers;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_killed_again_and_again_lose_nothing_and_do_nothing_twice() {
-    let mut trial = Trial::start().await;
-    let registers = Registers::start(&trial, 4).await;
-    registers.go_on(&trial, 20).await;
+async fn repeated_crashes_neither_lose_nor_duplicate_writes() {
+    let mut testbed = Testbed::start().await;
+    let registers = Registers::start(&testbed, 4).await;
+    registers.wait_for_writes(&testbed, 20).await;
 
-    let (leader, _) = trial.leader().await;
+    let (leader, _) = testbed.leader().await;
     let follower = (leader + 1) % 3;
-    trial.kill(follower);
-    registers.go_on(&trial, 20).await;
-    trial.restart(follower);
-    trial.member(follower).ready().await;
+    testbed.kill(follower);
+    registers.wait_for_writes(&testbed, 20).await;
+    testbed.restart(follower);
+    testbed.member(follower).ready().await;
 
     for _ in 0..2 {
-        let before = trial.leader().await;
-        trial.kill(before.0);
-        trial.successor(&trial.running(), before).await;
-        registers.go_on(&trial, 20).await;
-        trial.restart(before.0);
-        trial.member(before.0).ready().await;
+        let before = testbed.leader().await;
+        testbed.kill(before.0);
+        testbed.wait_for_new_leader(&testbed.running(), before).await;
+        registers.wait_for_writes(&testbed, 20).await;
+        testbed.restart(before.0);
+        testbed.member(before.0).ready().await;
     }
 
     for _ in 0..2 {
         for index in 0..3 {
-            trial.kill(index);
+            testbed.kill(index);
         }
         for index in [1, 2, 0] {
-            trial.restart(index);
+            testbed.restart(index);
         }
-        registers.go_on(&trial, 20).await;
+        registers.wait_for_writes(&testbed, 20).await;
     }
-    registers.finish(&trial).await;
+    registers.finish(&testbed).await;
 }

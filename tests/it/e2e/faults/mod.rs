@@ -22,21 +22,21 @@ use serde_json::{Value, json};
 use slotkeeper::client::Client;
 use tempfile::TempDir;
 
-use super::audit_is_whole;
-use crate::harness::{Answer, Group, Member, Setting, eventually};
-use crate::network::Network;
+use super::verify_audit_log;
+use crate::support::harness::{Group, GroupConfig, Member, Response, eventually};
+use crate::support::network::Network;
 
 /// A group under test. If the test fails, the timeline of faults is printed with the member logs.
-struct Trial {
+struct Testbed {
     group: Group,
     network: Option<Network>,
     timeline: Timeline,
     /// Seed for all random choices. `SLOTKEEPER_SEED` overrides it.
     seed: u64,
-    folder: TempDir,
+    temp_dir: TempDir,
 }
 
-impl Trial {
+impl Testbed {
     /// Starts three members without proxies.
     async fn start() -> Self {
         Self::with(3, None, Vec::new()).await
@@ -48,25 +48,26 @@ impl Trial {
     }
 
     async fn with(count: usize, network: Option<Network>, env: Vec<(String, String)>) -> Self {
-        let (folder, timeline) = (tempfile::tempdir().unwrap(), Timeline::default());
-        let mut setting = network.as_ref().map_or_else(|| Setting::direct(count), |network| network.setting().clone());
+        let (temp_dir, timeline) = (tempfile::tempdir().unwrap(), Timeline::default());
+        let mut config =
+            network.as_ref().map_or_else(|| GroupConfig::direct(count), |network| network.config().clone());
         // Any extra proxies are reserved for members that join later.
-        setting.peers.truncate(count);
-        setting.advertised.truncate(count);
+        config.peers.truncate(count);
+        config.advertised.truncate(count);
         let order: Vec<usize> = (0..count).collect();
-        let group = Group::start_with(folder.path(), &order, &Setting { env, ..setting }).await;
-        let given = std::env::var("SLOTKEEPER_SEED").ok().and_then(|text| text.parse().ok());
-        let seed = given.unwrap_or_else(rand::random);
+        let group = Group::start_with(temp_dir.path(), &order, &GroupConfig { env, ..config }).await;
+        let env_seed = std::env::var("SLOTKEEPER_SEED").ok().and_then(|text| text.parse().ok());
+        let seed = env_seed.unwrap_or_else(rand::random);
         timeline.note(format!("the group is ready; SLOTKEEPER_SEED={seed}"));
-        Self { group, network, timeline, seed, folder }
+        Self { group, network, timeline, seed, temp_dir }
     }
 
     fn network(&self) -> &Network {
         self.network.as_ref().expect("the fixture was started without proxies")
     }
 
-    fn note(&self, what: impl Display) {
-        self.timeline.note(what);
+    fn note(&self, event: impl Display) {
+        self.timeline.note(event);
     }
 
     fn member(&self, index: usize) -> &Member {
@@ -97,9 +98,9 @@ impl Trial {
     }
 
     async fn status(&self, index: usize) -> Option<Value> {
-        let asked = self.member(index).request(Method::GET, "/v1/status", None);
-        let answer = tokio::time::timeout(Duration::from_secs(2), asked).await.ok()?.ok()?;
-        answer.status.is_success().then_some(answer.body)
+        let request = self.member(index).request(Method::GET, "/v1/status", None);
+        let response = tokio::time::timeout(Duration::from_secs(2), request).await.ok()?.ok()?;
+        response.status.is_success().then_some(response.body)
     }
 
     /// Waits for a leader among `members`. Returns the index and term of the leader with the highest term.
@@ -123,15 +124,15 @@ impl Trial {
 
     /// Asserts that the term grew by at most `max_terms`, and returns the current leader and term.
     /// The allowance covers occasional spurious elections on a loaded machine.
-    async fn undisturbed(&self, before: (usize, u64), most: u64, what: &str) -> (usize, u64) {
+    async fn assert_stable_leader(&self, before: (usize, u64), max_terms: u64, event: &str) -> (usize, u64) {
         let now = self.leader().await;
-        self.note(format!("{what}: from term {} to {}", before.1, now.1));
-        assert!(now.1 <= before.1 + most, "{what}: too many elections, from term {} to {}", before.1, now.1);
+        self.note(format!("{event}: from term {} to {}", before.1, now.1));
+        assert!(now.1 <= before.1 + max_terms, "{event}: too many elections, from term {} to {}", before.1, now.1);
         now
     }
 
     /// Waits for a leader among `members` with a higher term than `before`.
-    async fn successor(&self, members: &[usize], before: (usize, u64)) -> (usize, u64) {
+    async fn wait_for_new_leader(&self, members: &[usize], before: (usize, u64)) -> (usize, u64) {
         let started = Instant::now();
         let next = eventually("another leader", || async {
             let next = self.leader_of(members).await;
@@ -148,21 +149,21 @@ impl Trial {
 
     /// Waits until all members agree on the leader, term and state hash, then asserts that their audit logs are intact
     /// and identical. Returns the audit log and the term.
-    async fn all_agree(&self) -> (Vec<Value>, u64) {
+    async fn wait_for_convergence(&self) -> (Vec<Value>, u64) {
         let term = eventually("all members have one leader and the same state", || async {
-            let mut seen = BTreeSet::new();
+            let mut states = BTreeSet::new();
             for index in 0..self.group.members.len() {
                 let status = self.status(index).await?;
                 let text = |name: &str| status[name].to_string();
                 status["leader"].as_u64()?;
-                seen.insert((text("leader"), status["term"].as_u64()?, text("state_hash_index"), text("state_hash")));
+                states.insert((text("leader"), status["term"].as_u64()?, text("state_hash_index"), text("state_hash")));
             }
-            (seen.len() == 1).then(|| seen.first().unwrap().1)
+            (states.len() == 1).then(|| states.first().unwrap().1)
         })
         .await;
         let mut audits = Vec::new();
         for member in &self.group.members {
-            audits.push(audit_is_whole(member).await);
+            audits.push(verify_audit_log(member).await);
         }
         let audit = audits.pop().unwrap();
         assert!(audits.iter().all(|other| *other == audit), "audit logs differ between members");
@@ -171,12 +172,12 @@ impl Trial {
     }
 
     /// Creates a cluster through one member without retrying. Returns the response and its latency.
-    async fn create(&self, index: usize, name: &str) -> (Answer, Duration) {
+    async fn create(&self, index: usize, name: &str) -> (Response, Duration) {
         let (started, body) = (Instant::now(), json!({"name": name, "driver": "flip"}));
-        let answer = self.member(index).request(Method::POST, "/v1/clusters", Some(body)).await.unwrap();
+        let response = self.member(index).request(Method::POST, "/v1/clusters", Some(body)).await.unwrap();
         let took = started.elapsed();
-        self.note(format!("creating {name} at {}: {} after {took:?}", index + 1, answer.status));
-        (answer, took)
+        self.note(format!("creating {name} at {}: {} after {took:?}", index + 1, response.status));
+        (response, took)
     }
 }
 
@@ -194,17 +195,17 @@ impl Default for Timeline {
 }
 
 impl Timeline {
-    fn note(&self, what: impl Display) {
+    fn note(&self, event: impl Display) {
         let at = self.started.elapsed().as_secs_f64();
-        self.notes.lock().unwrap().push(format!("{at:9.3} s  {what}"));
+        self.notes.lock().unwrap().push(format!("{at:9.3} s  {event}"));
     }
 }
 
-impl Drop for Trial {
+impl Drop for Testbed {
     fn drop(&mut self) {
         let notes = self.timeline.notes.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         if std::thread::panicking() || std::env::var_os("SLOTKEEPER_TIMELINE").is_some() {
-            eprintln!("--- timeline, in {}\n{}", self.folder.path().display(), notes.join("\n"));
+            eprintln!("--- timeline, in {}\n{}", self.temp_dir.path().display(), notes.join("\n"));
         }
     }
 }

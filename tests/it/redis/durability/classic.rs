@@ -12,10 +12,10 @@ use super::fixture::{CrashFixture, Victim};
 use super::load::DataSize;
 use super::matrix::{CrashPoint, run_matrix};
 use super::report::{Case, select_cases};
-use crate::harness::eventually;
 use crate::redis::cluster::Cluster;
 use crate::redis::resp::Reply;
 use crate::redis::server::Options;
+use crate::support::harness::eventually;
 
 /// The failpoints of a migration, in order.
 const FAILPOINTS: [&str; 11] = [

@@ -19,12 +19,12 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::load::pipeline;
-use crate::harness::eventually;
 use crate::redis::client::{Client, Outcome, slot_of};
 use crate::redis::cluster::Cluster;
 use crate::redis::lifecycle::{CLUSTER, Fixture, controller};
 use crate::redis::resp::Reply;
 use crate::redis::server::{Options, Server, until};
+use crate::support::harness::eventually;
 use crate::test_support::{Flavor, test_on};
 
 const KEYS: u32 = 30_000;

@@ -17,10 +17,10 @@ use tempfile::TempDir;
 use super::checker::verify_cluster;
 use super::load::{DataSize, Journal, Load, fill};
 use super::report::CaseStats;
-use crate::harness::{Group, Member, PATIENCE, Setting, eventually};
 use crate::redis::client::slot_of;
 use crate::redis::cluster::Cluster;
 use crate::redis::server::Options;
+use crate::support::harness::{Group, GroupConfig, Member, TIMEOUT, eventually};
 
 const CLUSTER: &str = "/v1/clusters/default";
 const FAILPOINT: &str = "SLOTKEEPER_FAILPOINT";
@@ -59,7 +59,7 @@ impl CrashFixture {
         let journal = fill(&cluster, size);
         journal.allow_deletes.store(replicas == 0, Ordering::Relaxed);
         journal.require_replication.store(replicas > 0, Ordering::Relaxed);
-        let mut setting = Setting::direct(3);
+        let mut setting = GroupConfig::direct(3);
         if let Some(failpoint) = hold_at {
             setting.env.push((FAILPOINT.to_owned(), failpoint_spec(dir.path(), failpoint, "{id}")));
         }
@@ -247,7 +247,7 @@ impl CrashFixture {
     /// Waits until the rollout is in the `expected` state, releasing failpoints and resuming it whenever it blocks.
     async fn wait_for_state(&mut self, plan: &str, expected: &str) {
         let started = Instant::now();
-        let deadline = started + PATIENCE * 5;
+        let deadline = started + TIMEOUT * 5;
         loop {
             self.release_failpoint();
             let rollout = self.rollout(plan).await.unwrap_or_default();

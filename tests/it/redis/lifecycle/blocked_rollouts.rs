@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 
 use super::{CLUSTER, Fixture};
-use crate::harness::{Member, eventually};
 use crate::redis::cluster::Cluster;
 use crate::redis::server::Options;
+use crate::support::harness::{Member, eventually};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn foreign_claim_blocks_rollout_but_not_abort() {

@@ -5,10 +5,10 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::{CLUSTER, Fixture, check, controller};
-use crate::harness::{Member, eventually};
 use crate::redis::client::slot_of;
 use crate::redis::cluster::Cluster;
 use crate::redis::server::{Options, Server};
+use crate::support::harness::{Member, eventually};
 use crate::test_support::{Flavor, test_on};
 
 fn options(flavor: Flavor, arguments: &[&str]) -> Options {

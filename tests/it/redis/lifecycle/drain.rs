@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::{CLUSTER, Fixture, check, controller};
-use crate::e2e::{review_and_carry_out, told};
+use crate::e2e::{approve_and_execute, cli_json};
 use crate::redis::cluster::Cluster;
 use crate::redis::server::{Options, until};
 
@@ -17,9 +17,9 @@ async fn drain_promotes_replica_without_moving_slots() {
     servers[1].query(&["SET", "c", "kept"]);
     let before = fixture.topology().await;
 
-    let drained = told(member, &["node", "drain", &primary, "--reason", "the host retires", "--yes"]);
+    let drained = cli_json(member, &["node", "drain", &primary, "--reason", "the host retires", "--yes"]);
     assert_eq!(drained["node"]["state"], "draining", "{drained}");
-    let plan = told(member, &["plan", "show", drained["plan"]["id"].as_str().unwrap()]);
+    let plan = cli_json(member, &["plan", "show", drained["plan"]["id"].as_str().unwrap()]);
     assert_eq!(plan["summary"]["slots"], 0, "{}", plan["summary"]);
     let actions = plan["actions"].as_array().unwrap();
     assert_eq!(actions.len(), 1, "{actions:?}");
@@ -28,7 +28,7 @@ async fn drain_promotes_replica_without_moving_slots() {
     let output = member.cli_ok(&["plan", "show", plan["id"].as_str().unwrap(), "--shard", &primary, "-o", "wide"]);
     assert!(output.contains("becomes the primary of") && output.contains("this moves no slots"), "{output}");
 
-    review_and_carry_out(member, &plan);
+    approve_and_execute(member, &plan);
     fixture.cluster.wait_for_agreement();
     let line = |of: &str| fixture.cluster.view(0).into_iter().find(|line| line.id == of).unwrap();
     assert_eq!(line(&primary).primary.as_deref(), Some(replica.as_str()), "the old primary follows the new one");
@@ -62,8 +62,8 @@ async fn drain_requires_synced_replica_and_is_idempotent() {
     let primary = fixture.cluster.servers[1].id();
     fixture.cluster.servers[4].kill_9();
     let drain = |fixture: &Fixture| {
-        let drained = told(&fixture.member, &["node", "drain", &primary, "--yes"]);
-        told(&fixture.member, &["plan", "show", drained["plan"]["id"].as_str().unwrap()])
+        let drained = cli_json(&fixture.member, &["node", "drain", &primary, "--yes"]);
+        cli_json(&fixture.member, &["plan", "show", drained["plan"]["id"].as_str().unwrap()])
     };
     let refused = drain(&fixture);
     let reason = check(&refused, "replica-out-of-step");
@@ -90,7 +90,7 @@ async fn drain_requires_synced_replica_and_is_idempotent() {
     assert_ne!(plan["id"], refused["id"]);
     assert!(plan["checks"].as_array().unwrap().iter().all(|check| check["level"] != "fail"), "{}", plan["checks"]);
     assert_eq!(drain(&fixture)["id"], plan["id"]);
-    review_and_carry_out(&fixture.member, &plan);
+    approve_and_execute(&fixture.member, &plan);
 }
 
 /// A forced promotion loses the writes that the replica lacks, so the plan requires an acknowledgement.
@@ -118,10 +118,10 @@ async fn stale_replica_is_promoted_after_acknowledgement() {
         if output.iter().all(|nodes| nodes.contains("master,fail,")) { Ok(()) } else { Err(output.concat()) }
     });
 
-    let drained = told(&fixture.member, &["node", "drain", &primary, "--lost", "--yes"]);
-    let plan = told(&fixture.member, &["plan", "show", drained["plan"]["id"].as_str().unwrap()]);
+    let drained = cli_json(&fixture.member, &["node", "drain", &primary, "--lost", "--yes"]);
+    let plan = cli_json(&fixture.member, &["plan", "show", drained["plan"]["id"].as_str().unwrap()]);
     assert_eq!(check(&plan, "stale-replica")["needs_ack"], true, "{}", plan["checks"]);
-    review_and_carry_out(&fixture.member, &plan);
+    approve_and_execute(&fixture.member, &plan);
     let topology = fixture.topology().await;
     let shard = topology["shards"].as_array().unwrap().iter().find(|shard| shard["id"] == primary).unwrap();
     assert_eq!(shard["primary"]["id"], replica);

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::{CLUSTER, Fixture, check};
-use crate::harness::eventually;
+use crate::support::harness::eventually;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn observed_failover_increments_epoch_once() {

@@ -8,16 +8,16 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::CLUSTER;
-use crate::harness::{Group, Member, Setting, eventually};
 use crate::redis::cluster::Cluster;
 use crate::redis::server::{Options, Server};
+use crate::support::harness::{Group, GroupConfig, Member, eventually};
 
 /// How long the leader is paused. This exceeds the time that it spends trying to forward a request to a new leader.
 const PAUSE: Duration = Duration::from_secs(3);
 
 /// Starts three controllers and imports the cluster. Each waits once at the failpoint until its hold file is removed.
 async fn group(dir: &Path, cluster: &Cluster, failpoint: Option<&str>) -> Group {
-    let mut setting = Setting::direct(3);
+    let mut setting = GroupConfig::direct(3);
     if let Some(failpoint) = failpoint {
         let value = format!("{failpoint}:hold={}", hold_file(dir, "{id}").display());
         setting.env.push(("SLOTKEEPER_FAILPOINT".to_owned(), value));

@@ -6,13 +6,13 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::{CLUSTER, Fixture, controller};
-use crate::harness::eventually;
 use crate::redis::cluster::Cluster;
 use crate::redis::server::{Options, Server, until};
+use crate::support::harness::eventually;
 use crate::test_support::{Flavor, test_on};
 
 /// Removes a node by its id.
-async fn remove(fixture: &Fixture, id: &str) -> crate::harness::Answer {
+async fn remove(fixture: &Fixture, id: &str) -> crate::support::harness::Response {
     let path = format!("{CLUSTER}/nodes/{id}");
     let found = fixture.member.get(&path).await;
     let etag = found.headers["etag"].to_str().unwrap().to_owned();

@@ -15,9 +15,9 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Member, eventually};
 use crate::redis::cluster::Cluster;
 use crate::redis::server::Options;
+use crate::support::harness::{Member, eventually};
 
 pub const CLUSTER: &str = "/v1/clusters/default";
 

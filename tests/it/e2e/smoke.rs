@@ -6,9 +6,9 @@ use serde_json::{Value, json};
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn import_plan_approve_start_and_a_client_sees_every_step() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::dev(folder.path());
+async fn rollout_succeeds_and_publishes_incremental_topologies() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let member = Member::dev(temp_dir.path());
     member.ready().await;
     import(&member, "01-3m3r.nodes.txt").await;
     set_limits(&member, json!({"slots_per_second": 4000})).await;
@@ -19,27 +19,27 @@ async fn import_plan_approve_start_and_a_client_sees_every_step() {
     assert_eq!((&plan["summary"]["slots"], &plan["summary"]["lower_bound"]), (&json!(4096), &json!(4096)));
     assert_eq!(plan["state"], "proposed");
 
-    let now = format!("{CLUSTER}/topology?consistency=linearizable");
-    let before = member.get(&now).await;
+    let topology_path = format!("{CLUSTER}/topology?consistency=linearizable");
+    let before = member.get(&topology_path).await;
     let etag = before.headers["etag"].to_str().unwrap().to_owned();
-    let unchanged = member.request_with(Method::GET, &now, None, &[("if-none-match", &etag)]).await.unwrap();
+    let unchanged = member.request_with(Method::GET, &topology_path, None, &[("if-none-match", &etag)]).await.unwrap();
     assert_eq!(unchanged.status, 304);
 
     let watcher = Watcher::start(vec![member.url.clone()], String::new());
     approve_and_start(&member, &member, &plan).await;
-    until_state(&member, &plan, "succeeded").await;
+    wait_for_state(&member, &plan, "succeeded").await;
     let end = topology(&member).await;
-    assert_eq!(counts_in(&end), target(&plan));
+    assert_eq!(slot_counts_in(&end), target_counts(&plan));
     let last = (end["generation"].as_u64().unwrap(), end["epoch"].as_u64().unwrap());
     eventually("the client has the last epoch", || async {
-        (watcher.seen.lock().unwrap().last() == Some(&last)).then_some(())
+        (watcher.versions.lock().unwrap().last() == Some(&last)).then_some(())
     })
     .await;
     assert!(watcher.finish().len() > 10, "expected incremental topology updates");
 
     let shown = member.get(&format!("{CLUSTER}/plans/{}", plan["id"].as_str().unwrap())).await.expect(200);
     assert_eq!(shown["state"], "succeeded");
-    let audit = audit_is_whole(&member).await;
+    let audit = verify_audit_log(&member).await;
     let actions: Vec<&str> = audit.iter().map(|record| record["action"].as_str().unwrap()).collect();
     for action in ["plan.approve", "rollout.start"] {
         assert!(actions.contains(&action), "{action} in {actions:?}");
@@ -48,16 +48,16 @@ async fn import_plan_approve_start_and_a_client_sees_every_step() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pausing_aborting_and_rolling_back_leave_no_slot_open() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::dev(folder.path());
+async fn pause_resume_and_rollback_leave_no_slot_open() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let member = Member::dev(temp_dir.path());
     member.ready().await;
     import(&member, "01-3m3r.nodes.txt").await;
-    let original = counts(&member).await;
+    let original = slot_counts(&member).await;
     set_limits(&member, json!({"slots_per_second": 1000, "overlap_ms": 50})).await;
     let plan = propose(&member, json!({"add": [{"name": "new-1", "host": "127.0.0.1", "port": 21003}]})).await;
     approve_and_start(&member, &member, &plan).await;
-    until_slots_done(&member, &plan, 200).await;
+    wait_for_slots_done(&member, &plan, 200).await;
     let path = format!("{CLUSTER}/plans/{}/rollout", plan["id"].as_str().unwrap());
 
     member.post(&format!("{path}/pause"), json!({"reason": "look"})).await.expect(200);
@@ -71,22 +71,22 @@ async fn pausing_aborting_and_rolling_back_leave_no_slot_open() {
     assert!((200..4096).contains(&done), "{done}");
 
     member.post(&format!("{path}/resume"), json!({})).await.expect(200);
-    until_slots_done(&member, &plan, done + 100).await;
-    let refused = member.post(&format!("{path}/rollback"), json!({})).await.expect(409);
-    assert_eq!(refused["code"], "acknowledgement-missing", "rolling back a flip exposes stale values");
+    wait_for_slots_done(&member, &plan, done + 100).await;
+    let rejected = member.post(&format!("{path}/rollback"), json!({})).await.expect(409);
+    assert_eq!(rejected["code"], "acknowledgement-missing", "rolling back a flip exposes stale values");
     member.post(&format!("{path}/rollback"), json!({"acks": ["stale-cache"]})).await.expect(200);
-    until_state(&member, &plan, "rolled_back").await;
+    wait_for_state(&member, &plan, "rolled_back").await;
     let end = topology(&member).await;
     assert_eq!(end["moving"], json!([]));
     let mut expected = original;
     expected.insert("new-1".into(), 0);
-    assert_eq!(counts_in(&end), expected);
+    assert_eq!(slot_counts_in(&end), expected);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_outside_mover_carries_a_plan_out_by_hand() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut member = Member::dev(folder.path());
+async fn external_mover_executes_a_manual_plan() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut member = Member::dev(temp_dir.path());
     member.ready().await;
     let body = json!({"name": "hand", "driver": "manual", "policy": {"author_may_approve": true, "limits": {"slots_per_move": 1024}}});
     member.post("/v1/clusters", body).await.expect(201);
@@ -123,8 +123,8 @@ async fn an_outside_mover_carries_a_plan_out_by_hand() {
     member.post(&format!("{claimed}/begin"), json!({})).await.expect(200);
     member.token.clone_from(&movers[1]);
     for verb in ["begin", "done"] {
-        let refused = member.post(&format!("{claimed}/{verb}"), json!({})).await.expect(409);
-        assert!(refused["detail"].as_str().unwrap().contains("already started by mover-1"), "{refused}");
+        let rejected = member.post(&format!("{claimed}/{verb}"), json!({})).await.expect(409);
+        assert!(rejected["detail"].as_str().unwrap().contains("already started by mover-1"), "{rejected}");
     }
     member.token.clone_from(&movers[0]);
     member.post(&format!("{claimed}/done"), json!({})).await.expect(200);
@@ -145,7 +145,7 @@ async fn an_outside_mover_carries_a_plan_out_by_hand() {
     })
     .await;
     assert_eq!(
-        counts_in(&member.get(&format!("{cluster}/topology?consistency=linearizable")).await.expect(200)),
-        target(&plan)
+        slot_counts_in(&member.get(&format!("{cluster}/topology?consistency=linearizable")).await.expect(200)),
+        target_counts(&plan)
     );
 }

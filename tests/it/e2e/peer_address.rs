@@ -1,13 +1,13 @@
 //! Changing a member's peer address.
 
-use super::membership::listed;
+use super::membership::list_members;
 use super::*;
-use crate::harness::{Group, free_port};
+use crate::support::harness::{Group, free_port};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_was_started_at_another_address_is_heard_once_the_group_is_told() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut group = Group::start(folder.path(), [0, 1, 2]).await;
+async fn member_rejoins_after_its_peer_address_is_updated() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut group = Group::start(temp_dir.path(), [0, 1, 2]).await;
     let leader = group.leader().await;
     let (moved, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let id = (moved + 1).to_string();
@@ -15,11 +15,11 @@ async fn a_member_that_was_started_at_another_address_is_heard_once_the_group_is
     let update = ["member", "update", &id, "--advertise-peer-address", &address, "--reason", "another rack"];
 
     // The update is rejected until the member listens on the new address.
-    let refused = group.members[other].cli(&update);
-    let why = String::from_utf8_lossy(&refused.stderr).into_owned();
+    let rejected = group.members[other].cli(&update);
+    let stderr = String::from_utf8_lossy(&rejected.stderr).into_owned();
     assert!(
-        refused.status.code() == Some(3) && why.contains(&format!("cannot verify member {id} at {address}")),
-        "{why}"
+        rejected.status.code() == Some(3) && stderr.contains(&format!("cannot verify member {id} at {address}")),
+        "{stderr}"
     );
     assert!(group.members[moved].terminate().success());
     group.members[moved].set_argument("--peer-listen", &address);
@@ -28,7 +28,8 @@ async fn a_member_that_was_started_at_another_address_is_heard_once_the_group_is
         group.members[other].cli(&["member", "update", "9", "--advertise-peer-address", &address]).status.code(),
         Some(5)
     );
-    eventually("the update succeeds", || async { group.members[other].cli(&update).status.success().then_some(()) }).await;
+    eventually("the update succeeds", || async { group.members[other].cli(&update).status.success().then_some(()) })
+        .await;
     group.members[moved].ready().await;
     let peers = group.members[moved].get("/v1/members").await.expect(200);
     assert_eq!(peers["items"][moved]["peer_address"], address.as_str(), "{peers}");
@@ -44,10 +45,10 @@ async fn a_member_that_was_started_at_another_address_is_heard_once_the_group_is
     assert_eq!(group.leader().await, moved);
     group.members[leader].kill_9();
     group.members[other].post("/v1/clusters", json!({"name": "last", "driver": "flip"})).await.expect(201);
-    assert_eq!(listed(&group.members[other]).await.len(), 3);
+    assert_eq!(list_members(&group.members[other]).await.len(), 3);
 
     group.members[other].cli_ok(&update);
-    let audit = audit_is_whole(&group.members[other]).await;
+    let audit = verify_audit_log(&group.members[other]).await;
     let updates: Vec<&Value> = audit.iter().filter(|record| record["action"] == "member.update").collect();
     assert_eq!(updates.len(), 1, "a no-op update must not be audited: {updates:?}");
     assert_eq!((&updates[0]["subject"], &updates[0]["reason"]), (&json!(id), &json!("another rack")));

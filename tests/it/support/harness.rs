@@ -15,10 +15,10 @@ pub use crate::test_support::free_port;
 pub const BINARY: &str = env!("CARGO_BIN_EXE_slotkeeper");
 
 /// Upper bound on any wait. It is generous because tests run in parallel on small machines.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Counter for unique idempotency keys.
-static KEYS: AtomicU64 = AtomicU64::new(0);
+static NEXT_KEY: AtomicU64 = AtomicU64::new(0);
 
 /// Reads a captured `CLUSTER NODES` reply from `tests/fixtures/redis`.
 pub fn fixture(name: &str) -> String {
@@ -40,41 +40,41 @@ pub struct Member {
 
 impl Member {
     /// Starts `slotkeeper dev`, which requires no token.
-    pub fn dev(folder: &Path) -> Self {
-        Self::dev_with(folder, &[])
+    pub fn dev(temp_dir: &Path) -> Self {
+        Self::dev_with(temp_dir, &[])
     }
 
     /// Like [`Self::dev`], with extra arguments.
-    pub fn dev_with(folder: &Path, more: &[&str]) -> Self {
+    pub fn dev_with(temp_dir: &Path, extra_args: &[&str]) -> Self {
         let listen = format!("127.0.0.1:{}", free_port());
-        let dir = folder.join("dev");
-        let args = [&["dev", "--data-dir", dir.to_str().unwrap(), "--listen", &listen], more].concat();
+        let dir = temp_dir.join("dev");
+        let args = [&["dev", "--data-dir", dir.to_str().unwrap(), "--listen", &listen], extra_args].concat();
         let args = args.into_iter().map(str::to_owned).collect();
-        Self::spawn(args, Vec::new(), folder.join("dev.log"), format!("http://{listen}"))
+        Self::spawn(args, Vec::new(), temp_dir.join("dev.log"), format!("http://{listen}"))
     }
 
     /// Starts `slotkeeper serve --insecure-dev` with `dir` as the data directory.
-    pub fn serve(dir: &Path, more: &[&str], env: Vec<(String, String)>) -> Self {
-        Self::serve_on(free_port(), dir, more, env)
+    pub fn serve(dir: &Path, extra_args: &[&str], env: Vec<(String, String)>) -> Self {
+        Self::serve_on(free_port(), dir, extra_args, env)
     }
 
     /// Like [`Self::serve`], on the given port.
-    pub fn serve_on(port: u16, dir: &Path, more: &[&str], env: Vec<(String, String)>) -> Self {
+    pub fn serve_on(port: u16, dir: &Path, extra_args: &[&str], env: Vec<(String, String)>) -> Self {
         let listen = format!("127.0.0.1:{port}");
         let dir_text = dir.to_str().unwrap();
-        let args = [&["serve", "--insecure-dev", "--data-dir", dir_text, "--listen", &listen], more].concat();
+        let args = [&["serve", "--insecure-dev", "--data-dir", dir_text, "--listen", &listen], extra_args].concat();
         let args = args.into_iter().map(str::to_owned).collect();
         let name = dir.file_name().unwrap().to_str().unwrap();
         Self::spawn(args, env, dir.with_file_name(format!("{name}.log")), format!("http://{listen}"))
     }
 
     /// Starts `slotkeeper serve` with authentication enabled and its data in the subdirectory `name`.
-    pub fn serve_with(folder: &Path, name: &str, args: &[&str]) -> Self {
+    pub fn serve_with(temp_dir: &Path, name: &str, args: &[&str]) -> Self {
         let listen = format!("127.0.0.1:{}", free_port());
-        let dir = folder.join(name);
+        let dir = temp_dir.join(name);
         let first = ["serve", "--data-dir", dir.to_str().unwrap(), "--listen", &listen];
         let args = first.iter().chain(args).map(ToString::to_string).collect();
-        Self::spawn(args, Vec::new(), folder.join(format!("{name}.log")), format!("http://{listen}"))
+        Self::spawn(args, Vec::new(), temp_dir.join(format!("{name}.log")), format!("http://{listen}"))
     }
 
     /// Appends arguments for subsequent starts.
@@ -130,15 +130,15 @@ impl Member {
     /// Sends a signal such as `STOP` to the process.
     pub fn signal(&self, name: &str) {
         let child = self.child.as_ref().expect("the member is not running");
-        let sent = Command::new("kill").args(["-s", name, &child.id().to_string()]).status().unwrap();
-        assert!(sent.success(), "kill -s {name}: {sent}");
+        let status = Command::new("kill").args(["-s", name, &child.id().to_string()]).status().unwrap();
+        assert!(status.success(), "kill -s {name}: {status}");
     }
 
     /// Sends SIGTERM and waits for the process to exit.
     pub fn terminate(&mut self) -> std::process::ExitStatus {
         let mut child = self.child.take().expect("the member is not running");
         Command::new("kill").arg(child.id().to_string()).status().unwrap();
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             if let Some(status) = child.try_wait().unwrap() {
                 return status;
@@ -149,7 +149,7 @@ impl Member {
     }
 
     /// Returns the exit code once, after the process has exited. Does not block.
-    pub fn ended(&mut self) -> Option<i32> {
+    pub fn exit_code(&mut self) -> Option<i32> {
         let status = self.child.as_mut()?.try_wait().unwrap()?;
         self.child = None;
         Some(status.code().expect("the member was killed by a signal"))
@@ -180,7 +180,7 @@ impl Member {
     }
 
     /// Sends one request. A string body is sent as plain text, and any other body as JSON.
-    pub async fn request(&self, method: Method, path: &str, body: Option<Value>) -> reqwest::Result<Answer> {
+    pub async fn request(&self, method: Method, path: &str, body: Option<Value>) -> reqwest::Result<Response> {
         self.request_with(method, path, body, &[]).await
     }
 
@@ -190,9 +190,9 @@ impl Member {
         path: &str,
         body: Option<Value>,
         headers: &[(&str, &str)],
-    ) -> reqwest::Result<Answer> {
+    ) -> reqwest::Result<Response> {
         // Loading the system certificates would cost more than the request itself.
-        let client = reqwest::Client::builder().tls_certs_only([]).timeout(PATIENCE).build()?;
+        let client = reqwest::Client::builder().tls_certs_only([]).timeout(TIMEOUT).build()?;
         let mut request = client.request(method, format!("{}{path}", self.url));
         if !self.token.is_empty() {
             request = request.bearer_auth(&self.token);
@@ -209,21 +209,21 @@ impl Member {
         let (status, headers) = (response.status(), response.headers().clone());
         let text = response.text().await?;
         let body = serde_json::from_str(&text).unwrap_or(Value::String(text));
-        Ok(Answer { status, headers, body })
+        Ok(Response { status, headers, body })
     }
 
-    pub async fn get(&self, path: &str) -> Answer {
+    pub async fn get(&self, path: &str) -> Response {
         self.request(Method::GET, path, None).await.unwrap_or_else(|error| panic!("GET {path}: {error}"))
     }
 
     /// Sends a POST and retries on 503. An idempotency key makes the retries safe.
-    pub async fn post(&self, path: &str, body: Value) -> Answer {
-        let key = format!("test-{}-{}", std::process::id(), KEYS.fetch_add(1, Ordering::Relaxed));
+    pub async fn post(&self, path: &str, body: Value) -> Response {
+        let key = format!("test-{}-{}", std::process::id(), NEXT_KEY.fetch_add(1, Ordering::Relaxed));
         let headers = [("idempotency-key", key.as_str())];
         eventually(&format!("a response to POST {path}"), || async {
-            let answer = self.request_with(Method::POST, path, Some(body.clone()), &headers).await;
-            let answer = answer.unwrap_or_else(|error| panic!("POST {path}: {error}"));
-            (answer.status != StatusCode::SERVICE_UNAVAILABLE).then_some(answer)
+            let response = self.request_with(Method::POST, path, Some(body.clone()), &headers).await;
+            let response = response.unwrap_or_else(|error| panic!("POST {path}: {error}"));
+            (response.status != StatusCode::SERVICE_UNAVAILABLE).then_some(response)
         })
         .await
     }
@@ -279,13 +279,13 @@ impl Drop for Member {
 
 /// A buffered HTTP response. A body that is not JSON is stored as a string.
 #[derive(Debug)]
-pub struct Answer {
+pub struct Response {
     pub status: StatusCode,
     pub headers: reqwest::header::HeaderMap,
     pub body: Value,
 }
 
-impl Answer {
+impl Response {
     /// Asserts the status and returns the body.
     #[track_caller]
     pub fn expect(self, status: u16) -> Value {
@@ -301,7 +301,7 @@ pub struct Group {
 
 /// Ports and environment of a group. The port lists are indexed like [`Group::members`].
 #[derive(Clone, Debug, Default)]
-pub struct Setting {
+pub struct GroupConfig {
     /// Ports of the peer listeners.
     pub peers: Vec<u16>,
     /// Advertised peer ports. They differ from `peers` only behind proxies.
@@ -310,7 +310,7 @@ pub struct Setting {
     pub env: Vec<(String, String)>,
 }
 
-impl Setting {
+impl GroupConfig {
     /// Configures `count` members without proxies.
     pub fn direct(count: usize) -> Self {
         let peers: Vec<u16> = (0..count).map(|_| free_port()).collect();
@@ -320,20 +320,20 @@ impl Setting {
 
 impl Group {
     /// Starts three members without proxies. See [`Self::start_with`].
-    pub async fn start(folder: &Path, order: [usize; 3]) -> Self {
-        Self::start_with(folder, &order, &Setting::direct(3)).await
+    pub async fn start(temp_dir: &Path, order: [usize; 3]) -> Self {
+        Self::start_with(temp_dir, &order, &GroupConfig::direct(3)).await
     }
 
     /// Starts the members in `order` and waits until they are ready. Requests use the initial admin token.
-    pub async fn start_with(folder: &Path, order: &[usize], setting: &Setting) -> Self {
-        let list = setting.advertised.iter().enumerate();
+    pub async fn start_with(temp_dir: &Path, order: &[usize], config: &GroupConfig) -> Self {
+        let list = config.advertised.iter().enumerate();
         let list: Vec<String> = list.map(|(index, peer)| format!("{}=127.0.0.1:{peer}", index + 1)).collect();
-        let token_file = folder.join("admin.token");
+        let token_file = temp_dir.join("admin.token");
         let mut members: Vec<Option<Member>> = order.iter().map(|_| None).collect();
         for &index in order {
-            let (listen, peer) = (free_port(), setting.peers[index]);
+            let (listen, peer) = (free_port(), config.peers[index]);
             let id = (index + 1).to_string();
-            let dir = folder.join(format!("member-{id}"));
+            let dir = temp_dir.join(format!("member-{id}"));
             let (listen, peer) = (format!("127.0.0.1:{listen}"), format!("127.0.0.1:{peer}"));
             let args = [
                 ["serve", "--data-dir"],
@@ -345,8 +345,8 @@ impl Group {
             ];
             let mut args: Vec<String> = args.concat().into_iter().map(str::to_owned).collect();
             args.push(token_file.to_str().unwrap().to_owned());
-            let log = folder.join(format!("member-{id}.log"));
-            let env = setting.env.iter().map(|(name, value)| (name.clone(), value.replace("{id}", &id))).collect();
+            let log = temp_dir.join(format!("member-{id}.log"));
+            let env = config.env.iter().map(|(name, value)| (name.clone(), value.replace("{id}", &id))).collect();
             members[index] = Some(Member::spawn(args, env, log, format!("http://{listen}")));
         }
         let mut group = Self { members: members.into_iter().map(Option::unwrap).collect() };
@@ -367,10 +367,10 @@ impl Group {
     pub async fn leader(&self) -> usize {
         eventually("a leader", || async {
             for (index, member) in self.members.iter().enumerate().filter(|(_, member)| member.is_running()) {
-                let Ok(answer) = member.request(Method::GET, "/v1/status", None).await else {
+                let Ok(response) = member.request(Method::GET, "/v1/status", None).await else {
                     continue;
                 };
-                if answer.body["role"] == "leader" {
+                if response.body["role"] == "leader" {
                     return Some(index);
                 }
             }
@@ -381,14 +381,14 @@ impl Group {
 }
 
 /// Calls `poll` until it returns a value. Panics after [`TIMEOUT`].
-pub async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut poll: impl FnMut() -> F) -> T {
-    let deadline = Instant::now() + PATIENCE;
+pub async fn eventually<T, F: Future<Output = Option<T>>>(condition: &str, mut poll: impl FnMut() -> F) -> T {
+    let deadline = Instant::now() + TIMEOUT;
     let mut interval = tokio::time::interval(Duration::from_millis(25));
     loop {
         interval.tick().await;
         if let Some(value) = poll().await {
             return value;
         }
-        assert!(Instant::now() < deadline, "timed out after {TIMEOUT:?} waiting for: {what}");
+        assert!(Instant::now() < deadline, "timed out after {TIMEOUT:?} waiting for: {condition}");
     }
 }

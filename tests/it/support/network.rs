@@ -14,7 +14,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::harness::{Setting, free_port};
+use super::harness::{GroupConfig, free_port};
 
 const MEMBER_HEADER: &str = "x-slotkeeper-member:";
 
@@ -29,18 +29,18 @@ struct Faults {
 
 /// A complete peer request.
 #[derive(Clone)]
-pub struct Recorded {
+pub struct RecordedRequest {
     /// Index of the sender.
     pub from: usize,
     /// Index of the receiver.
     pub to: usize,
     /// Last path segment, such as `append` or `vote`.
-    pub verb: String,
+    pub route: String,
     /// The raw request, including headers.
     pub bytes: Vec<u8>,
 }
 
-impl Recorded {
+impl RecordedRequest {
     pub fn body(&self) -> &[u8] {
         let head = self.bytes.windows(4).position(|window| window == b"\r\n\r\n").unwrap();
         &self.bytes[head + 4..]
@@ -48,7 +48,7 @@ impl Recorded {
 }
 
 /// Injects a fault just before `text` is forwarded to a member in `to`.
-struct Tripwire {
+struct Trigger {
     text: String,
     to: Vec<usize>,
     cut: Box<dyn Fn(usize) -> Vec<(usize, usize)> + Send>,
@@ -59,56 +59,56 @@ struct Tripwire {
 
 /// The proxies of a group.
 pub struct Network {
-    setting: Setting,
-    wires: Wires,
+    config: GroupConfig,
+    state: ProxyState,
     _proxies: JoinSet<()>,
 }
 
 /// State shared by all proxied connections.
 #[derive(Clone)]
-struct Wires {
+struct ProxyState {
     faults: Arc<watch::Sender<Faults>>,
-    tape: Arc<Mutex<Option<Vec<Recorded>>>>,
-    tripwire: Arc<Mutex<Option<Tripwire>>>,
+    recording: Arc<Mutex<Option<Vec<RecordedRequest>>>>,
+    trigger: Arc<Mutex<Option<Trigger>>>,
     /// Number of [`Network::discard_pending`] calls per sender.
-    losses: Arc<Mutex<BTreeMap<usize, u64>>>,
+    discards: Arc<Mutex<BTreeMap<usize, u64>>>,
 }
 
 impl Network {
     /// Starts proxies for `count` members.
     pub async fn start(count: usize) -> Self {
-        let mut setting = Setting::direct(count);
+        let mut config = GroupConfig::direct(count);
         let faults = Arc::new(watch::Sender::new(Faults::default()));
-        let wires = Wires { faults, tape: Arc::default(), tripwire: Arc::default(), losses: Arc::default() };
+        let state = ProxyState { faults, recording: Arc::default(), trigger: Arc::default(), discards: Arc::default() };
         let mut proxies = JoinSet::new();
-        for (to, &peer) in setting.peers.iter().enumerate() {
+        for (to, &peer) in config.peers.iter().enumerate() {
             let port = free_port();
-            setting.advertised[to] = port;
+            config.advertised[to] = port;
             let listener = TcpListener::bind(("127.0.0.1", port)).await.unwrap();
-            let wires = wires.clone();
+            let state = state.clone();
             proxies.spawn(async move {
                 let mut connections = JoinSet::new();
                 while let Ok((stream, _)) = listener.accept().await {
-                    connections.spawn(wires.clone().carry(stream, to, peer));
+                    connections.spawn(state.clone().proxy(stream, to, peer));
                     while connections.try_join_next().is_some() {}
                 }
             });
         }
-        Self { setting, wires, _proxies: proxies }
+        Self { config, state, _proxies: proxies }
     }
 
     /// Returns the configuration for [`Group::start_with`](super::harness::Group::start_with).
-    pub fn setting(&self) -> &Setting {
-        &self.setting
+    pub fn config(&self) -> &GroupConfig {
+        &self.config
     }
 
     /// Blocks requests and responses in one direction.
     pub fn cut(&self, from: usize, to: usize) {
-        self.wires.faults.send_modify(|faults| _ = faults.cut.insert((from, to)));
+        self.state.faults.send_modify(|faults| _ = faults.cut.insert((from, to)));
     }
 
     /// Blocks both directions between `member` and each of `others`.
-    pub fn cut_off(&self, member: usize, others: impl IntoIterator<Item = usize>) {
+    pub fn isolate(&self, member: usize, others: impl IntoIterator<Item = usize>) {
         for other in others {
             self.cut(member, other);
             self.cut(other, member);
@@ -116,57 +116,57 @@ impl Network {
     }
 
     /// Adds latency in one direction.
-    pub fn delay(&self, from: usize, to: usize, by: Duration) {
-        self.wires.faults.send_modify(|faults| _ = faults.delays.insert((from, to), by));
+    pub fn delay(&self, from: usize, to: usize, latency: Duration) {
+        self.state.faults.send_modify(|faults| _ = faults.delays.insert((from, to), latency));
     }
 
     /// Cuts the links returned by `cut(sender)` just before `text` is forwarded to a member in `to`.
     /// The matching data is still delivered unless its own link is cut.
-    pub fn trip(&self, text: &str, to: Vec<usize>, cut: impl Fn(usize) -> Vec<(usize, usize)> + Send + 'static) {
-        let tripwire = Tripwire { text: text.to_owned(), to, cut: Box::new(cut), stalls: false, sender: None };
-        *self.wires.tripwire.lock().unwrap() = Some(tripwire);
+    pub fn cut_on(&self, text: &str, to: Vec<usize>, cut: impl Fn(usize) -> Vec<(usize, usize)> + Send + 'static) {
+        let trigger = Trigger { text: text.to_owned(), to, cut: Box::new(cut), stalls: false, sender: None };
+        *self.state.trigger.lock().unwrap() = Some(trigger);
     }
 
     /// Stalls connections that carry `text` to member `to` until the network heals. Other connections are unaffected.
     pub fn stall(&self, text: &str, to: usize) {
         let cut = Box::new(|_| Vec::new());
-        let tripwire = Tripwire { text: text.to_owned(), to: vec![to], cut, stalls: true, sender: None };
-        *self.wires.tripwire.lock().unwrap() = Some(tripwire);
+        let trigger = Trigger { text: text.to_owned(), to: vec![to], cut, stalls: true, sender: None };
+        *self.state.trigger.lock().unwrap() = Some(trigger);
     }
 
     /// Returns the sender that fired the trigger, if it has fired.
-    pub fn tripped(&self) -> Option<usize> {
-        self.wires.tripwire.lock().unwrap().as_ref()?.sender
+    pub fn triggered_by(&self) -> Option<usize> {
+        self.state.trigger.lock().unwrap().as_ref()?.sender
     }
 
     /// Removes all faults and delivers pending data.
     pub fn heal(&self) {
-        self.wires.faults.send_replace(Faults::default());
+        self.state.faults.send_replace(Faults::default());
     }
 
     /// Discards a member's data that is pending on cut links, as if its host had crashed.
-    pub fn lose(&self, from: usize) {
-        *self.wires.losses.lock().unwrap().entry(from).or_default() += 1;
+    pub fn discard_pending(&self, from: usize) {
+        *self.state.discards.lock().unwrap().entry(from).or_default() += 1;
     }
 
     /// Starts recording requests.
     pub fn record(&self) {
-        *self.wires.tape.lock().unwrap() = Some(Vec::new());
+        *self.state.recording.lock().unwrap() = Some(Vec::new());
     }
 
     /// Returns the requests recorded so far.
-    pub fn recorded(&self) -> Vec<Recorded> {
-        self.wires.tape.lock().unwrap().clone().unwrap_or_default()
+    pub fn recorded(&self) -> Vec<RecordedRequest> {
+        self.state.recording.lock().unwrap().clone().unwrap_or_default()
     }
 
     /// Resends a request, bypassing the proxies. Returns the response status and body.
-    pub async fn replay(&self, recorded: &Recorded) -> (u16, String) {
-        let mut stream = TcpStream::connect(("127.0.0.1", self.setting.peers[recorded.to])).await.unwrap();
+    pub async fn replay(&self, recorded: &RecordedRequest) -> (u16, String) {
+        let mut stream = TcpStream::connect(("127.0.0.1", self.config.peers[recorded.to])).await.unwrap();
         stream.write_all(&recorded.bytes).await.unwrap();
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         loop {
-            let read = stream.read_buf(&mut answer).await.unwrap();
-            let text = String::from_utf8_lossy(&answer);
+            let read = stream.read_buf(&mut response).await.unwrap();
+            let text = String::from_utf8_lossy(&response);
             if let Some((head, body)) = text.split_once("\r\n\r\n") {
                 let status = head.split(' ').nth(1).unwrap().parse().unwrap();
                 if read == 0 || content_length(head).is_some_and(|length| body.len() >= length) {
@@ -178,65 +178,65 @@ impl Network {
     }
 }
 
-impl Wires {
+impl ProxyState {
     /// Proxies one connection until it closes.
-    async fn carry(self, mut dialer: TcpStream, to: usize, peer: u16) {
+    async fn proxy(self, mut client: TcpStream, to: usize, peer: u16) {
         let mut head = Vec::new();
-        let Some(from) = caller(&mut dialer, &mut head).await else { return };
+        let Some(from) = read_sender(&mut client, &mut head).await else { return };
         let faults = self.faults.borrow().clone();
         if faults.cut.contains(&(from, to)) || faults.cut.contains(&(to, from)) {
             // The handshake would have failed on a real network, so no data may be delivered later.
-            return self.open(to, from).await;
+            return self.wait_until_open(to, from).await;
         }
         let Ok(listener) = TcpStream::connect(("127.0.0.1", peer)).await else { return };
-        drop((dialer.set_nodelay(true), listener.set_nodelay(true)));
-        let (dialer_read, dialer_write) = dialer.into_split();
+        drop((client.set_nodelay(true), listener.set_nodelay(true)));
+        let (client_read, client_write) = client.into_split();
         let (listener_read, listener_write) = listener.into_split();
-        let recorder = Tape { wires: self.clone(), from, to, pending: Vec::new() };
-        let there = self.pump((from, to), head, dialer_read, listener_write, Some(recorder));
-        let back = self.pump((to, from), Vec::new(), listener_read, dialer_write, None);
+        let recorder = Recorder { state: self.clone(), from, to, pending: Vec::new() };
+        let requests = self.pump((from, to), head, client_read, listener_write, Some(recorder));
+        let responses = self.pump((to, from), Vec::new(), listener_read, client_write, None);
         // Peers do not half-close connections, so EOF in either direction closes both.
         tokio::select! {
-            () = there => {}
-            () = back => {}
+            () = requests => {}
+            () = responses => {}
         }
     }
 
     async fn pump(
         &self,
         (from, to): (usize, usize),
-        mut held: Vec<u8>,
+        mut buffer: Vec<u8>,
         mut source: impl AsyncRead + Unpin,
         mut sink: impl AsyncWrite + Unpin,
-        mut recorder: Option<Tape>,
+        mut recorder: Option<Recorder>,
     ) {
         // The delay applies per read, so the buffer should fit a complete request.
-        held.reserve(64 << 10);
-        let mut sent = Vec::new();
-        let lost = self.lost(from);
+        buffer.reserve(64 << 10);
+        let mut tail = Vec::new();
+        let discard_count = self.discard_count(from);
         loop {
-            if !held.is_empty() {
-                if self.check_trigger((from, to), &mut sent, &held) {
+            if !buffer.is_empty() {
+                if self.check_trigger((from, to), &mut tail, &buffer) {
                     let mut faults = self.faults.subscribe();
                     let _ = faults.wait_for(|faults| !faults.stalled).await;
                 }
                 let delay = self.faults.borrow().delays.get(&(from, to)).copied();
                 tokio::time::sleep(delay.unwrap_or_default()).await;
                 let was_open = self.is_open(from, to);
-                self.open(from, to).await;
-                if !was_open && self.lost(from) != lost {
+                self.wait_until_open(from, to).await;
+                if !was_open && self.discard_count(from) != discard_count {
                     return;
                 }
                 if let Some(recorder) = &mut recorder {
-                    recorder.keep(&held);
+                    recorder.feed(&buffer);
                 }
-                if sink.write_all(&held).await.is_err() {
+                if sink.write_all(&buffer).await.is_err() {
                     return;
                 }
-                held.clear();
+                buffer.clear();
             }
-            match source.read_buf(&mut held).await {
-                Ok(0) | Err(_) => return self.open(from, to).await,
+            match source.read_buf(&mut buffer).await {
+                Ok(0) | Err(_) => return self.wait_until_open(from, to).await,
                 Ok(_) => {}
             }
         }
@@ -244,25 +244,25 @@ impl Wires {
 
     /// Fires the trigger if `buffer` matches, and returns whether the connection must stall.
     /// `tail` keeps the end of the previous data, because a match can span two reads.
-    fn check_trigger(&self, (from, to): (usize, usize), sent: &mut Vec<u8>, held: &[u8]) -> bool {
-        let mut tripwire = self.tripwire.lock().unwrap();
-        let again = self.faults.borrow().stalled;
-        let waits = |tripwire: &&mut Tripwire| (tripwire.sender.is_none() || again) && tripwire.to.contains(&to);
-        let Some(Tripwire { text, cut, stalls, sender, .. }) = tripwire.as_mut().filter(waits) else {
-            sent.clear();
+    fn check_trigger(&self, (from, to): (usize, usize), tail: &mut Vec<u8>, buffer: &[u8]) -> bool {
+        let mut trigger = self.trigger.lock().unwrap();
+        let stalled = self.faults.borrow().stalled;
+        let is_armed = |trigger: &&mut Trigger| (trigger.sender.is_none() || stalled) && trigger.to.contains(&to);
+        let Some(Trigger { text, cut, stalls, sender, .. }) = trigger.as_mut().filter(is_armed) else {
+            tail.clear();
             return false;
         };
-        sent.extend_from_slice(held);
-        if sent.windows(text.len()).any(|window| window == text.as_bytes()) {
+        tail.extend_from_slice(buffer);
+        if tail.windows(text.len()).any(|window| window == text.as_bytes()) {
             self.faults.send_modify(|faults| {
                 faults.cut.extend(cut(from));
                 faults.stalled = *stalls;
             });
             *sender = Some(from);
-            sent.clear();
+            tail.clear();
             return *stalls;
         }
-        sent.drain(..sent.len().saturating_sub(text.len()));
+        tail.drain(..tail.len().saturating_sub(text.len()));
         false
     }
 
@@ -270,19 +270,19 @@ impl Wires {
         !self.faults.borrow().cut.contains(&(from, to))
     }
 
-    fn lost(&self, from: usize) -> u64 {
-        self.losses.lock().unwrap().get(&from).copied().unwrap_or_default()
+    fn discard_count(&self, from: usize) -> u64 {
+        self.discards.lock().unwrap().get(&from).copied().unwrap_or_default()
     }
 
     /// Waits until the link is not cut.
-    async fn open(&self, from: usize, to: usize) {
+    async fn wait_until_open(&self, from: usize, to: usize) {
         let mut faults = self.faults.subscribe();
         let _ = faults.wait_for(|faults| !faults.cut.contains(&(from, to))).await;
     }
 }
 
 /// Reads into `head` until the member header is complete, and returns the sender's index.
-async fn caller(stream: &mut TcpStream, head: &mut Vec<u8>) -> Option<usize> {
+async fn read_sender(stream: &mut TcpStream, head: &mut Vec<u8>) -> Option<usize> {
     loop {
         let text = String::from_utf8_lossy(head).to_ascii_lowercase();
         let complete_lines = text.rsplit_once("\r\n").map_or("", |(lines, _)| lines);
@@ -296,32 +296,32 @@ async fn caller(stream: &mut TcpStream, head: &mut Vec<u8>) -> Option<usize> {
 }
 
 /// Splits the client side of a connection into requests and records them.
-struct Tape {
-    wires: Wires,
+struct Recorder {
+    state: ProxyState,
     from: usize,
     to: usize,
     pending: Vec<u8>,
 }
 
-impl Tape {
-    fn keep(&mut self, bytes: &[u8]) {
+impl Recorder {
+    fn feed(&mut self, bytes: &[u8]) {
         self.pending.extend_from_slice(bytes);
         while let Some(end) = self.pending.windows(4).position(|window| window == b"\r\n\r\n") {
             let head = String::from_utf8_lossy(&self.pending[..end]).into_owned();
             let length = content_length(&head).expect("peer requests have a Content-Length");
-            let whole = end + 4 + length;
-            if self.pending.len() < whole {
+            let request_len = end + 4 + length;
+            if self.pending.len() < request_len {
                 return;
             }
-            let bytes: Vec<u8> = self.pending.drain(..whole).collect();
+            let bytes: Vec<u8> = self.pending.drain(..request_len).collect();
             let path = head.split(' ').nth(1).unwrap_or_default();
             self.push(path.rsplit('/').next().unwrap_or_default(), bytes);
         }
     }
 
-    fn push(&self, verb: &str, bytes: Vec<u8>) {
-        if let Some(tape) = self.wires.tape.lock().unwrap().as_mut() {
-            tape.push(Recorded { from: self.from, to: self.to, verb: verb.to_owned(), bytes });
+    fn push(&self, route: &str, bytes: Vec<u8>) {
+        if let Some(recording) = self.state.recording.lock().unwrap().as_mut() {
+            recording.push(RecordedRequest { from: self.from, to: self.to, route: route.to_owned(), bytes });
         }
     }
 }

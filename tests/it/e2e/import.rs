@@ -18,11 +18,11 @@ const PLANNED: [(&str, u64); 9] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_real_output_is_adopted_and_planned_or_refused_with_the_reason() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::dev(folder.path());
+async fn captured_cluster_nodes_are_imported_or_rejected_with_a_reason() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let member = Member::dev(temp_dir.path());
     member.ready().await;
-    for (index, (name, fewest)) in PLANNED.iter().enumerate() {
+    for (index, (name, min_moves)) in PLANNED.iter().enumerate() {
         let cluster = format!("/v1/clusters/f{index}");
         member.post("/v1/clusters", json!({"name": format!("f{index}"), "driver": "flip"})).await.expect(201);
         let imported = member.post(&format!("{cluster}/import"), Value::String(fixture(name))).await;
@@ -30,25 +30,25 @@ async fn each_real_output_is_adopted_and_planned_or_refused_with_the_reason() {
         assert_eq!(imported.body["cluster"]["unassigned"], 0, "{name}");
         let request = json!({"add": [{"name": "new-1", "host": "127.0.0.9", "port": 7000}]});
         let plan = member.post(&format!("{cluster}/plans"), request).await.expect(201)["plan"].clone();
-        assert_eq!(plan["summary"]["slots"], *fewest, "{name}");
-        assert_eq!(plan["summary"]["lower_bound"], *fewest, "{name}");
+        assert_eq!(plan["summary"]["slots"], *min_moves, "{name}");
+        assert_eq!(plan["summary"]["lower_bound"], *min_moves, "{name}");
     }
 
     member.post("/v1/clusters", json!({"name": "open", "driver": "flip"})).await.expect(201);
     let text = Value::String(fixture("02-midmigration-source.nodes.txt"));
-    let refused = member.post("/v1/clusters/open/import", text).await;
-    assert_eq!(refused.status, 409, "slot 5 is open: {}", refused.body);
-    assert!(refused.body["detail"].as_str().unwrap().contains("slot 5"), "{}", refused.body);
+    let rejected = member.post("/v1/clusters/open/import", text).await;
+    assert_eq!(rejected.status, 409, "slot 5 is open: {}", rejected.body);
+    assert!(rejected.body["detail"].as_str().unwrap().contains("slot 5"), "{}", rejected.body);
 
     let text = Value::String(fixture("05-fresh-single-node-empty-ip.nodes.txt"));
-    let refused = member.post("/v1/clusters/open/import", text).await;
-    assert_eq!(refused.status, 422, "the node has no host: {}", refused.body);
+    let rejected = member.post("/v1/clusters/open/import", text).await;
+    assert_eq!(rejected.status, 422, "the node has no host: {}", rejected.body);
     let body = json!({"nodes_text": fixture("06-handshake.nodes.txt"), "default_host": "127.0.0.1"});
-    let adopted = member.post("/v1/clusters/open/import", body).await.expect(200);
-    assert_eq!((&adopted["cluster"]["nodes"], &adopted["cluster"]["unassigned"]), (&json!(1), &json!(16383)));
+    let imported = member.post("/v1/clusters/open/import", body).await.expect(200);
+    assert_eq!((&imported["cluster"]["nodes"], &imported["cluster"]["unassigned"]), (&json!(1), &json!(16383)));
     // The only primary owns just slot 100. The plan assigns the other slots so that both shards own half.
     let request = json!({"add": [{"name": "new-1", "host": "127.0.0.9", "port": 7000}]});
     let plan = member.post("/v1/clusters/open/plans", request).await.expect(201)["plan"].clone();
     assert_eq!((&plan["summary"]["slots"], &plan["summary"]["assigned"]), (&json!(0), &json!(16383)));
-    assert!(target(&plan).values().all(|&after| after == 8192), "{:?}", target(&plan));
+    assert!(target_counts(&plan).values().all(|&after| after == 8192), "{:?}", target_counts(&plan));
 }

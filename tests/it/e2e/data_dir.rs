@@ -6,21 +6,21 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use super::disk::Small;
+use super::disk::Tmpfs;
 use super::*;
-use crate::harness::{BINARY, Group};
+use crate::support::harness::{BINARY, Group};
 
 /// UID and GID of an unprivileged service user.
 const SERVICE: u32 = 65534;
 
 /// Creates a world-readable backup and returns its path.
-async fn backup(folder: &Path) -> PathBuf {
-    let mut member = Member::dev(folder);
+async fn create_backup(temp_dir: &Path) -> PathBuf {
+    let mut member = Member::dev(temp_dir);
     member.ready().await;
-    let file = folder.join("backup");
+    let file = temp_dir.join("backup");
     member.cli_ok(&["snapshot", "save", file.to_str().unwrap()]);
     member.kill_9();
-    for (path, mode) in [(folder, 0o755), (&file, 0o644)] {
+    for (path, mode) in [(temp_dir, 0o755), (&file, 0o644)] {
         fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
     }
     file
@@ -35,29 +35,29 @@ fn restore(program: &Path, file: &Path, dir: &Path) -> Command {
 }
 
 #[track_caller]
-fn succeeded(output: &Output) {
+fn assert_success(output: &Output) {
     assert!(output.status.success(), "{}: {}", output.status, String::from_utf8_lossy(&output.stderr));
 }
 
 /// Returns the name, UID and mode of `dir` and each of its entries.
 fn owners(dir: &Path) -> Vec<(String, u32, u32)> {
     let all = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).chain([dir.to_owned()]);
-    let look = |path: PathBuf| {
+    let stat = |path: PathBuf| {
         let metadata = fs::metadata(&path).unwrap();
         (path.file_name().unwrap().to_str().unwrap().to_owned(), metadata.uid(), metadata.mode() & 0o777)
     };
-    all.map(look).collect()
+    all.map(stat).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires permission to mount"]
 async fn restore_into_mount_point_succeeds_on_tmpfs() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = backup(folder.path()).await;
-    let volume = Small::mount(&folder.path().join("volume"));
+    let temp_dir = tempfile::tempdir().unwrap();
+    let file = create_backup(temp_dir.path()).await;
+    let volume = Tmpfs::mount(&temp_dir.path().join("volume"));
     // The root of an ext4 volume contains this directory.
     fs::create_dir(volume.0.join("lost+found")).unwrap();
-    succeeded(&restore(Path::new(BINARY), &file, &volume.0).output().unwrap());
+    assert_success(&restore(Path::new(BINARY), &file, &volume.0).output().unwrap());
     let member = Member::serve(&volume.0, &[], Vec::new());
     member.ready().await;
     drop(member);
@@ -67,18 +67,18 @@ async fn restore_into_mount_point_succeeds_on_tmpfs() {
 #[ignore = "requires root"]
 async fn restore_keeps_ownership_as_service_user_and_as_root() {
     assert!(rustix::process::geteuid().is_root(), "this test must run as root");
-    let folder = tempfile::tempdir().unwrap();
-    let file = backup(folder.path()).await;
-    let program = folder.path().join("slotkeeper");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let file = create_backup(temp_dir.path()).await;
+    let program = temp_dir.path().join("slotkeeper");
     fs::copy(BINARY, &program).unwrap();
     let run = |mut command: Command| command.uid(SERVICE).gid(SERVICE).output().unwrap();
     for by_root in [false, true] {
-        let dir = folder.path().join(format!("data-{by_root}"));
+        let dir = temp_dir.path().join(format!("data-{by_root}"));
         fs::create_dir(&dir).unwrap();
         fs::set_permissions(&dir, fs::Permissions::from_mode(0o750)).unwrap();
         chown(&dir, Some(SERVICE), Some(SERVICE)).unwrap();
         let command = restore(&program, &file, &dir);
-        succeeded(&if by_root { { command }.output().unwrap() } else { run(command) });
+        assert_success(&if by_root { { command }.output().unwrap() } else { run(command) });
         let check = || {
             for (name, owner, mode) in owners(&dir) {
                 let expected = if name.starts_with("data") { 0o750 } else { 0o600 };
@@ -93,53 +93,53 @@ async fn restore_keeps_ownership_as_service_user_and_as_root() {
             command.args(["force-new-group", "--confirm-data-loss", "--reason", "fire", "--data-dir"]).arg(&dir);
             command
         };
-        succeeded(&run(force()));
-        succeeded(&force().output().unwrap());
+        assert_success(&run(force()));
+        assert_success(&force().output().unwrap());
         check();
-        succeeded(&run(force()));
+        assert_success(&run(force()));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn half_a_restored_store_is_refused_by_name_and_restored_again() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = backup(folder.path()).await;
-    let whole = folder.path().join("whole");
-    succeeded(&restore(Path::new(BINARY), &file, &whole).output().unwrap());
-    let names: Vec<_> = fs::read_dir(&whole).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+async fn interrupted_restore_blocks_startup_and_can_be_repeated() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let file = create_backup(temp_dir.path()).await;
+    let complete = temp_dir.path().join("whole");
+    assert_success(&restore(Path::new(BINARY), &file, &complete).output().unwrap());
+    let names: Vec<_> = fs::read_dir(&complete).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     assert!(names.iter().any(|name| name == "slotkeeper.db") && names.len() == 3, "{names:?}");
     // Simulate an interruption after `moved` files have left the staging directory.
     for moved in 0..=names.len() {
-        let dir = folder.path().join(format!("half-{moved}"));
-        let inside = dir.join("slotkeeper.restoring");
-        fs::create_dir_all(&inside).unwrap();
+        let dir = temp_dir.path().join(format!("half-{moved}"));
+        let staging = dir.join("slotkeeper.restoring");
+        fs::create_dir_all(&staging).unwrap();
         for (number, name) in names.iter().enumerate() {
-            fs::copy(whole.join(name), if number < moved { &dir } else { &inside }.join(name)).unwrap();
+            fs::copy(complete.join(name), if number < moved { &dir } else { &staging }.join(name)).unwrap();
         }
         let mut member = Member::serve(&dir, &[], Vec::new());
-        assert_eq!(end_of(&mut member).await, 10, "{}", member.log_text());
+        assert_eq!(wait_for_exit(&mut member).await, 10, "{}", member.log_text());
         assert!(member.log_text().contains("slotkeeper.restoring, the restored store"), "{}", member.log_text());
         fs::write(dir.join("mine"), "").unwrap();
-        let refused = restore(Path::new(BINARY), &file, &dir).output().unwrap();
-        assert_eq!(refused.status.code(), Some(2), "a restore must not delete unrelated files: {refused:?}");
+        let rejected = restore(Path::new(BINARY), &file, &dir).output().unwrap();
+        assert_eq!(rejected.status.code(), Some(2), "a restore must not delete unrelated files: {rejected:?}");
         fs::remove_file(dir.join("mine")).unwrap();
-        succeeded(&restore(Path::new(BINARY), &file, &dir).output().unwrap());
+        assert_success(&restore(Path::new(BINARY), &file, &dir).output().unwrap());
         member.start();
         member.ready().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_its_owner_reads_a_data_directory() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut group = Group::start(folder.path(), [0, 1, 2]).await;
+async fn data_directory_is_readable_only_by_its_owner() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let mut group = Group::start(temp_dir.path(), [0, 1, 2]).await;
     let member = &mut group.members[0];
     member.request(Method::POST, "/v1/snapshots", None).await.unwrap().expect(200);
     let dir = member.data_dir();
     let check = || {
-        let found = owners(&dir);
-        assert!(found.iter().any(|(name, ..)| name.contains(".jsonl")) && found.len() >= 6, "{found:?}");
-        for (name, _, mode) in found {
+        let entries = owners(&dir);
+        assert!(entries.iter().any(|(name, ..)| name.contains(".jsonl")) && entries.len() >= 6, "{entries:?}");
+        for (name, _, mode) in entries {
             assert_eq!(mode, if name == "member-1" { 0o700 } else { 0o600 }, "{name}");
         }
     };

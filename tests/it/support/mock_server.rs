@@ -15,15 +15,15 @@ use tokio::task::JoinHandle;
 pub const DEADLINE: Duration = Duration::from_secs(20);
 
 /// A mock HTTP server that stops on drop.
-pub struct Scripted {
+pub struct MockServer {
     pub address: String,
-    requests: mpsc::UnboundedReceiver<Asked>,
+    requests: mpsc::UnboundedReceiver<PendingRequest>,
     task: JoinHandle<()>,
 }
 
 /// A request that is waiting for its response.
 #[derive(Debug)]
-pub struct Asked {
+pub struct PendingRequest {
     pub method: Method,
     pub target: String,
     pub headers: HeaderMap,
@@ -31,7 +31,7 @@ pub struct Asked {
     reply: oneshot::Sender<Response<Body>>,
 }
 
-impl Scripted {
+impl MockServer {
     pub async fn start() -> Self {
         Self::at("127.0.0.1:0").await
     }
@@ -41,29 +41,29 @@ impl Scripted {
         let listener = TcpListener::bind(address).await.expect("cannot bind the mock server");
         let address = listener.local_addr().unwrap().to_string();
         let (sender, requests) = mpsc::unbounded_channel();
-        let router = axum::Router::new().fallback(ask).with_state(sender);
+        let router = axum::Router::new().fallback(handle_request).with_state(sender);
         let task = tokio::spawn(async move { axum::serve(listener, router).await.unwrap() });
         Self { address, requests, task }
     }
 
     /// Waits for the next request.
-    pub async fn asked(&mut self) -> Asked {
+    pub async fn next_request(&mut self) -> PendingRequest {
         within(self.requests.recv()).await.expect("the mock server stopped")
     }
 
     /// Returns whether a request is queued.
-    pub fn is_asked(&mut self) -> bool {
+    pub fn has_request(&mut self) -> bool {
         !self.requests.is_empty()
     }
 }
 
-impl Drop for Scripted {
+impl Drop for MockServer {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl Asked {
+impl PendingRequest {
     pub fn reply(self, status: u16, body: &Value) {
         let response = Response::builder().status(status).header("content-type", "application/json");
         // Sending fails if the client has cancelled the request.
@@ -79,7 +79,7 @@ impl Asked {
         let _ = self.reply.send(Response::builder().status(204).body(Body::empty()).unwrap());
     }
 
-    pub fn refuse(self, status: u16, code: &str) {
+    pub fn reply_problem(self, status: u16, code: &str) {
         let problem = Problem { status, code: code.to_owned(), detail: format!("{code}!"), ..Problem::default() };
         self.reply(status, &serde_json::to_value(problem).unwrap());
     }
@@ -89,18 +89,21 @@ impl Asked {
     }
 
     /// Waits until the client cancels the request.
-    pub async fn given_up(mut self) {
+    pub async fn wait_for_cancel(mut self) {
         within(self.reply.closed()).await;
     }
 }
 
-async fn ask(State(sender): State<mpsc::UnboundedSender<Asked>>, request: Request<Body>) -> Response<Body> {
+async fn handle_request(
+    State(sender): State<mpsc::UnboundedSender<PendingRequest>>,
+    request: Request<Body>,
+) -> Response<Body> {
     let (parts, body) = request.into_parts();
     let body = axum::body::to_bytes(body, 1 << 20).await.unwrap();
-    let (reply, replied) = oneshot::channel();
+    let (reply, response) = oneshot::channel();
     let target = parts.uri.to_string();
-    let _ = sender.send(Asked { method: parts.method, target, headers: parts.headers, body, reply });
-    replied.await.unwrap_or_else(|_| Response::builder().status(500).body(Body::empty()).unwrap())
+    let _ = sender.send(PendingRequest { method: parts.method, target, headers: parts.headers, body, reply });
+    response.await.unwrap_or_else(|_| Response::builder().status(500).body(Body::empty()).unwrap())
 }
 
 /// Awaits `future`. Panics after [`DEADLINE`].
@@ -120,6 +123,6 @@ pub fn topology(cluster: &str, generation: u64, epoch: u64, port: u16) -> Value 
 }
 
 /// Returns a loopback address with no listener.
-pub async fn nobody() -> String {
+pub async fn unused_address() -> String {
     TcpListener::bind(("127.0.0.1", crate::test_support::free_port())).await.unwrap().local_addr().unwrap().to_string()
 }
