@@ -156,7 +156,7 @@ async fn cluster_member_token_and_config_commands_work() {
     assert!(!stdout.contains("1 approvals"), "{stdout}");
     assert_exit(m, &["cluster", "configure", "other", "--window", "22:00-06:00"], 2);
     assert_prints(m, &["cluster", "configure", "other", "--window", "none"], &["any time"]);
-    assert_exit(m, &["cluster", "show", "nobody"], 5);
+    assert_exit(m, &["cluster", "show", "missing"], 5);
     assert_exit(m, &["cluster", "check", "other"], 3);
 
     // Export followed by import preserves slot ownership.
@@ -192,7 +192,7 @@ async fn cluster_member_token_and_config_commands_work() {
     assert!(assert_exit(m, &["token", "revoke", id], 8).contains("--yes"));
     assert_prints(m, &["token", "revoke", id, "-y"], &[" revoked."]);
     assert_exit(m, &[&["status"][..], &alice].concat(), 4);
-    assert_exit(m, &["token", "revoke", "nobody", "-y"], 5);
+    assert_exit(m, &["token", "revoke", "missing", "-y"], 5);
 
     assert_prints(m, &["config", "check"], &["ok"]);
     assert_eq!(cli_json(m, &["config", "show"])["endpoints"], json!([m.url]));
@@ -229,7 +229,7 @@ async fn node_and_shard_commands_change_desired_state() {
     assert_eq!(cli_json(m, &["node", "show", "new-1"])["zone"], "b");
     assert_eq!(cli_json(m, &["node", "show", "127.0.0.1:21000"])["id"], FIRST);
     assert_eq!(cli_json(m, &["node", "show", &REPLICA[..6]])["shard"], LAST);
-    assert_exit(m, &["node", "show", "nobody"], 5);
+    assert_exit(m, &["node", "show", "missing"], 5);
     assert!(assert_exit(m, &["node", "remove", FIRST, "--yes"], 3).contains("in use"));
     assert!(assert_exit(m, &["node", "remove", "new-2"], 8).contains("--yes"));
     assert_prints(m, &["node", "remove", "new-2", "--yes"], &["new-2 removed"]);
@@ -256,7 +256,7 @@ async fn node_and_shard_commands_change_desired_state() {
     assert!(!stdout.contains(LAST), "{stdout}");
     assert_eq!(cli_json(m, &["shard", "show", LAST])["state"], "draining");
     assert_prints(m, &["shard", "undrain", LAST], &["is active again"]);
-    assert_exit(m, &["shard", "show", "nobody"], 5);
+    assert_exit(m, &["shard", "show", "missing"], 5);
 
     // IDs are abbreviated except in wide and JSON output.
     let shown = assert_prints(m, &["slot", "show", "5"], &[&FIRST[..8], "127.0.0.1:21000"]);
@@ -298,7 +298,7 @@ async fn plans_are_proposed_compared_and_reviewed() {
     let (id, digest) = (text(&first, "id"), text(&first, "digest"));
     assert_prints(m, &["plan", "show", id], &["PROPOSED", digest, "4096", "MINIMAL", "plan approve"]);
     assert_prints(m, &["plan", "show", id, "--slot", "16383"], &["16383"]);
-    assert_exit(m, &["plan", "show", "p-nobody"], 5);
+    assert_exit(m, &["plan", "show", "p-missing"], 5);
 
     let file = temp_dir.path().join("plan.json");
     std::fs::write(&file, cli_json(m, &["plan", "show", id]).to_string()).unwrap();
@@ -320,7 +320,7 @@ async fn plans_are_proposed_compared_and_reviewed() {
     );
     let diff = cli_json(m, &["plan", "diff", id, text(&other, "id")]);
     assert!(!diff["only_in_second"].as_array().unwrap().is_empty(), "{diff}");
-    assert_exit(m, &["plan", "diff", id, "p-nobody"], 5);
+    assert_exit(m, &["plan", "diff", id, "p-missing"], 5);
 
     let states = cli_json(m, &["plan", "list"]);
     assert_eq!(names(&states, "id").len(), 4, "{states}");

@@ -104,7 +104,7 @@ async fn restore_keeps_ownership_as_service_user_and_as_root() {
 async fn interrupted_restore_blocks_startup_and_can_be_repeated() {
     let temp_dir = tempfile::tempdir().unwrap();
     let file = create_backup(temp_dir.path()).await;
-    let complete = temp_dir.path().join("whole");
+    let complete = temp_dir.path().join("complete");
     assert_success(&restore(Path::new(BINARY), &file, &complete).output().unwrap());
     let names: Vec<_> = fs::read_dir(&complete).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     assert!(names.iter().any(|name| name == "slotkeeper.db") && names.len() == 3, "{names:?}");

@@ -85,7 +85,7 @@ async fn http_and_cli_explain_load_and_byte_plans_identically() {
         assert!(matches!(response.status.as_u16(), 400 | 422), "{query}: {} {}", response.status, response.body);
         assert!(response.body["detail"].is_string(), "{query}: {}", response.body);
     }
-    for (path, missing) in [(format!("{id}/explain?shard=nobody"), "shard"), ("p-0/explain?slot=1".to_owned(), "plan")]
+    for (path, missing) in [(format!("{id}/explain?shard=missing"), "shard"), ("p-0/explain?slot=1".to_owned(), "plan")]
     {
         let response = m.get(&format!("{CLUSTER}/plans/{path}")).await.expect(404);
         assert!(response["detail"].as_str().unwrap().contains(missing), "{response}");
@@ -93,5 +93,5 @@ async fn http_and_cli_explain_load_and_byte_plans_identically() {
     let both = m.cli(&["plan", "show", id, "--slot", "1", "--shard", "new-1"]);
     assert_eq!(both.status.code(), Some(2));
     assert_eq!(m.cli(&["plan", "show", id, "--slot", "16384"]).status.code(), Some(2));
-    assert_eq!(m.cli(&["plan", "show", id, "--shard", "nobody"]).status.code(), Some(5));
+    assert_eq!(m.cli(&["plan", "show", id, "--shard", "missing"]).status.code(), Some(5));
 }

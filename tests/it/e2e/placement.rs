@@ -62,8 +62,8 @@ async fn placement_spreads_replicas_by_zone_and_primaries_by_host() {
     let path = format!("{CLUSTER}/plans/{plan_id}/explain?shard={shard}");
     let explanation = m.get(&path).await.expect(200)["explanation"].clone();
     let explanation: Vec<&str> = explanation.as_array().unwrap().iter().map(|line| line.as_str().unwrap()).collect();
-    let bound = "2 nodes change shard and 1 shards fail over in total; no placement of 1 replicas spread by zone changes \
-                 fewer than 2 nodes";
+    let bound = "2 nodes change shard and 1 shards fail over in total; no placement of 1 replicas spread by zone \
+                 changes fewer than 2 nodes";
     assert!(explanation.contains(&bound), "{explanation:#?}");
     assert!(
         explanation.iter().any(|line| line.contains("becomes a replica of") && line.contains(&shard)),

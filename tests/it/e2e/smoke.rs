@@ -88,7 +88,8 @@ async fn external_mover_executes_a_manual_plan() {
     let temp_dir = tempfile::tempdir().unwrap();
     let mut member = Member::dev(temp_dir.path());
     member.ready().await;
-    let body = json!({"name": "hand", "driver": "manual", "policy": {"author_may_approve": true, "limits": {"slots_per_move": 1024}}});
+    let policy = json!({"author_may_approve": true, "limits": {"slots_per_move": 1024}});
+    let body = json!({"name": "hand", "driver": "manual", "policy": policy});
     member.post("/v1/clusters", body).await.expect(201);
     let cluster = "/v1/clusters/hand";
     let fresh = member.get(&format!("{cluster}/topology")).await;

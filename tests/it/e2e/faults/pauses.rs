@@ -40,7 +40,7 @@ async fn paused_leader_stops_executing_after_it_resumes() {
     testbed.signal("STOP", before.0);
     let stopped = Instant::now();
     // This request waits in the socket buffer during the pause.
-    let body = json!({"name": "asked-while-asleep", "driver": "flip"});
+    let body = json!({"name": "sent-during-pause", "driver": "flip"});
     let request = testbed.member(before.0).request(Method::POST, "/v1/clusters", Some(body));
     let fail_over = async {
         testbed.wait_for_new_leader(&others, before).await;
@@ -73,7 +73,7 @@ async fn paused_leader_stops_executing_after_it_resumes() {
 
     let (audit, term) = registers.finish(&testbed).await;
     assert!(term <= before.1 + 3, "from term {} to {term}", before.1);
-    let created = audit.iter().filter(|record| record["cluster"] == "asked-while-asleep").count();
+    let created = audit.iter().filter(|record| record["cluster"] == "sent-during-pause").count();
     assert!(if response.status == 201 { created == 1 } else { created <= 1 }, "{created} times");
     let completed = audit.iter().filter(|record| record["action"] == "rollout.complete").count();
     assert_eq!(completed, 1, "completed {completed} times");
