@@ -1,7 +1,6 @@
-//! Real servers that move slots by themselves: Valkey 9 where `SLOTKEEPER_TEST_VALKEY` names one, Redis from 8.4 on where
-//! `SLOTKEEPER_TEST_REDIS84` does (`make test` installs both from conda-forge).
+//! Atomic slot migration on Valkey 9 (`SLOTKEEPER_TEST_VALKEY`) and Redis 8.4 or later (`SLOTKEEPER_TEST_REDIS84`).
 
-mod held;
+mod interrupted;
 mod moves;
 
 use std::collections::BTreeMap;
@@ -15,32 +14,32 @@ use crate::driver::redis::actions::atomic::protocol::Dialect;
 
 const KEYS: usize = 12;
 
-/// A task as a server lists it.
-type Listed = BTreeMap<String, String>;
+/// One entry of a server's migration task list.
+type TaskFields = BTreeMap<String, String>;
 
-/// The tasks of a server, the newest first.
-fn tasks(server: &Server, dialect: Dialect) -> Vec<Listed> {
-    let words: &[&str] = match dialect {
+/// Returns the server's migration tasks, newest first.
+fn tasks(server: &Server, dialect: Dialect) -> Vec<TaskFields> {
+    let args: &[&str] = match dialect {
         Dialect::Valkey => &["CLUSTER", "GETSLOTMIGRATIONS"],
         Dialect::Redis => &["CLUSTER", "MIGRATION", "STATUS", "ALL"],
     };
-    cmd(words[0]).arg(&words[1..]).query(&mut server.connect().unwrap()).unwrap()
+    cmd(args[0]).arg(&args[1..]).query(&mut server.connect().unwrap()).unwrap()
 }
 
-/// The tasks from one server to another as the one lists them that was asked for them, the newest first.
-fn asked(cluster: &Cluster, dialect: Dialect, (source, target): (usize, usize)) -> Vec<Listed> {
-    let (at, side) = if dialect == Dialect::Valkey { (source, "EXPORT") } else { (target, "import") };
-    tasks(&cluster.servers[at], dialect).into_iter().filter(|task| task["operation"] == side).collect()
+/// Returns the tasks of the server that receives migration requests (Valkey: source, Redis: target), newest first.
+fn requested_tasks(cluster: &Cluster, dialect: Dialect, (source, target): (usize, usize)) -> Vec<TaskFields> {
+    let (index, side) = if dialect == Dialect::Valkey { (source, "EXPORT") } else { (target, "import") };
+    tasks(&cluster.servers[index], dialect).into_iter().filter(|task| task["operation"] == side).collect()
 }
 
-/// Their states.
-fn states(cluster: &Cluster, dialect: Dialect, ends: (usize, usize)) -> Vec<String> {
-    asked(cluster, dialect, ends).into_iter().map(|task| task["state"].clone()).collect()
+/// Returns the state of each task in [`requested_tasks`].
+fn states(cluster: &Cluster, dialect: Dialect, pair: (usize, usize)) -> Vec<String> {
+    requested_tasks(cluster, dialect, pair).into_iter().map(|task| task["state"].clone()).collect()
 }
 
-/// Three masters and one without slots, each with so many replicas, whose disks keep what was acknowledged.
+/// Starts three primaries with slots and one without, each with `replicas` replicas and `appendfsync always`.
 fn cluster(binary: &std::path::Path, replicas: usize) -> (Cluster, Arc<Topology>) {
-    let cluster = Cluster::start_of(binary, (3, 1, replicas), &["--appendonly", "yes", "--appendfsync", "always"]);
+    let cluster = Cluster::start_with(binary, (3, 1, replicas), &["--appendonly", "yes", "--appendfsync", "always"]);
     let topology = Arc::new(cluster.topology());
     (cluster, topology)
 }
@@ -54,18 +53,18 @@ fn fill(server: &Server, slots: impl Iterator<Item = u16>) {
     }
 }
 
-/// Each key of the slots is at this server, once.
-fn assert_there(cluster: &Cluster, slots: impl Iterator<Item = u16>, at: usize) {
+/// Asserts that server `index` owns the slots and has the only copy of each key.
+fn assert_keys_on(cluster: &Cluster, slots: impl Iterator<Item = u16>, index: usize) {
     for slot in slots {
-        cluster.assert_owned(slot, at);
-        // A target removes by and by what a move that failed had brought.
-        cluster.wait(&format!("each key of {slot} is there once"), || {
-            cluster.masters().map(|server| server.keys_in(slot)).sum::<i64>() == i64::try_from(KEYS).unwrap()
+        cluster.assert_owned(slot, index);
+        // The target deletes the keys of a failed import asynchronously.
+        cluster.wait(&format!("slot {slot} has one copy of each key"), || {
+            cluster.primaries().map(|server| server.keys_in(slot)).sum::<i64>() == i64::try_from(KEYS).unwrap()
         });
         for number in 0..KEYS {
             let value: Option<usize> = cluster.on_owner(&key_in(slot, number), cmd("GET").arg(key_in(slot, number)));
             assert_eq!(value, Some(number), "slot {slot}");
         }
     }
-    cluster.assert_sound();
+    cluster.assert_healthy();
 }

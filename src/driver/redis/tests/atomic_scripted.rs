@@ -1,8 +1,9 @@
-//! The atomic protocols against two scripted nodes: what of them no real server does at will. They answer as Valkey 9.1 and
-//! Redis 8.8 were seen to (`atomic_real.rs` has the real ones).
+//! Atomic migration against two scripted nodes, for behavior that cannot be triggered reliably on real servers.
+//!
+//! The replies follow those observed from Valkey 9.1 and Redis 8.8. See `atomic_real.rs` for tests on real servers.
 
-mod ends;
-mod left;
+mod termination;
+mod existing_state;
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -11,7 +12,7 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
-use super::fixture::{PATIENCE, key_in, topology_from};
+use super::fixture::{TIMEOUT, key_in, topology_from};
 use crate::domain::{Action, ActionId, ActionKind, ClusterName, DriverKind, PlanId, ShardId, SlotRange};
 use crate::driver::redis::actions::atomic::protocol::Dialect;
 use crate::driver::redis::{ConnectionPool, Redis, Settings};
@@ -20,45 +21,45 @@ use crate::driver::{Direction, Driver as _, DriverError, Job, Lease};
 const SOURCE: &str = "00000000000000000000000000000000000000aa";
 const TARGET: &str = "00000000000000000000000000000000000000bb";
 
-/// One task as a node lists it: state, and its words.
+/// One entry of a node's migration task list.
 #[derive(Clone, Debug)]
-struct Listed {
+struct Task {
     id: u64,
     slots: String,
     to: &'static str,
     state: &'static str,
-    words: &'static str,
+    message: &'static str,
     retries: u64,
 }
 
-fn task(id: u64, slots: &str, state: &'static str) -> Listed {
-    Listed { id, slots: slots.to_owned(), to: TARGET, state, words: "", retries: 0 }
+fn task(id: u64, slots: &str, state: &'static str) -> Task {
+    Task { id, slots: slots.to_owned(), to: TARGET, state, message: "", retries: 0 }
 }
 
-/// What both nodes know.
-struct World {
+/// State shared by the source (node 0) and the target (node 1).
+struct FakeCluster {
     dialect: Option<Dialect>,
     ports: [u16; 2],
     /// Slots 0-9 that the target owns.
     moved: BTreeSet<u16>,
-    tasks: Vec<Listed>,
-    /// What the source of Redis lists.
-    exports: Vec<Listed>,
-    /// Keys that the target has of each slot. Redis counts them only while it imports the slot.
-    strays: u64,
-    /// Whether a task of Redis has come to its end by the time it is to be ended.
-    late: bool,
-    /// Every `CLUSTER` command that changes something, and who was asked.
-    asked: Vec<String>,
-    /// What happens at every look at the tasks; the number of earlier looks.
+    tasks: Vec<Task>,
+    /// The tasks that a Redis source lists.
+    exports: Vec<Task>,
+    /// Keys per slot on the target. Redis counts them only while it is importing the slot.
+    leftover_keys: u64,
+    /// Whether `CANCEL` reports that the task had already finished.
+    cancel_too_late: bool,
+    /// Every mutating `CLUSTER` command received, prefixed with `source: ` or `target: `.
+    commands: Vec<String>,
+    /// Runs on every poll of the task list. Its last argument is the number of earlier polls.
     script: Box<Script>,
-    looks: usize,
-    refuses: Option<&'static str>,
+    polls: usize,
+    error_reply: Option<&'static str>,
 }
 
-type Script = dyn FnMut(&mut Vec<Listed>, &mut BTreeSet<u16>, usize) + Send;
+type Script = dyn FnMut(&mut Vec<Task>, &mut BTreeSet<u16>, usize) + Send;
 
-type Shared = Arc<Mutex<World>>;
+type Shared = Arc<Mutex<FakeCluster>>;
 
 fn bulk(text: &str) -> String {
     format!("${}\r\n{text}\r\n", text.len())
@@ -68,16 +69,16 @@ fn array(parts: &[String]) -> String {
     format!("*{}\r\n{}", parts.len(), parts.concat())
 }
 
-/// `CLUSTER NODES` of one of the two.
-fn nodes(world: &World, me: usize) -> String {
+/// Returns the `CLUSTER NODES` output of node `me`.
+fn nodes(fake: &FakeCluster, me: usize) -> String {
     let mut text = String::new();
-    for (at, id) in [SOURCE, TARGET].into_iter().enumerate() {
-        let myself = if at == me { "myself," } else { "" };
-        write!(text, "{id} 127.0.0.1:{}@1 {myself}master - 0 0 {} connected", world.ports[at], at + 1).unwrap();
-        if at == 0 {
+    for (index, id) in [SOURCE, TARGET].into_iter().enumerate() {
+        let myself = if index == me { "myself," } else { "" };
+        write!(text, "{id} 127.0.0.1:{}@1 {myself}master - 0 0 {} connected", fake.ports[index], index + 1).unwrap();
+        if index == 0 {
             text.push_str(" 10-16383");
         }
-        for slot in (0..10).filter(|slot| world.moved.contains(slot) == (at == 1)) {
+        for slot in (0..10).filter(|slot| fake.moved.contains(slot) == (index == 1)) {
             write!(text, " {slot}").unwrap();
         }
         text.push('\n');
@@ -85,18 +86,18 @@ fn nodes(world: &World, me: usize) -> String {
     text
 }
 
-fn listed(world: &mut World, valkey: bool) -> String {
-    let looks = world.looks;
-    world.looks += 1;
-    let mut tasks = std::mem::take(&mut world.tasks);
-    (world.script)(&mut tasks, &mut world.moved, looks);
-    world.tasks = tasks;
-    entries(&world.tasks, if valkey { "EXPORT" } else { "import" })
+fn poll_tasks(fake: &mut FakeCluster, valkey: bool) -> String {
+    let polls = fake.polls;
+    fake.polls += 1;
+    let mut tasks = std::mem::take(&mut fake.tasks);
+    (fake.script)(&mut tasks, &mut fake.moved, polls);
+    fake.tasks = tasks;
+    encode_tasks(&fake.tasks, if valkey { "EXPORT" } else { "import" })
 }
 
-/// Tasks as Valkey lists its exports, and Redis what it imports or exports (`migrate`).
-fn entries(tasks: &[Listed], operation: &str) -> String {
-    let entry = |task: &Listed| {
+/// Encodes a task list in the format of Valkey (`EXPORT`) or Redis (`import`, `migrate`).
+fn encode_tasks(tasks: &[Task], operation: &str) -> String {
+    let entry = |task: &Task| {
         let number = |value: u64| format!(":{value}\r\n");
         let (id, times) = (format!("{:040x}", task.id), number(1_700_000_000 + task.id));
         let fields: Vec<(&str, String)> = if operation == "EXPORT" {
@@ -109,7 +110,7 @@ fn entries(tasks: &[Listed], operation: &str) -> String {
                 ("create_time", times.clone()),
                 ("last_update_time", times),
                 ("state", bulk(task.state)),
-                ("message", bulk(task.words)),
+                ("message", bulk(task.message)),
             ]
         } else {
             vec![
@@ -119,22 +120,22 @@ fn entries(tasks: &[Listed], operation: &str) -> String {
                 ("dest", bulk(task.to)),
                 ("operation", bulk(operation)),
                 ("state", bulk(task.state)),
-                ("last_error", bulk(task.words)),
+                ("last_error", bulk(task.message)),
                 ("retries", number(task.retries)),
                 ("create_time", times),
             ]
         };
         array(&fields.into_iter().flat_map(|(name, value)| [bulk(name), value]).collect::<Vec<_>>())
     };
-    // The newest first.
+    // Newest first.
     array(&tasks.iter().rev().map(entry).collect::<Vec<_>>())
 }
 
-fn answer(world: &mut World, me: usize, words: &[String]) -> String {
-    let upper: Vec<String> = words.iter().map(|word| word.to_uppercase()).collect();
+fn handle_command(fake: &mut FakeCluster, me: usize, args: &[String]) -> String {
+    let upper: Vec<String> = args.iter().map(|word| word.to_uppercase()).collect();
     let upper: Vec<&str> = upper.iter().map(String::as_str).collect();
     match upper.as_slice() {
-        ["CLUSTER", "NODES"] => bulk(&nodes(world, me)),
+        ["CLUSTER", "NODES"] => bulk(&nodes(fake, me)),
         ["ROLE"] => array(&[bulk("master"), ":0\r\n".to_owned(), array(&[])]),
         ["INFO"] => bulk("run_id:0123456789\r\nredis_version:8.8.0\r\nconnected_slaves:0\r\n"),
         ["COMMAND", "LIST", ..] | ["CONFIG", "GET", "MASTERAUTH"] => array(&[]),
@@ -142,57 +143,57 @@ fn answer(world: &mut World, me: usize, words: &[String]) -> String {
         ["INFO", ..] => bulk("run_id:0123456789\r\n"),
         ["CLUSTER", "COUNTKEYSINSLOT", slot] => {
             let opened = format!("target: CLUSTER SETSLOT {slot} IMPORTING {SOURCE}");
-            let counts = me == 1 && world.refuses.is_none() && world.asked.contains(&opened);
-            format!(":{}\r\n", if counts { world.strays } else { 0 })
+            let counts = me == 1 && fake.error_reply.is_none() && fake.commands.contains(&opened);
+            format!(":{}\r\n", if counts { fake.leftover_keys } else { 0 })
         }
-        // One key in each slot, of a million bytes.
+        // Each slot has one key of 1 MB.
         ["CLUSTER", "GETKEYSINSLOT", slot, _] => {
             array(&[bulk(std::str::from_utf8(&key_in(slot.parse().unwrap(), 0)).unwrap())])
         }
         ["MEMORY", "USAGE", ..] => ":1000000\r\n".to_owned(),
         ["CLUSTER", "HELP"] => {
-            let line = match world.dialect {
+            let line = match fake.dialect {
                 Some(Dialect::Valkey) => "MIGRATESLOTS SLOTSRANGE <start> <end> NODE <id>",
                 Some(Dialect::Redis) => "MIGRATION <IMPORT <start> <end>>",
                 None => "MEET <ip> <port>",
             };
             array(&["+CLUSTER <subcommand>\r\n".to_owned(), format!("+{line}\r\n")])
         }
-        // In time: until when it may begin, then the command, or nothing where the script is to end what Valkey exports.
-        ["EVAL", _, "0", _] => answer(world, me, &["CLUSTER", "CANCELSLOTMIGRATIONS"].map(str::to_owned)),
-        ["EVAL", _, "0", _, ..] => answer(world, me, &words[4..]),
-        ["CLUSTER", "GETSLOTMIGRATIONS"] => listed(world, true),
-        // The script is that of the target's imports.
-        ["CLUSTER", "MIGRATION", "STATUS", "ALL"] if me == 0 => entries(&world.exports, "migrate"),
-        ["CLUSTER", "MIGRATION", "STATUS", "ALL"] => listed(world, false),
+        // Scripts take a deadline followed by the wrapped command. Valkey's cancel script takes only the deadline.
+        ["EVAL", _, "0", _] => handle_command(fake, me, &["CLUSTER", "CANCELSLOTMIGRATIONS"].map(str::to_owned)),
+        ["EVAL", _, "0", _, ..] => handle_command(fake, me, &args[4..]),
+        ["CLUSTER", "GETSLOTMIGRATIONS"] => poll_tasks(fake, true),
+        // `script` drives only the target's task list.
+        ["CLUSTER", "MIGRATION", "STATUS", "ALL"] if me == 0 => encode_tasks(&fake.exports, "migrate"),
+        ["CLUSTER", "MIGRATION", "STATUS", "ALL"] => poll_tasks(fake, false),
         ["CLUSTER", "MIGRATESLOTS" | "MIGRATION" | "SETSLOT" | "CANCELSLOTMIGRATIONS", ..] => {
-            world.asked.push(format!("{}: {}", ["source", "target"][me], words.join(" ")));
+            fake.commands.push(format!("{}: {}", ["source", "target"][me], args.join(" ")));
             if upper[1] == "CANCELSLOTMIGRATIONS" || upper[2] == "CANCEL" {
                 let redis = upper[1] == "MIGRATION";
-                let tasks = if redis && me == 0 { &mut world.exports } else { &mut world.tasks };
+                let tasks = if redis && me == 0 { &mut fake.exports } else { &mut fake.tasks };
                 for task in tasks.iter_mut() {
                     task.state = if redis { "canceled" } else { "cancelled" };
                 }
-                return if world.late { ":0\r\n" } else { ":1\r\n" }.to_owned();
+                return if fake.cancel_too_late { ":0\r\n" } else { ":1\r\n" }.to_owned();
             }
-            if let Some(error) = world.refuses {
+            if let Some(error) = fake.error_reply {
                 return format!("-{error}\r\n");
             }
             if upper[1] == "SETSLOT" {
                 return "+OK\r\n".to_owned();
             }
-            let id = u64::try_from(world.asked.len()).unwrap();
-            let numbers: Vec<&String> = words.iter().filter(|word| word.parse::<u16>().is_ok()).collect();
+            let id = u64::try_from(fake.commands.len()).unwrap();
+            let numbers: Vec<&String> = args.iter().filter(|word| word.parse::<u16>().is_ok()).collect();
             let ranges: Vec<String> = numbers.chunks_exact(2).map(|pair| format!("{}-{}", pair[0], pair[1])).collect();
-            world.tasks.push(task(id, &ranges.join(" "), "connecting"));
+            fake.tasks.push(task(id, &ranges.join(" "), "connecting"));
             if me == 0 { "+OK\r\n".to_owned() } else { bulk(&format!("{id:040x}")) }
         }
         _ => "+OK\r\n".to_owned(),
     }
 }
 
-/// Reads commands and answers them until the connection ends.
-fn serve(stream: TcpStream, world: &Shared, me: usize) -> std::io::Result<()> {
+/// Serves commands until the connection closes.
+fn serve(stream: TcpStream, fake: &Shared, me: usize) -> std::io::Result<()> {
     let mut writer = stream.try_clone()?;
     let mut reader = BufReader::new(stream);
     let mut line = String::new();
@@ -203,57 +204,57 @@ fn serve(stream: TcpStream, world: &Shared, me: usize) -> std::io::Result<()> {
             Ok(line.get(1..).and_then(|digits| digits.trim_end().parse().ok()))
         };
         let Some(count) = length(&mut reader)? else { return Ok(()) };
-        let mut words = Vec::new();
+        let mut args = Vec::new();
         for _ in 0..count {
             let Some(bytes) = length(&mut reader)? else { return Ok(()) };
             let mut argument = vec![0; bytes + 2];
             reader.read_exact(&mut argument)?;
-            words.push(String::from_utf8_lossy(&argument[..bytes]).into_owned());
+            args.push(String::from_utf8_lossy(&argument[..bytes]).into_owned());
         }
-        let reply = answer(&mut world.lock().unwrap(), me, &words);
+        let reply = handle_command(&mut fake.lock().unwrap(), me, &args);
         writer.write_all(reply.as_bytes())?;
     }
 }
 
 fn start(
     dialect: Option<Dialect>,
-    script: impl FnMut(&mut Vec<Listed>, &mut BTreeSet<u16>, usize) + Send + 'static,
+    script: impl FnMut(&mut Vec<Task>, &mut BTreeSet<u16>, usize) + Send + 'static,
 ) -> Shared {
     let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-    let ports = [0, 1].map(|at: usize| listeners[at].local_addr().unwrap().port());
-    let world = World {
+    let ports = [0, 1].map(|index: usize| listeners[index].local_addr().unwrap().port());
+    let fake = FakeCluster {
         dialect,
         ports,
         moved: BTreeSet::new(),
         tasks: Vec::new(),
         exports: Vec::new(),
-        strays: 0,
-        late: false,
-        asked: Vec::new(),
+        leftover_keys: 0,
+        cancel_too_late: false,
+        commands: Vec::new(),
         script: Box::new(script),
-        looks: 0,
-        refuses: None,
+        polls: 0,
+        error_reply: None,
     };
-    let world = Arc::new(Mutex::new(world));
+    let fake = Arc::new(Mutex::new(fake));
     for (me, listener) in listeners.into_iter().enumerate() {
-        let world = Arc::clone(&world);
+        let fake = Arc::clone(&fake);
         thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
-                let world = Arc::clone(&world);
-                thread::spawn(move || drop(serve(stream, &world, me)));
+                let fake = Arc::clone(&fake);
+                thread::spawn(move || drop(serve(stream, &fake, me)));
             }
         });
     }
-    world
+    fake
 }
 
-/// The driver asked to move the slots 0-3 and 5-9.
-async fn moved(world: &Shared) -> Result<(), DriverError> {
-    Redis::new(Arc::new(ConnectionPool::new(Settings::default()))).execute(&job(world)).await
+/// Migrates slots 0-3 and 5-9 with a new driver.
+async fn migrate(fake: &Shared) -> Result<(), DriverError> {
+    Redis::new(Arc::new(ConnectionPool::new(Settings::default()))).execute(&job(fake)).await
 }
 
-fn job(world: &Shared) -> Job {
-    let topology = topology_from(&nodes(&world.lock().unwrap(), 0));
+fn job(fake: &Shared) -> Job {
+    let topology = topology_from(&nodes(&fake.lock().unwrap(), 0));
     let range = |text: &str| text.parse::<SlotRange>().unwrap();
     let kind = ActionKind::MoveSlots {
         from: ShardId::new(SOURCE).unwrap(),
@@ -276,173 +277,173 @@ fn job(world: &Shared) -> Job {
     }
 }
 
-fn all() -> BTreeSet<u16> {
+fn job_slots() -> BTreeSet<u16> {
     (0..10).filter(|slot| *slot != 4).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn valkey_is_asked_once_and_believed_when_the_slots_have_moved() {
-    let world = start(Some(Dialect::Valkey), |tasks, moved, looks| match (tasks.last_mut(), looks) {
+async fn valkey_migration_is_requested_once_on_the_source() {
+    let fake = start(Some(Dialect::Valkey), |tasks, moved, polls| match (tasks.last_mut(), polls) {
         (Some(task), 2) => task.state = "replicating",
         (Some(task), 3) => task.state = "failover-granted",
-        // The source calls it a success when it has heard of the new owner.
+        // The source reports success once it has learned of the new owner.
         (Some(task), 5) => {
             task.state = "success";
-            moved.extend(all());
+            moved.extend(job_slots());
         }
         _ => {}
     });
-    moved(&world).await.unwrap();
-    let asked = world.lock().unwrap().asked.clone();
-    assert_eq!(asked, [format!("source: CLUSTER MIGRATESLOTS SLOTSRANGE 0 3 5 9 NODE {TARGET}")]);
-    assert_eq!(world.lock().unwrap().moved, all());
+    migrate(&fake).await.unwrap();
+    let commands = fake.lock().unwrap().commands.clone();
+    assert_eq!(commands, [format!("source: CLUSTER MIGRATESLOTS SLOTSRANGE 0 3 5 9 NODE {TARGET}")]);
+    assert_eq!(fake.lock().unwrap().moved, job_slots());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn redis_84_is_asked_at_the_target() {
-    let world = start(Some(Dialect::Redis), |tasks, moved, looks| match (tasks.last_mut(), looks) {
-        // What failed it tries again by itself.
-        (Some(task), 2) => (task.state, task.words, task.retries) = ("failed", "Unable to connect", 1),
-        (Some(task), 3) => (task.state, task.words) = ("streaming-buffer", ""),
+async fn redis_migration_is_requested_once_on_the_target() {
+    let fake = start(Some(Dialect::Redis), |tasks, moved, polls| match (tasks.last_mut(), polls) {
+        // Redis retries a failed import automatically.
+        (Some(task), 2) => (task.state, task.message, task.retries) = ("failed", "Unable to connect", 1),
+        (Some(task), 3) => (task.state, task.message) = ("streaming-buffer", ""),
         (Some(task), 4) => {
             task.state = "completed";
-            moved.extend(all());
+            moved.extend(job_slots());
         }
         _ => {}
     });
-    moved(&world).await.unwrap();
-    assert_eq!(world.lock().unwrap().asked, ["target: CLUSTER MIGRATION IMPORT 0 3 5 9"]);
+    migrate(&fake).await.unwrap();
+    assert_eq!(fake.lock().unwrap().commands, ["target: CLUSTER MIGRATION IMPORT 0 3 5 9"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_successor_finds_the_task_and_does_not_ask_again() {
-    let world = start(Some(Dialect::Valkey), |tasks, moved, looks| {
-        if looks == 2 {
+async fn new_leader_does_not_repeat_the_request() {
+    let fake = start(Some(Dialect::Valkey), |tasks, moved, polls| {
+        if polls == 2 {
             tasks[0].state = "success";
-            moved.extend(all());
+            moved.extend(job_slots());
         }
     });
-    world.lock().unwrap().tasks.push(task(7, "0-3 5-9", "snapshotting"));
-    moved(&world).await.unwrap();
-    assert_eq!(world.lock().unwrap().asked, [""; 0]);
+    fake.lock().unwrap().tasks.push(task(7, "0-3 5-9", "snapshotting"));
+    migrate(&fake).await.unwrap();
+    assert_eq!(fake.lock().unwrap().commands, [""; 0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_move_that_fails_again_and_again_is_given_up_with_the_server_s_words() {
-    let world = start(Some(Dialect::Valkey), |tasks, _, _| {
+async fn repeated_failure_reports_the_server_message() {
+    let fake = start(Some(Dialect::Valkey), |tasks, _, _| {
         for task in tasks {
-            (task.state, task.words) = ("failed", "Target node refused");
+            (task.state, task.message) = ("failed", "Target node refused");
         }
     });
-    let error = moved(&world).await.unwrap_err();
-    let why = "atomic migration failed 5 times: failed: Target node refused";
-    assert_eq!(error, DriverError::Failed(why.into()));
-    assert_eq!(world.lock().unwrap().asked.len(), 5);
+    let error = migrate(&fake).await.unwrap_err();
+    let reason = "atomic migration failed 5 times: failed: Target node refused";
+    assert_eq!(error, DriverError::Failed(reason.into()));
+    assert_eq!(fake.lock().unwrap().commands.len(), 5);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_redis_84_tries_for_ever_is_cancelled() {
-    let world = start(Some(Dialect::Redis), |tasks, _, _| {
+async fn endlessly_retried_redis_import_is_cancelled() {
+    let fake = start(Some(Dialect::Redis), |tasks, _, _| {
         for task in tasks.iter_mut().filter(|task| task.state != "canceled") {
-            (task.state, task.words, task.retries) = ("failed", "Target out of memory", task.retries + 1);
+            (task.state, task.message, task.retries) = ("failed", "Target out of memory", task.retries + 1);
         }
     });
-    let error = moved(&world).await.unwrap_err();
+    let error = migrate(&fake).await.unwrap_err();
     assert_eq!(error, DriverError::Failed("the import failed 5 times: failed: Target out of memory".into()));
-    let asked = world.lock().unwrap().asked.clone();
+    let commands = fake.lock().unwrap().commands.clone();
     assert_eq!(
-        asked,
+        commands,
         ["target: CLUSTER MIGRATION IMPORT 0 3 5 9", &format!("target: CLUSTER MIGRATION CANCEL ID {:040x}", 1)]
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_server_refuses_is_told_in_its_words() {
-    let world = start(Some(Dialect::Valkey), |_, _, _| {});
-    world.lock().unwrap().refuses = Some("ERR Slots are not served by this node.");
-    let DriverError::Failed(why) = moved(&world).await.unwrap_err() else { panic!("given up") };
-    assert!(why.message.ends_with("rejected the migration: ERR Slots are not served by this node."), "{why}");
+async fn rejected_request_reports_the_error_reply() {
+    let fake = start(Some(Dialect::Valkey), |_, _, _| {});
+    fake.lock().unwrap().error_reply = Some("ERR Slots are not served by this node.");
+    let DriverError::Failed(reason) = migrate(&fake).await.unwrap_err() else { panic!("expected Failed") };
+    assert!(reason.message.ends_with("rejected the migration: ERR Slots are not served by this node."), "{reason}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_part_that_arrived_is_for_a_person() {
-    let world = start(Some(Dialect::Valkey), |tasks, moved, _| {
+async fn failure_after_partial_migration_is_incomplete() {
+    let fake = start(Some(Dialect::Valkey), |tasks, moved, _| {
         moved.insert(0);
         for task in tasks {
-            (task.state, task.words) = ("failed", "gone");
+            (task.state, task.message) = ("failed", "gone");
         }
     });
-    assert!(matches!(moved(&world).await.unwrap_err(), DriverError::Incomplete(_)));
-    let asked = world.lock().unwrap().asked.clone();
-    assert_eq!(asked.last().unwrap(), &format!("source: CLUSTER MIGRATESLOTS SLOTSRANGE 1 3 5 9 NODE {TARGET}"));
+    assert!(matches!(migrate(&fake).await.unwrap_err(), DriverError::Incomplete(_)));
+    let commands = fake.lock().unwrap().commands.clone();
+    assert_eq!(commands.last().unwrap(), &format!("source: CLUSTER MIGRATESLOTS SLOTSRANGE 1 3 5 9 NODE {TARGET}"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_waits_for_its_turn_is_told_and_given_up_when_the_rollout_ends() {
-    let world = start(Some(Dialect::Valkey), |tasks, moved, looks| {
-        if let (Some(task), 2..) = (tasks.last_mut(), looks)
+async fn rate_limit_wait_is_reported_and_ends_on_abort() {
+    let fake = start(Some(Dialect::Valkey), |tasks, moved, polls| {
+        if let (Some(task), 2..) = (tasks.last_mut(), polls)
             && task.state != "success"
         {
             task.state = "success";
-            moved.extend(all());
+            moved.extend(job_slots());
         }
     });
     let driver = Redis::new(Arc::new(ConnectionPool::new(Settings::default())));
-    let mut job = job(&world);
+    let mut job = job(&fake);
     job.limits.bytes_per_second = Some(10_000);
     driver.execute(&job).await.unwrap();
-    // All of it goes back, and is to come again: nine million bytes are to be waited for first.
-    world.lock().unwrap().moved.clear();
-    let ends = async {
+    // Reset ownership. The second migration has to wait for the 9 MB of the first.
+    fake.lock().unwrap().moved.clear();
+    let abort = async {
         job.progress.changed().await;
-        let (_, told) = job.progress.first_waiting().unwrap();
+        let (_, message) = job.progress.first_waiting().unwrap();
         job.progress.mark_ending();
-        told.to_string()
+        message.to_string()
     };
-    let both = async { tokio::join!(driver.execute(&job), ends) };
-    let (answer, told) = tokio::time::timeout(PATIENCE, both).await.unwrap();
-    let words: Vec<&str> = told.split_whitespace().collect();
-    assert!(words[5].parse::<u64>().is_ok_and(|seconds| (800..=900).contains(&seconds)), "{told}");
-    assert!(told.ends_with("s: the plan allows 10000 bytes per second"), "{told}");
-    let why = "the rollout ended before the migration started (bytes_per_second)";
-    assert_eq!(answer, Err(DriverError::Failed(why.into())));
-    assert_eq!(world.lock().unwrap().asked.len(), 1);
+    let both = async { tokio::join!(driver.execute(&job), abort) };
+    let (result, message) = tokio::time::timeout(TIMEOUT, both).await.unwrap();
+    let words: Vec<&str> = message.split_whitespace().collect();
+    assert!(words[5].parse::<u64>().is_ok_and(|seconds| (800..=900).contains(&seconds)), "{message}");
+    assert!(message.ends_with("s: the plan allows 10000 bytes per second"), "{message}");
+    let reason = "the rollout ended before the migration started (bytes_per_second)";
+    assert_eq!(result, Err(DriverError::Failed(reason.into())));
+    assert_eq!(fake.lock().unwrap().commands.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_does_not_come_on_is_told_long_before_it_is_given_up() {
-    let world = start(Some(Dialect::Valkey), |_, _, _| {});
-    let (job, driver) = (job(&world), Redis::new(Arc::new(ConnectionPool::new(Settings::default()))));
-    let told = async {
+async fn stall_is_reported_before_the_action_fails() {
+    let fake = start(Some(Dialect::Valkey), |_, _, _| {});
+    let (job, driver) = (job(&fake), Redis::new(Arc::new(ConnectionPool::new(Settings::default()))));
+    let message = async {
         tokio::select! {
-            answer = driver.execute(&job) => panic!("{answer:?}"),
+            result = driver.execute(&job) => panic!("{result:?}"),
             () = job.progress.changed() => job.progress.first_waiting().unwrap().1,
         }
     };
-    let told = tokio::time::timeout(PATIENCE, told).await.unwrap();
-    assert!(told.contains("the task is not progressing: connecting; hint: "), "{told}");
+    let message = tokio::time::timeout(TIMEOUT, message).await.unwrap();
+    assert!(message.contains("the task is not progressing: connecting; hint: "), "{message}");
 }
 
-/// What was asked for by the time that the first slot is opened by hand.
-async fn until_opened(world: &Shared) -> Vec<String> {
+/// Runs the job until classic migration opens the first slot, and returns the commands received so far.
+async fn commands_until_slot_opens(fake: &Shared) -> Vec<String> {
     let moving = tokio::spawn({
-        let world = Arc::clone(world);
-        async move { moved(&world).await }
+        let fake = Arc::clone(fake);
+        async move { migrate(&fake).await }
     });
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
     loop {
-        let asked = world.lock().unwrap().asked.clone();
-        if asked.contains(&format!("target: CLUSTER SETSLOT 0 IMPORTING {SOURCE}")) {
+        let commands = fake.lock().unwrap().commands.clone();
+        if commands.contains(&format!("target: CLUSTER SETSLOT 0 IMPORTING {SOURCE}")) {
             moving.abort();
-            return asked;
+            return commands;
         }
-        assert!(std::time::Instant::now() < deadline, "{asked:?}");
+        assert!(std::time::Instant::now() < deadline, "{commands:?}");
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn servers_that_cannot_are_asked_in_the_classic_way() {
-    let asked = until_opened(&start(None, |_, _, _| {})).await;
-    assert!(asked.iter().all(|line| line.contains(" SETSLOT ")), "{asked:?}");
+async fn servers_without_atomic_support_use_classic_migration() {
+    let commands = commands_until_slot_opens(&start(None, |_, _, _| {})).await;
+    assert!(commands.iter().all(|line| line.contains(" SETSLOT ")), "{commands:?}");
 }

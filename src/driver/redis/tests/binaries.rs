@@ -6,7 +6,7 @@ use crate::driver::redis::actions::atomic::protocol::Dialect;
 use crate::test_support::Flavor;
 
 /// Returns the default server: `SLOTKEEPER_TEST_SERVER` if set, otherwise `redis-server`.
-pub fn usual() -> PathBuf {
+pub fn default_server() -> PathBuf {
     let path = std::env::var_os("SLOTKEEPER_TEST_SERVER").filter(|path| !path.is_empty());
     path.map_or_else(|| Flavor::Redis7.binary(), PathBuf::from)
 }

@@ -1,5 +1,7 @@
-//! Every cell of the table of crashes: slots are brought by hand to where each step leaves them, somebody dies, and the
-//! job begins anew. Every key is there once afterwards, and no slot is open.
+//! Crash recovery after each step of classic migration.
+//!
+//! Each test leaves one slot at every step, injects a fault and runs the job again. Afterwards every key must exist
+//! exactly once and no slot may be open.
 
 use std::sync::Arc;
 
@@ -9,11 +11,11 @@ use super::fixture::{Cluster, Server, key_in};
 use crate::test_support::{Flavor, test_on};
 
 const KEYS: usize = 12;
-/// The slot at which each step was the last one done.
+/// `AT_STEP[n]` is the slot whose migration stops after step `n`.
 const AT_STEP: [u16; 7] = [600, 601, 602, 603, 604, 605, 606];
 
-fn set(server: &Server, slot: u16, what: &[&str]) {
-    server.ask(&[&["CLUSTER", "SETSLOT", &slot.to_string()], what].concat());
+fn set_slot(server: &Server, slot: u16, state: &[&str]) {
+    server.call(&[&["CLUSTER", "SETSLOT", &slot.to_string()], state].concat());
 }
 
 /// Moves the first keys of a slot as the driver would.
@@ -26,31 +28,31 @@ fn migrate(source: &Server, target: &Server, slot: u16, keys: usize) {
     migrate.exec(&mut source.connect().unwrap()).unwrap();
 }
 
-/// Fills a slot and does the first steps of its move.
-fn bring(cluster: &Cluster, (from, to): (usize, usize), slot: u16, step: usize) {
+/// Fills a slot and performs its migration up to and including `step`.
+fn advance_to_step(cluster: &Cluster, (from, to): (usize, usize), slot: u16, step: usize) {
     let (source, target) = (&cluster.servers[from], &cluster.servers[to]);
     let mut connection = source.connect().unwrap();
     for number in 0..KEYS {
         cmd("SET").arg(key_in(slot, number)).arg(number).exec(&mut connection).unwrap();
     }
     let (source_id, target_id) = (source.id(), target.id());
-    for done in 1..=step {
-        match done {
-            1 => set(target, slot, &["IMPORTING", source_id.as_str()]),
-            2 => set(source, slot, &["MIGRATING", target_id.as_str()]),
+    for current in 1..=step {
+        match current {
+            1 => set_slot(target, slot, &["IMPORTING", source_id.as_str()]),
+            2 => set_slot(source, slot, &["MIGRATING", target_id.as_str()]),
             3 => migrate(source, target, slot, KEYS / 2),
             4 => migrate(source, target, slot, KEYS),
-            5 => set(target, slot, &["NODE", target_id.as_str()]),
-            _ => set(source, slot, &["NODE", target_id.as_str()]),
+            5 => set_slot(target, slot, &["NODE", target_id.as_str()]),
+            _ => set_slot(source, slot, &["NODE", target_id.as_str()]),
         }
     }
 }
 
-fn bring_all(cluster: &Cluster, from: usize, to: usize) {
+fn prepare_all_steps(cluster: &Cluster, from: usize, to: usize) {
     for (step, slot) in AT_STEP.into_iter().enumerate() {
-        bring(cluster, (from, to), slot, step);
+        advance_to_step(cluster, (from, to), slot, step);
     }
-    // What was acknowledged has reached the replicas: what has not is lost in any failover.
+    // Wait for replication, because any failover loses unreplicated writes.
     for server in [from, to] {
         cluster.settle_replicas(server);
     }
@@ -59,79 +61,79 @@ fn bring_all(cluster: &Cluster, from: usize, to: usize) {
 fn assert_moved(cluster: &Cluster, to: usize) {
     for slot in AT_STEP {
         cluster.assert_owned(slot, to);
-        let keys: Vec<i64> = cluster.masters().map(|server| server.keys_in(slot)).collect();
-        assert_eq!(keys.iter().sum::<i64>(), i64::try_from(KEYS).unwrap(), "slot {slot}: each key once, not {keys:?}");
+        let keys: Vec<i64> = cluster.primaries().map(|server| server.keys_in(slot)).collect();
+        assert_eq!(keys.iter().sum::<i64>(), i64::try_from(KEYS).unwrap(), "slot {slot}: key counts are {keys:?}");
         for number in 0..KEYS {
             let value: Option<usize> = cluster.on_owner(&key_in(slot, number), cmd("GET").arg(key_in(slot, number)));
             assert_eq!(value, Some(number), "slot {slot}");
         }
     }
-    cluster.assert_sound();
+    cluster.assert_healthy();
 }
 
-async fn after_each_step_another_controller_goes_on(flavor: Flavor) {
-    let cluster = Cluster::start_of(&flavor.binary(), (2, 1, 0), &[]);
+async fn new_leader_resumes_after_each_step(flavor: Flavor) {
+    let cluster = Cluster::start_with(&flavor.binary(), (2, 1, 0), &[]);
     let topology = Arc::new(cluster.topology());
     for (step, slot) in AT_STEP.into_iter().enumerate() {
-        bring(&cluster, (0, 2), slot, step);
+        advance_to_step(&cluster, (0, 2), slot, step);
     }
     cluster.execute(&cluster.job(&topology, 0, 2, &[(600, 606)])).await.unwrap();
     assert_moved(&cluster, 2);
 }
-test_on!(after_each_step_another_controller_goes_on: redis7, redis8, valkey);
+test_on!(new_leader_resumes_after_each_step: redis7, redis8, valkey);
 
-async fn after_each_step_the_source_fails_over(flavor: Flavor) {
-    let mut cluster = Cluster::start_of(&flavor.binary(), (3, 0, 1), &[]);
+async fn source_failover_after_each_step_keeps_keys(flavor: Flavor) {
+    let mut cluster = Cluster::start_with(&flavor.binary(), (3, 0, 1), &[]);
     let topology = Arc::new(cluster.topology());
     let job = cluster.job(&topology, 0, 2, &[(600, 606)]);
-    bring_all(&cluster, 0, 2);
-    let now = cluster.fail_over(0);
-    assert!(cluster.servers[now].keys_in(600) > 0);
+    prepare_all_steps(&cluster, 0, 2);
+    let promoted = cluster.fail_over(0);
+    assert!(cluster.servers[promoted].keys_in(600) > 0);
     // Valkey replicates the `MIGRATING` state; Redis does not.
-    let redirects = cluster.servers[now].text(&["CLUSTER", "NODES"]).contains("[603->-");
+    let redirects = cluster.servers[promoted].text(&["CLUSTER", "NODES"]).contains("[603->-");
     cluster.execute(&job).await.unwrap();
     let warning = job.progress.warning().unwrap_or_default();
     assert_eq!(warning.contains("slots 603-604:") && warning.contains("read as missing"), !redirects, "{warning}");
     assert_moved(&cluster, 2);
 }
-test_on!(after_each_step_the_source_fails_over: redis7, redis8, valkey);
+test_on!(source_failover_after_each_step_keeps_keys: redis7, redis8, valkey);
 
-async fn after_each_step_the_target_fails_over(flavor: Flavor) {
-    let mut cluster = Cluster::start_of(&flavor.binary(), (3, 0, 1), &[]);
+async fn target_failover_after_each_step_keeps_keys(flavor: Flavor) {
+    let mut cluster = Cluster::start_with(&flavor.binary(), (3, 0, 1), &[]);
     let topology = Arc::new(cluster.topology());
     let job = cluster.job(&topology, 0, 2, &[(600, 606)]);
-    bring_all(&cluster, 0, 2);
-    let now = cluster.fail_over(2);
+    prepare_all_steps(&cluster, 0, 2);
+    let promoted = cluster.fail_over(2);
     cluster.execute(&job).await.unwrap();
-    let [before, after] = [2, now].map(|at: usize| cluster.servers[at].port);
-    let ends = format!("127.0.0.1:{before} failed over to 127.0.0.1:{after}");
+    let [before, after] = [2, promoted].map(|index: usize| cluster.servers[index].port);
+    let failover = format!("127.0.0.1:{before} failed over to 127.0.0.1:{after}");
     let warning = format!(
-        "action a-1: slots 600-606: the target {ends} during the migration; keys that had not reached its replica are lost"
+        "action a-1: slots 600-606: the target {failover} during the migration; keys that had not reached its replica are lost"
     );
-    assert_eq!(job.progress.warning(), Some(warning), "also where somebody else had opened the slots");
-    assert_moved(&cluster, now);
+    assert_eq!(job.progress.warning(), Some(warning), "expected a warning although another driver opened the slots");
+    assert_moved(&cluster, promoted);
 }
-test_on!(after_each_step_the_target_fails_over: redis7, redis8, valkey);
+test_on!(target_failover_after_each_step_keeps_keys: redis7, redis8, valkey);
 
-async fn a_target_that_comes_back_with_its_disk_goes_on(flavor: Flavor) {
+async fn restart_with_aof_after_each_step_keeps_keys(flavor: Flavor) {
     let mut cluster =
-        Cluster::start_of(&flavor.binary(), (3, 0, 0), &["--appendonly", "yes", "--appendfsync", "always"]);
+        Cluster::start_with(&flavor.binary(), (3, 0, 0), &["--appendonly", "yes", "--appendfsync", "always"]);
     let topology = Arc::new(cluster.topology());
     let job = cluster.job(&topology, 0, 2, &[(600, 606)]);
     for (step, slot) in AT_STEP.into_iter().enumerate() {
-        bring(&cluster, (0, 2), slot, step);
+        advance_to_step(&cluster, (0, 2), slot, step);
     }
     cluster.servers[2].kill();
     cluster.servers[0].kill();
-    let later = std::thread::spawn(move || {
+    let restart = std::thread::spawn(move || {
         cluster.servers[2].run();
         cluster.servers[0].run();
         cluster
     });
-    let (links, settings) = (super::fixture::driver, crate::driver::redis::Settings::default());
-    let done = crate::driver::Driver::execute(&links(settings), &job).await;
-    let cluster = later.join().unwrap();
-    done.unwrap();
+    let (new_driver, settings) = (super::fixture::driver, crate::driver::redis::Settings::default());
+    let result = crate::driver::Driver::execute(&new_driver(settings), &job).await;
+    let cluster = restart.join().unwrap();
+    result.unwrap();
     assert_moved(&cluster, 2);
 }
-test_on!(a_target_that_comes_back_with_its_disk_goes_on: redis7, redis8, valkey);
+test_on!(restart_with_aof_after_each_step_keeps_keys: redis7, redis8, valkey);

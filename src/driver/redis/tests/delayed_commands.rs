@@ -1,4 +1,4 @@
-//! What reaches a server that stands still is read when it goes on: by then a replica may have taken over, or others may not hear it.
+//! A paused or partitioned primary must not claim slots, because its replica may have been promoted in the meantime.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,18 +13,18 @@ use crate::driver::Driver as _;
 use crate::driver::redis::{Failpoints, Settings};
 
 const SLOT: u16 = 700;
-/// One of the second server.
+/// A slot of server 1.
 const LOST: u16 = 6000;
 
-fn epoch(cluster: &Cluster, at: usize) -> u64 {
-    cluster.servers[at].view().myself().unwrap().config_epoch
+fn epoch(cluster: &Cluster, index: usize) -> u64 {
+    cluster.servers[index].view().myself().unwrap().config_epoch
 }
 
-/// Of two claims that are as new as each other that of the node with the smaller id wins: here the one that stood still.
+/// Starts a cluster and picks a target that would win a config epoch collision with its replica (the smaller id wins).
 fn cluster_and_target() -> (Cluster, usize) {
     loop {
         let cluster = Cluster::start(4, 0, 1, &[]);
-        let wins = |at: &usize| cluster.servers[*at].id() < cluster.servers[4 + at].id();
+        let wins = |index: &usize| cluster.servers[*index].id() < cluster.servers[4 + index].id();
         if let Some(target) = (1..4).find(wins) {
             return (cluster, target);
         }
@@ -32,77 +32,77 @@ fn cluster_and_target() -> (Cluster, usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_target_that_stood_still_while_it_was_replaced_claims_nothing() {
+async fn paused_target_claims_no_slots_after_failover() {
     let (cluster, target) = cluster_and_target();
-    let topology = Arc::new(cluster.topology());
-    let cluster = Arc::new(cluster);
-    let its_own = u16::try_from(target * 4096).unwrap();
-    let (key, written) = (key_in(its_own, 1), key_in(its_own, 2));
+    let topology = Arc::promoted(cluster.topology());
+    let cluster = Arc::promoted(cluster);
+    let target_slot = u16::try_from(target * 4096).unwrap();
+    let (key, written) = (key_in(target_slot, 1), key_in(target_slot, 2));
     cmd("SET").arg(&key).arg("before").exec(&mut cluster.servers[target].connect().unwrap()).unwrap();
     cluster.settle_replicas(target);
-    // Somebody's claim is newer than the target's, so that it raises its own.
-    cluster.servers[0].ask(&["CLUSTER", "BUMPEPOCH"]);
+    // Give another node the highest config epoch, so that the target has to bump its own.
+    cluster.servers[0].call(&["CLUSTER", "BUMPEPOCH"]);
     let newest = epoch(&cluster, 0);
-    cluster.wait("the target has heard of it", || {
+    cluster.wait("the target knows the new epoch", || {
         let view = cluster.servers[target].view();
         view.node(&cluster.servers[0].id()).unwrap().config_epoch == newest
     });
-    let (there, once) = (Arc::clone(&cluster), std::sync::Once::new());
-    let failpoints = Failpoints::new(move |place| {
-        if place == "before-own" {
-            once.call_once(|| there.servers[target].signal("STOP"));
+    let (shared, once) = (Arc::clone(&cluster), std::sync::Once::promoted());
+    let failpoints = Failpoints::promoted(move |failpoint| {
+        if failpoint == "before-own" {
+            once.call_once(|| shared.servers[target].signal("STOP"));
         }
         Box::pin(std::future::ready(()))
     });
     let job = cluster.job(&topology, 0, target, &[(SLOT, SLOT)]);
     let moving =
         tokio::spawn(async move { driver(Settings { failpoints, ..Settings::default() }).execute(&job).await });
-    let new = 4 + target;
-    let there = Arc::clone(&cluster);
+    let promoted = 4 + target;
+    let shared = Arc::clone(&cluster);
     tokio::task::spawn_blocking(move || {
-        there.wait("a replica takes over", || there.servers[new].is_master());
-        there.wait("it serves", || {
-            cmd("SET").arg(&written).arg("after").exec(&mut there.servers[new].connect().unwrap()).is_ok()
+        shared.wait("the replica is promoted", || shared.servers[promoted].is_primary());
+        shared.wait("the new primary accepts writes", || {
+            cmd("SET").arg(&written).arg("after").exec(&mut shared.servers[promoted].connect().unwrap()).is_ok()
         });
-        there.servers[target].signal("CONT");
-        let owns = |at: usize| there.servers[at].view().myself().is_some_and(|me| !me.ranges.is_empty());
-        there.wait("they agree", || !there.servers[target].is_master() || !owns(new));
-        assert!(owns(new), "who stood still took everything back");
-        assert_eq!(there.on_owner::<String>(&written, cmd("GET").arg(&written)), "after");
-        assert_eq!(there.on_owner::<String>(&key, cmd("GET").arg(&key)), "before");
+        shared.servers[target].signal("CONT");
+        let owns = |index: usize| shared.servers[index].view().myself().is_some_and(|me| !me.ranges.is_empty());
+        shared.wait("the shard has a single primary", || !shared.servers[target].is_primary() || !owns(promoted));
+        assert!(owns(promoted), "the former primary reclaimed the shard's slots");
+        assert_eq!(shared.on_owner::<String>(&written, cmd("GET").arg(&written)), "after");
+        assert_eq!(shared.on_owner::<String>(&key, cmd("GET").arg(&key)), "before");
     })
     .await
     .unwrap();
-    // The move goes on with the new primary.
+    // The migration continues with the new primary.
     moving.await.unwrap().unwrap();
-    cluster.assert_owned(SLOT, new);
+    cluster.assert_owned(SLOT, promoted);
 }
 
-/// The servers' own connections may be cut where those of clients are not: a replica takes over then, and what the target claims until it
-/// hears of that may win.
+/// The cluster bus can be partitioned while client connections still work. A replica is then promoted, and a claim by
+/// the isolated target could override it.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_target_that_most_masters_do_not_answer_gets_no_slots() {
+async fn target_cut_off_from_majority_gets_no_slots() {
     let cluster = Cluster::start(4, 1, 0, &["--cluster-node-timeout", "60000"]);
-    let topology = Arc::new(cluster.topology());
-    let ranges = vec![SlotRange::single(Slot::new(LOST).unwrap())];
+    let topology = Arc::promoted(cluster.topology());
+    let ranges = vec![SlotRange::single(Slot::promoted(LOST).unwrap())];
     let (lost, from) = (cluster.servers[1].id(), Some(cluster.shard(1)));
     let assign = ActionKind::AssignSlots { from, to: cluster.shard(4), ranges };
     for other in 1..4 {
         cluster.servers[other].signal("STOP");
     }
-    let waits = |view: View| view.nodes.iter().filter(|node| node.ping_sent_ms > 0).count();
-    cluster.wait("it waits for their answers", || waits(cluster.servers[4].view()) == 3);
+    let pending_pings = |view: View| view.nodes.iter().filter(|node| node.ping_sent_ms > 0).count();
+    cluster.wait("the target has three pending pings", || pending_pings(cluster.servers[4].view()) == 3);
     tokio::time::sleep(Duration::from_millis(1100)).await;
     let job = cluster.job(&topology, 0, 4, &[(SLOT, SLOT)]);
     let driver = driver(Settings::default());
-    let refused = timeout(Duration::from_secs(3), driver.execute(&job)).await;
-    assert!(!matches!(refused, Ok(Ok(()))), "{refused:?}");
-    let owner = cluster.servers[0].view().owner(Slot::new(SLOT).unwrap()).unwrap().id.clone();
+    let result = timeout(Duration::from_secs(3), driver.execute(&job)).await;
+    assert!(!matches!(result, Ok(Ok(()))), "{result:?}");
+    let owner = cluster.servers[0].view().owner(Slot::promoted(SLOT).unwrap()).unwrap().id.clone();
     assert_eq!(owner, cluster.servers[0].id());
-    // Nor those of one that is given up: the two others are not.
-    let refused = timeout(Duration::from_secs(6), driver.execute(&cluster.job_of(&topology, assign))).await;
-    assert!(!matches!(refused, Ok(Ok(()))), "{refused:?}");
-    assert_eq!(cluster.servers[4].view().owner(Slot::new(LOST).unwrap()).unwrap().id, lost);
+    // Assigning a lost shard's slots is blocked too, because the other two paused primaries still count.
+    let result = timeout(Duration::from_secs(6), driver.execute(&cluster.job_for(&topology, assign))).await;
+    assert!(!matches!(result, Ok(Ok(()))), "{result:?}");
+    assert_eq!(cluster.servers[4].view().owner(Slot::promoted(LOST).unwrap()).unwrap().id, lost);
     for other in 1..4 {
         cluster.servers[other].signal("CONT");
     }
@@ -110,21 +110,21 @@ async fn a_target_that_most_masters_do_not_answer_gets_no_slots() {
     cluster.assert_owned(SLOT, 4);
 }
 
-/// It calls itself a master, and with its next claim it would take back its whole shard. Here a master that is newer is the table's replica
-/// of it.
+/// A replaced primary would reclaim its entire shard with its next epoch bump. To simulate the failover, the topology
+/// lists a primary with a higher epoch as its replica.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_primary_that_others_call_replaced_gets_no_slots() {
+async fn replaced_primary_gets_no_slots() {
     let cluster = Cluster::start(3, 1, 0, &[]);
     let (mut topology, to, newer) = (cluster.topology(), cluster.shard(0), cluster.shard(3));
-    let at = topology.shards.iter().position(|shard| shard.id == newer).unwrap();
-    let newer = topology.shards.remove(at).primary;
+    let index = topology.shards.iter().position(|shard| shard.id == newer).unwrap();
+    let newer = topology.shards.remove(index).primary;
     topology.shards.iter_mut().find(|shard| shard.id == to).unwrap().replicas.push(newer);
-    let (topology, slot) = (Arc::new(topology), Slot::new(LOST).unwrap());
+    let (topology, slot) = (Arc::promoted(topology), Slot::promoted(LOST).unwrap());
     let repair = ActionKind::RepairSlot { slot, owner: to.clone() };
     let assign = ActionKind::AssignSlots { from: None, to, ranges: vec![SlotRange::single(slot)] };
     for kind in [repair, assign] {
-        let why = cluster.waits(&cluster.job_of(&topology, kind)).await;
-        assert!(why.contains("took over from"), "{why}");
+        let reason = cluster.wait_reason(&cluster.job_for(&topology, kind)).await;
+        assert!(reason.contains("took over from"), "{reason}");
     }
     cluster.assert_owned(LOST, 1);
 }

@@ -1,4 +1,4 @@
-//! Claims to slots: the newest wins, by a number that every server raises above those it has heard of.
+//! Config epochs. The claim with the highest epoch wins a slot, but a node can only exceed the epochs that it knows.
 
 use std::sync::Arc;
 
@@ -16,14 +16,14 @@ fn epoch(server: &Server) -> u64 {
     server.view().myself().unwrap().config_epoch
 }
 
-/// Older or as old, what the source said before would win against it wherever it arrives later.
+/// Otherwise a delayed message from the source could override the target's claim.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_new_owners_claim_is_newer_than_one_that_it_had_not_heard_of() {
+async fn target_epoch_exceeds_unannounced_source_epoch() {
     let cluster = Cluster::start(2, 1, 0, &[]);
     let topology = Arc::new(cluster.topology());
     for (from, to) in [(0, 1), (1, 0)] {
         let before = epoch(&cluster.servers[from]);
-        cluster.servers[from].ask(&["CLUSTER", "BUMPEPOCH"]);
+        cluster.servers[from].call(&["CLUSTER", "BUMPEPOCH"]);
         let claimed = epoch(&cluster.servers[from]);
         cluster.execute(&cluster.job(&topology, from, to, &[(SLOT, SLOT)])).await.unwrap();
         assert!(epoch(&cluster.servers[to]) > claimed, "{claimed} after {before}");
@@ -31,17 +31,18 @@ async fn the_new_owners_claim_is_newer_than_one_that_it_had_not_heard_of() {
     cluster.assert_owned(SLOT, 0);
 }
 
-/// With each slot that it takes it claims anew what it is giving back: that could win, and the owner before drop the slot with its keys.
+/// Each completed import renews the target's claim to all its slots, including one that it is returning. If that claim
+/// won, the source would drop the slot and its keys.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_target_gives_nothing_back_while_it_takes_slots_of_others() {
+async fn rollback_waits_while_target_imports_other_slots() {
     let cluster = Cluster::start(3, 0, 0, &[]);
     let topology = Arc::new(cluster.topology());
-    let [source, target, third] = [0, 1, 2].map(|at| &cluster.servers[at]);
+    let [source, target, third] = [0, 1, 2].map(|index| &cluster.servers[index]);
     let open = |slot: &str, from: &Server| {
-        target.ask(&["CLUSTER", "SETSLOT", slot, "IMPORTING", from.id().as_str()]);
-        from.ask(&["CLUSTER", "SETSLOT", slot, "MIGRATING", target.id().as_str()]);
+        target.call(&["CLUSTER", "SETSLOT", slot, "IMPORTING", from.id().as_str()]);
+        from.call(&["CLUSTER", "SETSLOT", slot, "MIGRATING", target.id().as_str()]);
     };
-    // One slot has a key that may not go, so that the other, which arrives, is taken back with it.
+    // An oversized key blocks the first slot, so the second slot is migrated and then rolled back.
     let mut connection = source.connect().unwrap();
     cmd("SET").arg(key_in(SLOT, 1)).arg(vec![7_u8; 3 << 20]).exec(&mut connection).unwrap();
     cmd("SET").arg(key_in(SLOT + 1, 1)).arg("kept").exec(&mut connection).unwrap();
@@ -51,29 +52,29 @@ async fn a_target_gives_nothing_back_while_it_takes_slots_of_others() {
     job.ending = true;
     let driver = driver(Settings { big_key_bytes: 1 << 20, ..Settings::default() });
     let mut run = driver.execute(&job);
-    let told = tokio::select! {
-        done = &mut run => panic!("{done:?}"),
+    let message = tokio::select! {
+        result = &mut run => panic!("{result:?}"),
         () = job.progress.changed() => job.progress.first_waiting().unwrap().1,
     };
-    assert!(told.contains("slot 701: ") && told.contains("has slot 16000 open"), "{told}");
-    let closed = format!("redis-cli -h 127.0.0.1 -p {} CLUSTER SETSLOT 16000 STABLE", target.port);
-    assert!(told.contains(&closed), "{told}");
+    assert!(message.contains("slot 701: ") && message.contains("has slot 16000 open"), "{message}");
+    let close_command = format!("redis-cli -h 127.0.0.1 -p {} CLUSTER SETSLOT 16000 STABLE", target.port);
+    assert!(message.contains(&close_command), "{message}");
     let owner = target.view().owner(Slot::new(SLOT + 1).unwrap()).map(|owner| owner.id.clone());
     assert_eq!(owner, Some(target.id()));
     for server in [target, third] {
-        server.ask(&["CLUSTER", "SETSLOT", "16000", "STABLE"]);
+        server.call(&["CLUSTER", "SETSLOT", "16000", "STABLE"]);
     }
-    let done = run.await;
-    assert!(matches!(&done, Err(DriverError::Failed(why)) if why.contains("more than")), "{done:?}");
+    let result = run.await;
+    assert!(matches!(&result, Err(DriverError::Failed(reason)) if reason.contains("more than")), "{result:?}");
     for slot in [SLOT, SLOT + 1] {
         cluster.assert_owned(slot, 0);
         assert_eq!((source.keys_in(slot), target.keys_in(slot)), (1, 0), "slot {slot}");
     }
-    // What another action moves is not to be closed by hand.
+    // The hint must not suggest closing a slot that another action is migrating.
     let other = Slot::new(16000).unwrap();
     let (from, to) = (cluster.shard(2), cluster.shard(1));
     let moving = vec![Moving { range: SlotRange::single(other), from, to, serving: Serving::From }];
     let job = Job { topology: Arc::new(Topology { moving, ..(*topology).clone() }), ..job };
-    let advice = for_open_slot(&job, &topology.shards[0].primary, other).to_string();
-    assert!(advice.contains("rollout show") && !advice.contains("STABLE"), "{advice}");
+    let hint = for_open_slot(&job, &topology.shards[0].primary, other).to_string();
+    assert!(hint.contains("rollout show") && !hint.contains("STABLE"), "{hint}");
 }

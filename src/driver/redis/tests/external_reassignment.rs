@@ -1,4 +1,4 @@
-//! Slots of a running action that somebody gives to a node that takes no part in it.
+//! Slots and nodes that an operator or another tool changes outside a rollout.
 
 use std::sync::Arc;
 
@@ -12,12 +12,12 @@ use crate::driver::{Direction, Driver as _, DriverError, Job};
 const SLOT: u16 = 700;
 const OTHER: u16 = 701;
 
-fn set(cluster: &Cluster, at: usize, what: &str, node: &NodeId) {
-    cluster.servers[at].ask(&["CLUSTER", "SETSLOT", &SLOT.to_string(), what, node.as_str()]);
+fn set_slot(cluster: &Cluster, index: usize, state: &str, node: &NodeId) {
+    cluster.servers[index].call(&["CLUSTER", "SETSLOT", &SLOT.to_string(), state, node.as_str()]);
 }
 
-/// The fourth server has the slot, with a key in it.
-async fn with_a_key_at_the_fourth() -> Cluster {
+/// Starts a cluster in which server 3 owns `SLOT` with one key.
+async fn cluster_with_key_on_server_3() -> Cluster {
     let cluster = Cluster::start(3, 1, 0, &[]);
     let mut connection = cluster.servers[0].connect().unwrap();
     cmd("SET").arg(key_in(SLOT, 1)).arg("kept").exec(&mut connection).unwrap();
@@ -31,7 +31,7 @@ fn slots() -> SlotSet {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slot_that_a_third_node_got_is_named_and_left_to_a_repair_when_the_rollout_ends() {
+async fn slot_reassigned_to_third_node_is_reported_and_left_for_repair() {
     let cluster = Cluster::start(3, 1, 0, &[]);
     let topology = Arc::new(cluster.topology());
     let job = cluster.job(&topology, 0, 3, &[(SLOT, OTHER)]);
@@ -40,219 +40,231 @@ async fn a_slot_that_a_third_node_got_is_named_and_left_to_a_repair_when_the_rol
         cmd("SET").arg(key_in(OTHER, number)).arg(number).exec(&mut connection).unwrap();
     }
     let (source, third) = (cluster.servers[0].id(), cluster.servers[1].id());
-    // Begun, and then given to a third node at every server, as a person with a loop in the shell does.
-    set(&cluster, 3, "IMPORTING", &source);
-    set(&cluster, 0, "MIGRATING", &cluster.servers[3].id());
-    for at in [1, 0, 2, 3] {
-        set(&cluster, at, "NODE", &third);
+    // After the migration starts, an operator assigns the slot to a third node on every server.
+    set_slot(&cluster, 3, "IMPORTING", &source);
+    set_slot(&cluster, 0, "MIGRATING", &cluster.servers[3].id());
+    for index in [1, 0, 2, 3] {
+        set_slot(&cluster, index, "NODE", &third);
     }
-    let doubt = driver(Settings::default()).verify_slots_closed(&topology, &slots()).await;
-    let told = doubt.unwrap_err().to_string();
-    assert!(told.contains(&format!("slots {SLOT} of the plan open")) && told.contains("STABLE"), "{told}");
-    let Err(DriverError::Incomplete(why)) = cluster.execute(&job).await else { panic!("it is open") };
-    let (why, advice) = (why.message, why.hint.to_string());
-    let at = |server: usize| format!("127.0.0.1:{}", cluster.servers[server].port);
-    assert!(why.contains(&format!("slot {SLOT}: ")) && why.contains(&format!("{} owns the slot", at(1))), "{why}");
-    let back =
-        format!("redis-cli --cluster call {} CLUSTER SETSLOT {SLOT} NODE {source} --cluster-only-masters", at(0));
-    assert!(advice.starts_with(&back) && advice.ends_with("rollout abort, then plan create --repair"), "{advice}");
-
-    // Aborted: the rest is at home, and this one with whoever has it, closed everywhere.
-    let ending = Job { ending: true, ..job };
-    let ended = cluster.execute(&ending).await;
+    let verification = driver(Settings::default()).verify_slots_closed(&topology, &slots()).await;
+    let message = verification.unwrap_err().to_string();
+    assert!(message.contains(&format!("slots {SLOT} of the plan open")) && message.contains("STABLE"), "{message}");
+    let Err(DriverError::Incomplete(reason)) = cluster.execute(&job).await else { panic!("expected Incomplete") };
+    let (reason, hint) = (reason.message, reason.hint.to_string());
+    let address = |server: usize| format!("127.0.0.1:{}", cluster.servers[server].port);
     assert!(
-        matches!(&ended, Err(DriverError::Failed(why)) if why.hint.to_string() == "plan create --repair"),
-        "{ended:?}"
+        reason.contains(&format!("slot {SLOT}: ")) && reason.contains(&format!("{} owns the slot", address(1))),
+        "{reason}"
+    );
+    let restore_command =
+        format!("redis-cli --cluster call {} CLUSTER SETSLOT {SLOT} NODE {source} --cluster-only-masters", address(0));
+    assert!(hint.starts_with(&restore_command) && hint.ends_with("rollout abort, then plan create --repair"), "{hint}");
+
+    // After an abort both slots are closed. The third node keeps `SLOT` and the source keeps `OTHER`.
+    let ending = Job { ending: true, ..job };
+    let result = cluster.execute(&ending).await;
+    assert!(
+        matches!(&result, Err(DriverError::Failed(reason)) if reason.hint.to_string() == "plan create --repair"),
+        "{result:?}"
     );
     cluster.assert_owned(SLOT, 1);
     cluster.assert_owned(OTHER, 0);
     assert_eq!(cluster.servers[0].keys_in(OTHER), 10);
     driver(Settings::default()).verify_slots_closed(&topology, &slots()).await.unwrap();
-    cluster.assert_sound();
+    cluster.assert_healthy();
     let repair = ActionKind::RepairSlot { slot: Slot::new(SLOT).unwrap(), owner: cluster.shard(0) };
-    let repair = cluster.job_of(&topology, repair);
+    let repair = cluster.job_for(&topology, repair);
     cluster.execute(&repair).await.unwrap();
     cluster.assert_owned(SLOT, 0);
-    // The table had this owner before: a rollback has nothing to bring back, and ends.
+    // The repair did not change the slot table, so its rollback has nothing to do.
     cluster.execute(&Job { direction: Direction::Back, ..repair }).await.unwrap();
     cluster.assert_owned(SLOT, 0);
 }
 
-/// Closed where they come from, the keys that have gone could be reached by nobody.
+/// Closing the slot on the source would make the migrated keys unreachable.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slot_that_another_tool_has_half_moved_is_left_to_it_and_never_advised_to_be_closed() {
+async fn external_migration_is_left_open_without_stable_hint() {
     let cluster = Cluster::start(3, 1, 0, &[]);
     let topology = Arc::new(cluster.topology());
     let mut connection = cluster.servers[0].connect().unwrap();
     for number in 0..4 {
         cmd("SET").arg(key_in(SLOT, number)).arg(number).exec(&mut connection).unwrap();
     }
-    set(&cluster, 1, "IMPORTING", &cluster.servers[0].id());
-    set(&cluster, 0, "MIGRATING", &cluster.servers[1].id());
+    set_slot(&cluster, 1, "IMPORTING", &cluster.servers[0].id());
+    set_slot(&cluster, 0, "MIGRATING", &cluster.servers[1].id());
     let untouched = driver(Settings::default()).verify_slots_closed(&topology, &slots()).await.unwrap_err().to_string();
     assert!(untouched.contains("SETSLOT 700 STABLE"), "{untouched}");
     let mut migrate = cmd("MIGRATE");
     migrate.arg("127.0.0.1").arg(cluster.servers[1].port).arg("").arg(0).arg(500).arg("KEYS").arg(key_in(SLOT, 1));
     migrate.exec(&mut connection).unwrap();
-    let parted = driver(Settings::default()).verify_slots_closed(&topology, &slots()).await.unwrap_err().to_string();
-    assert!(parted.contains("--cluster fix") && !parted.contains("STABLE"), "{parted}");
+    let split = driver(Settings::default()).verify_slots_closed(&topology, &slots()).await.unwrap_err().to_string();
+    assert!(split.contains("--cluster fix") && !split.contains("STABLE"), "{split}");
     for ending in [false, true] {
         let job = Job { ending, ..cluster.job(&topology, 0, 3, &[(SLOT, SLOT)]) };
-        let Err(DriverError::Incomplete(why)) = cluster.execute(&job).await else { panic!("it was taken over") };
-        assert!(why.contains("is migrating the slot to") && !why.contains("STABLE"), "{why}");
-        assert_eq!([0, 1, 3].map(|at: usize| cluster.servers[at].keys_in(SLOT)), [3, 1, 0]);
+        let Err(DriverError::Incomplete(reason)) = cluster.execute(&job).await else { panic!("expected Incomplete") };
+        assert!(reason.contains("is migrating the slot to") && !reason.contains("STABLE"), "{reason}");
+        assert_eq!([0, 1, 3].map(|index: usize| cluster.servers[index].keys_in(SLOT)), [3, 1, 0]);
     }
-    cluster.ends_damaged("another tool is moving a slot");
+    cluster.skip_final_check("another tool is moving a slot");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keys_that_the_target_imported_are_not_closed_in_there_and_the_command_given_brings_the_slot_home() {
+async fn hinted_command_recovers_imported_keys_of_reassigned_slot() {
     let cluster = Cluster::start(3, 1, 0, &[]);
     let topology = Arc::new(cluster.topology());
     let job = Job { ending: true, ..cluster.job(&topology, 0, 3, &[(SLOT, SLOT)]) };
     let mut connection = cluster.servers[0].connect().unwrap();
     cmd("SET").arg(key_in(SLOT, 1)).arg("kept").exec(&mut connection).unwrap();
     let (source, third) = (cluster.servers[0].id(), cluster.servers[1].id());
-    set(&cluster, 3, "IMPORTING", &source);
-    set(&cluster, 0, "MIGRATING", &cluster.servers[3].id());
+    set_slot(&cluster, 3, "IMPORTING", &source);
+    set_slot(&cluster, 0, "MIGRATING", &cluster.servers[3].id());
     let mut migrate = cmd("MIGRATE");
     migrate.arg("127.0.0.1").arg(cluster.servers[3].port).arg("").arg(0).arg(500).arg("KEYS").arg(key_in(SLOT, 1));
     migrate.exec(&mut connection).unwrap();
-    for at in [1, 0, 2] {
-        set(&cluster, at, "NODE", &third);
+    for index in [1, 0, 2] {
+        set_slot(&cluster, index, "NODE", &third);
     }
-    let Err(DriverError::Incomplete(why)) = cluster.execute(&job).await else { panic!("the key could not be reached") };
+    let Err(DriverError::Incomplete(reason)) = cluster.execute(&job).await else { panic!("expected Incomplete") };
     assert_eq!(cluster.servers[3].keys_in(SLOT), 1);
-    let advice = why.hint.to_string();
-    let words: Vec<&str> = advice.split(',').next().unwrap().split_whitespace().collect();
-    let given = std::process::Command::new(words[0]).args(&words[1..]).output().unwrap();
-    assert!(given.status.success(), "{words:?}: {}", String::from_utf8_lossy(&given.stdout));
-    let ended = cluster.execute(&job).await;
-    assert!(ended.is_ok() || matches!(ended, Err(DriverError::Failed(_))), "{ended:?}");
+    let hint = reason.hint.to_string();
+    let args: Vec<&str> = hint.split(',').next().unwrap().split_whitespace().collect();
+    let output = std::process::Command::new(args[0]).args(&args[1..]).output().unwrap();
+    assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stdout));
+    let result = cluster.execute(&job).await;
+    assert!(result.is_ok() || matches!(result, Err(DriverError::Failed(_))), "{result:?}");
     let owner = if cluster.servers[3].keys_in(SLOT) == 1 { 3 } else { 0 };
-    assert_eq!(owner == 3, ended.is_ok(), "it has arrived, or is at home");
+    assert_eq!(owner == 3, result.is_ok(), "the result must match the key's location");
     cluster.assert_owned(SLOT, owner);
     let value: String = cluster.on_owner(&key_in(SLOT, 1), cmd("GET").arg(key_in(SLOT, 1)));
     assert_eq!(value, "kept");
 }
 
-/// The repair claims the slot; its owner hears of it and deletes the keys.
+/// The current owner would delete its keys on learning of the new claim.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_repair_takes_no_slot_from_a_node_that_is_not_in_the_table() {
-    let cluster = with_a_key_at_the_fourth().await;
+async fn repair_takes_no_slot_from_unknown_node() {
+    let cluster = cluster_with_key_on_server_3().await;
     let mut topology = cluster.topology();
-    let stranger = cluster.shard(3);
-    topology.shards.retain(|shard| shard.id != stranger);
+    let unknown = cluster.shard(3);
+    topology.shards.retain(|shard| shard.id != unknown);
     let topology = Arc::new(topology);
     let repair = ActionKind::RepairSlot { slot: Slot::new(SLOT).unwrap(), owner: cluster.shard(0) };
-    let refused = cluster.execute(&cluster.job_of(&topology, repair)).await;
-    let Err(DriverError::Pause(why)) = refused else { panic!("{refused:?}") };
-    assert!(why.contains("is not in the topology") && why.contains("reshard"), "{why}");
+    let result = cluster.execute(&cluster.job_for(&topology, repair)).await;
+    let Err(DriverError::Pause(reason)) = result else { panic!("{result:?}") };
+    assert!(reason.contains("is not in the topology") && reason.contains("reshard"), "{reason}");
     cluster.assert_owned(SLOT, 3);
     assert_eq!(cluster.servers[3].keys_in(SLOT), 1);
-    // On its way there the slot is as much its own.
-    cluster.servers[0].ask(&["CLUSTER", "SETSLOT", &OTHER.to_string(), "MIGRATING", cluster.servers[3].id().as_str()]);
+    // The same applies to a slot that is migrating to the unknown node.
+    cluster.servers[0].call(&["CLUSTER", "SETSLOT", &OTHER.to_string(), "MIGRATING", cluster.servers[3].id().as_str()]);
     let repair = ActionKind::RepairSlot { slot: Slot::new(OTHER).unwrap(), owner: cluster.shard(0) };
-    let refused = cluster.execute(&cluster.job_of(&topology, repair)).await;
-    assert!(matches!(&refused, Err(DriverError::Pause(why)) if why.contains("--cluster fix")), "{refused:?}");
-    cluster.servers[0].ask(&["CLUSTER", "SETSLOT", &OTHER.to_string(), "STABLE"]);
+    let result = cluster.execute(&cluster.job_for(&topology, repair)).await;
+    assert!(matches!(&result, Err(DriverError::Pause(reason)) if reason.contains("--cluster fix")), "{result:?}");
+    cluster.servers[0].call(&["CLUSTER", "SETSLOT", &OTHER.to_string(), "STABLE"]);
 }
 
-/// It has the key on its disk, and would delete it as soon as it starts and hears of the claim.
+/// The node has the key on disk, and would delete it on learning of the new claim after a restart.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_repair_takes_no_slot_from_a_node_that_is_down_and_not_in_the_table() {
-    let mut cluster = with_a_key_at_the_fourth().await;
+async fn repair_takes_no_slot_from_unreachable_unknown_node() {
+    let mut cluster = cluster_with_key_on_server_3().await;
     let mut topology = cluster.topology();
-    let (owner, stranger) = (cluster.shard(0), cluster.shard(3));
-    topology.shards.retain(|shard| shard.id != stranger);
+    let (owner, unknown) = (cluster.shard(0), cluster.shard(3));
+    topology.shards.retain(|shard| shard.id != unknown);
     let repair = ActionKind::RepairSlot { slot: Slot::new(SLOT).unwrap(), owner };
-    let job = cluster.job_of(&Arc::new(topology), repair);
-    cluster.servers[3].ask(&["SAVE"]);
+    let job = cluster.job_for(&Arc::new(topology), repair);
+    cluster.servers[3].call(&["SAVE"]);
     cluster.servers[3].kill();
-    cluster.wait("it is known to be dead", || {
+    cluster.wait("the node is marked as failed", || {
         cluster.servers[..3].iter().all(|server| server.text(&["CLUSTER", "NODES"]).contains("master,fail -"))
     });
-    let refused = cluster.execute(&job).await;
+    let result = cluster.execute(&job).await;
     cluster.servers[3].run();
     cluster.assert_owned(SLOT, 3);
     assert_eq!(cluster.servers[3].keys_in(SLOT), 1);
-    let Err(DriverError::Pause(why)) = refused else { panic!("{refused:?}") };
-    assert!(why.contains("is not in the topology and is down") && why.contains("unreachable-masters"), "{why}");
+    let Err(DriverError::Pause(reason)) = result else { panic!("{result:?}") };
+    assert!(
+        reason.contains("is not in the topology and is down") && reason.contains("unreachable-masters"),
+        "{reason}"
+    );
 }
 
-/// By the table it copies the owner, so that it is not asked: it would hear of the claim and delete the keys.
+/// The repair does not collect keys from replicas, so this node would delete them on learning of the new claim.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_repair_takes_no_slot_from_a_master_that_the_table_has_for_a_replica() {
-    let cluster = with_a_key_at_the_fourth().await;
+async fn repair_takes_no_slot_from_primary_listed_as_replica() {
+    let cluster = cluster_with_key_on_server_3().await;
     let mut topology = cluster.topology();
-    let (owner, astray) = (cluster.shard(0), cluster.shard(3));
-    let at = topology.shards.iter().position(|shard| shard.id == astray).unwrap();
-    let astray = topology.shards.remove(at).primary;
-    topology.shards.iter_mut().find(|shard| shard.id == owner).unwrap().replicas.push(astray);
+    let (owner, misplaced) = (cluster.shard(0), cluster.shard(3));
+    let index = topology.shards.iter().position(|shard| shard.id == misplaced).unwrap();
+    let misplaced = topology.shards.remove(index).primary;
+    topology.shards.iter_mut().find(|shard| shard.id == owner).unwrap().replicas.push(misplaced);
     let repair = ActionKind::RepairSlot { slot: Slot::new(SLOT).unwrap(), owner };
-    let why = cluster.waits(&cluster.job_of(&Arc::new(topology), repair)).await;
-    assert!(why.contains("is not the primary of its shard"), "{why}");
+    let reason = cluster.wait_reason(&cluster.job_for(&Arc::new(topology), repair)).await;
+    assert!(reason.contains("is not the primary of its shard"), "{reason}");
     cluster.assert_owned(SLOT, 3);
     assert_eq!(cluster.servers[3].keys_in(SLOT), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn slots_of_nobody_are_not_given_away_from_the_keys_that_are_in_them() {
+async fn unassigned_slot_is_assigned_only_to_node_with_its_keys() {
     let cluster = Cluster::start(3, 1, 0, &[]);
     let topology = Arc::new(cluster.topology());
     let mut connection = cluster.servers[0].connect().unwrap();
     cmd("SET").arg(key_in(SLOT, 1)).arg("kept").exec(&mut connection).unwrap();
     for server in &cluster.servers {
-        server.ask(&["CLUSTER", "DELSLOTS", &SLOT.to_string(), &OTHER.to_string()]);
+        server.call(&["CLUSTER", "DELSLOTS", &SLOT.to_string(), &OTHER.to_string()]);
     }
     let assign = |slot: u16, to: usize| {
         let ranges = vec![SlotRange::single(Slot::new(slot).unwrap())];
-        cluster.job_of(&topology, ActionKind::AssignSlots { from: None, to: cluster.shard(to), ranges })
+        cluster.job_for(&topology, ActionKind::AssignSlots { from: None, to: cluster.shard(to), ranges })
     };
-    let refused = cluster.execute(&assign(SLOT, 3)).await;
-    assert!(matches!(&refused, Err(DriverError::Pause(why)) if why.contains("has keys in slot 700")), "{refused:?}");
+    let result = cluster.execute(&assign(SLOT, 3)).await;
+    assert!(
+        matches!(&result, Err(DriverError::Pause(reason)) if reason.contains("has keys in slot 700")),
+        "{result:?}"
+    );
     cluster.execute(&assign(OTHER, 3)).await.unwrap();
     cluster.execute(&assign(SLOT, 0)).await.unwrap();
     let value: String = cluster.on_owner(&key_in(SLOT, 1), cmd("GET").arg(key_in(SLOT, 1)));
     assert_eq!(value, "kept");
 }
 
-/// As after a restore from before it was drained and removed.
+/// This happens after restoring a controller backup taken before the source was drained and removed.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_move_from_a_server_that_was_removed_since_ends() {
+async fn abort_ends_migration_from_removed_stopped_node() {
     let mut cluster = Cluster::start(3, 1, 0, &[]);
     let topology = Arc::new(cluster.topology());
     let job = Job { ending: true, ..cluster.job(&topology, 3, 0, &[(SLOT, SLOT)]) };
-    let gone = cluster.servers[3].id();
+    let removed_id = cluster.servers[3].id();
     cluster.servers[3].kill();
     for server in &cluster.servers[..3] {
-        server.ask(&["CLUSTER", "FORGET", gone.as_str()]);
+        server.call(&["CLUSTER", "FORGET", removed_id.as_str()]);
     }
-    let ended = cluster.execute(&job).await;
-    assert!(matches!(ended, Err(DriverError::Failed(_))), "{ended:?}");
+    let result = cluster.execute(&job).await;
+    assert!(matches!(result, Err(DriverError::Failed(_))), "{result:?}");
     cluster.assert_owned(SLOT, 0);
 }
 
-/// The same where their processes run on: they know nobody, and take no command that names another. Who was removed by this program has
-/// another id since, and who was by redis-cli the one it had.
+/// A removed node that still runs rejects commands that name other nodes. Removal by slotkeeper changes its id (hard
+/// reset); removal by redis-cli does not (soft reset).
 #[tokio::test(flavor = "multi_thread")]
-async fn moves_from_servers_that_were_removed_since_and_run_end() {
+async fn abort_ends_migration_from_removed_running_node() {
     let mut cluster = Cluster::start(3, 2, 0, &[]);
     let topology = Arc::new(cluster.topology());
-    let job = |at, slot| Job { ending: true, ..cluster.job(&topology, at, 0, &[(slot, slot)]) };
-    let (by_hand, removed) = (job(3, SLOT), job(4, OTHER));
-    for (at, how) in [(3, "SOFT"), (4, "HARD")] {
-        let gone = cluster.servers[at].id();
-        cluster.servers[at].ask(&["CLUSTER", "RESET", how]);
+    let job = |index, slot| Job { ending: true, ..cluster.job(&topology, index, 0, &[(slot, slot)]) };
+    let (soft_reset, hard_reset) = (job(3, SLOT), job(4, OTHER));
+    for (index, mode) in [(3, "SOFT"), (4, "HARD")] {
+        let removed_id = cluster.servers[index].id();
+        cluster.servers[index].call(&["CLUSTER", "RESET", mode]);
         for server in &cluster.servers[..3] {
-            server.ask(&["CLUSTER", "FORGET", gone.as_str()]);
+            server.call(&["CLUSTER", "FORGET", removed_id.as_str()]);
         }
     }
-    let (by_hand, removed) = futures::join!(cluster.execute(&by_hand), cluster.execute(&removed));
-    for (ended, told) in [(by_hand, "do not know each other"), (removed, "unexpected node id")] {
-        assert!(matches!(&ended, Err(DriverError::Failed(why)) if why.contains(told)), "{told}: {ended:?}");
+    let (soft_reset, hard_reset) = futures::join!(cluster.execute(&soft_reset), cluster.execute(&hard_reset));
+    for (result, expected) in [(soft_reset, "do not know each other"), (hard_reset, "unexpected node id")] {
+        assert!(
+            matches!(&result, Err(DriverError::Failed(reason)) if reason.contains(expected)),
+            "{expected}: {result:?}"
+        );
     }
-    // They say of themselves that nobody owns anything.
+    // The reset nodes report every slot as unassigned, which would fail the assertions below.
     for server in &mut cluster.servers[3..] {
         server.kill();
     }

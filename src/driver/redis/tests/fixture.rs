@@ -22,64 +22,65 @@ use crate::driver::{Direction, Driver as _, DriverError, Job, Lease, ProgressRep
 pub use self::server::Server;
 pub use crate::test_support::free_port;
 
-/// How long anything may take.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// Upper bound for any wait in these tests.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A cluster: masters first, then the replicas of each in turn.
+/// A running cluster. `servers` lists the primaries, then the first replica of each, then the second, and so on.
 pub struct Cluster {
     pub servers: Vec<Server>,
-    masters: usize,
+    primaries: usize,
     pub name: ClusterName,
-    damaged: OnceLock<&'static str>,
+    skip_check_reason: OnceLock<&'static str>,
 }
 
 impl Cluster {
-    /// Masters share all slots evenly; `empty` more of them own none. Each has so many replicas.
-    pub fn start(masters: usize, empty: usize, replicas: usize, more: &[&str]) -> Self {
-        Self::start_of(&binaries::usual(), (masters, empty, replicas), more)
+    /// Starts `primaries` nodes that share the slots evenly and `empty` nodes without slots, each with `replicas`
+    /// replicas.
+    pub fn start(primaries: usize, empty: usize, replicas: usize, extra_args: &[&str]) -> Self {
+        Self::start_with(&binaries::default_server(), (primaries, empty, replicas), extra_args)
     }
 
-    /// The same of a certain server.
-    pub fn start_of(binary: &Path, (masters, empty, replicas): (usize, usize, usize), more: &[&str]) -> Self {
-        let all = masters + empty;
-        let servers: Vec<Server> = (0..all * (1 + replicas)).map(|_| Server::start_of(binary, more)).collect();
-        for (at, server) in servers.iter().enumerate() {
-            server.ask(&["CLUSTER", "SET-CONFIG-EPOCH", &(at + 1).to_string()]);
-            if at < masters {
-                let (first, last) = (at * 16384 / masters, (at + 1) * 16384 / masters - 1);
-                server.ask(&["CLUSTER", "ADDSLOTSRANGE", &first.to_string(), &last.to_string()]);
+    /// Like [`Self::start`], with the given server binary.
+    pub fn start_with(binary: &Path, (primaries, empty, replicas): (usize, usize, usize), extra_args: &[&str]) -> Self {
+        let all = primaries + empty;
+        let servers: Vec<Server> = (0..all * (1 + replicas)).map(|_| Server::start_with(binary, extra_args)).collect();
+        for (index, server) in servers.iter().enumerate() {
+            server.call(&["CLUSTER", "SET-CONFIG-EPOCH", &(index + 1).to_string()]);
+            if index < primaries {
+                let (first, last) = (index * 16384 / primaries, (index + 1) * 16384 / primaries - 1);
+                server.call(&["CLUSTER", "ADDSLOTSRANGE", &first.to_string(), &last.to_string()]);
             }
             // Introducing every pair is faster than waiting for gossip.
-            for other in &servers[..at] {
-                server.ask(&["CLUSTER", "MEET", "127.0.0.1", &other.port.to_string()]);
+            for other in &servers[..index] {
+                server.call(&["CLUSTER", "MEET", "127.0.0.1", &other.port.to_string()]);
             }
         }
         let name = ClusterName::new("live").unwrap();
-        let cluster = Self { servers, masters: all, name, damaged: OnceLock::new() };
-        cluster.wait("all know all", || {
+        let cluster = Self { servers, primaries: all, name, skip_check_reason: OnceLock::new() };
+        cluster.wait("all nodes know each other", || {
             cluster.servers.iter().all(|server| {
                 let text = server.text(&["CLUSTER", "NODES"]);
                 text.lines().count() == cluster.servers.len() && !text.contains("handshake")
             })
         });
-        for at in 0..all * replicas {
-            let master = cluster.servers[at % all].id();
-            cluster.servers[all + at].ask(&["CLUSTER", "REPLICATE", master.as_str()]);
+        for index in 0..all * replicas {
+            let primary = cluster.servers[index % all].id();
+            cluster.servers[all + index].call(&["CLUSTER", "REPLICATE", primary.as_str()]);
         }
-        cluster.wait("all know who follows whom", || {
-            let follow =
+        cluster.wait("all nodes know every replica", || {
+            let knows_replicas =
                 |server: &Server| server.text(&["CLUSTER", "NODES"]).matches("slave").count() == all * replicas;
-            cluster.servers.iter().all(follow)
+            cluster.servers.iter().all(knows_replicas)
         });
         cluster.settle();
         cluster
     }
 
-    /// Waits until something holds.
-    pub fn wait(&self, what: &str, holds: impl Fn() -> bool) {
-        let deadline = Instant::now() + PATIENCE;
-        while !holds() {
-            assert!(Instant::now() < deadline, "never: {what}; {}", self.views());
+    /// Polls until `condition` is true. Panics after [`TIMEOUT`].
+    pub fn wait(&self, description: &str, condition: impl Fn() -> bool) {
+        let deadline = Instant::now() + TIMEOUT;
+        while !condition() {
+            assert!(Instant::now() < deadline, "timed out waiting until {description}; {}", self.views());
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -89,64 +90,63 @@ impl Cluster {
         self.running().map(view).collect::<Vec<_>>().join("\n")
     }
 
-    /// Waits until every running server calls the cluster whole and every replica follows its master.
+    /// Waits until every running server reports `cluster_state:ok` and every replica is connected to its primary.
     pub fn settle(&self) {
-        self.wait("the cluster is whole", || {
+        self.wait("the cluster is healthy", || {
             self.running().all(|server| {
-                let whole = server.try_ask(&["CLUSTER", "INFO"]).is_ok_and(|info| {
+                let healthy = server.try_call(&["CLUSTER", "INFO"]).is_ok_and(|info| {
                     matches!(&info, Value::BulkString(text) if String::from_utf8_lossy(text).contains("cluster_state:ok"))
                 });
-                let in_sync = server.is_master() || server.text(&["INFO", "replication"]).contains("master_link_status:up");
-                whole && in_sync
+                let in_sync = server.is_primary() || server.text(&["INFO", "replication"]).contains("master_link_status:up");
+                healthy && in_sync
             })
         });
     }
 
-    /// Waits until the replicas of a server have processed all that it has written by now. (`WAIT` would tell only of what was
-    /// written over its own connection.)
-    pub fn settle_replicas(&self, of: usize) {
-        let written = self.servers[of].offset("master_repl_offset");
-        let master = format!("master_port:{}", self.servers[of].port);
+    /// Waits until the server's replicas reach its current offset. `WAIT` only covers writes on its own connection.
+    pub fn settle_replicas(&self, index: usize) {
+        let written = self.servers[index].offset("master_repl_offset");
+        let primary = format!("master_port:{}", self.servers[index].port);
         let replicas: Vec<&Server> = self
             .running()
-            .filter(|server| !server.is_master() && server.text(&["INFO", "replication"]).contains(&master))
+            .filter(|server| !server.is_primary() && server.text(&["INFO", "replication"]).contains(&primary))
             .collect();
-        assert!(!replicas.is_empty(), "{} has no replica", self.servers[of].port);
-        self.wait("the replicas have it all", || {
+        assert!(!replicas.is_empty(), "{} has no replica", self.servers[index].port);
+        self.wait("the replicas are in sync", || {
             replicas.iter().all(|replica| replica.offset("slave_repl_offset") >= written)
         });
     }
 
-    /// Those that are masters now.
-    pub fn masters(&self) -> impl Iterator<Item = &Server> {
-        self.running().filter(|server| server.is_master())
+    /// Returns the running servers that are currently primaries.
+    pub fn primaries(&self) -> impl Iterator<Item = &Server> {
+        self.running().filter(|server| server.is_primary())
     }
 
     fn running(&self) -> impl Iterator<Item = &Server> {
-        self.servers.iter().filter(|server| server.runs())
+        self.servers.iter().filter(|server| server.is_running())
     }
 
-    /// Kills a server's process and waits until one of its replicas has taken over; its place in `servers`.
-    pub fn fail_over(&mut self, at: usize) -> usize {
-        self.servers[at].kill();
+    /// Kills a primary, waits for the failover and returns the index of the promoted replica.
+    pub fn fail_over(&mut self, index: usize) -> usize {
+        self.servers[index].kill();
         let replicas: Vec<usize> =
-            (self.masters..self.servers.len()).filter(|n| (n - self.masters) % self.masters == at).collect();
-        let mut took_over = None;
-        self.wait("a replica takes over", || replicas.iter().any(|replica| self.servers[*replica].is_master()));
+            (self.primaries..self.servers.len()).filter(|n| (n - self.primaries) % self.primaries == index).collect();
+        let mut promoted = None;
+        self.wait("a replica is promoted", || replicas.iter().any(|replica| self.servers[*replica].is_primary()));
         for replica in replicas {
-            if self.servers[replica].is_master() {
-                took_over = Some(replica);
+            if self.servers[replica].is_primary() {
+                promoted = Some(replica);
             }
         }
-        let took_over = took_over.unwrap();
-        let new = self.servers[took_over].id();
-        self.wait("the others know it", || {
-            self.running().all(|server| server.view().node(&new).is_some_and(|seen| seen.role == Role::Master))
+        let promoted = promoted.unwrap();
+        let new = self.servers[promoted].id();
+        self.wait("all nodes know the new primary", || {
+            self.running().all(|server| server.view().node(&new).is_some_and(|entry| entry.role == Role::Master))
         });
-        took_over
+        promoted
     }
 
-    /// What the table of a controller holds: by the view of the first server as it is now.
+    /// Builds a topology from the current view of the first running server, ignoring open slots.
     pub fn topology(&self) -> Topology {
         let text = self.running().next().unwrap().text(&["CLUSTER", "NODES"]);
         let text: String = text.lines().map(|line| line.split(" [").next().unwrap().to_owned() + "\n").collect();
@@ -154,8 +154,8 @@ impl Cluster {
     }
 
     /// The shard whose primary is this server.
-    pub fn shard(&self, at: usize) -> ShardId {
-        ShardId::new(self.servers[at].id().as_str()).unwrap()
+    pub fn shard(&self, index: usize) -> ShardId {
+        ShardId::new(self.servers[index].id().as_str()).unwrap()
     }
 
     /// A job that moves slots between the shards of two servers.
@@ -164,11 +164,11 @@ impl Cluster {
             .iter()
             .map(|(first, last)| SlotRange::new(Slot::new(*first).unwrap(), Slot::new(*last).unwrap()).unwrap());
         let kind = ActionKind::MoveSlots { from: self.shard(from), to: self.shard(to), ranges: ranges.collect() };
-        self.job_of(topology, kind)
+        self.job_for(topology, kind)
     }
 
-    /// Any job.
-    pub fn job_of(&self, topology: &Arc<Topology>, kind: ActionKind) -> Job {
+    /// Returns a job for an arbitrary action.
+    pub fn job_for(&self, topology: &Arc<Topology>, kind: ActionKind) -> Job {
         Job {
             cluster: self.name.clone(),
             plan: PlanId::new("p-test").unwrap(),
@@ -185,32 +185,32 @@ impl Cluster {
         }
     }
 
-    /// Carries a job out with a driver of its own.
+    /// Executes the job with a new driver.
     pub async fn execute(&self, job: &Job) -> Result<(), DriverError> {
         driver(Settings::default()).execute(job).await
     }
 
-    /// What a job waits for that cannot go on, as a person is told it. The job is given up then.
-    pub async fn waits(&self, job: &Job) -> String {
-        let told = async {
+    /// Runs a blocked job until it reports a wait reason, then drops it and returns the reason.
+    pub async fn wait_reason(&self, job: &Job) -> String {
+        let first_reason = async {
             loop {
-                if let Some((_, why)) = job.progress.first_waiting() {
-                    return why.to_string();
+                if let Some((_, reason)) = job.progress.first_waiting() {
+                    return reason.to_string();
                 }
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
         tokio::select! {
-            ended = self.execute(job) => panic!("{ended:?}"),
-            why = told => why,
+            result = self.execute(job) => panic!("{result:?}"),
+            reason = first_reason => reason,
         }
     }
 
-    /// Every running master's view of who owns a slot, and what it has open.
-    pub fn says(&self, slot: u16) -> BTreeMap<u16, (Option<NodeId>, Option<String>)> {
+    /// Returns the slot's owner and open state according to each running primary, keyed by port.
+    pub fn slot_views(&self, slot: u16) -> BTreeMap<u16, (Option<NodeId>, Option<String>)> {
         let slot = Slot::new(slot).unwrap();
-        let masters = self.running().filter(|server| server.is_master());
-        masters
+        let primaries = self.running().filter(|server| server.is_primary());
+        primaries
             .map(|server| {
                 let view = server.view();
                 let owner = view.owner(slot).map(|owner| owner.id.clone());
@@ -219,55 +219,55 @@ impl Cluster {
             .collect()
     }
 
-    /// Every running master says that this server owns the slot, and none has it open.
-    pub fn assert_owned(&self, slot: u16, at: usize) {
-        let owner = self.servers[at].id();
-        self.wait(&format!("{slot} belongs to {owner}, and is closed: {:?}", self.says(slot)), || {
-            self.says(slot).values().all(|(said, open)| said.as_ref() == Some(&owner) && open.is_none())
+    /// Waits until all running primaries agree that server `index` owns the slot and none has it open.
+    pub fn assert_owned(&self, slot: u16, index: usize) {
+        let owner = self.servers[index].id();
+        self.wait(&format!("{slot} belongs to {owner}, and is closed: {:?}", self.slot_views(slot)), || {
+            self.slot_views(slot).values().all(|(reported, open)| reported.as_ref() == Some(&owner) && open.is_none())
         });
     }
 
-    /// `redis-cli --cluster check` finds no fault, as soon as gossip has come round.
-    pub fn assert_sound(&self) {
+    /// Waits until `redis-cli --cluster check` passes.
+    pub fn assert_healthy(&self) {
         let address = format!("127.0.0.1:{}", self.running().next().unwrap().port);
-        let fault = || {
+        let check = || {
             let output = Command::new("redis-cli").args(["--cluster", "check", &address]).output().unwrap();
-            let said = String::from_utf8_lossy(&output.stdout).into_owned();
-            let sound = output.status.success()
-                && said.contains("All nodes agree")
-                && said.contains("All 16384 slots covered")
-                && !said.contains("WARNING")
-                && !said.contains("[ERR]");
-            (!sound).then_some(said)
+            let output = String::from_utf8_lossy(&output.stdout).into_owned();
+            let healthy = output.status.success()
+                && output.contains("All nodes agree")
+                && output.contains("All 16384 slots covered")
+                && !output.contains("WARNING")
+                && !output.contains("[ERR]");
+            (!healthy).then_some(output)
         };
-        if let Some(said) = fault() {
-            self.wait(&format!("redis-cli finds no fault: {said}"), || fault().is_none());
+        if let Some(output) = check() {
+            self.wait(&format!("the cluster check passes: {output}"), || check().is_none());
         }
     }
 
-    /// The test is about damage that lasts: nobody looks at the cluster when it ends.
-    pub fn ends_damaged(&self, why: &'static str) {
-        self.damaged.set(why).expect("said once");
+    /// Disables the health check on drop, for tests that deliberately leave the cluster damaged.
+    pub fn skip_final_check(&self, reason: &'static str) {
+        self.skip_check_reason.set(reason).expect("the final check is already disabled");
     }
 
-    /// A connection that follows redirections, as clients do.
+    /// Runs the command on the primary that owns the key's slot.
     pub fn on_owner<T: redis::FromRedisValue>(&self, key: &[u8], command: &Cmd) -> T {
         let slot = Slot::of_key(key);
         let server = self.running().find(|server| {
-            server.is_master() && server.view().owner(slot).is_some_and(|owner| owner.id == server.id())
+            server.is_primary() && server.view().owner(slot).is_some_and(|owner| owner.id == server.id())
         });
-        let mut connection = server.expect("an owner that runs").connect().unwrap();
+        let mut connection = server.expect("the slot's owner is running").connect().unwrap();
         command.query(&mut connection).unwrap()
     }
 }
 
 impl Drop for Cluster {
-    /// Whatever a test was about, it leaves a cluster that is whole.
+    /// Asserts that the test left the cluster healthy.
     fn drop(&mut self) {
-        if let Some(why) = self.damaged.get() {
-            println!("the cluster is not checked at the end: {why}");
+        if let Some(reason) = self.skip_check_reason.get() {
+            println!("skipping the final cluster check: {reason}");
         } else if !std::thread::panicking() && self.running().next().is_some() {
-            self.assert_sound();
+            self.assert_healthy();
         }
     }
 }
@@ -276,7 +276,7 @@ pub fn driver(settings: Settings) -> Redis {
     Redis::new(Arc::new(ConnectionPool::new(settings)))
 }
 
-/// A key of a slot: distinct for each number.
+/// Returns a key that hashes to `slot` and is distinct for each `number`.
 pub fn key_in(slot: u16, number: usize) -> Vec<u8> {
     /// The next number to try, and the first hash tag found for each slot so far.
     static TAGS: Mutex<(u32, [Option<u32>; 16384])> = Mutex::new((0, [None; 16384]));
@@ -291,7 +291,7 @@ pub fn key_in(slot: u16, number: usize) -> Vec<u8> {
     format!("{{t{tag}}}:{number}").into_bytes()
 }
 
-/// The cluster that a text of `CLUSTER NODES` tells of; shards are named by their primaries.
+/// Builds a topology from `CLUSTER NODES` output. Each shard has the id of its primary.
 pub fn topology_from(text: &str) -> Topology {
     let adopted = cluster_nodes::adopt(text.as_bytes(), None).unwrap();
     let node = |id: &NodeId| adopted.nodes.iter().find(|node| node.id == *id).unwrap().clone();

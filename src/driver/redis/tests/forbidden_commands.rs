@@ -1,5 +1,6 @@
-//! What must never be sent, by what is sent: both ends are watched by a relay that writes down every command. The rules are
-//! those of the protocol's documentation; each is shown to find its own breach in a trace that was made up.
+//! Checks the commands of a classic migration against the protocol's safety rules.
+//!
+//! Proxies record every command sent to the source and target. Synthetic traces verify the checker itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read as _, Write as _};
@@ -14,63 +15,63 @@ use crate::driver::redis::{Failpoints, Settings};
 use crate::driver::{Driver as _, DriverError, Job};
 
 type Command = Vec<Vec<u8>>;
-/// Which end, and what it was sent, in order.
+/// Commands in order, each with its recipient: `S` (source) or `T` (target).
 type Trace = Vec<(char, Command)>;
 
-/// Relays connections to a port and writes down what clients send; the port to connect to.
-fn relay(to: u16, end: char, trace: &Arc<Mutex<Trace>>) -> u16 {
+/// Starts a proxy to port `to` that records client commands. Returns the proxy's port.
+fn start_recording_proxy(to: u16, side: char, trace: &Arc<Mutex<Trace>>) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     let trace = Arc::clone(trace);
     std::thread::spawn(move || {
         for client in listener.incoming().map_while(Result::ok) {
             let Ok(server) = TcpStream::connect(("127.0.0.1", to)) else { continue };
-            let (mut answers, mut to_client) = (server.try_clone().unwrap(), client.try_clone().unwrap());
+            let (mut replies, mut to_client) = (server.try_clone().unwrap(), client.try_clone().unwrap());
             std::thread::spawn(move || {
-                drop(std::io::copy(&mut answers, &mut to_client));
+                drop(std::io::copy(&mut replies, &mut to_client));
                 drop(to_client.shutdown(std::net::Shutdown::Both));
             });
             let trace = Arc::clone(&trace);
-            std::thread::spawn(move || watch(client, server, end, &trace));
+            std::thread::spawn(move || record_commands(client, server, side, &trace));
         }
     });
     port
 }
 
-fn watch(mut client: TcpStream, mut server: TcpStream, end: char, trace: &Mutex<Trace>) {
-    let (mut bytes, mut piece) = (Vec::new(), [0; 16 * 1024]);
-    while let Ok(count @ 1..) = client.read(&mut piece) {
-        bytes.extend_from_slice(&piece[..count]);
+fn record_commands(mut client: TcpStream, mut server: TcpStream, side: char, trace: &Mutex<Trace>) {
+    let (mut bytes, mut chunk) = (Vec::new(), [0; 16 * 1024]);
+    while let Ok(count @ 1..) = client.read(&mut chunk) {
+        bytes.extend_from_slice(&chunk[..count]);
         while let Some((command, used)) = parse(&bytes) {
-            trace.lock().unwrap().extend(bare(command).into_iter().map(|command| (end, command)));
+            trace.lock().unwrap().extend(unwrap_script(command).into_iter().map(|command| (side, command)));
             bytes.drain(..used);
         }
-        if server.write_all(&piece[..count]).is_err() {
+        if server.write_all(&chunk[..count]).is_err() {
             break;
         }
     }
     drop(server.shutdown(std::net::Shutdown::Both));
 }
 
-/// The first command of some bytes, and how many of them it takes.
+/// Parses the first RESP command and returns it with its length in bytes, or `None` if it is incomplete.
 pub(super) fn parse(bytes: &[u8]) -> Option<(Command, usize)> {
     let line = |from: usize| {
         let end = from + bytes.get(from..)?.windows(2).position(|two| two == b"\r\n")?;
         let number = std::str::from_utf8(&bytes[from + 1..end]).ok()?.parse::<usize>().ok()?;
         Some((number, end + 2))
     };
-    let (count, mut at) = line(0)?;
+    let (count, mut index) = line(0)?;
     let mut command = Vec::new();
     for _ in 0..count {
-        let (length, start) = line(at)?;
+        let (length, start) = line(index)?;
         command.push(bytes.get(start..start + length)?.to_vec());
-        at = start + length + 2;
+        index = start + length + 2;
     }
-    (at <= bytes.len()).then_some((command, at))
+    (index <= bytes.len()).then_some((command, index))
 }
 
-/// The commands by themselves, also where a script gives them.
-fn bare(mut command: Command) -> Vec<Command> {
+/// Returns the commands that one of the driver's scripts runs. Other commands are returned unchanged.
+fn unwrap_script(mut command: Command) -> Vec<Command> {
     if command[0] != b"EVAL" {
         return vec![command];
     }
@@ -81,36 +82,36 @@ fn bare(mut command: Command) -> Vec<Command> {
     if script.contains("pcall(unpack(ARGV, 2))") {
         return vec![command.split_off(4)];
     }
-    assert!(script.contains("redis.call('CLUSTER', 'BUMPEPOCH')"), "another script");
+    assert!(script.contains("redis.call('CLUSTER', 'BUMPEPOCH')"), "unknown script");
     let (me, slots) = (&command[3], &command[5..]);
     let own = |slot: &Vec<u8>| [&b"CLUSTER"[..], b"SETSLOT", slot, b"NODE", me].map(<[u8]>::to_vec).to_vec();
     slots.iter().map(own).collect()
 }
 
-/// What was set on a slot, as far as the trace tells: `importing`, `migrating`, `owned` (by the target), `released`, `sent`.
-type Known = BTreeMap<u16, BTreeSet<&'static str>>;
+/// The steps recorded for each slot: `importing`, `migrating`, `sent`, `owned` (by the target) and `released`.
+type SlotHistory = BTreeMap<u16, BTreeSet<&'static str>>;
 
-/// The breaches of the rules in one `MIGRATE`.
-fn breaches_of_migrate(end: char, command: &Command, words: &[String], known: &mut Known) -> Vec<String> {
+/// Returns the rule violations of one `MIGRATE`.
+fn migrate_violations(side: char, command: &Command, args: &[String], history: &mut SlotHistory) -> Vec<String> {
     let mut found = Vec::new();
-    let keys = words.iter().position(|word| word == "KEYS").expect("it has keys") + 1;
-    if words[..keys].iter().any(|word| word == "COPY") {
+    let keys = args.iter().position(|word| word == "KEYS").expect("MIGRATE has a KEYS argument") + 1;
+    if args[..keys].iter().any(|word| word == "COPY") {
         found.push("COPY".to_owned());
     }
-    if words[5].parse::<u64>().unwrap() > 500 {
-        found.push(format!("a timeout of {} ms", words[5]));
+    if args[5].parse::<u64>().unwrap() > 500 {
+        found.push(format!("a timeout of {} ms", args[5]));
     }
     if command.len() - keys > 100 {
         found.push(format!("{} keys at once", command.len() - keys));
     }
-    let of: BTreeSet<u16> = command[keys..].iter().map(|key| Slot::of_key(key).get()).collect();
-    if of.len() != 1 {
-        found.push(format!("keys of slots {of:?} in one MIGRATE"));
+    let slots: BTreeSet<u16> = command[keys..].iter().map(|key| Slot::of_key(key).get()).collect();
+    if slots.len() != 1 {
+        found.push(format!("keys of slots {slots:?} in one MIGRATE"));
     }
-    for slot in of {
-        let state = known.entry(slot).or_default();
+    for slot in slots {
+        let state = history.entry(slot).or_default();
         state.insert("sent");
-        if !state.contains("importing") && end == 'S' {
+        if !state.contains("importing") && side == 'S' {
             found.push(format!("slot {slot}: keys sent to a target that does not import it"));
         }
         if state.contains("owned") {
@@ -120,23 +121,23 @@ fn breaches_of_migrate(end: char, command: &Command, words: &[String], known: &m
     found
 }
 
-/// The breaches of the rules in a trace of moves of these slots from `S` to `T`, to their end or home again.
-fn breaches(trace: &Trace, ids: (&str, &str), slots: &[u16], home: bool) -> Vec<String> {
+/// Returns the rule violations in the trace of a completed or rolled back migration of `slots`.
+fn violations(trace: &Trace, ids: (&str, &str), slots: &[u16], rolled_back: bool) -> Vec<String> {
     let (source, target) = ids;
     let mut found = Vec::new();
-    let mut known = Known::new();
-    for (end, command) in trace {
-        let words: Vec<String> = command.iter().map(|word| String::from_utf8_lossy(word).to_uppercase()).collect();
-        if words[0] == "MIGRATE" {
-            found.extend(breaches_of_migrate(*end, command, &words, &mut known));
+    let mut history = SlotHistory::new();
+    for (side, command) in trace {
+        let args: Vec<String> = command.iter().map(|word| String::from_utf8_lossy(word).to_uppercase()).collect();
+        if args[0] == "MIGRATE" {
+            found.extend(migrate_violations(*side, command, &args, &mut history));
         }
-        if words.len() < 4 || words[..2] != ["CLUSTER", "SETSLOT"] {
+        if args.len() < 4 || args[..2] != ["CLUSTER", "SETSLOT"] {
             continue;
         }
-        let slot: u16 = words[2].parse().unwrap();
-        let state = known.entry(slot).or_default();
-        let node = words.get(4).map(|id| id.to_lowercase());
-        match (*end, words[3].as_str(), node.as_deref()) {
+        let slot: u16 = args[2].parse().unwrap();
+        let state = history.entry(slot).or_default();
+        let node = args.get(4).map(|id| id.to_lowercase());
+        match (*side, args[3].as_str(), node.as_deref()) {
             ('T', "IMPORTING", _) => _ = state.insert("importing"),
             ('S', "MIGRATING", _) => _ = state.insert("migrating"),
             ('T', "NODE", Some(id)) if id == target => {
@@ -150,27 +151,27 @@ fn breaches(trace: &Trace, ids: (&str, &str), slots: &[u16], home: bool) -> Vec<
             }
             ('S', "NODE", Some(id)) if id == target => {
                 if !state.contains("owned") {
-                    found.push(format!("slot {slot}: the source let go before the target owns it"));
+                    found.push(format!("slot {slot}: released before the target owns it"));
                 }
                 state.insert("released");
             }
             ('T', "NODE", Some(id)) if state.contains("importing") => {
-                let whom = if id == source { "the source" } else { id };
-                found.push(format!("slot {slot}: NODE of {whom} to clear an importing flag"));
+                let owner = if id == source { "the source" } else { id };
+                found.push(format!("slot {slot}: NODE of {owner} to clear an importing flag"));
             }
-            ('T', "STABLE", _) if state.remove("importing") && !home => {
-                found.push(format!("slot {slot}: the target is told to forget what it imports"));
+            ('T', "STABLE", _) if state.remove("importing") && !rolled_back => {
+                found.push(format!("slot {slot}: closed while importing"));
             }
             ('S', "STABLE", _) => _ = state.remove("migrating"),
             _ => {}
         }
     }
     for slot in slots {
-        let state = known.entry(*slot).or_default();
-        if !home && !state.contains("released") {
-            found.push(format!("slot {slot}: the source was never told to let go"));
+        let state = history.entry(*slot).or_default();
+        if !rolled_back && !state.contains("released") {
+            found.push(format!("slot {slot}: never released by the source"));
         }
-        if home && (state.contains("importing") || state.contains("migrating")) {
+        if rolled_back && (state.contains("importing") || state.contains("migrating")) {
             found.push(format!("slot {slot}: left open"));
         }
         if !state.contains("sent") {
@@ -182,8 +183,8 @@ fn breaches(trace: &Trace, ids: (&str, &str), slots: &[u16], home: bool) -> Vec<
 
 const SLOTS: [u16; 4] = [700, 701, 702, 900];
 
-/// The commands of a move of [`SLOTS`], each with 150 keys.
-async fn watched(ending: bool) -> (Trace, (String, String), Result<(), DriverError>, Cluster) {
+/// Migrates [`SLOTS`] with 150 keys each and records the commands. If `ending` is set, forces a rollback.
+async fn trace_migration(ending: bool) -> (Trace, (String, String), Result<(), DriverError>, Cluster) {
     let cluster = Cluster::start(2, 1, 0, &[]);
     let mut connection = cluster.servers[0].connect().unwrap();
     for slot in SLOTS {
@@ -193,20 +194,20 @@ async fn watched(ending: bool) -> (Trace, (String, String), Result<(), DriverErr
     }
     let trace = Arc::new(Mutex::new(Trace::new()));
     let mut text = cluster.servers[1].text(&["CLUSTER", "NODES"]);
-    for (end, server) in [('S', &cluster.servers[0]), ('T', &cluster.servers[2])] {
-        let port = relay(server.port, end, &trace);
+    for (side, server) in [('S', &cluster.servers[0]), ('T', &cluster.servers[2])] {
+        let port = start_recording_proxy(server.port, side, &trace);
         text = text.replace(&format!("127.0.0.1:{}@", server.port), &format!("127.0.0.1:{port}@"));
     }
     let job = cluster.job(&Arc::new(topology_from(&text)), 0, 2, &[(700, 702), (900, 900)]);
     let job = Job { ending, ..job };
     let mut settings = Settings::default();
     if ending {
-        // Keys that are too large come after the others were listed: those are sent, and then nothing can go on.
+        // Add oversized keys after the first listing, so that the migration blocks after sending some keys.
         settings.big_key_bytes = 1 << 20;
         let port = cluster.servers[0].port;
         let once = std::sync::Once::new();
-        settings.failpoints = Failpoints::new(move |place| {
-            if place == "before-migrate" {
+        settings.failpoints = Failpoints::new(move |failpoint| {
+            if failpoint == "before-migrate" {
                 once.call_once(|| {
                     let client = redis::Client::open(format!("redis://127.0.0.1:{port}")).unwrap();
                     let mut connection = client.get_connection().unwrap();
@@ -218,17 +219,17 @@ async fn watched(ending: bool) -> (Trace, (String, String), Result<(), DriverErr
             Box::pin(std::future::ready(()))
         });
     }
-    let done = driver(settings).execute(&job).await;
+    let result = driver(settings).execute(&job).await;
     let ids = (cluster.servers[0].id().to_string(), cluster.servers[2].id().to_string());
     let trace = trace.lock().unwrap().clone();
-    (trace, ids, done, cluster)
+    (trace, ids, result, cluster)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_move_sends_nothing_that_must_never_be_sent() {
-    let (trace, (source, target), done, cluster) = watched(false).await;
-    done.unwrap();
-    assert_eq!(breaches(&trace, (&source, &target), &SLOTS, false), Vec::<String>::new());
+async fn migration_sends_no_forbidden_command() {
+    let (trace, (source, target), result, cluster) = trace_migration(false).await;
+    result.unwrap();
+    assert_eq!(violations(&trace, (&source, &target), &SLOTS, false), Vec::<String>::new());
     for slot in SLOTS {
         cluster.assert_owned(slot, 2);
         assert_eq!(cluster.servers[2].keys_in(slot), 150);
@@ -236,66 +237,69 @@ async fn a_move_sends_nothing_that_must_never_be_sent() {
 }
 
 #[test]
-fn each_rule_finds_its_own_breach() {
+fn checker_detects_each_violation() {
     let (s, t, other) = ("a".repeat(40), "b".repeat(40), "c".repeat(40));
     let key = |slot: u16, number: usize| String::from_utf8(key_in(slot, number)).unwrap();
-    let migrate = |more: &str, keys: &[String]| format!("S MIGRATE 127.0.0.1 7 E 0 500 {more} KEYS {}", keys.join(" "));
+    let migrate = |extra_args: &str, keys: &[String]| {
+        format!("S MIGRATE 127.0.0.1 7 E 0 500 {extra_args} KEYS {}", keys.join(" "))
+    };
     let (importing, migrating) =
         (format!("T CLUSTER SETSLOT 700 IMPORTING {s}"), format!("S CLUSTER SETSLOT 700 MIGRATING {t}"));
     let (own, release) = (format!("T CLUSTER SETSLOT 700 NODE {t}"), format!("S CLUSTER SETSLOT 700 NODE {t}"));
     let send = migrate("", &[key(700, 1), key(700, 2)]);
     let read = |lines: &[&str]| -> Trace {
         let command = |line: &&str| {
-            let (end, rest) = line.split_once(' ').unwrap();
-            (end.chars().next().unwrap(), rest.split_whitespace().map(|word| word.as_bytes().to_vec()).collect())
+            let (side, rest) = line.split_once(' ').unwrap();
+            (side.chars().next().unwrap(), rest.split_whitespace().map(|word| word.as_bytes().to_vec()).collect())
         };
         lines.iter().map(command).collect()
     };
-    let found = |lines: &[&str], home: bool| breaches(&read(lines), (&s, &t), &[700], home);
+    let found = |lines: &[&str], rolled_back: bool| violations(&read(lines), (&s, &t), &[700], rolled_back);
     let good = [&*importing, &migrating, &send, &own, &release];
     assert_eq!(found(&good, false), Vec::<String>::new());
     let many: Vec<String> = (0..101).map(|number| key(700, number)).collect();
     let (copy, mixed) = (migrate("COPY", &[key(700, 1)]), migrate("", &[key(700, 1), key(701, 1)]));
-    let (crowd, slow) = (migrate("", &many), send.replace(" 500 ", " 3000 "));
+    let (oversized, slow) = (migrate("", &many), send.replace(" 500 ", " 3000 "));
     let (stable, stray) = ("T CLUSTER SETSLOT 700 STABLE".to_owned(), format!("T CLUSTER SETSLOT 700 NODE {other}"));
-    for (lines, breach) in [
+    for (lines, expected) in [
         (vec![&importing, &migrating, &copy, &own, &release], "COPY"),
         (vec![&importing, &migrating, &mixed, &own, &release], "keys of slots {700, 701} in one MIGRATE"),
-        (vec![&importing, &migrating, &crowd, &own, &release], "101 keys at once"),
+        (vec![&importing, &migrating, &oversized, &own, &release], "101 keys at once"),
         (vec![&importing, &migrating, &slow, &own, &release], "a timeout of 3000 ms"),
         (vec![&importing, &migrating, &own, &send, &release], "slot 700: keys sent after the target owns it"),
-        (vec![&importing, &migrating, &send, &release, &own], "slot 700: the source let go before the target owns it"),
+        (vec![&importing, &migrating, &send, &release, &own], "slot 700: released before the target owns it"),
         (vec![&migrating, &send, &own, &release], "slot 700: the target owns it without importing it"),
         (vec![&importing, &send, &own, &release], "slot 700: the target owns it while the source accepts keys"),
         (vec![&importing, &migrating, &send, &stray, &own, &release], "to clear an importing flag"),
-        (vec![&importing, &migrating, &send, &stable, &importing, &own, &release], "told to forget what it imports"),
-        (vec![&importing, &migrating, &send, &own], "slot 700: the source was never told to let go"),
+        (vec![&importing, &migrating, &send, &stable, &importing, &own, &release], "closed while importing"),
+        (vec![&importing, &migrating, &send, &own], "slot 700: never released by the source"),
     ] {
         let lines: Vec<&str> = lines.iter().map(|line| line.as_str()).collect();
         let found = found(&lines, false);
-        assert!(found.iter().any(|said| said.contains(breach)), "{breach}: {found:?}");
+        assert!(found.iter().any(|violation| violation.contains(expected)), "{expected}: {found:?}");
     }
     assert!(found(&[&importing, &migrating, &send], true).contains(&"slot 700: left open".to_owned()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_move_that_is_taken_back_closes_the_target_only_when_it_has_no_key() {
-    let (trace, (source, target), done, cluster) = watched(true).await;
-    assert!(matches!(&done, Err(DriverError::Failed(_))), "{done:?}");
+async fn rollback_closes_target_only_after_returning_its_keys() {
+    let (trace, (source, target), result, cluster) = trace_migration(true).await;
+    assert!(matches!(&result, Err(DriverError::Failed(_))), "{result:?}");
     for slot in SLOTS {
         cluster.assert_owned(slot, 0);
         assert_eq!((cluster.servers[0].keys_in(slot), cluster.servers[2].keys_in(slot)), (151, 0), "slot {slot}");
     }
-    assert_eq!(breaches(&trace, (&source, &target), &SLOTS, true), Vec::<String>::new());
-    // What had arrived came home before the target was told to forget the slot.
+    assert_eq!(violations(&trace, (&source, &target), &SLOTS, true), Vec::<String>::new());
+    // The target's last `MIGRATE` must precede its first `SETSLOT STABLE`.
     for slot in SLOTS {
         let of_slot = |command: &Command| command.last().is_some_and(|key| Slot::of_key(key).get() == slot);
-        let home = |(end, command): &(char, Command)| *end == 'T' && command[0] == b"MIGRATE" && of_slot(command);
+        let returns_keys =
+            |(side, command): &(char, Command)| *side == 'T' && command[0] == b"MIGRATE" && of_slot(command);
         let number = slot.to_string().into_bytes();
-        let forgets = |(end, command): &(char, Command)| {
-            *end == 'T' && command.get(2) == Some(&number) && command.get(3).is_some_and(|word| word == b"STABLE")
+        let closes_target = |(side, command): &(char, Command)| {
+            *side == 'T' && command.get(2) == Some(&number) && command.get(3).is_some_and(|word| word == b"STABLE")
         };
-        let (last, first) = (trace.iter().rposition(home), trace.iter().position(forgets));
+        let (last, first) = (trace.iter().rposition(returns_keys), trace.iter().position(closes_target));
         assert!(last.is_some() && last < first, "slot {slot}: {last:?} {first:?}");
     }
 }

@@ -22,7 +22,7 @@ fn keys() -> impl Iterator<Item = Vec<u8>> {
 
 fn set_slots(server: &Server, state: &[&str]) {
     for slot in SLOTS {
-        server.ask(&[&["CLUSTER", "SETSLOT", &slot.to_string()], state].concat());
+        server.call(&[&["CLUSTER", "SETSLOT", &slot.to_string()], state].concat());
     }
 }
 
@@ -41,13 +41,13 @@ fn write_as_importer(server: &Server, owner: &NodeId, command: &str) {
 /// for a real crash is microseconds wide, so this writes the claim to `nodes.conf` itself.
 fn split_target_shard(flavor: Flavor) -> (Cluster, Job) {
     let mut cluster =
-        Cluster::start_of(&flavor.binary(), (3, 0, 1), &["--appendonly", "yes", "--appendfsync", "always"]);
+        Cluster::start_with(&flavor.binary(), (3, 0, 1), &["--appendonly", "yes", "--appendfsync", "always"]);
     let job = cluster.job(&Arc::new(cluster.topology()), SOURCE, FORMER, &[(0, 2)]);
     let source = cluster.servers[SOURCE].id();
     write_as_importer(&cluster.servers[FORMER], &source, "SET");
     cluster.settle_replicas(FORMER);
     let (_, dir): (String, String) =
-        redis::from_redis_value(cluster.servers[FORMER].ask(&["CONFIG", "GET", "dir"])).unwrap();
+        redis::from_redis_value(cluster.servers[FORMER].call(&["CONFIG", "GET", "dir"])).unwrap();
     assert_eq!(cluster.fail_over(FORMER), PROMOTED);
     cluster.settle();
     write_as_importer(&cluster.servers[PROMOTED], &source, "DEL");
@@ -80,7 +80,7 @@ async fn move_recovers_slots_and_reattaches_node(flavor: Flavor) {
     cluster.execute(&job).await.unwrap();
     cluster.assert_owned(0, PROMOTED);
     assert_keys_readable(&cluster);
-    assert!(!cluster.servers[FORMER].is_master());
+    assert!(!cluster.servers[FORMER].is_primary());
     assert_eq!(job.progress.pending_data_loss(), None);
 }
 test_on!(move_recovers_slots_and_reattaches_node: redis7, redis8, valkey);
@@ -115,7 +115,7 @@ async fn unreachable_owner_loses_slots_only_when_acknowledged() {
     let former = cluster.servers[FORMER].id();
     let repair = ActionKind::RepairSlot { slot: Slot::at(0), owner: cluster.shard(SOURCE) };
     cluster.servers[FORMER].kill();
-    assert_blocked(&cluster, &cluster.job_of(&job.topology, repair)).await;
+    assert_blocked(&cluster, &cluster.job_for(&job.topology, repair)).await;
     cluster.execute(&Job { acks: Arc::new([format!("{LOST_NODE_ACK}{former}")].into()), ..job.clone() }).await.unwrap();
     assert_eq!(job.progress.pending_data_loss().unwrap().1.to_string(), "0-2");
     cluster.assert_owned(0, PROMOTED);

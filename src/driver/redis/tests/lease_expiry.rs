@@ -1,5 +1,4 @@
-//! A leader whose lease ends in the middle of an action, and who has not heard yet that another one leads: from then on it has no server
-//! change anything.
+//! A leader whose lease expires during an action sends no more mutating commands, even before it learns of a successor.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -12,73 +11,74 @@ use crate::domain::{ActionKind, Slot, SlotRange};
 use crate::driver::redis::{Failpoints, Settings};
 use crate::driver::{Driver as _, Job, Lease};
 
-/// How long it is watched. What must not be sent would be sent at once.
-const WATCHED: Duration = Duration::from_millis(300);
+/// How long to watch for commands after expiry. A faulty driver would send them immediately.
+const QUIET_PERIOD: Duration = Duration::from_millis(300);
 
-/// What servers are told to change something, by the names under which they count it; also what a script tells them.
-const CHANGES: [&str; 7] =
+/// Names in `INFO commandstats`, which also counts commands run by scripts.
+const MUTATING_COMMANDS: [&str; 7] =
     ["cluster|addslots", "cluster|bumpepoch", "cluster|setslot", "eval", "migrate", "restore-asking", "unlink"];
 
-/// How often each server was told so by now.
-fn told(cluster: &Cluster) -> Vec<String> {
-    let mut told = Vec::new();
+/// Returns the call count of each mutating command on each server.
+fn mutation_counts(cluster: &Cluster) -> Vec<String> {
+    let mut all_counts = Vec::new();
     for server in &cluster.servers {
         let stats = server.text(&["INFO", "commandstats"]);
         let counts = stats.lines().filter_map(|line| line.strip_prefix("cmdstat_")?.split_once(",usec="));
-        let counts = counts.map(|(count, _)| count).filter(|count| CHANGES.iter().any(|name| count.starts_with(name)));
-        told.extend(counts.map(|count| format!("{} {count}", server.port)));
+        let counts =
+            counts.map(|(count, _)| count).filter(|count| MUTATING_COMMANDS.iter().any(|name| count.starts_with(name)));
+        all_counts.extend(counts.map(|count| format!("{} {count}", server.port)));
     }
-    told.sort();
-    told
+    all_counts.sort();
+    all_counts
 }
 
-/// Carries a job out until `before` is known: what the servers had been told by then. They are told nothing more.
-async fn watch(cluster: &Cluster, settings: Settings, job: &Job, before: &OnceLock<Vec<String>>) {
-    let (driver, watched) = (driver(settings), async {
+/// Runs the job until `before` is set to the counts at lease expiry, then asserts that the counts stay unchanged.
+async fn assert_no_mutations(cluster: &Cluster, settings: Settings, job: &Job, before: &OnceLock<Vec<String>>) {
+    let (driver, quiet_period) = (driver(settings), async {
         while before.get().is_none() {
             sleep(Duration::from_millis(10)).await;
         }
-        sleep(WATCHED).await;
+        sleep(QUIET_PERIOD).await;
     });
     tokio::select! {
-        answer = driver.execute(job) => panic!("{answer:?}"),
-        () = watched => {}
+        result = driver.execute(job) => panic!("{result:?}"),
+        () = quiet_period => {}
     }
-    assert_eq!(before.get(), Some(&told(cluster)), "{:?}", job.action.kind);
+    assert_eq!(before.get(), Some(&mutation_counts(cluster)), "{:?}", job.action.kind);
 }
 
-/// Each of its places has a slot of its own.
+/// Each failpoint uses a separate slot.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_whose_lease_is_over_changes_nothing_more() {
+async fn expired_lease_stops_migration_at_every_step() {
     let cluster = Arc::new(Cluster::start(2, 1, 0, &[]));
     let topology = Arc::new(cluster.topology());
-    let [source, target] = [0, 1].map(|at: usize| &cluster.servers[at]);
-    let places = ["before-import", "before-migrate", "before-drain", "after-compare", "before-own", "before-release"];
-    for (slot, place) in (700_u16..).zip(places) {
+    let [source, target] = [0, 1].map(|index: usize| &cluster.servers[index]);
+    let names = ["before-import", "before-migrate", "before-drain", "after-compare", "before-own", "before-release"];
+    for (slot, failpoint) in (700_u16..).zip(names) {
         let mut connection = source.connect().unwrap();
         for number in 0..20 {
             cmd("SET").arg(key_in(slot, number)).arg(number).exec(&mut connection).unwrap();
         }
-        if place == "after-compare" {
-            // As a portion leaves it that was cut off: a key is at both ends.
-            target.ask(&["CLUSTER", "SETSLOT", &slot.to_string(), "IMPORTING", source.id().as_str()]);
+        if failpoint == "after-compare" {
+            // Simulate an interrupted batch, which leaves a key on both nodes.
+            target.call(&["CLUSTER", "SETSLOT", &slot.to_string(), "IMPORTING", source.id().as_str()]);
             let mut connection = target.connect().unwrap();
             cmd("ASKING").exec(&mut connection).unwrap();
             cmd("SET").arg(key_in(slot, 3)).arg(3).exec(&mut connection).unwrap();
         }
         let before = Arc::new(OnceLock::new());
-        let (there, reached, held) = (Arc::clone(&cluster), Arc::clone(&before), Arc::clone(&before));
-        let failpoints = Failpoints::new(move |at| {
-            if at == place {
-                reached.get_or_init(|| told(&there));
+        let (shared, reached, expired) = (Arc::clone(&cluster), Arc::clone(&before), Arc::clone(&before));
+        let failpoints = Failpoints::new(move |name| {
+            if name == failpoint {
+                reached.get_or_init(|| mutation_counts(&shared));
             }
             Box::pin(std::future::ready(()))
         });
-        let lease = Lease::new(4, move || held.get().is_none());
+        let lease = Lease::new(4, move || expired.get().is_none());
         let job = Job { lease, ..cluster.job(&topology, 0, 1, &[(slot, slot)]) };
-        watch(&cluster, Settings { failpoints, ..Settings::default() }, &job, &before).await;
+        assert_no_mutations(&cluster, Settings { failpoints, ..Settings::default() }, &job, &before).await;
     }
-    // The next leader goes on from wherever each of them was.
+    // The next leader completes every slot.
     cluster.execute(&cluster.job(&topology, 0, 1, &[(700, 705)])).await.unwrap();
     for slot in 700..=705 {
         cluster.assert_owned(slot, 1);
@@ -86,22 +86,22 @@ async fn a_leader_whose_lease_is_over_changes_nothing_more() {
     }
 }
 
-/// It has looked at the servers, and its lease ends before it acts on that.
+/// The lease expires between probing the nodes and assigning the slot.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_whose_lease_is_over_gives_no_slots_out() {
+async fn expired_lease_prevents_slot_assignment() {
     let cluster = Arc::new(Cluster::start(2, 0, 0, &["--cluster-require-full-coverage", "no"]));
     let topology = Arc::new(cluster.topology());
     for server in &cluster.servers {
-        server.ask(&["CLUSTER", "DELSLOTS", "5"]);
+        server.call(&["CLUSTER", "DELSLOTS", "5"]);
     }
     let ranges = vec![SlotRange::new(Slot::new(5).unwrap(), Slot::new(5).unwrap()).unwrap()];
-    let job = cluster.job_of(&topology, ActionKind::AssignSlots { from: None, to: cluster.shard(1), ranges });
+    let job = cluster.job_for(&topology, ActionKind::AssignSlots { from: None, to: cluster.shard(1), ranges });
     let before = Arc::new(OnceLock::new());
-    let (there, asked) = (Arc::clone(&cluster), Arc::clone(&before));
-    // Held when it is asked for the first time.
-    let lease = Lease::new(4, move || asked.get().is_none() && asked.set(told(&there)).is_ok());
-    let left = Job { lease, ..job.clone() };
-    watch(&cluster, Settings::default(), &left, &before).await;
+    let (shared, baseline) = (Arc::clone(&cluster), Arc::clone(&before));
+    // Only the first lease check succeeds.
+    let lease = Lease::new(4, move || baseline.get().is_none() && baseline.set(mutation_counts(&shared)).is_ok());
+    let expiring_job = Job { lease, ..job.clone() };
+    assert_no_mutations(&cluster, Settings::default(), &expiring_job, &before).await;
     cluster.execute(&job).await.unwrap();
     cluster.assert_owned(5, 1);
 }

@@ -19,8 +19,8 @@ const BEFORE: [&str; 2] = ["before-import", "before-ask"];
 const AFTER: [&str; 2] = ["after-release", "after-task"];
 
 fn run(connection: &mut Connection, line: &str) {
-    let words: Vec<&str> = line.split(' ').collect();
-    cmd(words[0]).arg(&words[1..]).exec(connection).unwrap();
+    let args: Vec<&str> = line.split(' ').collect();
+    cmd(args[0]).arg(&args[1..]).exec(connection).unwrap();
 }
 
 fn fill(cluster: &Cluster, slot: u16, options: &[&str]) {
@@ -54,8 +54,8 @@ async fn migrate_with(
 
 /// Reloading an old snapshot stands in for a cause of loss that no counter records.
 async fn unexplained_loss_names_the_slots(flavor: Flavor) {
-    let cluster = Cluster::start_of(&flavor.binary(), (2, 0, 0), &[]);
-    cluster.servers[TARGET].ask(&["SAVE"]);
+    let cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &[]);
+    cluster.servers[TARGET].call(&["SAVE"]);
     fill(&cluster, 100, &[]);
     let job = migrate_with(&cluster, 100, AFTER, TARGET, |target| {
         run(target, "DEBUG RELOAD NOSAVE");
@@ -71,7 +71,7 @@ async fn unexplained_loss_names_the_slots(flavor: Flavor) {
 test_on!(unexplained_loss_names_the_slots: redis7, redis8, valkey);
 
 async fn deletes_expiry_and_eviction_are_not_loss(flavor: Flavor) {
-    let cluster = Cluster::start_of(&flavor.binary(), (2, 0, 0), &[]);
+    let cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &[]);
     let assert_quiet = |job: Job| {
         assert_eq!(job.progress.pending_data_loss(), None);
         assert_eq!(job.progress.warning(), None);
@@ -99,7 +99,7 @@ async fn deletes_expiry_and_eviction_are_not_loss(flavor: Flavor) {
         assert_quiet(migrate_with(&cluster, slot + 4, failpoints, server, expire).await);
     }
     // Keys that have expired but are still counted when the migration starts.
-    cluster.servers[SOURCE].ask(&["DEBUG", "SET-ACTIVE-EXPIRE", "0"]);
+    cluster.servers[SOURCE].call(&["DEBUG", "SET-ACTIVE-EXPIRE", "0"]);
     fill(&cluster, 300, &["PX", "50"]);
     assert_quiet(migrate_with(&cluster, 300, BEFORE, SOURCE, |_| std::thread::sleep(Duration::from_millis(100))).await);
 }
@@ -109,7 +109,7 @@ test_on!(deletes_expiry_and_eviction_are_not_loss: redis7, redis8, valkey);
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires Redis 8"]
 async fn rejected_import_is_reported_on_redis8() {
-    let cluster = Cluster::start_of(&Flavor::Redis8.binary(), (2, 0, 0), &[]);
+    let cluster = Cluster::start_with(&Flavor::Redis8.binary(), (2, 0, 0), &[]);
     fill(&cluster, 100, &[]);
     let job =
         migrate_with(&cluster, 100, BEFORE, TARGET, |target| run(target, "CONFIG SET min-replicas-to-write 1")).await;

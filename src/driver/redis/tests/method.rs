@@ -33,7 +33,7 @@ fn driver_with(migration_method: MethodSetting) -> Redis {
 
 test_on!(setting_selects_the_method: redis8, valkey);
 async fn setting_selects_the_method(flavor: Flavor) {
-    let cluster = Cluster::start_of(&flavor.binary(), (2, 0, 0), &["--rename-command", "FLUSHALL", "hidden"]);
+    let cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &["--rename-command", "FLUSHALL", "hidden"]);
     for (slot, setting) in (1..).zip([MethodSetting::Auto, MethodSetting::Atomic, MethodSetting::Classic]) {
         assert_eq!(migrate(&cluster, &driver_with(setting), slot).await, Ok(setting == MethodSetting::Classic));
     }
@@ -41,11 +41,11 @@ async fn setting_selects_the_method(flavor: Flavor) {
 
 test_on!(documented_acl_permits_atomic_migration: redis8, valkey);
 async fn documented_acl_permits_atomic_migration(flavor: Flavor) {
-    let cluster = Cluster::start_of(&flavor.binary(), (2, 0, 0), &[]);
+    let cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &[]);
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/redis.md")).unwrap();
     let acl = page.lines().map(str::trim).find(|line| line.starts_with("ACL SETUSER slotkeeper ")).unwrap();
     for server in &cluster.servers {
-        server.ask(&acl.split(' ').collect::<Vec<_>>());
+        server.call(&acl.split(' ').collect::<Vec<_>>());
     }
     let credentials = Some(Credentials { username: Some("slotkeeper".to_owned()), password: Secret::new("PASSWORD") });
     assert_eq!(migrate(&cluster, &driver(Settings { credentials, ..Settings::default() }), 1).await, Ok(false));
@@ -53,13 +53,13 @@ async fn documented_acl_permits_atomic_migration(flavor: Flavor) {
 
 test_on!(min_replicas_is_checked_before_every_action: redis8);
 async fn min_replicas_is_checked_before_every_action(flavor: Flavor) {
-    let cluster = Cluster::start_of(&flavor.binary(), (2, 0, 1), &[]);
+    let cluster = Cluster::start_with(&flavor.binary(), (2, 0, 1), &[]);
     let (auto, target) = (driver_with(MethodSetting::Auto), &cluster.servers[1]);
     assert_eq!(migrate(&cluster, &auto, 1).await, Ok(false));
-    target.ask(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
+    target.call(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
     cluster.wait("the replica is in sync", || target.text(&["INFO"]).contains("min_slaves_good_slaves:1"));
     assert_eq!(migrate(&cluster, &auto, 2).await, Ok(true));
-    target.ask(&["CONFIG", "SET", "min-replicas-to-write", "2"]);
+    target.call(&["CONFIG", "SET", "min-replicas-to-write", "2"]);
     let error = migrate(&cluster, &driver_with(MethodSetting::Atomic), 3).await.unwrap_err();
     assert!(error.to_string().contains("min-replicas-to-write"), "{error}");
     assert_eq!(cluster.servers[0].keys_in(3), 1);
@@ -69,35 +69,36 @@ test_on!(disabled_or_unknown_commands_select_classic: redis8, valkey);
 async fn disabled_or_unknown_commands_select_classic(flavor: Flavor) {
     let snapshot_command = if flavor == Flavor::Valkey { "HMSET" } else { "RESTORE" };
     for (name, new_name) in [(snapshot_command, ""), ("INCR", "hidden"), ("COMMAND", "")] {
-        let cluster = Cluster::start_of(&flavor.binary(), (2, 0, 0), &["--rename-command", name, new_name]);
+        let cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &["--rename-command", name, new_name]);
         assert_eq!(migrate(&cluster, &driver_with(MethodSetting::Auto), 1).await, Ok(true), "{name}");
     }
 }
 
 test_on!(unusable_replication_user_selects_classic: valkey);
 async fn unusable_replication_user_selects_classic(flavor: Flavor) {
-    let cluster = Cluster::start_of(&flavor.binary(), (2, 0, 0), &["--primaryuser", "sync", "--primaryauth", "secret"]);
+    let cluster =
+        Cluster::start_with(&flavor.binary(), (2, 0, 0), &["--primaryuser", "sync", "--primaryauth", "secret"]);
     let (auto, target) = (driver_with(MethodSetting::Auto), &cluster.servers[1]);
     assert_eq!(migrate(&cluster, &auto, 1).await, Ok(true), "the user does not exist");
-    target.ask(&["ACL", "SETUSER", "sync", "on", ">secret", "+cluster|syncslots", "+select"]);
+    target.call(&["ACL", "SETUSER", "sync", "on", ">secret", "+cluster|syncslots", "+select"]);
     assert_eq!(migrate(&cluster, &auto, 2).await, Ok(true), "the user cannot write");
-    target.ask(&["ACL", "SETUSER", "sync", "~*", "+@write"]);
+    target.call(&["ACL", "SETUSER", "sync", "~*", "+@write"]);
     assert_eq!(migrate(&cluster, &auto, 3).await, Ok(false));
 }
 
 test_on!(databases_are_detected_without_config: valkey);
 async fn databases_are_detected_without_config(flavor: Flavor) {
     let options = ["--cluster-databases", "5", "--rename-command", "CONFIG", ""];
-    let cluster = Cluster::start_of(&flavor.binary(), (2, 0, 0), &options);
+    let cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &options);
     let (auto, topology) = (driver_with(MethodSetting::Auto), Arc::new(cluster.topology()));
     assert_eq!(migrate(&cluster, &auto, 1).await, Ok(false));
 
     let (slot, importer) = (Slot::at(2), &cluster.servers[1]);
-    importer.ask(&["CLUSTER", "SETSLOT", "2", "IMPORTING", cluster.servers[0].id().as_str()]);
-    let repair = cluster.job_of(&topology, ActionKind::RepairSlot { slot, owner: cluster.shard(0) });
+    importer.call(&["CLUSTER", "SETSLOT", "2", "IMPORTING", cluster.servers[0].id().as_str()]);
+    let repair = cluster.job_for(&topology, ActionKind::RepairSlot { slot, owner: cluster.shard(0) });
     let error = format!("{:?}", auto.execute(&repair).await);
     assert!(error.contains("5 databases") && !error.contains("STABLE"), "{error}");
     let error = format!("{:?}", auto.verify_slots_closed(&topology, &[slot].into_iter().collect()).await);
     assert!(error.contains("every database") && !error.contains("STABLE"), "{error}");
-    importer.ask(&["CLUSTER", "SETSLOT", "2", "STABLE"]);
+    importer.call(&["CLUSTER", "SETSLOT", "2", "STABLE"]);
 }

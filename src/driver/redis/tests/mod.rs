@@ -1,29 +1,29 @@
-//! The driver against real servers.
+//! Tests of the Redis driver against real and scripted servers.
 
-mod departed_nodes;
-mod node_outage;
+mod atomic_real;
+mod atomic_scripted;
 mod binaries;
+mod connection;
 mod crashes;
+mod delayed_commands;
+mod departed_nodes;
 mod epochs;
-mod network_latency;
+mod error_replies;
+mod external_reassignment;
 mod fenced;
 mod fixture;
+mod forbidden_commands;
 mod former_primary;
-mod nodes_in_transition;
-mod migrate_in_doubt;
-mod rollback;
-mod delayed_commands;
-mod link;
+mod lease_expiry;
 mod loss_check;
 mod method;
+mod migrate_in_doubt;
 mod moves;
-mod forbidden_commands;
-mod refusals;
+mod network_latency;
+mod node_outage;
+mod nodes_in_transition;
 mod repairs;
 mod replies;
 mod roles;
-mod lease_expiry;
-mod atomic_scripted;
-mod atomic_real;
-mod external_reassignment;
+mod rollback;
 mod untrusted;

@@ -1,4 +1,4 @@
-//! A controller that is far away from the servers, and servers that are far away from each other.
+//! Latency between the controller and the nodes, and latency or partitions on the cluster bus.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
@@ -20,18 +20,18 @@ use crate::driver::redis::{Failpoints, MethodSetting, Settings};
 use crate::driver::{Driver as _, DriverError, Job};
 use crate::test_support::{Flavor, test_on};
 
-/// One way to the server.
-const WAY: Duration = Duration::from_millis(25);
+/// One-way latency of a proxy.
+const LATENCY: Duration = Duration::from_millis(25);
 const SLOT: u16 = 700;
 const KEYS: usize = 600;
 
-/// Passes on what comes, later, and not while it is held back.
-fn pass(mut from: TcpStream, mut to: TcpStream, held: Arc<AtomicBool>) {
+/// Forwards bytes after [`LATENCY`], and buffers them while `partitioned` is set.
+fn forward_with_delay(mut from: TcpStream, mut to: TcpStream, partitioned: Arc<AtomicBool>) {
     let (sender, receiver) = mpsc::channel::<(Instant, Vec<u8>)>();
     thread::spawn(move || {
-        for (came, bytes) in receiver {
-            thread::sleep((came + WAY).saturating_duration_since(Instant::now()));
-            while held.load(Ordering::Relaxed) {
+        for (received_at, bytes) in receiver {
+            thread::sleep((received_at + LATENCY).saturating_duration_since(Instant::now()));
+            while partitioned.load(Ordering::Relaxed) {
                 thread::sleep(Duration::from_millis(1));
             }
             if to.write_all(&bytes).is_err() {
@@ -49,38 +49,38 @@ fn pass(mut from: TcpStream, mut to: TcpStream, held: Arc<AtomicBool>) {
     });
 }
 
-/// A port from which the server is far away.
-fn far(port: u16, held: &Arc<AtomicBool>) -> u16 {
+/// Starts a proxy that delays traffic to and from `port`. Returns the proxy's port.
+fn start_delay_proxy(port: u16, partitioned: &Arc<AtomicBool>) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (there, held) = (listener.local_addr().unwrap().port(), Arc::clone(held));
+    let (proxy_port, partitioned) = (listener.local_addr().unwrap().port(), Arc::clone(partitioned));
     thread::spawn(move || {
-        for near in listener.incoming().map_while(Result::ok) {
+        for client in listener.incoming().map_while(Result::ok) {
             let Ok(server) = TcpStream::connect(("127.0.0.1", port)) else { return };
-            pass(near.try_clone().unwrap(), server.try_clone().unwrap(), Arc::clone(&held));
-            pass(server, near, Arc::clone(&held));
+            forward_with_delay(client.try_clone().unwrap(), server.try_clone().unwrap(), Arc::clone(&partitioned));
+            forward_with_delay(server, client, Arc::clone(&partitioned));
         }
     });
-    there
+    proxy_port
 }
 
-/// Has the servers hear each other over a long way, and not at all while that is held back.
-fn apart(cluster: &Cluster) -> Arc<AtomicBool> {
-    let held = Arc::new(AtomicBool::new(false));
+/// Routes the cluster bus through delay proxies. Setting the returned flag isolates every node.
+fn delay_cluster_bus(cluster: &Cluster) -> Arc<AtomicBool> {
+    let partitioned = Arc::new(AtomicBool::new(false));
     for server in &cluster.servers {
-        let bus = far(server.port + 10_000, &held).to_string();
-        server.ask(&["CONFIG", "SET", "cluster-announce-bus-port", &bus]);
+        let bus = start_delay_proxy(server.port + 10_000, &partitioned).to_string();
+        server.call(&["CONFIG", "SET", "cluster-announce-bus-port", &bus]);
         let known = format!("@{bus} ");
-        cluster.wait("the others know the way", || {
+        cluster.wait("all nodes know the proxy's port", || {
             cluster.servers.iter().all(|other| other.text(&["CLUSTER", "NODES"]).contains(&known))
         });
     }
     cluster.settle();
-    held
+    partitioned
 }
 
-/// What the way takes does not keep the source from its clients: it says nothing against larger portions.
+/// Network latency does not block the source, so it must not count towards `max_block_time`.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_controller_far_away_sends_many_keys_at_a_time() {
+async fn controller_latency_does_not_shrink_batches() {
     let cluster = Cluster::start(2, 1, 0, &[]);
     let mut connection = cluster.servers[0].connect().unwrap();
     for number in 0..KEYS {
@@ -89,91 +89,92 @@ async fn a_controller_far_away_sends_many_keys_at_a_time() {
     let mut topology = cluster.topology();
     let (source, port) = (cluster.shard(0), cluster.servers[0].port);
     let shard = topology.shards.iter_mut().find(|shard| shard.id == source).unwrap();
-    shard.primary.port = far(port, &Arc::default());
-    // Enough time for a server that waits for a processor: this is about the way.
+    shard.primary.port = start_delay_proxy(port, &Arc::default());
+    // Allow for scheduling delays on a loaded machine.
     let driver = driver(Settings { max_block_time: Duration::from_millis(5), ..Settings::default() });
     driver.execute(&cluster.job(&Arc::new(topology), 0, 2, &[(SLOT, SLOT)])).await.unwrap();
     assert_eq!(usize::try_from(cluster.servers[2].keys_in(SLOT)), Ok(KEYS));
     let stats = cluster.servers[0].text(&["INFO", "commandstats"]);
     let calls = stats.lines().find_map(|line| line.strip_prefix("cmdstat_migrate:calls=")?.split(',').next());
     let calls: usize = calls.unwrap().parse().unwrap();
-    assert!(calls <= KEYS / 10, "{calls} portions of {KEYS} keys");
+    assert!(calls <= KEYS / 10, "{calls} batches for {KEYS} keys");
 }
 
-/// Nodes hear of each other's slots late, after they were told or have got them back: what is said last counts, not what comes last.
+/// A delayed gossip message must not override a newer slot assignment.
 #[tokio::test(flavor = "multi_thread")]
-async fn slots_that_come_and_go_between_nodes_far_apart_keep_their_keys() {
+async fn repeated_migrations_keep_keys_despite_delayed_gossip() {
     const SLOTS: std::ops::RangeInclusive<u16> = 700..=703;
     let cluster = Cluster::start(2, 1, 0, &[]);
-    apart(&cluster);
+    delay_cluster_bus(&cluster);
     let topology = Arc::new(cluster.topology());
     let mut connection = cluster.servers[0].connect().unwrap();
     for slot in SLOTS {
         cmd("SET").arg(key_in(slot, 0)).arg("kept").exec(&mut connection).unwrap();
     }
-    let kept = |at: usize| SLOTS.map(|slot| cluster.servers[at].keys_in(slot)).sum::<i64>();
-    for time in 0..24 {
-        for (from, to) in if time % 2 == 0 { vec![(0, 2), (2, 0)] } else { vec![(0, 2), (2, 1), (1, 0)] } {
+    let key_count = |index: usize| SLOTS.map(|slot| cluster.servers[index].keys_in(slot)).sum::<i64>();
+    for round in 0..24 {
+        for (from, to) in if round % 2 == 0 { vec![(0, 2), (2, 0)] } else { vec![(0, 2), (2, 1), (1, 0)] } {
             cluster.execute(&cluster.job(&topology, from, to, &[(*SLOTS.start(), *SLOTS.end())])).await.unwrap();
-            assert_eq!(kept(to), 4, "{time}: {from} to {to}");
+            assert_eq!(key_count(to), 4, "{round}: {from} to {to}");
         }
-        thread::sleep(4 * WAY);
-        assert_eq!(kept(0), 4, "{time}, some time after");
+        thread::sleep(4 * LATENCY);
+        assert_eq!(key_count(0), 4, "round {round}: keys lost after gossip arrived");
     }
 }
 
-/// Whose claims are the newest.
+/// The server with the highest config epoch.
 const NEWEST: usize = 2;
 
-/// Nobody hears what that one claims from then on, while it is held back.
-fn parted(cluster: &Cluster) -> Arc<AtomicBool> {
-    let held = apart(cluster);
+/// Gives [`NEWEST`] the highest config epoch, then isolates every node until the returned flag is cleared.
+fn partition_cluster_bus(cluster: &Cluster) -> Arc<AtomicBool> {
+    let partitioned = delay_cluster_bus(cluster);
     let newest = &cluster.servers[NEWEST];
-    newest.ask(&["CLUSTER", "BUMPEPOCH"]);
+    newest.call(&["CLUSTER", "BUMPEPOCH"]);
     let (id, epoch) = (newest.id(), newest.view().myself().unwrap().config_epoch);
-    cluster.wait("all know how new its claims are", || {
-        cluster.servers.iter().all(|server| server.view().node(&id).is_some_and(|seen| seen.config_epoch == epoch))
+    cluster.wait("all nodes know the new epoch", || {
+        cluster.servers.iter().all(|server| server.view().node(&id).is_some_and(|entry| entry.config_epoch == epoch))
     });
     for server in &cluster.servers {
-        // Nobody is taken for dead meanwhile.
-        server.ask(&["CONFIG", "SET", "cluster-node-timeout", "60000"]);
+        // Prevent failure detection during the partition.
+        server.call(&["CONFIG", "SET", "cluster-node-timeout", "60000"]);
     }
-    held.store(true, Ordering::Relaxed);
-    held
+    partitioned.store(true, Ordering::Relaxed);
+    partitioned
 }
 
-/// Has the servers hear each other again after the first portion of keys. This slot tells: the newest has claimed it as well.
-fn heard_in_the_middle(cluster: &Arc<Cluster>, held: &Arc<AtomicBool>, slot: u16) -> Settings {
-    let (there, held) = (Arc::clone(cluster), Arc::clone(held));
-    let failpoints = Failpoints::new(move |place| {
-        if place == "in-drain" && held.swap(false, Ordering::Relaxed) {
-            there.assert_owned(slot, NEWEST);
+/// Returns settings that heal the partition after the first batch of keys, and then wait until all nodes know that
+/// [`NEWEST`] has claimed `slot`.
+fn heal_after_first_batch(cluster: &Arc<Cluster>, partitioned: &Arc<AtomicBool>, slot: u16) -> Settings {
+    let (shared, partitioned) = (Arc::clone(cluster), Arc::clone(partitioned));
+    let failpoints = Failpoints::new(move |failpoint| {
+        if failpoint == "in-drain" && partitioned.swap(false, Ordering::Relaxed) {
+            shared.assert_owned(slot, NEWEST);
         }
         Box::pin(std::future::ready(()))
     });
     Settings { failpoints, ..Settings::default() }
 }
 
-/// As [`key_in`], of many.
+/// Returns [`key_in`] for each number.
 pub(super) fn names(slot: u16, numbers: Range<usize>) -> Vec<Vec<u8>> {
     let mut tag = key_in(slot, 0);
     tag.pop();
     numbers.map(|number| [tag.as_slice(), number.to_string().as_bytes()].concat()).collect()
 }
 
-/// Has a server take a slot for its own, whoever has it, and write keys.
-fn claim(cluster: &Cluster, at: usize, slot: u16, numbers: Range<usize>) {
-    let server = &cluster.servers[at];
-    server.ask(&["CLUSTER", "SETSLOT", &slot.to_string(), "NODE", server.id().as_str()]);
+/// Makes a server claim the slot regardless of its current owner, and writes keys to it.
+fn claim(cluster: &Cluster, index: usize, slot: u16, numbers: Range<usize>) {
+    let server = &cluster.servers[index];
+    server.call(&["CLUSTER", "SETSLOT", &slot.to_string(), "NODE", server.id().as_str()]);
     let mut connection = server.connect().unwrap();
     for (name, number) in names(slot, numbers.clone()).into_iter().zip(numbers) {
         cmd("SET").arg(name).arg(number).exec(&mut connection).unwrap();
     }
 }
 
-/// One server has all of these keys of the slot, and nobody else has any.
-pub(super) fn assert_whole(cluster: &Cluster, slot: u16, at: usize, keys: usize) {
-    cluster.assert_owned(slot, at);
+/// Asserts that server `index` owns the slot and has the only copy of each key.
+pub(super) fn assert_slot_intact(cluster: &Cluster, slot: u16, index: usize, keys: usize) {
+    cluster.assert_owned(slot, index);
     let names = names(slot, 0..keys);
     let values: Vec<usize> = cluster.on_owner(&names[0], cmd("MGET").arg(&names));
     assert!(values.into_iter().eq(0..keys), "slot {slot}");
@@ -183,69 +184,69 @@ pub(super) fn assert_whole(cluster: &Cluster, slot: u16, at: usize, keys: usize)
 
 pub(super) fn repair(cluster: &Cluster, topology: &Arc<Topology>, slot: u16, owner: usize) -> Job {
     let kind = ActionKind::RepairSlot { slot: Slot::new(slot).unwrap(), owner: cluster.shard(owner) };
-    cluster.job_of(topology, kind)
+    cluster.job_for(topology, kind)
 }
 
-/// Each takes writes, and hears of the other's claim in the middle of the repair. The older claim loses then, and with it all that its server
-/// has of a slot that it takes for its own. That one is the table's owner, or the other.
+/// Both owners accept writes, and the partition heals during the repair. A node that still claims the slot with the
+/// lower epoch then deletes its keys. Each node is the table owner in one iteration.
 #[tokio::test(flavor = "multi_thread")]
-async fn slots_that_two_servers_own_are_repaired_with_the_keys_of_both() {
+async fn repair_merges_keys_of_two_owners() {
     let cluster = Arc::new(Cluster::start(3, 0, 0, &[]));
-    let held = parted(&cluster);
-    for (slot, owner, heard) in [(16000, NEWEST, 701), (SLOT, 0, 702)] {
+    let partitioned = partition_cluster_bus(&cluster);
+    for (slot, owner, marker_slot) in [(16000, NEWEST, 701), (SLOT, 0, 702)] {
         let topology = Arc::new(cluster.topology());
-        held.store(true, Ordering::Relaxed);
-        // Two keys are at both.
+        partitioned.store(true, Ordering::Relaxed);
+        // Two keys exist on both nodes.
         claim(&cluster, 0, slot, 0..KEYS);
         claim(&cluster, NEWEST, slot, KEYS - 2..KEYS + 8);
         let survey = driver(Settings::default()).nodes().unwrap().survey(&topology, Depth::Views).await;
         let found = drift(&topology, &survey, &ExpectedChanges::default());
         assert_eq!(found.iter().filter(|drift| drift.kind == DriftKind::TwoOwners).count(), 1, "{found:?}");
-        let home = BTreeMap::from([(Slot::new(slot).unwrap(), cluster.shard(owner))]);
-        assert_eq!(repairs(&topology, &survey, &ExpectedChanges::default()), home);
+        let expected = BTreeMap::from([(Slot::new(slot).unwrap(), cluster.shard(owner))]);
+        assert_eq!(repairs(&topology, &survey, &ExpectedChanges::default()), expected);
 
-        claim(&cluster, NEWEST, heard, 0..0);
+        claim(&cluster, NEWEST, marker_slot, 0..0);
         let job = repair(&cluster, &topology, slot, owner);
-        driver(heard_in_the_middle(&cluster, &held, heard)).execute(&job).await.unwrap();
-        assert!(!held.load(Ordering::Relaxed), "they have not heard each other");
-        assert_whole(&cluster, slot, owner, KEYS + 8);
+        driver(heal_after_first_batch(&cluster, &partitioned, marker_slot)).execute(&job).await.unwrap();
+        assert!(!partitioned.load(Ordering::Relaxed), "the partition was never healed");
+        assert_slot_intact(&cluster, slot, owner, KEYS + 8);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slot_that_three_servers_own_is_repaired_with_the_keys_of_all() {
+async fn repair_merges_keys_of_three_owners() {
     let cluster = Arc::new(Cluster::start(3, 0, 0, &[]));
     let mut topology = cluster.topology();
-    // Who claimed it last is not the first that is asked.
-    let order = [1, NEWEST, 0].map(|at| cluster.shard(at));
+    // Order the shards so that the owner with the highest epoch is not probed first.
+    let order = [1, NEWEST, 0].map(|index| cluster.shard(index));
     topology.shards.sort_by_key(|shard| order.iter().position(|id| *id == shard.id));
-    let held = parted(&cluster);
-    for (at, numbers) in [(0, 0..10), (1, 10..KEYS), (NEWEST, KEYS..KEYS + 10)] {
-        claim(&cluster, at, SLOT, numbers);
+    let partitioned = partition_cluster_bus(&cluster);
+    for (index, numbers) in [(0, 0..10), (1, 10..KEYS), (NEWEST, KEYS..KEYS + 10)] {
+        claim(&cluster, index, SLOT, numbers);
     }
     claim(&cluster, NEWEST, 701, 0..0);
     let job = repair(&cluster, &Arc::new(topology), SLOT, 0);
-    driver(heard_in_the_middle(&cluster, &held, 701)).execute(&job).await.unwrap();
-    assert_whole(&cluster, SLOT, 0, KEYS + 10);
+    driver(heal_after_first_batch(&cluster, &partitioned, 701)).execute(&job).await.unwrap();
+    assert_slot_intact(&cluster, SLOT, 0, KEYS + 10);
 }
 
-/// Which one counts only a person can say, and that may take a while.
+/// Only an operator can choose a value, so both must survive after the partition heals.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_that_two_owners_have_written_keeps_both_values_until_somebody_has_looked() {
+async fn repair_keeps_conflicting_values_until_resolved() {
     let cluster = Cluster::start(3, 0, 0, &[]);
-    let held = parted(&cluster);
+    let partitioned = partition_cluster_bus(&cluster);
     let (job, key) = (repair(&cluster, &Arc::new(cluster.topology()), SLOT, 0), key_in(SLOT, 1));
-    for at in [0, NEWEST] {
-        claim(&cluster, at, SLOT, 0..0);
-        cmd("SET").arg(&key).arg(at).exec(&mut cluster.servers[at].connect().unwrap()).unwrap();
+    for index in [0, NEWEST] {
+        claim(&cluster, index, SLOT, 0..0);
+        cmd("SET").arg(&key).arg(index).exec(&mut cluster.servers[index].connect().unwrap()).unwrap();
     }
     claim(&cluster, NEWEST, 701, 0..0);
-    let refused = cluster.execute(&job).await;
-    assert!(matches!(&refused, Err(DriverError::Pause(why)) if why.contains("different values")), "{refused:?}");
-    held.store(false, Ordering::Relaxed);
+    let result = cluster.execute(&job).await;
+    assert!(matches!(&result, Err(DriverError::Pause(reason)) if reason.contains("different values")), "{result:?}");
+    partitioned.store(false, Ordering::Relaxed);
     cluster.assert_owned(701, NEWEST);
-    let value = |at: usize| -> Option<usize> {
-        let mut connection = cluster.servers[at].connect().unwrap();
+    let value = |index: usize| -> Option<usize> {
+        let mut connection = cluster.servers[index].connect().unwrap();
         cmd("ASKING").exec(&mut connection).unwrap();
         cmd("GET").arg(&key).query(&mut connection).unwrap()
     };
@@ -257,27 +258,27 @@ async fn a_key_that_two_owners_have_written_keeps_both_values_until_somebody_has
     assert_eq!(value(0), Some(0));
 }
 
-/// With Redis' own settings a server makes itself a replica of whom it gives its last slot to, and drops its keys.
+/// By default, a primary that loses its last slot becomes a replica of the new owner and drops its keys.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_whose_every_slot_another_has_claimed_gets_them_back_with_its_keys() {
+async fn repair_keeps_keys_of_node_whose_slots_are_all_contested() {
     const ALL: [u16; 2] = [SLOT, SLOT + 1];
     let cluster = Arc::new(Cluster::start(3, 1, 0, &["--cluster-allow-replica-migration", "yes"]));
     cluster.execute(&cluster.job(&Arc::new(cluster.topology()), 0, 3, &[(ALL[0], ALL[1])])).await.unwrap();
     let topology = Arc::new(cluster.topology());
-    let held = parted(&cluster);
+    let partitioned = partition_cluster_bus(&cluster);
     for slot in ALL {
         claim(&cluster, 3, slot, 0..10);
         claim(&cluster, NEWEST, slot, 10..20);
     }
-    let (there, back) = (Arc::clone(&cluster), Arc::clone(&held));
-    let failpoints = Failpoints::new(move |place| {
-        let (there, back) = (Arc::clone(&there), Arc::clone(&back));
+    let (shared, blocked) = (Arc::clone(&cluster), Arc::clone(&partitioned));
+    let failpoints = Failpoints::new(move |failpoint| {
+        let (shared, blocked) = (Arc::clone(&shared), Arc::clone(&blocked));
         Box::pin(async move {
-            // It hears of the claims once it has let both slots go, and claims nothing before it hears the others.
-            let owns = || there.servers[3].view().myself().is_some_and(|me| !me.ranges.is_empty());
-            while place == "in-drain" && back.load(Ordering::Relaxed) {
+            // Heal the partition once the node has released both slots. It cannot reclaim them while isolated.
+            let owns = || shared.servers[3].view().myself().is_some_and(|me| !me.ranges.is_empty());
+            while failpoint == "in-drain" && blocked.load(Ordering::Relaxed) {
                 if !owns() {
-                    back.store(false, Ordering::Relaxed);
+                    blocked.store(false, Ordering::Relaxed);
                 }
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
@@ -286,55 +287,56 @@ async fn a_server_whose_every_slot_another_has_claimed_gets_them_back_with_its_k
     let driver = driver(Settings { failpoints, ..Settings::default() });
     let [first, last] = ALL.map(|slot| repair(&cluster, &topology, slot, 3));
     futures::try_join!(driver.execute(&first), driver.execute(&last)).unwrap();
-    assert!(!held.load(Ordering::Relaxed), "they have not heard each other");
+    assert!(!partitioned.load(Ordering::Relaxed), "the partition was never healed");
     for slot in ALL {
-        assert_whole(&cluster, slot, 3, 20);
+        assert_slot_intact(&cluster, slot, 3, 20);
     }
 }
 
-/// Somebody may have taken over from it by then, and what it claims until it hears of that may win.
+/// The node may already have been replaced by a replica, which its claim could override.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_hears_no_other_claims_no_slot_in_a_repair() {
+async fn isolated_node_claims_no_slot_during_repair() {
     let cluster = Cluster::start(3, 0, 0, &[]);
     let job = repair(&cluster, &Arc::new(cluster.topology()), SLOT, 1);
-    let held = parted(&cluster);
-    cluster.wait("it waits for their answers", || {
+    let partitioned = partition_cluster_bus(&cluster);
+    cluster.wait("the node has two pending pings", || {
         cluster.servers[1].view().nodes.iter().filter(|node| node.ping_sent_ms > 0).count() == 2
     });
     tokio::time::sleep(Duration::from_millis(1100)).await;
-    let ended = tokio::time::timeout(Duration::from_secs(3), cluster.execute(&job)).await;
-    assert!(ended.is_err(), "{ended:?}");
+    let result = tokio::time::timeout(Duration::from_secs(3), cluster.execute(&job)).await;
+    assert!(result.is_err(), "{result:?}");
     let owner = cluster.servers[1].view().owner(Slot::new(SLOT).unwrap()).unwrap().id.clone();
     assert_eq!(owner, cluster.servers[0].id());
-    held.store(false, Ordering::Relaxed);
+    partitioned.store(false, Ordering::Relaxed);
     cluster.execute(&job).await.unwrap();
     cluster.assert_owned(SLOT, 1);
 }
 
-/// Each gets slots back and gives some, and with each that it gets it claims all that it has: also what it does not know to have given.
+/// Every node both gains and loses slots. Each gain renews its claim to all its slots, including those that it does not
+/// yet know it has lost.
 #[tokio::test(flavor = "multi_thread")]
-async fn slots_that_go_home_in_a_ring_all_at_once_keep_their_keys() {
+async fn concurrent_repairs_in_a_cycle_keep_keys() {
     const EACH: u16 = 6;
     let cluster = Cluster::start(3, 0, 0, &[]);
-    apart(&cluster);
+    delay_cluster_bus(&cluster);
     let topology = Arc::new(cluster.topology());
-    let homes = [(0, SLOT), (1, 6000), (2, 12000)];
+    let owners = [(0, SLOT), (1, 6000), (2, 12000)];
     let all: Vec<(usize, u16)> =
-        homes.into_iter().flat_map(|(home, first)| (first..first + EACH).map(move |slot| (home, slot))).collect();
-    for (home, slot) in &all {
-        claim(&cluster, *home, *slot, 0..20);
+        owners.into_iter().flat_map(|(owner, first)| (first..first + EACH).map(move |slot| (owner, slot))).collect();
+    for (owner, slot) in &all {
+        claim(&cluster, *owner, *slot, 0..20);
     }
-    for (home, first) in homes {
-        let away = cluster.job(&topology, home, (home + 1) % 3, &[(first, first + EACH - 1)]);
-        cluster.execute(&away).await.unwrap();
+    for (owner, first) in owners {
+        let displace = cluster.job(&topology, owner, (owner + 1) % 3, &[(first, first + EACH - 1)]);
+        cluster.execute(&displace).await.unwrap();
     }
-    let jobs: Vec<Job> = all.iter().map(|(home, slot)| repair(&cluster, &topology, *slot, *home)).collect();
+    let jobs: Vec<Job> = all.iter().map(|(owner, slot)| repair(&cluster, &topology, *slot, *owner)).collect();
     let driver = driver(Settings::default());
-    for done in join_all(jobs.iter().map(|job| driver.execute(job))).await {
-        done.unwrap();
+    for result in join_all(jobs.iter().map(|job| driver.execute(job))).await {
+        result.unwrap();
     }
-    for (home, slot) in all {
-        assert_whole(&cluster, slot, home, 20);
+    for (owner, slot) in all {
+        assert_slot_intact(&cluster, slot, owner, 20);
     }
 }
 
@@ -344,40 +346,40 @@ async fn aborted_slots_keep_their_keys_when_moved_again(flavor: Flavor) {
     // More slots than one SETSLOT batch holds.
     const LAST: u16 = SLOT + 150;
     let classic = Settings { migration_method: MethodSetting::Classic, ..Settings::default() };
-    let cluster = Arc::new(Cluster::start_of(&flavor.binary(), (3, 0, 0), &[]));
-    apart(&cluster);
+    let cluster = Arc::new(Cluster::start_with(&flavor.binary(), (3, 0, 0), &[]));
+    delay_cluster_bus(&cluster);
     let topology = Arc::new(cluster.topology());
-    let [source, target] = [0, 1].map(|at: usize| &cluster.servers[at]);
-    let mut home = source.connect().unwrap();
-    cmd("SET").arg(key_in(LAST, 0)).arg("kept").exec(&mut home).unwrap();
+    let [source, target] = [0, 1].map(|index: usize| &cluster.servers[index]);
+    let mut source_client = source.connect().unwrap();
+    cmd("SET").arg(key_in(LAST, 0)).arg("kept").exec(&mut source_client).unwrap();
     // The first slot is half migrated and blocked by an oversized key.
-    cmd("SET").arg(key_in(SLOT, 0)).arg("x".repeat(200_000)).exec(&mut home).unwrap();
-    target.ask(&["CLUSTER", "SETSLOT", &SLOT.to_string(), "IMPORTING", source.id().as_str()]);
-    source.ask(&["CLUSTER", "SETSLOT", &SLOT.to_string(), "MIGRATING", target.id().as_str()]);
-    let mut there = target.connect().unwrap();
-    cmd("ASKING").exec(&mut there).unwrap();
-    cmd("SET").arg(key_in(SLOT, 1)).arg("kept").exec(&mut there).unwrap();
+    cmd("SET").arg(key_in(SLOT, 0)).arg("x".repeat(200_000)).exec(&mut source_client).unwrap();
+    target.call(&["CLUSTER", "SETSLOT", &SLOT.to_string(), "IMPORTING", source.id().as_str()]);
+    source.call(&["CLUSTER", "SETSLOT", &SLOT.to_string(), "MIGRATING", target.id().as_str()]);
+    let mut target_client = target.connect().unwrap();
+    cmd("ASKING").exec(&mut target_client).unwrap();
+    cmd("SET").arg(key_in(SLOT, 1)).arg("kept").exec(&mut target_client).unwrap();
     let job = Job { ending: true, ..cluster.job(&topology, 0, 1, &[(SLOT, LAST)]) };
-    let ended = driver(Settings { big_key_bytes: 100_000, ..classic.clone() }).execute(&job).await;
-    assert!(matches!(ended, Err(DriverError::Failed(_))), "{ended:?}");
+    let result = driver(Settings { big_key_bytes: 100_000, ..classic.clone() }).execute(&job).await;
+    assert!(matches!(result, Err(DriverError::Failed(_))), "{result:?}");
     cluster.assert_owned(LAST, 0);
 
     // Migrate again. The source announces its slots just before the handover, and that message arrives late.
-    let (all, once) = (Arc::clone(&cluster), std::sync::Once::new());
-    let failpoints = Failpoints::new(move |place| {
-        if place == "before-own" {
+    let (shared, once) = (Arc::clone(&cluster), std::sync::Once::new());
+    let failpoints = Failpoints::new(move |failpoint| {
+        if failpoint == "before-own" {
             once.call_once(|| {
                 // Taking an empty slot triggers the announcement. The slot is returned below.
-                let (source, third) = (&all.servers[0], all.servers[2].id());
-                source.ask(&["CLUSTER", "SETSLOT", "16000", "IMPORTING", third.as_str()]);
-                source.ask(&["CLUSTER", "SETSLOT", "16000", "NODE", source.id().as_str()]);
+                let (source, third) = (&shared.servers[0], shared.servers[2].id());
+                source.call(&["CLUSTER", "SETSLOT", "16000", "IMPORTING", third.as_str()]);
+                source.call(&["CLUSTER", "SETSLOT", "16000", "NODE", source.id().as_str()]);
             });
         }
         Box::pin(std::future::ready(()))
     });
     let again = cluster.job(&topology, 0, 1, &[(SLOT + 1, LAST)]);
     driver(Settings { failpoints, ..classic }).execute(&again).await.unwrap();
-    thread::sleep(4 * WAY);
+    thread::sleep(4 * LATENCY);
     assert_eq!((source.keys_in(LAST), target.keys_in(LAST)), (0, 1));
     cluster.assert_owned(LAST, 1);
     cluster.execute(&cluster.job(&topology, 0, 2, &[(16000, 16000)])).await.unwrap();

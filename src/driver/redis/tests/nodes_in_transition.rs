@@ -1,5 +1,4 @@
-//! Servers that are half there when they are asked: they read their data, copy somebody since an attempt that broke off, change their role
-//! in that moment, or have a connection that nothing comes through any more.
+//! Nodes that are loading data, partly added, changing role, or behind a dead connection.
 
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
@@ -19,48 +18,49 @@ use crate::test_support::{Flavor, test_on};
 
 const SLOT: u16 = 700;
 
-fn mandate(cluster: &Cluster) -> LeaseGuard {
+fn lease_guard(cluster: &Cluster) -> LeaseGuard {
     LeaseGuard { cluster: cluster.name.clone(), lease: Lease::new(1, || true) }
 }
 
 /// The nodes that a server knows.
-fn known(server: &Server) -> BTreeSet<String> {
+fn known_nodes(server: &Server) -> BTreeSet<String> {
     server.text(&["CLUSTER", "NODES"]).lines().map(|line| line.split(' ').next().unwrap().to_owned()).collect()
 }
 
-/// It has every key, and would drop them when it hears that its slots are others'.
+/// The node still has its keys, and would drop them on learning that its slots were reassigned.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_slots_of_a_server_that_still_reads_its_data_are_not_given_away() {
+async fn slots_of_loading_node_are_not_reassigned() {
     let cluster = Cluster::start(3, 0, 0, &["--loading-process-events-interval-bytes", "1024"]);
     let topology = Arc::new(cluster.topology());
     let mut connection = cluster.servers[0].connect().unwrap();
     for number in 0..5000 {
         cmd("SET").arg(key_in(SLOT, number)).arg("x".repeat(500)).exec(&mut connection).unwrap();
     }
-    cluster.servers[0].ask(&["CONFIG", "SET", "key-load-delay", "2000"]);
-    let (home, others, lost) = (cluster.servers[0].id(), cluster.servers[1].id(), cluster.shard(0));
-    let reading = thread::spawn(move || cmd("DEBUG").arg("RELOAD").exec(&mut connection));
-    cluster
-        .wait("it reads", || cluster.servers[0].try_ask(&["PING"]).is_err_and(|error| error.code() == Some("LOADING")));
+    cluster.servers[0].call(&["CONFIG", "SET", "key-load-delay", "2000"]);
+    let (owner, other, lost) = (cluster.servers[0].id(), cluster.servers[1].id(), cluster.shard(0));
+    let reload = thread::spawn(move || cmd("DEBUG").arg("RELOAD").exec(&mut connection));
+    cluster.wait("the node is loading", || {
+        cluster.servers[0].try_call(&["PING"]).is_err_and(|error| error.code() == Some("LOADING"))
+    });
     let survey = driver(Settings::default()).nodes().unwrap().survey(&topology, Depth::Views).await;
     assert_eq!(
         (
-            matches!(survey.nodes[&home].report, Err(NodesError::Loading(_))),
-            matches!(survey.nodes[&others].report, Err(NodesError::Loading(_)))
+            matches!(survey.nodes[&owner].report, Err(NodesError::Loading(_))),
+            matches!(survey.nodes[&other].report, Err(NodesError::Loading(_)))
         ),
         (true, false)
     );
     let ranges = vec![SlotRange::new(Slot::new(0).unwrap(), Slot::new(9).unwrap()).unwrap()];
     let assign = ActionKind::AssignSlots { from: Some(lost), to: cluster.shard(1), ranges };
-    let refused = cluster.execute(&cluster.job_of(&topology, assign)).await;
-    assert!(matches!(&refused, Err(DriverError::Abort(why)) if why.contains("is running again")), "{refused:?}");
-    cluster.servers[0].ask(&["CONFIG", "SET", "key-load-delay", "0"]);
-    reading.join().unwrap().unwrap();
+    let result = cluster.execute(&cluster.job_for(&topology, assign)).await;
+    assert!(matches!(&result, Err(DriverError::Abort(reason)) if reason.contains("is running again")), "{result:?}");
+    cluster.servers[0].call(&["CONFIG", "SET", "key-load-delay", "0"]);
+    reload.join().unwrap().unwrap();
     cluster.assert_owned(5, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slot_is_repaired_however_long_its_keys_take() {
+async fn slow_repair_does_not_time_out() {
     let cluster = Cluster::start(3, 0, 0, &[]);
     let topology = Arc::new(cluster.topology());
     cluster.execute(&cluster.job(&topology, 0, 1, &[(SLOT, SLOT)])).await.unwrap();
@@ -69,75 +69,75 @@ async fn a_slot_is_repaired_however_long_its_keys_take() {
         cmd("SET").arg(key_in(SLOT, number)).arg("x".repeat(100_000)).exec(&mut connection).unwrap();
     }
     let repair = ActionKind::RepairSlot { slot: Slot::new(SLOT).unwrap(), owner: cluster.shard(0) };
-    let mut job = cluster.job_of(&topology, repair);
+    let mut job = cluster.job_for(&topology, repair);
     job.limits.bytes_per_second = Some(100_000);
     cluster.execute(&job).await.unwrap();
     cluster.assert_owned(SLOT, 0);
     assert_eq!(cluster.servers[0].keys_in(SLOT), 13);
 }
 
-/// As `redis-cli --cluster add-node` does: clients call them wherever a slot is.
+/// Clients can call a function on any primary. `redis-cli --cluster add-node` copies functions too.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_primary_has_the_functions_of_the_others() {
+async fn new_primary_receives_function_libraries() {
     let cluster = Cluster::start(3, 0, 0, &[]);
-    let (topology, stranger, mandate) = (cluster.topology(), Server::start(&[]), mandate(&cluster));
+    let (topology, new_node, lease_guard) = (cluster.topology(), Server::start(&[]), lease_guard(&cluster));
     let code = "#!lua name=greet\nredis.register_function('hello', function() return 'hi' end)";
     for server in &cluster.servers {
-        server.ask(&["FUNCTION", "LOAD", code]);
+        server.call(&["FUNCTION", "LOAD", code]);
     }
-    let address: Address = format!("127.0.0.1:{}", stranger.port).parse().unwrap();
+    let address: Address = format!("127.0.0.1:{}", new_node.port).parse().unwrap();
     let driver = driver(Settings::default());
     let nodes = driver.nodes().unwrap();
     let candidate = nodes.inspect(&topology, &address, &[]).await.unwrap();
-    // Safe to repeat.
+    // Adding a node is idempotent.
     for _ in 0..2 {
-        nodes.admit(&mandate, &topology, &candidate, None).await.unwrap();
+        nodes.admit(&lease_guard, &topology, &candidate, None).await.unwrap();
     }
-    assert!(format!("{:?}", stranger.ask(&["FUNCTION", "LIST"])).contains("greet"));
-    cluster.assert_sound();
+    assert!(format!("{:?}", new_node.call(&["FUNCTION", "LIST"])).contains("greet"));
+    cluster.assert_healthy();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_copies_another_since_an_attempt_before_gets_no_shard_of_its_own() {
+async fn replica_from_earlier_attempt_is_not_added_as_primary() {
     let cluster = Cluster::start(3, 0, 0, &[]);
-    let (topology, stranger, mandate) = (cluster.topology(), Server::start(&[]), mandate(&cluster));
-    let address: Address = format!("127.0.0.1:{}", stranger.port).parse().unwrap();
+    let (topology, new_node, lease_guard) = (cluster.topology(), Server::start(&[]), lease_guard(&cluster));
+    let address: Address = format!("127.0.0.1:{}", new_node.port).parse().unwrap();
     let driver = driver(Settings::default());
     let nodes = driver.nodes().unwrap();
     let candidate = nodes.inspect(&topology, &address, &[]).await.unwrap();
-    nodes.admit(&mandate, &topology, &candidate, Some(&cluster.servers[0].id())).await.unwrap();
-    let alone = nodes.admit(&mandate, &topology, &candidate, None).await;
-    assert!(matches!(&alone, Err(NodesError::Refused(why)) if why.contains("CLUSTER RESET")), "{alone:?}");
+    nodes.admit(&lease_guard, &topology, &candidate, Some(&cluster.servers[0].id())).await.unwrap();
+    let result = nodes.admit(&lease_guard, &topology, &candidate, None).await;
+    assert!(matches!(&result, Err(NodesError::Refused(reason)) if reason.contains("CLUSTER RESET")), "{result:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_copies_a_dead_primary_is_not_made_to_copy_another() {
-    let (mut cluster, stranger) =
+async fn replica_of_dead_primary_is_not_added_to_another_shard() {
+    let (mut cluster, new_node) =
         (Cluster::start(3, 0, 0, &[]), Server::start(&["--cluster-replica-no-failover", "yes"]));
-    let (mut topology, mandate) = (cluster.topology(), mandate(&cluster));
+    let (mut topology, lease_guard) = (cluster.topology(), lease_guard(&cluster));
     let (dead, other) = (cluster.servers[0].id(), cluster.servers[1].id());
-    let address: Address = format!("127.0.0.1:{}", stranger.port).parse().unwrap();
+    let address: Address = format!("127.0.0.1:{}", new_node.port).parse().unwrap();
     let driver = driver(Settings::default());
     let nodes = driver.nodes().unwrap();
     let candidate = nodes.inspect(&topology, &address, &[]).await.unwrap();
-    nodes.admit(&mandate, &topology, &candidate, Some(&dead)).await.unwrap();
+    nodes.admit(&lease_guard, &topology, &candidate, Some(&dead)).await.unwrap();
     cluster.servers[0].kill();
     topology.shards.iter_mut().find(|shard| shard.primary.id == dead).unwrap().primary.state = NodeState::Lost;
-    let refused = nodes.admit(&mandate, &topology, &candidate, Some(&other)).await;
-    assert!(matches!(&refused, Err(NodesError::Refused(why)) if why.contains("the last copy")), "{refused:?}");
-    cluster.ends_damaged("a primary is dead, and nobody takes over");
+    let result = nodes.admit(&lease_guard, &topology, &candidate, Some(&other)).await;
+    assert!(matches!(&result, Err(NodesError::Refused(reason)) if reason.contains("the last copy")), "{result:?}");
+    cluster.skip_final_check("a primary is down and failover is disabled");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_takes_over_while_it_is_removed_stays() {
+async fn replica_promoted_during_removal_is_kept() {
     let cluster = Cluster::start(3, 0, 1, &[]);
     let mut connection = cluster.servers[0].connect().unwrap();
     cmd("SET").arg(key_in(SLOT, 1)).arg("kept").exec(&mut connection).unwrap();
     cluster.settle_replicas(0);
     let (topology, leaving, port) = (cluster.topology(), cluster.servers[3].id(), cluster.servers[3].port);
-    let failpoints = Failpoints::new(move |place| {
+    let failpoints = Failpoints::new(move |failpoint| {
         Box::pin(async move {
-            if place == "before-reset" {
+            if failpoint == "before-reset" {
                 let client = redis::Client::open(format!("redis://127.0.0.1:{port}")).unwrap();
                 let mut connection = client.get_connection().unwrap();
                 cmd("CLUSTER").arg("FAILOVER").exec(&mut connection).unwrap();
@@ -151,50 +151,51 @@ async fn a_replica_that_takes_over_while_it_is_removed_stays() {
         })
     });
     let driver = driver(Settings { failpoints, ..Settings::default() });
-    let forgotten = driver.nodes().unwrap().forget(&mandate(&cluster), &topology, &leaving).await;
+    let forgotten = driver.nodes().unwrap().forget(&lease_guard(&cluster), &topology, &leaving).await;
     assert!(matches!(forgotten, Err(NodesError::Refused(_))), "{forgotten:?}");
-    assert!(cluster.servers.iter().all(|server| known(server).contains(leaving.as_str())));
+    assert!(cluster.servers.iter().all(|server| known_nodes(server).contains(leaving.as_str())));
     cluster.assert_owned(SLOT, 3);
 }
 
-/// Key by key only the first database would go, and the keys of the others be gone with their slot.
-async fn slots_with_keys_in_several_databases_do_not_go_key_by_key(flavor: Flavor) {
+/// Classic migration moves only database 0, so keys in other databases would be lost.
+async fn classic_migration_rejects_multiple_databases(flavor: Flavor) {
     let binary = flavor.binary();
-    let cluster = Cluster::start_of(&binary, (2, 1, 0), &["--cluster-databases", "16"]);
+    let cluster = Cluster::start_with(&binary, (2, 1, 0), &["--cluster-databases", "16"]);
     let topology = Arc::new(cluster.topology());
     let mut connection = cluster.servers[0].connect().unwrap();
     cmd("SELECT").arg(1).exec(&mut connection).unwrap();
     cmd("SET").arg(key_in(SLOT, 1)).arg("kept").exec(&mut connection).unwrap();
-    // Opened by hand, it keeps the servers from moving any slot by themselves.
-    let ids = [0, 2].map(|at: usize| cluster.servers[at].id());
-    cluster.servers[2].ask(&["CLUSTER", "SETSLOT", "900", "IMPORTING", ids[0].as_str()]);
-    cluster.servers[0].ask(&["CLUSTER", "SETSLOT", "900", "MIGRATING", ids[1].as_str()]);
-    let refused = cluster.execute(&cluster.job(&topology, 0, 2, &[(SLOT, SLOT)])).await;
-    assert!(matches!(&refused, Err(DriverError::Failed(why)) if why.contains("16 databases")), "{refused:?}");
-    assert_eq!(cluster.says(SLOT)[&cluster.servers[0].port], (Some(ids[0].clone()), None));
+    // An open slot prevents atomic migration.
+    let ids = [0, 2].map(|index: usize| cluster.servers[index].id());
+    cluster.servers[2].call(&["CLUSTER", "SETSLOT", "900", "IMPORTING", ids[0].as_str()]);
+    cluster.servers[0].call(&["CLUSTER", "SETSLOT", "900", "MIGRATING", ids[1].as_str()]);
+    let result = cluster.execute(&cluster.job(&topology, 0, 2, &[(SLOT, SLOT)])).await;
+    assert!(matches!(&result, Err(DriverError::Failed(reason)) if reason.contains("16 databases")), "{result:?}");
+    assert_eq!(cluster.slot_views(SLOT)[&cluster.servers[0].port], (Some(ids[0].clone()), None));
     let kept: String = cmd("GET").arg(key_in(SLOT, 1)).query(&mut connection).unwrap();
     assert_eq!(kept, "kept");
-    for at in [0, 2] {
-        cluster.servers[at].ask(&["CLUSTER", "SETSLOT", "900", "STABLE"]);
+    for index in [0, 2] {
+        cluster.servers[index].call(&["CLUSTER", "SETSLOT", "900", "STABLE"]);
     }
 }
-test_on!(slots_with_keys_in_several_databases_do_not_go_key_by_key: valkey);
+test_on!(classic_migration_rejects_multiple_databases: valkey);
 
-/// Passes everything on, until it drops what comes over the connections that there are; new ones are as before.
-fn cut(port: u16) -> (u16, Arc<AtomicUsize>) {
+/// Starts a proxy and returns its port and a counter. Incrementing the counter silently drops all further traffic on
+/// existing connections; new connections still work.
+fn start_blackhole_proxy(port: u16) -> (u16, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let (there, cut) = (listener.local_addr().unwrap().port(), Arc::new(AtomicUsize::new(0)));
-    let now = Arc::clone(&cut);
+    let (proxy_port, generation) = (listener.local_addr().unwrap().port(), Arc::new(AtomicUsize::new(0)));
+    let current = Arc::clone(&generation);
     thread::spawn(move || {
-        for near in listener.incoming().map_while(Result::ok) {
+        for client in listener.incoming().map_while(Result::ok) {
             let Ok(server) = TcpStream::connect(("127.0.0.1", port)) else { return };
-            let began = now.load(Ordering::Relaxed);
-            for (mut from, mut to) in [(near.try_clone().unwrap(), server.try_clone().unwrap()), (server, near)] {
-                let now = Arc::clone(&now);
+            let opened_in = current.load(Ordering::Relaxed);
+            for (mut from, mut to) in [(client.try_clone().unwrap(), server.try_clone().unwrap()), (server, client)] {
+                let current = Arc::clone(&current);
                 thread::spawn(move || {
                     let mut bytes = vec![0; 1 << 16];
                     while let Ok(count @ 1..) = from.read(&mut bytes) {
-                        if now.load(Ordering::Relaxed) == began && to.write_all(&bytes[..count]).is_err() {
+                        if current.load(Ordering::Relaxed) == opened_in && to.write_all(&bytes[..count]).is_err() {
                             return;
                         }
                     }
@@ -202,20 +203,20 @@ fn cut(port: u16) -> (u16, Arc<AtomicUsize>) {
             }
         }
     });
-    (there, cut)
+    (proxy_port, generation)
 }
 
-/// Nobody says that a connection is dead whose packets are dropped: the kernel would go on for minutes.
+/// TCP takes minutes to detect a connection whose packets are dropped.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_behind_a_dead_connection_is_heard_again_over_a_new_one() {
+async fn survey_reconnects_after_silent_connection_loss() {
     let cluster = Cluster::start(3, 0, 0, &[]);
-    let (mut topology, home) = (cluster.topology(), cluster.servers[0].id());
-    let (port, cuts) = cut(cluster.servers[0].port);
-    topology.shards.iter_mut().find(|shard| shard.primary.id == home).unwrap().primary.port = port;
+    let (mut topology, owner) = (cluster.topology(), cluster.servers[0].id());
+    let (port, generation) = start_blackhole_proxy(cluster.servers[0].port);
+    topology.shards.iter_mut().find(|shard| shard.primary.id == owner).unwrap().primary.port = port;
     let driver = driver(Settings::default());
-    let heard = async || driver.nodes().unwrap().survey(&topology, Depth::Full).await.report(&home).is_some();
-    assert!(heard().await);
-    cuts.fetch_add(1, Ordering::Relaxed);
-    assert!(!heard().await);
-    assert!(heard().await);
+    let is_reachable = async || driver.nodes().unwrap().survey(&topology, Depth::Full).await.report(&owner).is_some();
+    assert!(is_reachable().await);
+    generation.fetch_add(1, Ordering::Relaxed);
+    assert!(!is_reachable().await);
+    assert!(is_reachable().await);
 }

@@ -1,4 +1,4 @@
-//! Moves that turn back, over several attempts and with ends that die meanwhile.
+//! Rollbacks that take several attempts or are interrupted by node failures.
 
 use std::sync::{Arc, Once};
 
@@ -11,9 +11,9 @@ use crate::driver::redis::{Failpoints, Settings};
 use crate::driver::{Driver as _, DriverError, Job};
 
 const SLOT: u16 = 700;
-const LOGS_FIRST: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "always"];
+const FSYNC_ALWAYS: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "always"];
 
-/// A command to a server that imports the slot.
+/// Sends `ASKING` followed by the command.
 fn asking<T: FromRedisValue>(server: &Server, command: &Cmd) -> T {
     let mut connection = server.connect().unwrap();
     cmd("ASKING").exec(&mut connection).unwrap();
@@ -33,23 +33,23 @@ fn delete(server: &Server, number: usize) {
 }
 
 fn import(source: &Server, target: &Server, slot: u16) {
-    target.ask(&["CLUSTER", "SETSLOT", &slot.to_string(), "IMPORTING", source.id().as_str()]);
+    target.call(&["CLUSTER", "SETSLOT", &slot.to_string(), "IMPORTING", source.id().as_str()]);
 }
 
 fn migrate(source: &Server, target: &Server, slot: u16) {
-    source.ask(&["CLUSTER", "SETSLOT", &slot.to_string(), "MIGRATING", target.id().as_str()]);
+    source.call(&["CLUSTER", "SETSLOT", &slot.to_string(), "MIGRATING", target.id().as_str()]);
 }
 
-fn has_two_values(ended: &Result<(), DriverError>) -> bool {
-    matches!(ended, Err(DriverError::Incomplete(why)) if why.contains("different values"))
+fn is_key_conflict(result: &Result<(), DriverError>) -> bool {
+    matches!(result, Err(DriverError::Incomplete(reason)) if reason.contains("different values"))
 }
 
-/// Moved there and back with each attempt, slots that have nothing to do with it would miss keys each time.
+/// Migrating and rolling back the unaffected slots on every retry would make their keys briefly unreachable each time.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_action_that_has_turned_back_is_not_begun_anew() {
+async fn retry_does_not_migrate_rolled_back_slots_again() {
     const OTHER: u16 = SLOT + 1;
     let cluster = Cluster::start(2, 1, 0, &[]);
-    let [source, target] = [0, 1].map(|at: usize| &cluster.servers[at]);
+    let [source, target] = [0, 1].map(|index: usize| &cluster.servers[index]);
     let job = Job { ending: true, ..cluster.job(&Arc::new(cluster.topology()), 0, 1, &[(SLOT, OTHER)]) };
     for slot in [SLOT, OTHER] {
         write(source, slot, 1, "here");
@@ -58,134 +58,136 @@ async fn an_action_that_has_turned_back_is_not_begun_anew() {
     }
     write(target, SLOT, 1, "there");
     let driver = driver(Settings::default());
-    let ended = driver.execute(&job).await;
-    assert!(has_two_values(&ended), "{ended:?}");
+    let result = driver.execute(&job).await;
+    assert!(is_key_conflict(&result), "{result:?}");
     cluster.assert_owned(OTHER, 0);
-    // Who takes a slot claims it with a newer one.
+    // Any ownership change would bump a config epoch.
     let epochs = || [source, target].map(|server| server.view().myself().unwrap().config_epoch);
     let before = epochs();
-    let ended = driver.execute(&job).await;
-    assert!(has_two_values(&ended), "{ended:?}");
+    let result = driver.execute(&job).await;
+    assert!(is_key_conflict(&result), "{result:?}");
     assert_eq!(epochs(), before, "the other slot has moved again");
     delete(target, 1);
-    let ended = driver.execute(&job).await;
-    assert!(matches!(&ended, Err(DriverError::Failed(why)) if why.contains("different values")), "{ended:?}");
+    let result = driver.execute(&job).await;
+    assert!(matches!(&result, Err(DriverError::Failed(reason)) if reason.contains("different values")), "{result:?}");
     for slot in [SLOT, OTHER] {
         cluster.assert_owned(slot, 0);
         assert_eq!((source.keys_in(slot), target.keys_in(slot)), (1, 0), "{slot}");
     }
 }
 
-/// Both were acknowledged: the source's log tells nothing of what it was not asked for.
+/// Both writes were acknowledged, so the source's copy does not win even with `appendfsync always`.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_that_clients_wrote_anew_while_its_slot_was_closed_is_a_persons_business() {
+async fn key_recreated_while_slot_was_closed_is_a_conflict() {
     for ending in [false, true] {
-        let cluster = Cluster::start(2, 1, 0, &LOGS_FIRST);
-        let [source, target] = [0, 1].map(|at: usize| &cluster.servers[at]);
+        let cluster = Cluster::start(2, 1, 0, &FSYNC_ALWAYS);
+        let [source, target] = [0, 1].map(|index: usize| &cluster.servers[index]);
         let job = Job { ending, ..cluster.job(&Arc::new(cluster.topology()), 0, 1, &[(SLOT, SLOT)]) };
         import(source, target, SLOT);
         write(target, SLOT, 1, "100");
         write(source, SLOT, 1, "1");
         let driver = driver(Settings::default());
-        // At the second attempt the source has had the slot open since the first.
+        // The second attempt finds the slot left open by the first.
         for attempt in 0..2 {
-            let ended = driver.execute(&job).await;
-            assert!(has_two_values(&ended), "{attempt}: {ended:?}");
+            let result = driver.execute(&job).await;
+            assert!(is_key_conflict(&result), "{attempt}: {result:?}");
             assert_eq!([source, target].map(|server| read(server, 1)), ["1", "100"].map(|text| Some(text.to_owned())));
         }
-        cluster.ends_damaged("a person has to say which value counts");
+        cluster.skip_final_check("a key conflict is unresolved");
     }
 }
 
-/// A server that imports a slot takes no news of its owner: for the target that is the dead one, and the cluster is down.
+/// A node ignores ownership updates for a slot that it imports. The target therefore still considers the dead primary
+/// the owner and reports the cluster as down.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_target_that_imports_from_a_dead_primary_serves_again_and_gives_the_keys_back() {
+async fn rollback_recovers_target_importing_from_dead_primary() {
     let mut cluster = Cluster::start(3, 0, 1, &[]);
     let job = Job { ending: true, ..cluster.job(&Arc::new(cluster.topology()), 0, 2, &[(SLOT, SLOT)]) };
-    let [source, target] = [0, 2].map(|at: usize| &cluster.servers[at]);
-    // What keeps the slot from going on.
+    let [source, target] = [0, 2].map(|index: usize| &cluster.servers[index]);
+    // This key blocks the migration.
     write(source, SLOT, 1, &"x".repeat(200_000));
     import(source, target, SLOT);
     migrate(source, target, SLOT);
     write(target, SLOT, 2, "kept");
     cluster.settle_replicas(0);
-    let now = cluster.fail_over(0);
-    cluster.wait("the target takes the cluster for down", || {
+    let promoted = cluster.fail_over(0);
+    cluster.wait("the target reports the cluster as down", || {
         cluster.servers[2].text(&["CLUSTER", "INFO"]).contains("cluster_state:fail")
     });
-    let ended = driver(Settings { big_key_bytes: 100_000, ..Settings::default() }).execute(&job).await;
-    assert!(matches!(&ended, Err(DriverError::Failed(why)) if why.contains("big-key")), "{ended:?}");
-    cluster.assert_owned(SLOT, now);
-    assert_eq!([now, 2].map(|at| cluster.servers[at].keys_in(SLOT)), [2, 0]);
+    let result = driver(Settings { big_key_bytes: 100_000, ..Settings::default() }).execute(&job).await;
+    assert!(matches!(&result, Err(DriverError::Failed(reason)) if reason.contains("big-key")), "{result:?}");
+    cluster.assert_owned(SLOT, promoted);
+    assert_eq!([promoted, 2].map(|index| cluster.servers[index].keys_in(SLOT)), [2, 0]);
     cluster.settle();
 }
 
-/// The table would go on giving the slot to a server that has none of it.
+/// Reporting a failure would leave the slot assigned to a node that no longer has it.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_action_whose_source_became_a_replica_on_the_way_home_is_done() {
+async fn action_succeeds_if_source_becomes_replica_during_rollback() {
     let cluster = Arc::new(Cluster::start(2, 1, 0, &[]));
     let topology = Arc::new(cluster.topology());
     // A source with one slot.
     cluster.execute(&cluster.job(&topology, 0, 2, &[(SLOT, SLOT)])).await.unwrap();
     cluster.assert_owned(SLOT, 2);
-    let [source, target] = [2, 1].map(|at: usize| &cluster.servers[at]);
+    let [source, target] = [2, 1].map(|index: usize| &cluster.servers[index]);
     write(source, SLOT, 1, &"x".repeat(200_000));
     import(source, target, SLOT);
     migrate(source, target, SLOT);
-    let (there, once) = (Arc::clone(&cluster), Once::new());
-    let failpoints = Failpoints::new(move |place| {
-        if place == "before-close-source" {
-            once.call_once(|| bring_to_its_end(&there, 2, 1));
+    let (shared, once) = (Arc::clone(&cluster), Once::new());
+    let failpoints = Failpoints::new(move |failpoint| {
+        if failpoint == "before-close-source" {
+            once.call_once(|| finish_manually(&shared, 2, 1));
         }
         Box::pin(std::future::ready(()))
     });
     let job = Job { ending: true, ..cluster.job(&topology, 2, 1, &[(SLOT, SLOT)]) };
     driver(Settings { big_key_bytes: 100_000, failpoints, ..Settings::default() }).execute(&job).await.unwrap();
-    assert!(!source.is_master());
+    assert!(!source.is_primary());
     cluster.assert_owned(SLOT, 1);
     assert_eq!(target.keys_in(SLOT), 1);
 }
 
-/// As a person does it by hand; the source, empty then, copies the target.
-fn bring_to_its_end(cluster: &Cluster, from: usize, to: usize) {
-    let [source, target] = [from, to].map(|at| &cluster.servers[at]);
+/// Completes the migration as an operator would, then makes the emptied source a replica of the target.
+fn finish_manually(cluster: &Cluster, from: usize, to: usize) {
+    let [source, target] = [from, to].map(|index| &cluster.servers[index]);
     let mut migrate = cmd("MIGRATE");
     migrate.arg("127.0.0.1").arg(target.port).arg("").arg(0).arg(5000).arg("KEYS").arg(key_in(SLOT, 1));
     migrate.exec(&mut source.connect().unwrap()).unwrap();
     let (source_id, target_id) = (source.id(), target.id());
     for server in [target, source] {
-        server.ask(&["CLUSTER", "SETSLOT", &SLOT.to_string(), "NODE", target_id.as_str()]);
+        server.call(&["CLUSTER", "SETSLOT", &SLOT.to_string(), "NODE", target_id.as_str()]);
     }
-    source.ask(&["CLUSTER", "REPLICATE", target_id.as_str()]);
+    source.call(&["CLUSTER", "REPLICATE", target_id.as_str()]);
     cluster.wait("the target knows its replica", || {
-        target.view().node(&source_id).is_some_and(|seen| seen.role != Role::Master)
+        target.view().node(&source_id).is_some_and(|entry| entry.role != Role::Master)
     });
 }
 
-/// The rollout ends without it, for it may be gone for good.
+/// The rollout ends without waiting for the target, which may never return.
 #[tokio::test(flavor = "multi_thread")]
-async fn keys_at_a_target_that_stays_away_are_told_and_come_home_with_a_repair() {
-    let mut cluster = Cluster::start(2, 1, 0, &LOGS_FIRST);
+async fn keys_on_unreachable_target_are_reported_and_repaired() {
+    let mut cluster = Cluster::start(2, 1, 0, &FSYNC_ALWAYS);
     let topology = Arc::new(cluster.topology());
     let job = Job { ending: true, ..cluster.job(&topology, 0, 2, &[(SLOT, SLOT)]) };
     import(&cluster.servers[0], &cluster.servers[2], SLOT);
     write(&cluster.servers[2], SLOT, 1, "kept");
-    write(&cluster.servers[0], SLOT, 1, "written anew");
+    write(&cluster.servers[0], SLOT, 1, "recreated");
     let driver = driver(Settings::default());
-    let ended = driver.execute(&job).await;
-    assert!(has_two_values(&ended), "{ended:?}");
+    let result = driver.execute(&job).await;
+    assert!(is_key_conflict(&result), "{result:?}");
     delete(&cluster.servers[0], 1);
     cluster.servers[2].kill();
-    let ended = driver.execute(&job).await;
-    assert!(matches!(ended, Err(DriverError::Failed(_))), "{ended:?}");
-    let told = format!("action a-1: slot 700: 127.0.0.1:{} is unreachable and may hold keys", cluster.servers[2].port);
-    let warning = job.progress.warning().expect("it is told");
-    assert!(warning.starts_with(&told) && warning.contains("plan create --repair"), "{warning}");
+    let result = driver.execute(&job).await;
+    assert!(matches!(result, Err(DriverError::Failed(_))), "{result:?}");
+    let expected =
+        format!("action a-1: slot 700: 127.0.0.1:{} is unreachable and may hold keys", cluster.servers[2].port);
+    let warning = job.progress.warning().expect("a warning is reported");
+    assert!(warning.starts_with(&expected) && warning.contains("plan create --repair"), "{warning}");
 
     cluster.servers[2].run();
     cluster.settle();
     let repair = ActionKind::RepairSlot { slot: Slot::new(SLOT).unwrap(), owner: cluster.shard(0) };
-    driver.execute(&cluster.job_of(&topology, repair)).await.unwrap();
+    driver.execute(&cluster.job_for(&topology, repair)).await.unwrap();
     cluster.assert_owned(SLOT, 0);
     assert_eq!(read(&cluster.servers[0], 1).as_deref(), Some("kept"));
 }
