@@ -315,7 +315,7 @@ impl Raft {
                 match self.inner.peers.forward((id, &address), "submit", command, time_limit).await {
                     Ok(response) => Ok(response),
                     Err(PeerError::Connect(_) | PeerError::Refused { .. }) => Ok(SubmitOutcome::NotLeader),
-                    Err(PeerError::Unknown(reason)) => {
+                    Err(PeerError::Unknown(reason) | PeerError::Unauthenticated(reason)) => {
                         tracing::warn!("failed to forward a command to leader {id}: {reason}");
                         Ok(SubmitOutcome::Unknown)
                     }
@@ -407,7 +407,7 @@ impl Raft {
                     match self.inner.peers.forward((id, &address), "leader-call", &request, time_limit).await {
                         Ok(result) => result,
                         Err(PeerError::Connect(_) | PeerError::Refused { .. }) => LeaderCallResult::NotLeader,
-                        Err(PeerError::Unknown(reason)) => {
+                        Err(PeerError::Unknown(reason) | PeerError::Unauthenticated(reason)) => {
                             tracing::warn!("call to leader {id} failed: {reason}");
                             return Err(RaftError::Timeout);
                         }
@@ -441,7 +441,7 @@ impl Raft {
                     let result = self.inner.peers.forward((to.0, &to.1), "change-group", &change, wait).await;
                     result.unwrap_or_else(|error| match error {
                         PeerError::Connect(_) | PeerError::Refused { .. } => ChangeOutcome::NotLeader,
-                        PeerError::Unknown(reason) => ChangeOutcome::Retry(reason),
+                        PeerError::Unknown(reason) | PeerError::Unauthenticated(reason) => ChangeOutcome::Retry(reason),
                     })
                 }
                 None => ChangeOutcome::NotLeader,

@@ -4,10 +4,10 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Bytes;
+use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::{DefaultBodyLimit, Path, Request, State as Shared};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
-use axum::middleware::{Next, from_fn_with_state, map_response_with_state};
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Extension, Router};
@@ -23,6 +23,7 @@ use super::leader::membership::{self, ChangeLock, GroupChange};
 use super::leader::requests;
 use super::peer::auth::{FOREIGN, OTHER_STORE, Origin, PeerAuthenticator, PeerRejection, REMOVED};
 use super::peer::client::PeerClient;
+use super::peer::signature::{Scope, signature_of};
 use super::peer::snapshot::{
     CHUNK_REQUEST_MAX_BYTES, ChunkHeader, ChunkResponse, IncomingSlot, IncomingSnapshot, SNAPSHOT_MAX_BYTES,
 };
@@ -66,25 +67,30 @@ pub(crate) fn router(member: RpcState) -> Router {
         .route(&at("leader-call"), post(leader_call).layer(limit(COMMAND_MAX_BYTES)))
         .route(&at("change-group"), post(change_group).layer(limit(SMALL_MAX_BYTES)))
         .layer(from_fn_with_state(member.clone(), authenticate))
-        .layer(map_response_with_state(member.clone(), identify_on_conflict))
         .with_state(member)
 }
 
-/// Checks the group ID and peer secret on every route before the body is read.
-async fn authenticate(Shared(member): Shared<RpcState>, request: Request, next: Next) -> Response {
-    match member.auth.check_group(request.headers()) {
-        Ok(()) => next.run(request).await,
-        Err(rejection) => reject(&rejection).into_response(),
+/// Verifies the request's signature on every route, then adds this member's identity and signature to the response.
+/// The body is read only if the headers are authentic, and an unauthenticated client never receives a signature.
+async fn authenticate(Shared(member): Shared<RpcState>, request: Request, next: Next) -> Reply {
+    let (head, body) = request.into_parts();
+    let scope = Scope::Request { path: head.uri.path() };
+    member.auth.authenticate(scope, &head.headers).map_err(|rejection| reject(&rejection))?;
+    // This is the largest limit of any route. Other read errors mean that the connection is broken.
+    let body = to_bytes(body, ENTRIES_MAX_BYTES).await;
+    let body = body.map_err(|error| (StatusCode::PAYLOAD_TOO_LARGE, error.to_string()))?;
+    if !member.auth.signer.verify_body(&head.headers, &body) {
+        return Err((status(FOREIGN), "the request body does not match its signature".to_owned()));
     }
-}
+    let signature = signature_of(&head.headers).to_vec();
 
-/// Adds this member's identity to a store rejection, so that the peer can check which of the two is outdated. Only
-/// authenticated requests can produce this status.
-async fn identify_on_conflict(Shared(member): Shared<RpcState>, mut response: Response) -> Response {
-    if response.status() == status(OTHER_STORE) {
-        response.headers_mut().extend(member.response_headers());
-    }
-    response
+    let (mut head, body) = next.run(Request::from_parts(head, Body::from(body))).await.into_parts();
+    let body = to_bytes(body, usize::MAX).await;
+    let body = body.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
+    head.headers.extend(member.auth.headers());
+    head.headers.insert(LEVEL_HEADER, HeaderValue::from(member.peers.levels.own()));
+    member.auth.signer.sign(Scope::Response { request: &signature, status: head.status }, &mut head.headers, &body);
+    Ok(Response::from_parts(head, Body::from(body)))
 }
 
 pub(crate) type Reply = Result<Response, (StatusCode, String)>;
@@ -150,17 +156,11 @@ impl RpcState {
         let is_current = status::is_member(&self.core.metrics().borrow_watched(), member);
         !is_current && self.applied_state.read(|state, _| state.members.removed.contains(&member))
     }
+}
 
-    pub(crate) fn reply<T: Serialize, E: std::fmt::Display>(&self, response: Result<T, E>) -> Reply {
-        let response = response.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
-        Ok((self.response_headers(), axum::Json(response)).into_response())
-    }
-
-    pub(crate) fn response_headers(&self) -> HeaderMap {
-        let mut headers = self.auth.headers();
-        headers.insert(LEVEL_HEADER, HeaderValue::from(self.peers.levels.own()));
-        headers
-    }
+fn reply<T: Serialize, E: std::fmt::Display>(response: Result<T, E>) -> Reply {
+    let response = response.map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
+    Ok(axum::Json(response).into_response())
 }
 
 fn reject(rejection: &PeerRejection) -> (StatusCode, String) {
@@ -197,7 +197,7 @@ async fn append(
     if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
         member.contact.record(committed, member.applied_state.index());
     }
-    member.reply(Ok::<_, io::Error>(response))
+    reply(Ok::<_, io::Error>(response))
 }
 
 async fn vote(
@@ -207,7 +207,7 @@ async fn vote(
     body: Bytes,
 ) -> Reply {
     member.admit(target, &headers).await?;
-    member.reply(member.core.vote(parse(&body)?).await)
+    reply(member.core.vote(parse(&body)?).await)
 }
 
 async fn pre_vote(
@@ -217,7 +217,7 @@ async fn pre_vote(
     body: Bytes,
 ) -> Reply {
     member.admit(target, &headers).await?;
-    member.reply(member.core.pre_vote(parse(&body)?).await)
+    reply(member.core.pre_vote(parse(&body)?).await)
 }
 
 async fn transfer_leader(
@@ -227,7 +227,7 @@ async fn transfer_leader(
     body: Bytes,
 ) -> Reply {
     member.admit(target, &headers).await?;
-    member.reply(member.core.handle_transfer_leader(parse(&body)?).await)
+    reply(member.core.handle_transfer_leader(parse(&body)?).await)
 }
 
 async fn submit(
@@ -239,7 +239,7 @@ async fn submit(
     member.admit_member(target, &headers).await?;
     let command = parse(&body)?;
     let written = requests::write(&member.core, &member.peers.levels, None, command, FORWARDED_TIMEOUT).await;
-    member.reply(Ok::<_, io::Error>(written))
+    reply(Ok::<_, io::Error>(written))
 }
 
 async fn read_index(
@@ -251,7 +251,7 @@ async fn read_index(
     member.admit_member(target, &headers).await?;
     let freshness: Option<Freshness> = parse(&body)?;
     let index = requests::read_index(&member.core, freshness.unwrap_or_default(), FORWARDED_TIMEOUT).await;
-    member.reply(Ok::<_, io::Error>(index))
+    reply(Ok::<_, io::Error>(index))
 }
 
 async fn leader_call(
@@ -262,13 +262,13 @@ async fn leader_call(
 ) -> Reply {
     member.admit_member(target, &headers).await?;
     let result = member.leader_calls.run(parse(&body)?).await;
-    member.reply(Ok::<_, io::Error>(result))
+    reply(Ok::<_, io::Error>(result))
 }
 
 async fn members(Shared(member): Shared<RpcState>, Path(target): Path<MemberId>, headers: HeaderMap) -> Reply {
     member.admit_member(target, &headers).await?;
     let metrics = member.core.metrics().borrow_watched().clone();
-    member.reply(Ok::<_, io::Error>(status::list(&metrics)))
+    reply(Ok::<_, io::Error>(status::list(&metrics)))
 }
 
 async fn change_group(
@@ -287,20 +287,19 @@ async fn change_group(
         membership::ATTEMPT_TIMEOUT,
     )
     .await;
-    member.reply(Ok::<_, io::Error>(outcome))
+    reply(Ok::<_, io::Error>(outcome))
 }
 
 /// Returns this member's identity. The caller's store is not verified, because two restarted members would otherwise
 /// call each other in a loop.
-async fn identity(Shared(member): Shared<RpcState>, Path(target): Path<MemberId>, headers: HeaderMap) -> Reply {
+async fn identity(Shared(member): Shared<RpcState>, Path(target): Path<MemberId>) -> Reply {
     member.check_target(target)?;
-    member.auth.check_group(&headers).map_err(|rejection| reject(&rejection))?;
-    member.reply(Ok::<_, io::Error>(()))
+    reply(Ok::<_, io::Error>(()))
 }
 
 async fn hello(Shared(member): Shared<RpcState>, Path(target): Path<MemberId>, headers: HeaderMap) -> Reply {
     member.admit(target, &headers).await?;
-    member.reply(Ok::<_, io::Error>(()))
+    reply(Ok::<_, io::Error>(()))
 }
 
 pub(crate) fn snapshot_routes() -> Router<RpcState> {
@@ -339,10 +338,10 @@ async fn snapshot(
     let download = slot.as_mut().expect("the slot was just filled");
     if !chunk.install {
         let received = download.write_chunk(store, chunk.offset, bytes).await;
-        return member.reply(received.map(ChunkResponse::Bytes));
+        return reply(received.map(ChunkResponse::Bytes));
     }
     if download.received < download.bytes {
-        return member.reply(Ok::<_, io::Error>(ChunkResponse::Bytes(download.received)));
+        return reply(Ok::<_, io::Error>(ChunkResponse::Bytes(download.received)));
     }
     let (snapshot_file, state) = match download.check(store, &member.auth.identity.group_id).await {
         Ok(checked) => checked,
@@ -362,5 +361,5 @@ async fn snapshot(
         installed
     });
     let installed = installing.await.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
-    member.reply(installed.map(ChunkResponse::Installed))
+    reply(installed.map(ChunkResponse::Installed))
 }

@@ -6,12 +6,11 @@ use std::sync::{Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
-use sha2::{Digest as _, Sha256};
-use subtle::ConstantTimeEq as _;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::domain::{MemberId, hex};
+use super::signature::{Scope, Signer};
+use crate::domain::MemberId;
 use crate::raft::FatalHook;
 use crate::raft::identity::{BootHistory, Identity, LogWatermark, PeerRecord, Verdict, compare_identity};
 use crate::raft::store::Store;
@@ -27,10 +26,6 @@ pub(crate) const BOOTS_HEADER: &str = "x-slotkeeper-boots";
 
 /// See [`LogWatermark`]. Optional.
 pub(crate) const WATERMARK_HEADER: &str = "x-slotkeeper-watermark";
-
-/// SHA-256 of the group ID and the peer secret. This is a bearer credential: never return it to an unauthenticated
-/// client.
-const PROOF_HEADER: &str = "x-slotkeeper-proof";
 
 /// Rejections within this window count towards a majority.
 const REJECTION_WINDOW: Duration = Duration::from_secs(60);
@@ -82,8 +77,7 @@ pub(crate) struct PeerAuthenticator {
     peers: Mutex<BTreeMap<MemberId, String>>,
     persisted: Mutex<BTreeMap<MemberId, String>>,
     removed: watch::Sender<Option<String>>,
-    /// See [`PROOF_HEADER`]; empty in a group without a secret.
-    proof: String,
+    pub(crate) signer: Signer,
     /// Time of the last rejection from each peer whose own store identity is unexpected.
     suspect_rejections: Mutex<BTreeMap<MemberId, Instant>>,
     on_fatal: FatalHook,
@@ -115,7 +109,7 @@ impl PeerAuthenticator {
             persisted: Mutex::new(peers.clone()),
             peers: Mutex::new(peers),
             removed: watch::Sender::new(None),
-            proof: String::new(),
+            signer: Signer::new(None),
             suspect_rejections: Mutex::default(),
             on_fatal,
         }
@@ -151,13 +145,7 @@ impl PeerAuthenticator {
 
     /// Sets the peer secret. Two members accept each other only if both have the same secret or neither has one.
     pub(crate) fn with_secret(mut self, secret: Option<&str>) -> Self {
-        if let Some(secret) = secret {
-            let proof = hex(&Sha256::digest(format!("{}\n{secret}", self.identity.group_id)));
-            let value = HeaderValue::from_str(&proof).expect("digits are printable");
-            let own = self.own.get_mut().unwrap_or_else(PoisonError::into_inner);
-            own.0.insert(HeaderName::from_static(PROOF_HEADER), value);
-            self.proof = proof;
-        }
+        self.signer = Signer::new(secret);
         self
     }
 
@@ -173,12 +161,11 @@ impl PeerAuthenticator {
         names.into_iter().all(|name| headers.get(name) == own.get(name))
     }
 
-    /// Checks the group ID and the peer secret.
-    pub(crate) fn check_group(&self, headers: &HeaderMap) -> Result<(), PeerRejection> {
+    /// Checks the group ID and the signature of a message's headers.
+    pub(crate) fn authenticate(&self, scope: Scope<'_>, headers: &HeaderMap) -> Result<(), PeerRejection> {
         let group = text(headers, GROUP_HEADER);
         if group == self.identity.group_id {
-            let (own, theirs) = (self.proof.as_bytes(), text(headers, PROOF_HEADER).as_bytes());
-            if bool::from(own.ct_eq(theirs)) {
+            if self.signer.verify_headers(scope, headers) {
                 return Ok(());
             }
             let reason = "peer authentication failed: all members must use the same --peer-secret-file";
@@ -189,12 +176,11 @@ impl PeerAuthenticator {
         Err(PeerRejection::Unauthenticated(reason))
     }
 
-    /// Authenticates a peer and checks that it is the latest known process on its original store.
+    /// Checks that a peer is the latest known process on its original store. `headers` must have passed
+    /// [`Self::authenticate`].
     pub(crate) async fn check(&self, headers: &HeaderMap, origin: Origin) -> Result<MemberId, PeerRejection> {
-        self.check_group(headers)?;
         let unauthenticated = |reason: String| PeerRejection::Unauthenticated(reason);
-        let member: MemberId =
-            text(headers, MEMBER_HEADER).parse().map_err(|_| unauthenticated(format!("invalid {MEMBER_HEADER}")))?;
+        let member = sender_of(headers).ok_or_else(|| unauthenticated(format!("invalid {MEMBER_HEADER}")))?;
         let incarnation = text(headers, INCARNATION_HEADER);
         if incarnation.is_empty() {
             return Err(unauthenticated(format!("{INCARNATION_HEADER} is missing")));
@@ -293,6 +279,11 @@ impl PeerAuthenticator {
             tracing::warn!("failed to persist the rejection: {error}");
         }
     }
+}
+
+/// Returns the member that a message names as its sender.
+pub(crate) fn sender_of(headers: &HeaderMap) -> Option<MemberId> {
+    text(headers, MEMBER_HEADER).parse().ok()
 }
 
 fn text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {

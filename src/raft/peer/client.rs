@@ -3,9 +3,10 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use axum::body::Bytes;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
-use http_body_util::BodyExt;
+use http_body_util::{BodyExt, Collected, Limited};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{NetworkError, RPCError, Unreachable};
 use openraft::network::RPCOption;
@@ -15,9 +16,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
-use super::auth::{FOREIGN, OTHER_STORE, Origin, PeerAuthenticator, PeerRejection, REMOVED};
+use super::auth::{FOREIGN, OTHER_STORE, Origin, PeerAuthenticator, PeerRejection, REMOVED, sender_of};
 use super::log_reversion::{AckTracker, AppendAttempt};
 use super::outgoing::OutgoingSnapshots;
+use super::signature::{Scope, signature_of};
 use super::transport::{Lane, Transport, TransportError, chain};
 use crate::domain::MemberId;
 use crate::raft::feature_level::{FeatureLevels, LEVEL_HEADER};
@@ -29,6 +31,8 @@ const ENTRIES_TIMEOUT: Duration = Duration::from_secs(2);
 const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
 
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Limit for the body of an unauthenticated response, which is read only for the log.
+const UNAUTHENTICATED_MAX_BYTES: usize = 1 << 10;
 
 /// Why a peer request failed.
 #[derive(Debug, thiserror::Error)]
@@ -42,6 +46,9 @@ pub(crate) enum PeerError {
     /// The request may have been executed.
     #[error("no response: {0}")]
     Unknown(String),
+    /// The response did not come from the member. Its sender may still deliver the request, so the outcome is unknown.
+    #[error("{0}")]
+    Unauthenticated(String),
 }
 
 /// Sends authenticated requests to other members.
@@ -92,21 +99,18 @@ impl PeerClient {
                 Err(_) => false,
             };
         let origin = if at_old_address { Origin::Request } else { Origin::Response };
-        let request = self.request(Lane::Forwards, (id, address), "identity", Body::from("null"));
+        let request = self.request(Lane::Forwards, (id, address), "identity", b"null".to_vec());
         let response = timeout(IDENTIFY_TIMEOUT, request).await.unwrap_or_else(|_| Err(timed_out(IDENTIFY_TIMEOUT)));
         let response = response.map_err(|error| error.to_string())?;
-        match response.status() {
-            StatusCode::OK => {}
-            StatusCode::MISDIRECTED_REQUEST => return Err("the address belongs to another member".to_owned()),
-            status => return Err(format!("the server is not a member of this group (status {})", status.as_u16())),
+        if response.status() != StatusCode::OK {
+            return Err(format!("the identity request failed with status {}", response.status().as_u16()));
         }
         if is_self {
             let is_own = self.auth.is_own(response.headers());
             return if is_own { Ok(()) } else { Err("the address belongs to another process".to_owned()) };
         }
         match self.auth.check(response.headers(), origin).await {
-            Ok(member) if member == id => Ok(()),
-            Ok(_) => Err("the address belongs to another member".to_owned()),
+            Ok(_) => Ok(()),
             Err(PeerRejection::Unverified(_)) => Err(format!("the original process is still running at {known}")),
             Err(rejection) => Err(rejection.to_string()),
         }
@@ -133,38 +137,64 @@ impl PeerClient {
         time_limit: Duration,
     ) -> Result<A, PeerError> {
         let exchange = async {
-            let response = self.request(lane, to, route, Body::from(body)).await?;
+            let response = self.request(lane, to, route, body).await?;
             let body = self.check_response(to.0, response).await?;
-            let body = body.collect().await.map_err(|error| PeerError::Unknown(chain(&error)))?.to_bytes();
             serde_json::from_slice(&body).map_err(|error| PeerError::Unknown(chain(&error)))
         };
         timeout(time_limit, exchange).await.map_err(|_| timed_out(time_limit))?
     }
 
+    /// Sends a signed request. Returns the response only if `target` signed it for this request.
     async fn request(
         &self,
         lane: Lane,
         (target, address): (MemberId, &str),
         route: &str,
-        body: Body,
-    ) -> Result<Response<Body>, PeerError> {
-        let mut request = Request::post(format!("http://{address}/raft/v1/{target}/{route}"))
-            .body(body)
+        body: Vec<u8>,
+    ) -> Result<Response<Bytes>, PeerError> {
+        let path = format!("/raft/v1/{target}/{route}");
+        let mut headers = self.auth.headers();
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        headers.insert(LEVEL_HEADER, HeaderValue::from(self.levels.own()));
+        self.auth.signer.sign(Scope::Request { path: &path }, &mut headers, &body);
+        let signature = signature_of(&headers).to_vec();
+        let mut request = Request::post(format!("http://{address}{path}"))
+            .body(Body::from(body))
             .map_err(|error| PeerError::Unknown(error.to_string()))?;
-        *request.headers_mut() = self.auth.headers();
-        request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        request.headers_mut().insert(LEVEL_HEADER, HeaderValue::from(self.levels.own()));
-        self.transport.send(lane, request).await.map_err(|error| match error {
+        *request.headers_mut() = headers;
+        let response = self.transport.send(lane, request).await.map_err(|error| match error {
             TransportError::Connect(_) => PeerError::Connect(error),
             TransportError::Broken(reason) => PeerError::Unknown(reason),
-        })
+        })?;
+
+        let (head, body) = response.into_parts();
+        let scope = Scope::Response { request: &signature, status: head.status };
+        if self.auth.authenticate(scope, &head.headers).is_err() {
+            let status = head.status.as_u16();
+            if status == FOREIGN {
+                // A member with another secret or group ID cannot sign its rejection, but operators need the reason.
+                let body = Limited::new(body, UNAUTHENTICATED_MAX_BYTES).collect().await;
+                let body = body.map(Collected::to_bytes).unwrap_or_default();
+                let reason = String::from_utf8_lossy(&body).replace(char::is_control, " ");
+                tracing::error!("the server at the address of member {target} rejected this member: {reason}");
+            }
+            let reason = format!("the server is not a member of this group (status {status})");
+            return Err(PeerError::Unauthenticated(reason));
+        }
+        if sender_of(&head.headers) != Some(target) {
+            return Err(PeerError::Unauthenticated("the address belongs to another member".to_owned()));
+        }
+        let body = body.collect().await.map_err(|error| PeerError::Unknown(chain(&error)))?.to_bytes();
+        if !self.auth.signer.verify_body(&head.headers, &body) {
+            return Err(PeerError::Unauthenticated("the response body does not match its signature".to_owned()));
+        }
+        Ok(Response::from_parts(head, body))
     }
 
-    async fn check_response(&self, target: MemberId, response: Response<Body>) -> Result<Body, PeerError> {
+    async fn check_response(&self, target: MemberId, response: Response<Bytes>) -> Result<Bytes, PeerError> {
         let (head, body) = response.into_parts();
         if head.status != StatusCode::OK {
-            let body = body.collect().await.map(http_body_util::Collected::to_bytes);
-            let reason = body.map(|body| String::from_utf8_lossy(&body).into_owned()).unwrap_or_default();
+            let reason = String::from_utf8_lossy(&body).into_owned();
             let status = head.status.as_u16();
             if status == OTHER_STORE && self.auth.should_ignore_rejection(target, &head.headers, self.members()).await {
                 tracing::error!("ignoring rejection by member {target}, whose own data directory changed: {reason}");
@@ -182,15 +212,11 @@ impl PeerClient {
         self.metrics.get().map_or(0, |metrics| metrics.borrow_watched().membership_config.nodes().count())
     }
 
-    /// Checks that response headers come from `target`.
-    pub(crate) async fn verify_responder(&self, target: MemberId, headers: &HeaderMap) -> Result<(), PeerError> {
-        let from = self.auth.check(headers, Origin::Response).await;
-        if matches!(from, Ok(member) if member == target) {
-            return Ok(());
-        }
-        let reason = from.err().map_or("the response came from another member".to_owned(), |error| error.to_string());
-        tracing::error!("rejected a response from member {target}: {reason}");
-        Err(PeerError::Unknown(reason))
+    /// Checks the store identity in a response from `target`.
+    async fn verify_responder(&self, target: MemberId, headers: &HeaderMap) -> Result<(), PeerError> {
+        let Err(rejection) = self.auth.check(headers, Origin::Response).await else { return Ok(()) };
+        tracing::error!("rejected a response from member {target}: {rejection}");
+        Err(PeerError::Unknown(rejection.to_string()))
     }
 
     /// Handles an error response. Stops this member if its store was rejected or it was removed.
@@ -276,7 +302,9 @@ impl From<PeerError> for RPCError<Types> {
     fn from(error: PeerError) -> Self {
         match error {
             PeerError::Unknown(_) => NetworkError::new(&error).into(),
-            PeerError::Connect(_) | PeerError::Refused { .. } => Unreachable::new(&error).into(),
+            PeerError::Connect(_) | PeerError::Refused { .. } | PeerError::Unauthenticated(_) => {
+                Unreachable::new(&error).into()
+            }
         }
     }
 }

@@ -5,5 +5,6 @@ pub(super) mod client;
 pub(super) mod log_reversion;
 pub(super) mod network;
 pub(super) mod outgoing;
+pub(super) mod signature;
 pub(super) mod snapshot;
 pub(super) mod transport;

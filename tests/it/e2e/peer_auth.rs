@@ -109,14 +109,14 @@ async fn peer_routes_reject_a_wrong_secret_and_leak_no_identity() {
     let client = reqwest::Client::builder().no_proxy().build().unwrap();
     for (id, member) in (1..).zip(&group.members) {
         for route in PEER_ROUTES.iter().chain(&["no-such-route"]) {
-            for proof in [None, Some(String::new()), Some("0".repeat(64))] {
+            for signature in [None, Some(String::new()), Some("0".repeat(64))] {
                 let mut request = client
                     .post(format!("http://{}/raft/v1/{id}/{route}", member.argument("--peer-listen")))
                     .header("x-slotkeeper-group", status["group_id"].as_str().unwrap())
                     .header("x-slotkeeper-member", id % 3 + 1)
                     .header("x-slotkeeper-incarnation", "forged");
-                if let Some(proof) = proof {
-                    request = request.header("x-slotkeeper-proof", proof);
+                if let Some(signature) = signature {
+                    request = request.header("x-slotkeeper-signature", signature);
                 }
                 let response = request.send().await.unwrap();
                 assert_eq!(response.status(), 403, "{route}");

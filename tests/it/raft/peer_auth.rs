@@ -1,10 +1,18 @@
 //! Authentication and validation on the peer listener.
 
+use axum::Router;
+use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri};
 use slotkeeper::raft::{GroupChange, RaftError};
 use slotkeeper::state::Command;
 use tempfile::TempDir;
+use tokio::net::TcpListener;
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
 
-use super::{GroupConfig, Member, config, create, fast_tuning, free_addresses, must_submit, wait_for_same_state};
+use super::{
+    DEADLINE, GroupConfig, Member, config, create, fast_tuning, free_addresses, must_submit, wait_for_same_state,
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peer_listener_rejects_non_members_and_invalid_requests() {
@@ -64,9 +72,11 @@ async fn peers_without_the_secret_are_rejected() {
     let client = reqwest::Client::builder().no_proxy().build().unwrap();
     let address = &group.configs[0].peer_address;
     // Authentication runs before the body is parsed.
-    for (proof, verb) in [(None, "identity"), (Some("00"), "identity"), (None, "append")] {
+    for (signature, verb) in [(None, "identity"), (Some("00"), "identity"), (None, "append")] {
         let request = client.post(format!("http://{address}/raft/v1/1/{verb}")).header("x-slotkeeper-group", &group_id);
-        let request = proof.into_iter().fold(request, |request, proof| request.header("x-slotkeeper-proof", proof));
+        let request = signature
+            .into_iter()
+            .fold(request, |request, signature| request.header("x-slotkeeper-signature", signature));
         let response = request.send().await.unwrap();
         let (status, text) = (response.status().as_u16(), response.text().await.unwrap());
         assert!(status == 403 && text.contains("--peer-secret-file"), "{verb}: {status} {text}");
@@ -82,5 +92,81 @@ async fn peers_without_the_secret_are_rejected() {
     wait_for_same_state(&members).await;
     for member in members {
         member.stop().await;
+    }
+}
+
+async fn group_with_secret() -> GroupConfig {
+    let mut group = GroupConfig::new(fast_tuning()).await;
+    for config in &mut group.configs {
+        config.peer_secret = Some("a long enough secret".to_owned());
+    }
+    group
+}
+
+/// Listens at the address of member 3 without the secret. Responds with `status` and the request's own peer headers.
+/// Yields the peer headers of each `hello` request, and stops when the receiver is dropped.
+async fn start_impostor(group: &GroupConfig, status: StatusCode) -> (UnboundedReceiver<HeaderMap>, JoinHandle<()>) {
+    let listener = TcpListener::bind(&group.configs[2].peer_address).await.unwrap();
+    let (sender, receiver) = unbounded_channel();
+    let shutdown = sender.clone();
+    let router = Router::new().fallback(move |uri: Uri, mut headers: HeaderMap| {
+        headers.remove("host");
+        headers.remove("content-length");
+        if uri.path() == "/raft/v1/3/hello" {
+            drop(sender.send(headers.clone()));
+        }
+        headers.insert("x-slotkeeper-member", HeaderValue::from_static("3"));
+        std::future::ready((status, headers))
+    });
+    let server = axum::serve(listener, router).with_graceful_shutdown(async move { shutdown.closed().await });
+    (receiver, tokio::spawn(async move { server.await.unwrap() }))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn captured_signature_is_invalid_for_any_other_request() {
+    let group = group_with_secret().await;
+    let (mut requests, impostor) = start_impostor(&group, StatusCode::SERVICE_UNAVAILABLE).await;
+    let mut members = vec![group.start(0).await, group.start(1).await];
+    must_submit(&members[0].raft, &create("a")).await;
+    let headers = timeout(DEADLINE, requests.recv()).await.unwrap().unwrap();
+    drop(requests);
+    timeout(DEADLINE, impostor).await.unwrap().unwrap();
+    members.push(group.start(2).await);
+
+    let client = reqwest::Client::builder().no_proxy().build().unwrap();
+    let command = serde_json::to_string(&create("forged")).unwrap();
+    for (id, route, body, status) in [
+        (1, "submit", command.as_str(), 403_u16),
+        (2, "submit", &command, 403),
+        (3, "submit", &command, 403),
+        (1, "hello", "null", 403),
+        (3, "identity", "null", 403),
+        (3, "hello", "true", 403),
+        // The unchanged request shows that the captured headers are complete.
+        (3, "hello", "null", 200),
+    ] {
+        let url = format!("http://{}/raft/v1/{id}/{route}", group.configs[id - 1].peer_address);
+        let response = client.post(&url).headers(headers.clone()).body(body.to_owned()).send().await.unwrap();
+        assert_eq!(response.status().as_u16(), status, "{url} {body}");
+    }
+    for member in members {
+        member.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forged_rejection_does_not_disable_a_member() {
+    for status in [StatusCode::CONFLICT, StatusCode::GONE] {
+        let group = group_with_secret().await;
+        let (mut requests, _impostor) = start_impostor(&group, status).await;
+        let member = group.start(0).await;
+        // The second handshake starts after the member has handled the response to the first.
+        for _ in 0..2 {
+            timeout(DEADLINE, requests.recv()).await.unwrap().unwrap();
+        }
+        assert_eq!(*member.raft.removed().borrow(), None, "{status}");
+        member.stop().await;
+        // A store that recorded a rejection would fail to open.
+        group.start(0).await.stop().await;
     }
 }
