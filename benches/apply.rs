@@ -94,7 +94,7 @@ fn plan(cluster: &Cluster, id: &PlanId, slots: usize, supersedes: Option<PlanId>
         shards: shards.collect(),
         waves: actions.iter().map(|action| vec![action.id]).collect(),
         actions,
-        empty_because: None,
+        no_plan_reason: None,
         figures: slotkeeper::domain::PlanMetrics::default(),
         placement: None,
     };

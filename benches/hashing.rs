@@ -62,7 +62,7 @@ fn whole_comparison() {
 /// Every measure as Markdown. Look-ups are timed alone, one family after another.
 fn table(comparison: &Comparison, before: &[PlacedNode]) {
     println!(
-        "\n| family | keys moved | of the least | strays | heaviest | lightest | CV | heirs | heir grows | spread mean, max | view \
+        "\n| family | keys moved | of the least | strays | heaviest | lightest | CV | receivers | receiver growth | spread mean, max | view \
          load | copies on nodes | in zones | look-up | memory | told | misses | peak/s |\n|{}",
         "---|".repeat(18)
     );
@@ -79,8 +79,8 @@ fn table(comparison: &Comparison, before: &[PlacedNode]) {
             format!("{:.3}", balance.heaviest),
             format!("{:.3}", balance.lightest),
             format!("{:.4}", balance.variation),
-            or_dash(figures.takeover.map(|takeover| takeover.heirs.to_string())),
-            or_dash(figures.takeover.and_then(|takeover| takeover.heir_growth).map(|growth| growth.to_string())),
+            or_dash(figures.takeover.map(|takeover| takeover.receivers.to_string())),
+            or_dash(figures.takeover.and_then(|takeover| takeover.receiver_growth).map(|growth| growth.to_string())),
             format!("{}, {}", views.spread_mean, views.spread_max),
             views.load_max.to_string(),
             copies.distinct_nodes.to_string(),

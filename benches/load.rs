@@ -201,7 +201,7 @@ fn unreached(body: &PlanBody, loads: &[u64]) -> Option<Unreached> {
     load.unreached.as_ref()?;
     Some(match () {
         () if !load.hot.is_empty() => Unreached::Hot,
-        () if load.floor > load.asked => Unreached::Crowded,
+        () if load.floor > load.requested => Unreached::Crowded,
         () if can_be_dealt(loads, &load.shards) => Unreached::Missed,
         () => Unreached::NotFound,
     })

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
@@ -13,6 +12,7 @@ use crate::raft;
 
 use super::args::{DevArgs, LogFormat, ServeArgs};
 use super::redis::RedisTable;
+use super::validation::{ConfigError, is_world_readable};
 
 const DEFAULT_LISTEN: &str = "127.0.0.1:7373";
 
@@ -60,37 +60,6 @@ pub struct JoinConfig {
 
 /// Minimum length in bytes, to resist guessing.
 const PEER_SECRET_MIN: usize = 16;
-
-/// Invalid configuration. The process exits with code 2.
-#[derive(Debug, thiserror::Error)]
-pub enum ConfigError {
-    /// The file cannot be read.
-    #[error("configuration file {path}: {source}")]
-    Unreadable {
-        /// Path of the file.
-        path: String,
-        /// The I/O error.
-        source: std::io::Error,
-    },
-    /// The file has invalid TOML or an unknown key.
-    #[error("configuration file {path}: {reason}")]
-    Malformed {
-        /// Path of the file.
-        path: String,
-        /// The parser's message.
-        reason: String,
-    },
-    /// The settings contradict each other or are incomplete.
-    #[error("{0}")]
-    Inconsistent(String),
-    /// A peer listener is configured without peer authentication.
-    #[error(
-        "--peer-listen requires --peer-secret-file: without it, any client that reaches the peer port has admin \
-         rights.\nCreate a secret once, copy it to every member, and pass --peer-secret-file peer.secret:\n  \
-         (umask 077; head -c 32 /dev/urandom | base64 > peer.secret)"
-    )]
-    MissingPeerSecret,
-}
 
 /// Keys are the flag names with underscores.
 #[derive(Debug, Default, Deserialize)]
@@ -231,11 +200,6 @@ fn check_admin_token_file(path: &Path, data_dir: &Path, joins: bool) -> Result<(
     Ok(())
 }
 
-/// Whether `path` is an existing regular file that any user can read.
-pub(super) fn is_world_readable(path: &Path) -> bool {
-    std::fs::metadata(path).is_ok_and(|metadata| metadata.is_file() && metadata.permissions().mode() & 0o004 != 0)
-}
-
 fn peer_secret(path: &Path) -> Result<Secret, ConfigError> {
     let invalid = |reason: &str| ConfigError::Inconsistent(format!("--peer-secret-file {}: {reason}", path.display()));
     if is_world_readable(path) {
@@ -323,6 +287,8 @@ pub(super) fn parse_members(text: &str) -> Result<BTreeMap<MemberId, String>, Co
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
     use super::*;
 
     type Change = fn(&mut ServeArgs);

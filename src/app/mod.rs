@@ -9,11 +9,13 @@ mod redis_servers;
 mod redis;
 mod run;
 mod telemetry;
+mod validation;
 mod runtimes;
 
 pub use args::{DevArgs, LogFormat, ServeArgs, TetherArgs};
-pub use config::{Config, ConfigError, JoinConfig};
+pub use config::{Config, JoinConfig};
 pub use recovery::{ForceNewGroupArgs, RestoreArgs, force_new_group, inspect, restore};
 pub use redis::RedisTable;
 pub use redis_servers::tether;
 pub use run::{dev, serve};
+pub use validation::ConfigError;

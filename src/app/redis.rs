@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use tracing::warn;
 
-use super::config::{ConfigError, is_world_readable};
+use super::validation::{ConfigError, is_world_readable};
 use crate::driver::redis::{Access, Credentials, Failpoints, MethodSetting, Networks, Secret, Settings, Tls};
 
 const MAIN: &str = "[redis]";

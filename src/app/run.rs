@@ -381,7 +381,7 @@ mod tests {
     #[test]
     fn full_disk_and_config_error_have_different_exit_codes() {
         for (kind, code) in [(ErrorKind::StorageFull, 10), (ErrorKind::PermissionDenied, 2)] {
-            let error = OpenError::Directory { path: "data".into(), source: kind.into() };
+            let error = OpenError::Directory { path: "data".into(), cause: kind.into() };
             let exit_code = fail(&anyhow::Error::new(error));
             assert_eq!(format!("{exit_code:?}"), format!("{:?}", ExitCode::from(code)), "{kind}");
         }

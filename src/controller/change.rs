@@ -136,12 +136,12 @@ impl Controller {
                     cluster: before,
                     version,
                     plan: duplicate,
-                    empty_because: None,
+                    no_plan_reason: None,
                 });
             }
             let empty = prepared.is_empty();
             let PreparedChange { changes, after, draft } = prepared;
-            let (plan, empty_because) = (draft.plan.map(Arc::new), draft.empty_because);
+            let (plan, no_plan_reason) = (draft.plan.map(Arc::new), draft.no_plan_reason);
             let op = Op::Change { cluster: cluster.clone(), changes, plan: plan.clone() };
             // Validate locally, so that a dry run fails like the real request and rejected plans do not bloat the log.
             let validation = if !empty && (dry_run || plan.is_some()) {
@@ -158,7 +158,7 @@ impl Controller {
                     cluster: Arc::new(after),
                     version,
                     plan: proposed,
-                    empty_because,
+                    no_plan_reason,
                 });
             }
             let result = match validation {
@@ -168,7 +168,7 @@ impl Controller {
             match result {
                 Err(error) if replans < REPLANS_MAX && is_concurrent_change(&error) => replans += 1,
                 Err(error) => return Err(error),
-                Ok(receipt) => return self.change_result(cluster, receipt, proposed, empty_because),
+                Ok(receipt) => return self.change_result(cluster, receipt, proposed, no_plan_reason),
             }
         }
     }
@@ -227,13 +227,13 @@ impl Controller {
         cluster: &ClusterName,
         receipt: Receipt,
         record: Option<Arc<PlanRecord>>,
-        empty_because: Option<String>,
+        no_plan_reason: Option<String>,
     ) -> Result<ChangeResult, ControlError> {
         let cluster = self.cluster(cluster)?;
         let version = receipt.version.unwrap_or_else(|| cluster.version());
         let stored = receipt.plan.as_ref().and_then(|plan| cluster.plans.get(plan).cloned());
         let plan = if receipt.plan.is_some() { stored.or(record) } else { None };
-        Ok(ChangeResult { receipt: Some(receipt), cluster, version, plan, empty_because })
+        Ok(ChangeResult { receipt: Some(receipt), cluster, version, plan, no_plan_reason })
     }
 }
 

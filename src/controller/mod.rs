@@ -118,7 +118,7 @@ pub struct ChangeResult {
     /// The plan, unless none was requested or needed.
     pub plan: Option<Arc<PlanRecord>>,
     /// Why no plan was needed, if one was requested.
-    pub empty_because: Option<String>,
+    pub no_plan_reason: Option<String>,
 }
 
 /// An explanation of a slot's ownership and of any planned move.

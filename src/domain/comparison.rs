@@ -196,9 +196,9 @@ pub struct ViewMetrics {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Takeover {
     /// Number of nodes that receive keys.
-    pub heirs: u32,
+    pub receivers: u32,
     /// Largest growth factor of a receiving node. `None` if all receivers were empty.
-    pub heir_growth: Option<Millionths>,
+    pub receiver_growth: Option<Millionths>,
 }
 
 /// Quality of replica placement.

@@ -276,7 +276,7 @@ pub struct PlanBody {
     #[serde(default, skip_serializing_if = "PlanMetrics::is_empty")]
     pub figures: PlanMetrics,
     /// Explains why `actions` is empty.
-    pub empty_because: Option<String>,
+    pub no_plan_reason: Option<String>,
     /// The resulting replica placement, if one was requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placement: Option<Placement>,

@@ -96,7 +96,7 @@ pub struct LoadReport {
     /// Total load of the cluster.
     pub total: u64,
     /// The requested tolerance.
-    pub asked: Tolerance,
+    pub requested: Tolerance,
     /// Largest deviation of a shard from its share before the rollout, rounded up.
     pub before: Tolerance,
     /// Largest deviation after the rollout.

@@ -273,7 +273,7 @@ fn golden_plan() -> Plan {
             actions,
             waves: vec![vec![ActionId(1), ActionId(2)], vec![ActionId(3)]],
             figures: PlanMetrics::default(),
-            empty_because: None,
+            no_plan_reason: None,
             placement: None,
         },
         checks: vec![ack],

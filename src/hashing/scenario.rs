@@ -90,6 +90,11 @@ pub struct Scenario {
 }
 
 impl Scenario {
+    /// The [`Invalid::what`] of an error in the event as a whole.
+    pub const EVENT: &'static str = "event";
+    /// The [`Invalid::what`] of an error in the node list that results from the event.
+    pub const NODES_AFTER: &'static str = "nodes after the event";
+
     /// Validates a scenario. If `table` is given, it must assign every slot to a shard named after a node in `before`.
     ///
     /// # Errors
@@ -102,9 +107,9 @@ impl Scenario {
     ) -> Result<Self, Invalid> {
         options.validate()?;
         check(&before, "nodes")?;
-        check(&after, "nodes after the event")?;
+        check(&after, Self::NODES_AFTER)?;
         if before == after {
-            return Err(Invalid::new("event", "changes nothing: add, drain or reweight a node".to_owned()));
+            return Err(Invalid::new(Self::EVENT, "changes nothing: add, drain or reweight a node".to_owned()));
         }
         if let Some(table) = &table {
             check_table(table, &before)?;

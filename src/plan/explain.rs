@@ -198,7 +198,7 @@ impl<'a> Explainer<'a> {
     /// Returns the hot slots, each with a description of its load.
     fn hot_slots(&self) -> impl Iterator<Item = (&'a HotSlot, String)> {
         self.plan.body.figures.load.iter().flat_map(|load| {
-            let (metric, tolerance) = (load.metric.as_str(), load.asked.percent());
+            let (metric, tolerance) = (load.metric.as_str(), load.requested.percent());
             let description = move |hot: &HotSlot| {
                 format!("{} {metric}, which exceeds every shard's band at {tolerance} % tolerance", hot.load)
             };

@@ -121,7 +121,7 @@ pub fn plan_with_history(
         let reason = empty_reason(goal, &indexed);
         let owner = |slot: Slot| usize::from(indexed.owners[slot.index()]);
         let kept = indexed.pinned.iter().filter(|slot| indexed.draining(owner(*slot))).count();
-        body.empty_because = Some(match kept {
+        body.no_plan_reason = Some(match kept {
             0 => reason,
             _ if goal == Goal::DrainOnly => reason,
             kept => format!("{reason}; draining shards keep {kept} pinned slots until these are unpinned"),

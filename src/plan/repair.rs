@@ -38,7 +38,7 @@ pub fn repair(input: &Input<'_>, slots: &BTreeMap<Slot, ShardId>, limits: &Limit
     let mut body = schedule::body_from_steps(&indexed, &desired, &after, &[], limits);
     body.summary.assigned = adopted;
     if slots.is_empty() {
-        body.empty_because = Some("no slot is open, and the nodes match the slot table".to_owned());
+        body.no_plan_reason = Some("no slot is open, and the nodes match the slot table".to_owned());
         return Ok(body);
     }
     let kinds: Vec<ActionKind> =

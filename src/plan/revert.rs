@@ -44,7 +44,7 @@ pub fn revert(input: &Input<'_>, original: &PlanBody, limits: &Limits) -> Result
     if body.actions.is_empty() {
         let reason =
             if moved { "none of the plan's moved slots is still on its target" } else { "the plan moved no slots" };
-        body.empty_because = Some(reason.to_owned());
+        body.no_plan_reason = Some(reason.to_owned());
     }
     Ok(body)
 }
@@ -86,7 +86,7 @@ pub fn with_leading_waves(mut body: PlanBody, leading: Vec<Vec<ActionKind>>) -> 
         body.actions.splice(0..0, first);
         body.summary.waves += 1;
         body.summary.waves_lower_bound += 1;
-        body.empty_because = None;
+        body.no_plan_reason = None;
     }
     body
 }

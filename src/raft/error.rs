@@ -10,12 +10,12 @@ pub enum OpenError {
     #[error("{0}")]
     Config(String),
     /// The data directory cannot be used.
-    #[error("data directory {}: {source}", path.display())]
+    #[error("data directory {}: {cause}", path.display())]
     Directory {
         /// The directory or a file in it.
         path: PathBuf,
-        /// The I/O error.
-        source: std::io::Error,
+        /// The I/O error. It is part of the message, so it is not also reported as the source.
+        cause: std::io::Error,
     },
     /// Another process uses the data directory.
     #[error("data directory {} is in use by another process", path.display())]
@@ -71,7 +71,7 @@ impl OpenError {
     #[must_use]
     pub fn exit_code(&self) -> u8 {
         match self {
-            Self::Directory { source, .. } if source.kind() == std::io::ErrorKind::StorageFull => 10,
+            Self::Directory { cause, .. } if cause.kind() == std::io::ErrorKind::StorageFull => 10,
             Self::Config(_) | Self::Directory { .. } | Self::Locked { .. } => 2,
             Self::NewerSchema { .. }
             | Self::OtherIdentity { .. }
@@ -89,11 +89,11 @@ impl OpenError {
         use rusqlite::ErrorCode as Code;
         match error.sqlite_error_code() {
             Some(Code::DiskFull) => {
-                let source = std::io::Error::new(std::io::ErrorKind::StorageFull, error);
-                Self::Directory { path: path.to_owned(), source }
+                let cause = std::io::Error::new(std::io::ErrorKind::StorageFull, error);
+                Self::Directory { path: path.to_owned(), cause }
             }
             Some(Code::CannotOpen | Code::ReadOnly | Code::PermissionDenied) => {
-                Self::Directory { path: path.to_owned(), source: std::io::Error::other(error) }
+                Self::Directory { path: path.to_owned(), cause: std::io::Error::other(error) }
             }
             _ => Self::corrupt(path, "the database file", &error),
         }

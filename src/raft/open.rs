@@ -166,7 +166,7 @@ impl Raft {
             Some(stored) => check_identity(&config, id, stored)?,
             None => new_identity(&config, id, &store).await?,
         };
-        let unwritable = |source| OpenError::Directory { path: config.data_dir.clone(), source };
+        let unwritable = |cause| OpenError::Directory { path: config.data_dir.clone(), cause };
         if vote.is_none() {
             // openraft appends its first entry before it votes, but a log without a vote counts as corrupt.
             store.persist_vote(Vote::new(0, identity.member_id)).await.map_err(unwritable)?;
@@ -239,6 +239,6 @@ async fn new_identity(config: &Config, id: MemberId, store: &Store) -> Result<Id
     store
         .save_identity(&identity)
         .await
-        .map_err(|source| OpenError::Directory { path: config.data_dir.clone(), source })?;
+        .map_err(|cause| OpenError::Directory { path: config.data_dir.clone(), cause })?;
     Ok(identity)
 }

@@ -73,7 +73,7 @@ pub(crate) fn plan(cluster: &Cluster, name: &str, moves: &[(&str, &str, &str)]) 
         waves: actions.iter().map(|action| vec![action.id]).collect(),
         actions,
         figures: PlanMetrics::default(),
-        empty_because: None,
+        no_plan_reason: None,
         placement: None,
     };
     let fingerprint = cluster.fingerprint(&body.moved_slots());

@@ -16,6 +16,7 @@ mod member;
 mod node;
 mod distinct_keys;
 pub mod plan;
+mod plan_ref;
 mod policy;
 mod problem;
 mod propose;
@@ -49,9 +50,10 @@ pub use member::{
 };
 pub use node::{DrainRequest, NodeAdd, NodePatch, NodeRemoved, NodeResponse, NodeRole, NodeSpec, NodeView, Placement};
 pub use plan::{PlanDiff, PlanView, ShardCount};
+pub use plan_ref::PlanRef;
 pub use policy::{LimitsPatch, PolicyBody, PolicyPatch};
 pub use problem::{FieldError, PROBLEM_TYPE_PREFIX, Problem};
-pub use propose::{PlanItem, PlanRef, PlanRequest, PlanResponse};
+pub use propose::{PlanItem, PlanRequest, PlanResponse};
 pub use review::{ApprovalRequest, EndRequest};
 pub use revision::Revision;
 pub use rollout::{

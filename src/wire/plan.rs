@@ -226,7 +226,7 @@ impl PlanView {
             costs: plan.body.figures.costs.map(CostsView::from),
             curve: plan.body.figures.curve.iter().copied().map(CurvePointView::from).collect(),
             load: plan.body.figures.load.as_ref().map(LoadView::from),
-            no_plan_reason: plan.body.empty_because.clone(),
+            no_plan_reason: plan.body.no_plan_reason.clone(),
             placement: plan.body.placement.as_ref().map(PlacementView::from),
             checks: plan.checks.iter().map(CheckView::from).collect(),
             limits: LimitsView::from(&plan.limits),

@@ -63,22 +63,6 @@ pub struct PlanRequest {
     pub reason: Option<Text>,
 }
 
-/// A reference to a plan.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct PlanRef {
-    /// Plan ID.
-    #[schema(value_type = schema::Name)]
-    pub id: PlanId,
-    /// Plan digest, required to approve the plan.
-    #[schema(value_type = schema::DigestText)]
-    pub digest: Digest,
-    /// URL path of the plan.
-    #[schema(example = "/v1/clusters/default/plans/p-7q2m")]
-    pub href: String,
-    /// Number of slots that change owner.
-    pub slots: u32,
-}
-
 /// The result of a plan operation or dry run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlanResponse {

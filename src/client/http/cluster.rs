@@ -6,9 +6,9 @@ use serde::Deserialize;
 use tokio::time::Instant;
 
 use super::send::Failure;
-use super::{Client, PlanHandle, RawResponse, Request};
+use super::{Client, RawResponse, Request};
 use crate::client::ClientError;
-use crate::domain::{ClusterName, Invalid, NodeId, PlanId, ShardId, Slot, Topology, Version};
+use crate::domain::{ClusterName, Invalid, NodeId, ShardId, Slot, Topology, Version};
 use crate::wire::{
     ClusterPatch, ClusterResponse, ClusterView, DrainRequest, DriftView, ExplainView, ImportRequest, ImportResponse,
     KeySlotView, LiveStatisticsView, NodeAdd, NodePatch, NodeRemoved, NodeResponse, NodeView, PlanItem, PlanRequest,
@@ -71,12 +71,6 @@ impl Cluster {
             Some(reason) => request.query("reason", reason.as_str()),
             None => request,
         }
-    }
-
-    /// Returns a handle for a plan.
-    #[must_use]
-    pub fn plan(&self, id: &PlanId) -> PlanHandle {
-        PlanHandle::new(self.clone(), id.clone())
     }
 
     /// Fetches the cluster's configuration and status.

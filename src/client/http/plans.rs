@@ -28,11 +28,15 @@ pub enum Steer {
     RollBack,
 }
 
-impl PlanHandle {
-    pub(super) const fn new(cluster: Cluster, id: PlanId) -> Self {
-        Self { cluster, id }
+impl Cluster {
+    /// Returns a handle for a plan.
+    #[must_use]
+    pub fn plan(&self, id: &PlanId) -> PlanHandle {
+        PlanHandle { cluster: self.clone(), id: id.clone() }
     }
+}
 
+impl PlanHandle {
     /// Returns the plan ID.
     #[must_use]
     pub const fn id(&self) -> &PlanId {

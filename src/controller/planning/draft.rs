@@ -29,7 +29,7 @@ pub struct Observations {
 #[derive(Default)]
 pub struct Draft {
     pub plan: Option<Plan>,
-    pub empty_because: Option<String>,
+    pub no_plan_reason: Option<String>,
 }
 
 /// Computes the plan that brings `cluster` to its desired state. `changes` must already be applied to `cluster`.
@@ -56,11 +56,11 @@ pub fn draft(
         None => run_blocking(|| plan_goal(cluster, &input, propose, &limits, facts))?,
     };
     if body.actions.is_empty() {
-        let mut reason = body.empty_because.unwrap_or_else(|| "every shard has its share".to_owned());
+        let mut reason = body.no_plan_reason.unwrap_or_else(|| "every shard has its share".to_owned());
         if body.placement.is_some() {
             reason += ", and replica placement already meets the goal";
         }
-        return Ok(Draft { plan: None, empty_because: Some(reason) });
+        return Ok(Draft { plan: None, no_plan_reason: Some(reason) });
     }
     estimate(&mut body, observations);
     body.summary.eta_seconds = plan::eta_seconds(&body, &limits, cluster.driver);
@@ -98,7 +98,7 @@ pub fn draft(
         expires_at: now.plus_ms(cluster.policy.ttl_ms),
     };
     check_size(&plan)?;
-    Ok(Draft { plan: Some(plan), empty_because: None })
+    Ok(Draft { plan: Some(plan), no_plan_reason: None })
 }
 
 /// Rejects stale statistics, which would select the wrong slots.
@@ -184,7 +184,7 @@ fn repair(
     let mut body = plan::repair(input, &slots, limits)?;
     let slot_drift = observations.facts.drift.iter().find(|drift| !drift.slots.is_empty());
     if let Some(drift) = slot_drift.filter(|_| body.actions.is_empty()) {
-        body.empty_because = Some(format!("a repair cannot fix this drift, see cluster check: {}", drift.message));
+        body.no_plan_reason = Some(format!("a repair cannot fix this drift, see cluster check: {}", drift.message));
     }
     plan::check_repair(input, limits, &body).map_err(ControlError::PlanDefect)?;
     Ok(body)

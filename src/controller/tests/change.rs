@@ -96,7 +96,7 @@ async fn balanced_cluster_returns_a_reason_instead_of_a_plan() {
     let log = fixture.group.log().len();
     let changed = fixture.change(Vec::new(), balance()).await.unwrap();
     assert!(changed.plan.is_none() && changed.receipt.is_none());
-    assert_eq!(changed.empty_because.as_deref(), Some("every shard already owns its exact share"));
+    assert_eq!(changed.no_plan_reason.as_deref(), Some("every shard already owns its exact share"));
     assert_eq!(fixture.group.log().len(), log);
     let replica = Change::AddNode { node: node("node-r", 7400), place: Place::ReplicaOf { shard: id("a") } };
     let changed = fixture.change(vec![replica], balance()).await.unwrap();
@@ -338,7 +338,7 @@ async fn revert_undrains_the_drained_shard() {
     fixture.controller.change(&admin(), &main(), vec![drain], None, false).await.unwrap();
     let (log, again) = (fixture.group.log().len(), Propose { reverts: Some(record.plan.id.clone()), ..balance() });
     let nothing = fixture.change(Vec::new(), again).await.unwrap();
-    assert!(nothing.plan.is_none() && nothing.empty_because.is_some());
+    assert!(nothing.plan.is_none() && nothing.no_plan_reason.is_some());
     assert_eq!(fixture.group.log().len(), log);
     assert_eq!(nothing.cluster.shards[&id("a")].value.state, ShardState::Draining);
 }

@@ -51,7 +51,7 @@ async fn placement_spreads_replicas_minimally_and_reverts() {
     let again = fixture.change(Vec::new(), one_replica()).await.unwrap();
     assert_eq!(
         Some("every shard already owns its exact share, and replica placement already meets the goal"),
-        again.empty_because.as_deref()
+        again.no_plan_reason.as_deref()
     );
     let revert = Propose { reverts: Some(record.plan.id.clone()), ..balance() };
     let undo = fixture.change(Vec::new(), revert).await.unwrap().plan.unwrap();

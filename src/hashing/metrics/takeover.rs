@@ -26,7 +26,7 @@ pub fn takeover(scenario: &Scenario, before: &dyn Placement) -> Option<Takeover>
         }
         measure_removal(&old, &before.with_members(&rest).ok()?.ownership()?, removed, scenario.node_count)
     });
-    found.max_by_key(|takeover| (takeover.heir_growth, Reverse(takeover.heirs)))
+    found.max_by_key(|takeover| (takeover.receiver_growth, Reverse(takeover.receivers)))
 }
 
 /// Returns `None` if the removed node owned no keys.
@@ -44,7 +44,7 @@ fn measure_removal(old: &Ownership, new: &Ownership, removed: u16, node_count: u
         Some(Millionths(u64::try_from(ratio).unwrap_or(u64::MAX)))
     };
     (!receivers.is_empty()).then(|| Takeover {
-        heirs: u32::try_from(receivers.len()).expect("node count is bounded"),
-        heir_growth: receivers.iter().filter_map(growth).max(),
+        receivers: u32::try_from(receivers.len()).expect("node count is bounded"),
+        receiver_growth: receivers.iter().filter_map(growth).max(),
     })
 }

@@ -43,12 +43,12 @@ fn scaling_from_10_to_11_matches_expected_metrics() {
     }
     // On a plain ring one node receives all keys. The other families spread them over the remaining nine.
     let ring = metrics_of(&comparison, Family::Ring).takeover.unwrap();
-    assert_eq!(1, ring.heirs);
+    assert_eq!(1, ring.receivers);
     for family in [Family::VirtualNodes, Family::Rendezvous, Family::Anchor, Family::Slots] {
         let takeover = metrics_of(&comparison, family).takeover.unwrap();
-        assert_eq!(9, takeover.heirs, "{family}");
+        assert_eq!(9, takeover.receivers, "{family}");
         assert!(
-            takeover.heir_growth < ring.heir_growth && takeover.heir_growth > Some(Millionths(1_080_000)),
+            takeover.receiver_growth < ring.receiver_growth && takeover.receiver_growth > Some(Millionths(1_080_000)),
             "{family}"
         );
     }

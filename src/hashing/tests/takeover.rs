@@ -48,10 +48,10 @@ fn exact_takeover_matches_sampling() {
     for nodes in [numbered(4, 4).unwrap(), uneven] {
         let scenario = scenario(nodes.clone(), Options::default(), None);
         for family in Family::ALL.into_iter().filter(|family| nodes[0].weight == 1 || family.has_weights()) {
-            let (heirs, growth) = sample_takeover(&scenario, family, tuning, &keys);
+            let (receivers, growth) = sample_takeover(&scenario, family, tuning, &keys);
             let found = found(&scenario, family, tuning).unwrap();
-            let exact = found.heir_growth.unwrap().0 as f64 / 1e6;
-            assert_eq!(heirs, found.heirs as usize, "{family}: {found:?} against {growth}");
+            let exact = found.receiver_growth.unwrap().0 as f64 / 1e6;
+            assert_eq!(receivers, found.receivers as usize, "{family}: {found:?} against {growth}");
             assert!((exact / growth - 1.0).abs() < 0.03, "{family}: {found:?} against {growth}");
         }
     }
@@ -64,17 +64,21 @@ fn all_receivers_are_found_among_1000_nodes() {
     let scenario = scenario(numbered(1000, 1000).unwrap(), Options::default(), None);
     let found = |family| found(&scenario, family, Tuning::default()).unwrap();
     let slots = found(Family::Slots);
-    assert_eq!(Some(Millionths(1_062_500)), slots.heir_growth, "{slots:?}");
-    assert!((16..=17).contains(&slots.heirs), "{slots:?}");
+    assert_eq!(Some(Millionths(1_062_500)), slots.receiver_growth, "{slots:?}");
+    assert!((16..=17).contains(&slots.receivers), "{slots:?}");
     for family in [Family::Modulo, Family::Rendezvous, Family::Jump, Family::Anchor] {
-        assert_eq!(Takeover { heirs: 999, heir_growth: Some(Millionths(1_001_001)) }, found(family), "{family}");
+        assert_eq!(
+            Takeover { receivers: 999, receiver_growth: Some(Millionths(1_001_001)) },
+            found(family),
+            "{family}"
+        );
     }
     // One point has exactly one receiver.
     let ring = found(Family::Ring);
-    assert!(ring.heirs == 1 && ring.heir_growth > Some(Millionths(2_000_000)), "{ring:?}");
+    assert!(ring.receivers == 1 && ring.receiver_growth > Some(Millionths(2_000_000)), "{ring:?}");
     // 160 points have up to 160 distinct successors.
     let vnodes = found(Family::VirtualNodes);
-    assert!((130..=160).contains(&vnodes.heirs), "{vnodes:?}");
+    assert!((130..=160).contains(&vnodes.receivers), "{vnodes:?}");
 }
 
 /// The empty shard receives all slots of the removed one, so its growth factor is undefined.
@@ -90,7 +94,10 @@ fn empty_receiver_has_no_growth_factor() {
     table.assign(half(8192, 16_383), Some(&shards[1])).unwrap();
     let nodes = weighted(&[("a", 1), ("b", 1), ("c", 1)]).into_iter().map(|member| member.node).collect();
     let unbalanced = scenario(nodes, Options::default(), Some(table));
-    assert_eq!(Some(Takeover { heirs: 1, heir_growth: None }), found(&unbalanced, Family::Slots, Tuning::default()));
+    assert_eq!(
+        Some(Takeover { receivers: 1, receiver_growth: None }),
+        found(&unbalanced, Family::Slots, Tuning::default())
+    );
     assert!(imbalance_note(&unbalanced).is_some(), "one of three equal nodes has no slots");
     let nodes = weighted(&[("a", 1), ("b", 1), ("c", 0)]).into_iter().map(|member| member.node).collect();
     assert_eq!(imbalance_note(&scenario(nodes, Options::default(), unbalanced.table)), None);

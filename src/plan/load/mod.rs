@@ -63,7 +63,7 @@ pub(super) fn plan(
         Bound::fast(indexed, loads, &ranking, &narrow).max(known)
     });
     if body.actions.is_empty() {
-        body.empty_because = Some(match &figures.unreached {
+        body.no_plan_reason = Some(match &figures.unreached {
             _ if figures.total == 0 => format!("{}: there is nothing to balance", no_load_message(&figures)),
             Some(reason) => format!("no move improves the balance of {}: {reason}", metric.as_str()),
             None => {
@@ -116,7 +116,7 @@ fn figures(
     let mut figures = LoadReport {
         metric,
         total: loads.iter().sum(),
-        asked: tolerance,
+        requested: tolerance,
         before: bands.farthest(before).0,
         reached,
         floor,
@@ -133,7 +133,7 @@ fn figures(
 }
 
 fn unreached_reason(indexed: &IndexedInput<'_>, figures: &LoadReport, farthest: usize) -> String {
-    let (metric, tolerance, floor) = (figures.metric.as_str(), figures.asked.percent(), figures.floor.percent());
+    let (metric, tolerance, floor) = (figures.metric.as_str(), figures.requested.percent(), figures.floor.percent());
     if let Some(hot) = figures.hot.first() {
         let more = match figures.hot.len() {
             1 => String::new(),
@@ -148,7 +148,7 @@ fn unreached_reason(indexed: &IndexedInput<'_>, figures: &LoadReport, farthest: 
     }
     let shard = &indexed.shards[farthest].id;
     let reached = figures.reached.percent();
-    if figures.floor > figures.asked {
+    if figures.floor > figures.requested {
         return format!(
             "no assignment can reach a tolerance below {floor} % because individual slots or pinned loads are too \
              large; read the hottest slots' keys from replicas or split them; the least balanced shard, {shard}, ends \

@@ -41,7 +41,7 @@ mod tests {
             actions: vec![],
             waves: vec![],
             figures: PlanMetrics::default(),
-            empty_because: None,
+            no_plan_reason: None,
             placement: None,
         }
     }

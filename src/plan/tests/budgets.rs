@@ -168,7 +168,7 @@ fn budget_skips_moves_that_increase_imbalance() {
     for max_moves in [1, 2] {
         let reason =
             format!("the balance cannot be improved within max_moves {max_moves}; 3 moves would reach exact balance");
-        assert_eq!(cluster.plan(Goal::Budget { max_moves }).empty_because, Some(reason));
+        assert_eq!(cluster.plan(Goal::Budget { max_moves }).no_plan_reason, Some(reason));
     }
     assert_eq!(cluster.plan(Goal::Budget { max_moves: 3 }).shards, exact.shards);
 }
@@ -199,7 +199,7 @@ fn drains_and_bound_violations_ignore_the_trigger() {
     let above = |cluster: &Cluster| {
         let goal = Goal::BalanceAbove { trigger: crate::domain::Tolerance::from_percent("100").unwrap() };
         let body = cluster.plan(goal);
-        (body.summary.slots, body.empty_because)
+        (body.summary.slots, body.no_plan_reason)
     };
     let with = |change: fn(&mut Cluster)| {
         let mut cluster = Cluster::equal(4);

@@ -223,7 +223,7 @@ fn explains_all_zero_statistics() {
     let mut plan = plan_of(&cluster, cluster.plan(goal));
     plan.intent.goal = goal;
     let none = "the statistics report 0 ops for every slot";
-    assert_eq!(plan.body.empty_because, Some(format!("{none}: there is nothing to balance")));
+    assert_eq!(plan.body.no_plan_reason, Some(format!("{none}: there is nothing to balance")));
     let lines = explain_shard(&plan, &id(0)).unwrap();
     assert!(lines.last().unwrap().starts_with(&format!("{none}; 0 slots move in total")), "{lines:#?}");
 }

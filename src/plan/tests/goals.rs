@@ -6,7 +6,7 @@ use super::{BALANCE, Cluster, id, limits, range, weight};
 use crate::domain::{
     ActionKind, Goal, Limits, LoadMetric, NodeId, Objective, PlanBody, Slot, SlotRange, SlotSet, Statistics, Tolerance,
 };
-use crate::plan::{check, check_revert, plan, plan_for, revert, with_leading_actions};
+use crate::plan::{PlanError, check, check_revert, plan, plan_for, revert, with_leading_actions};
 
 fn plan_error(cluster: &Cluster, goal: Goal) -> String {
     plan(&cluster.input(), goal, &limits()).unwrap_err().to_string()
@@ -52,7 +52,7 @@ fn unassigned_slots_are_assigned_and_not_counted_as_moves() {
     // Shard 0 is 5904 slots above its share, and 6384 slots are unassigned.
     assert_eq!((body.summary.slots, body.summary.assigned), (5904, 6384));
     let none = cluster.plan(Goal::DrainOnly);
-    assert_eq!(none.empty_because.as_deref(), Some("no shard is draining"));
+    assert_eq!(none.no_plan_reason.as_deref(), Some("no shard is draining"));
 }
 
 #[test]
@@ -110,13 +110,13 @@ fn budget_follows_steepest_descent() {
     let enough = cluster.plan(Goal::Budget { max_moves: 16384 });
     assert_eq!(enough.summary, cluster.plan(BALANCE).summary);
     let nothing = cluster.plan(Goal::Budget { max_moves: 0 });
-    assert_eq!(nothing.empty_because.as_deref(), Some("max_moves is 0; 6808 moves would reach exact balance"));
+    assert_eq!(nothing.no_plan_reason.as_deref(), Some("max_moves is 0; 6808 moves would reach exact balance"));
 }
 
 #[test]
 fn empty_plans_report_a_reason() {
     let mut cluster = Cluster::equal(3);
-    let reason = |cluster: &Cluster, goal| cluster.plan(goal).empty_because.unwrap();
+    let reason = |cluster: &Cluster, goal| cluster.plan(goal).no_plan_reason.unwrap();
     assert_eq!(reason(&cluster, BALANCE), "every shard already owns its exact share");
     let tolerance = Tolerance::from_percent("2.50").unwrap();
     assert_eq!(reason(&cluster, Goal::Balance { tolerance }), "every shard is already within 2.5 % of its share");
@@ -227,7 +227,7 @@ fn revert_restores_the_original_table() {
     partly.apply(&part);
     assert_eq!(partly.table, before.table);
     let nothing = revert(&before.input(), &body, &limits()).unwrap();
-    assert_eq!(nothing.empty_because.as_deref(), Some("none of the plan's moved slots is still on its target"));
+    assert_eq!(nothing.no_plan_reason.as_deref(), Some("none of the plan's moved slots is still on its target"));
     // The verifier rejects an incomplete revert, and a revert presented as a balance plan.
     let mut less = back.clone();
     less.actions.pop();
@@ -250,7 +250,7 @@ fn promotions_run_in_a_separate_first_wave() {
     let node = |name: &str| NodeId::new(name).unwrap();
     let promote = || vec![ActionKind::Promote { shard: id(0), from: node("s-0000"), to: node("r-1") }];
     let alone = with_leading_actions(cluster.plan(BALANCE), promote());
-    assert_eq!((alone.summary.waves, alone.empty_because.as_ref()), (1, None));
+    assert_eq!((alone.summary.waves, alone.no_plan_reason.as_ref()), (1, None));
     check(&cluster.input(), BALANCE, &limits(), &alone).unwrap();
     cluster.add(1);
     let body = with_leading_actions(cluster.plan(BALANCE), promote());
@@ -361,7 +361,23 @@ proptest! {
         limits in limit_sets(),
     ) {
         let cluster = Cluster { statistics, ..cluster };
-        let Ok(body) = plan_for(&cluster.input(), goal, objective, &limits) else { return Ok(()) };
+        // Rejected inputs do not count as cases, and proptest fails if there are too many of them.
+        let body = match plan_for(&cluster.input(), goal, objective, &limits) {
+            Ok(body) => body,
+            Err(PlanError::StatisticsMissing { .. }) if cluster.statistics.is_none() => {
+                return Err(TestCaseError::reject("no statistics"));
+            }
+            Err(
+                PlanError::NoActiveShard { .. }
+                | PlanError::NoShareOfLoad { .. }
+                | PlanError::MinAboveMax { .. }
+                | PlanError::PinsAboveMax { .. }
+                | PlanError::TooManyRequired { .. }
+                | PlanError::InsufficientCapacity { .. }
+                | PlanError::InsufficientDrainCapacity { .. },
+            ) => return Err(TestCaseError::reject("infeasible constraints")),
+            Err(error) => return Err(TestCaseError::fail(format!("planning failed: {error}"))),
+        };
         let result = check(&cluster.input(), goal, &limits, &body);
         prop_assert!(result.is_ok(), "{:#?}", result);
         // Planning again yields no moves, unless a budget or an unreached load tolerance stopped the plan.

@@ -114,7 +114,7 @@ fn skewed_loads_are_near_bound_or_report_a_reason() {
                     assert!(reason.starts_with("slot ") || reason.contains("s-0"), "{reason}");
                     assert!(!all_reach, "{skew:?} {shards} {event}: {reason}");
                 } else {
-                    assert!(load.reached <= load.asked, "{skew:?} {shards} {event}");
+                    assert!(load.reached <= load.requested, "{skew:?} {shards} {event}");
                 }
                 if load.unreached.is_none() && shards <= largest {
                     reached += 1;
@@ -321,7 +321,7 @@ fn load_above_max_slots_goes_to_other_shards() {
 fn balanced_load_needs_no_moves() {
     let cluster = cluster(4, 0, &vec![5; 16384]);
     let body = cluster.plan(goal("0"));
-    assert_eq!(body.empty_because.as_deref(), Some("every shard's ops are already within 0 % of its share"));
+    assert_eq!(body.no_plan_reason.as_deref(), Some("every shard's ops are already within 0 % of its share"));
     let nothing = self::cluster(4, 0, &vec![0; 16384]).plan(goal("0"));
     assert!(nothing.actions.is_empty());
 }
@@ -367,7 +367,7 @@ fn verifier_rejects_corrupted_load_summary() {
         ("load: before, in ppm", |l| l.before.0 += 1),
         ("load: reached, in ppm", |l| l.reached.0 -= 1),
         ("load: floor, in ppm", |l| l.floor.0 += 1),
-        ("metric or tolerance", |l| l.asked.0 += 1),
+        ("metric or tolerance", |l| l.requested.0 += 1),
         ("incorrectly listed as hot", |l| {
             l.hot.push(HotSlot { slot: Slot::at(0), load: 1, shard: super::id(0) });
         }),

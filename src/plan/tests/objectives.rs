@@ -246,7 +246,7 @@ fn trigger_rebalances_fully_or_not_at_all() {
     // Relative to their own counts, shard 0 (4197) is 2.406% above its share and shard 1 (3995) is 2.528% below.
     let above = |percent| Goal::BalanceAbove { trigger: Tolerance::from_percent(percent).unwrap() };
     assert_eq!(
-        cluster.plan(above("2.5282")).empty_because.unwrap(),
+        cluster.plan(above("2.5282")).no_plan_reason.unwrap(),
         "no shard deviates from its share by more than 2.5282 % of its slots"
     );
     assert_eq!(cluster.plan(above("2.5282")).summary.slots, 0);

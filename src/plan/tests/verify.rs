@@ -79,7 +79,7 @@ fn verifier_reports_each_corruption() {
         ("summary: lower_bound", |b| b.summary.lower_bound -= 1),
         ("summary: worst_before", |b| b.summary.worst_before += 1),
         ("summary: waves", |b| b.summary.waves += 1),
-        ("empty_because", |b| b.empty_because = Some("nothing to do".into())),
+        ("no_plan_reason", |b| b.no_plan_reason = Some("nothing to do".into())),
         ("each action exactly once", |b| b.waves[0].truncate(1)),
     ];
     let cluster = cluster();

@@ -55,7 +55,7 @@ pub(super) fn check(
     let Some(loads) = input.statistics.and_then(|statistics| statistics.of(metric)) else {
         return violations.add("loads cannot be checked without the statistics that the plan was made with");
     };
-    if (claimed.metric, claimed.asked) != (metric, tolerance) {
+    if (claimed.metric, claimed.requested) != (metric, tolerance) {
         violations.add("load: metric or tolerance does not match the goal");
     }
     let problem = LoadInput::new(input, loads);
@@ -247,7 +247,7 @@ impl<'a> LoadInput<'a> {
         violations.compare("load: before, in ppm", claimed.before.0, self.farthest(&before));
         let reached = self.farthest(&after);
         violations.compare("load: reached, in ppm", claimed.reached.0, reached);
-        if (reached > claimed.asked.0) != claimed.unreached.is_some() {
+        if (reached > claimed.requested.0) != claimed.unreached.is_some() {
             violations.add("load: unreached must be set if and only if the tolerance is missed");
         }
         let floor = self.floor();

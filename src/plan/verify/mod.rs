@@ -144,8 +144,8 @@ fn check_common(
     summary(input, &replay, &shares, body, violations);
     costs::check(input, &replay, body, violations);
     waves::check(limits, body, violations);
-    if body.empty_because.is_some() != body.actions.is_empty() {
-        violations.add("empty_because must be set if and only if the plan has no actions");
+    if body.no_plan_reason.is_some() != body.actions.is_empty() {
+        violations.add("no_plan_reason must be set if and only if the plan has no actions");
     }
     Some((replay, shares))
 }

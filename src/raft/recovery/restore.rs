@@ -245,7 +245,7 @@ impl NewGroup {
         };
         let end = &state.audit_head;
         let span = AuditSpan { last: end.seq, hash: end.hash.clone(), ..span };
-        let failed = |source| OpenError::Directory { path: dir.to_owned(), source };
+        let failed = |cause| OpenError::Directory { path: dir.to_owned(), cause };
         let new = dir.join("snapshot.new");
         let header = Header::new(&self.group_id, &meta, span, lines.len() as u64);
         let file = create(&new).map_err(failed)?;

@@ -32,7 +32,7 @@ impl Marker {
         let text = match fs::read(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            Err(source) => return Err(OpenError::Directory { path, source }),
+            Err(cause) => return Err(OpenError::Directory { path, cause }),
         };
         serde_json::from_slice(&text).map(Some).map_err(|error| {
             let reason = format!(
@@ -53,7 +53,7 @@ impl Marker {
             fs::rename(&temp_path, &path)?;
             sync_directory(dir)
         };
-        write().map_err(|source| OpenError::Directory { path: path.clone(), source })
+        write().map_err(|cause| OpenError::Directory { path: path.clone(), cause })
     }
 
     fn describe(&self) -> String {
@@ -70,7 +70,7 @@ pub(crate) fn require_wal(dir: &Path, log: &Path, shortest_bytes: u64) -> Result
         Ok(metadata) if metadata.len() == 0 => "empty",
         Ok(_) => "truncated",
         Err(error) if error.kind() == ErrorKind::NotFound => "missing",
-        Err(source) => return Err(OpenError::Directory { path: log.to_owned(), source }),
+        Err(cause) => return Err(OpenError::Directory { path: log.to_owned(), cause }),
     };
     let reason = format!("file is {state} but held the latest acknowledged writes; {}", marker.describe());
     Err(OpenError::corrupt(log, "the write-ahead log", &reason))

@@ -107,7 +107,7 @@ impl Store {
         std::thread::Builder::new()
             .name("store-writer".into())
             .spawn(move || writer.run(&queue))
-            .map_err(|source| OpenError::Directory { path: dir.to_owned(), source })?;
+            .map_err(|cause| OpenError::Directory { path: dir.to_owned(), cause })?;
         Ok(Self::new(dir, JobSender::Thread(jobs), on_fatal, times, loaded))
     }
 
@@ -136,7 +136,7 @@ impl Store {
     fn open_checked(dir: &Path, sync: schema::Sync) -> Result<(File, Connection, StoredData), OpenError> {
         let (lock, log) = (schema::lock_directory(dir)?, schema::wal_path(dir));
         schema::check_no_partial_restore(dir)?;
-        files::restrict_permissions(dir).map_err(|source| OpenError::Directory { path: dir.to_owned(), source })?;
+        files::restrict_permissions(dir).map_err(|cause| OpenError::Directory { path: dir.to_owned(), cause })?;
         marker::require_wal(dir, &log, wal::MIN_BYTES)?;
         wal::check_wal(&log)?;
         let (mut connection, path) = (schema::open_database(dir, sync)?, dir.join(DATABASE));

@@ -72,7 +72,7 @@ pub(crate) fn reset_to_snapshot(
     let mut connection = schema::open_database(dir, schema::Sync::Full)?;
     schema::truncate_wal(&connection, dir)?;
     let path = dir.join(files::DATABASE);
-    let failed = |source| OpenError::Directory { path: dir.to_owned(), source };
+    let failed = |cause| OpenError::Directory { path: dir.to_owned(), cause };
     let number = snapshots::put(dir, snapshot).map_err(failed)?;
     let write = |connection: &mut Connection| -> rusqlite::Result<()> {
         let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
@@ -105,7 +105,7 @@ pub(crate) struct Staging {
 impl Staging {
     /// Locks an empty directory, creating it if necessary.
     pub(crate) fn begin(dir: &Path) -> Result<Self, OpenError> {
-        let failed = |source| OpenError::Directory { path: dir.to_owned(), source };
+        let failed = |cause| OpenError::Directory { path: dir.to_owned(), cause };
         let created = !dir.exists();
         files::make_directory(dir).map_err(failed)?;
         require_empty(dir)?;
@@ -148,7 +148,7 @@ impl Staging {
             let parent = self.dir.parent().filter(|parent| self.created && !parent.as_os_str().is_empty());
             parent.map_or(Ok(()), sync_directory)
         };
-        move_files().map_err(|source| OpenError::Directory { path: self.dir.clone(), source })
+        move_files().map_err(|cause| OpenError::Directory { path: self.dir.clone(), cause })
     }
 
     /// Removes partial results, on a best-effort basis.
@@ -180,7 +180,7 @@ fn is_store_file(name: &OsStr) -> bool {
 
 /// Fails unless the directory is empty or contains only an interrupted restore.
 fn require_empty(dir: &Path) -> Result<(), OpenError> {
-    let failed = |source| OpenError::Directory { path: dir.to_owned(), source };
+    let failed = |cause| OpenError::Directory { path: dir.to_owned(), cause };
     let unfinished = dir.join(files::STAGING_DIR).exists();
     for entry in fs::read_dir(dir).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name();

@@ -18,7 +18,7 @@ const CHECKPOINT_PAGES: i64 = 1_000;
 
 /// Locks the data directory until the returned file is dropped.
 pub(super) fn lock_directory(dir: &Path) -> Result<File, OpenError> {
-    let failed = |source| OpenError::Directory { path: dir.to_owned(), source };
+    let failed = |cause| OpenError::Directory { path: dir.to_owned(), cause };
     files::make_directory(dir).map_err(failed)?;
     let lock = files::open(&dir.join(LOCK), false).map_err(failed)?;
     match lock.try_lock() {
@@ -51,7 +51,7 @@ pub(super) enum Sync {
 pub(super) fn open_database(dir: &Path, sync: Sync) -> Result<Connection, OpenError> {
     let path = dir.join(DATABASE);
     // SQLite would create the file world-readable. The WAL inherits this file's mode.
-    files::open(&path, false).map_err(|source| OpenError::Directory { path: path.clone(), source })?;
+    files::open(&path, false).map_err(|cause| OpenError::Directory { path: path.clone(), cause })?;
     let failed = |source| OpenError::sqlite(&path, source);
     let mut connection = Connection::open(&path).map_err(failed)?;
     if matches!(sync, Sync::Full) {

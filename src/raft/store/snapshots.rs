@@ -159,7 +159,7 @@ pub(super) struct LoadedSnapshot {
 /// Loads the newest valid snapshot that covers the entries before `needed`. Returns `None` if there is none and the log
 /// is complete. Removes temporary files and snapshots of other groups.
 pub(super) fn load(dir: &Path, group_id: Option<&str>, needed: u64) -> Result<Option<LoadedSnapshot>, OpenError> {
-    let failed = |source| OpenError::Directory { path: dir.to_owned(), source };
+    let failed = |cause| OpenError::Directory { path: dir.to_owned(), cause };
     for name in TEMP_FILES {
         match fs::remove_file(dir.join(name)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
@@ -176,7 +176,7 @@ pub(super) fn load(dir: &Path, group_id: Option<&str>, needed: u64) -> Result<Op
 }
 
 fn newest_valid(dir: &Path, group_id: Option<&str>, needed: u64) -> Result<Option<LoadedSnapshot>, OpenError> {
-    let failed = |source| OpenError::Directory { path: dir.to_owned(), source };
+    let failed = |cause| OpenError::Directory { path: dir.to_owned(), cause };
     let mut corrupt = None;
     for (_, path) in list(dir).map_err(failed)? {
         let Some(group_id) = group_id else {
@@ -186,7 +186,7 @@ fn newest_valid(dir: &Path, group_id: Option<&str>, needed: u64) -> Result<Optio
                 &"snapshot exists, but the database has no member identity",
             ));
         };
-        let file = File::open(&path).map_err(|source| OpenError::Directory { path: path.clone(), source })?;
+        let file = File::open(&path).map_err(|cause| OpenError::Directory { path: path.clone(), cause })?;
         let read = SnapshotFile::open(file).and_then(|snapshot_file| Ok((snapshot_file.state()?, snapshot_file)));
         match read {
             // Left by a completed or interrupted `force-new-group`.

@@ -25,7 +25,7 @@ pub(super) fn check_wal(path: &Path) -> Result<(), OpenError> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        Err(source) => return Err(OpenError::Directory { path: path.to_owned(), source }),
+        Err(cause) => return Err(OpenError::Directory { path: path.to_owned(), cause }),
     };
     match find_corruption(&bytes) {
         None => Ok(()),

@@ -161,10 +161,10 @@ fn nodes(request: &ComparisonRequest) -> Result<(Vec<PlacedNode>, Vec<PlacedNode
 /// Attributes a validation error to a request field.
 fn field_error(request: &ComparisonRequest, invalid: &Invalid) -> ApiError {
     let field = match invalid.what {
-        "event" => "body",
+        Scenario::EVENT => "body",
         // If no node is removed, only the weights can have made the result invalid.
-        "nodes after the event" if request.drain.is_empty() && request.to.is_none() => "weights",
-        "nodes after the event" => "drain",
+        Scenario::NODES_AFTER if request.drain.is_empty() && request.to.is_none() => "weights",
+        Scenario::NODES_AFTER => "drain",
         field => field,
     };
     ApiError::invalid(field, &invalid.reason)

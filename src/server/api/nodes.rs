@@ -77,7 +77,7 @@ fn node_response(changed: &ChangeResult, node: &NodeId) -> Result<NodeResponse, 
         shard: node.shard.clone(),
         node,
         plan: changed.plan.as_ref().map(|record| views::plan_ref(&cluster.name, record)),
-        no_plan_reason: changed.empty_because.clone(),
+        no_plan_reason: changed.no_plan_reason.clone(),
         notes: Vec::new(),
     })
 }

@@ -147,7 +147,7 @@ pub fn plan_response(changed: &ChangeResult) -> PlanResponse {
         generation: version.generation.0,
         epoch: version.epoch.0,
         plan,
-        no_plan_reason: changed.empty_because.clone(),
+        no_plan_reason: changed.no_plan_reason.clone(),
     }
 }
 

@@ -37,7 +37,7 @@ impl App {
             epoch: version.epoch.0,
             shard,
             plan: changed.plan.as_ref().map(|record| views::plan_ref(&cluster.name, record)),
-            no_plan_reason: changed.empty_because,
+            no_plan_reason: changed.no_plan_reason,
         })
     }
 }

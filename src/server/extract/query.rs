@@ -2,11 +2,12 @@
 //! 422.
 
 use std::collections::BTreeSet;
+use std::marker::PhantomData;
 use std::str::FromStr;
 
 use axum::extract::path::ErrorKind;
 use axum::extract::rejection::PathRejection;
-use axum::extract::{FromRequestParts, Path, RawPathParams};
+use axum::extract::{FromRequestParts, Path};
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use serde::de::{DeserializeOwned, Error as _};
@@ -127,7 +128,7 @@ impl<T: DeserializeOwned + Send> FromRequestParts<Shared> for PathParams<T> {
                     ApiError::invalid(key, &format!("{value:?} is not a {expected_type}"))
                 }
                 ErrorKind::DeserializeError { key, value: _, message } => ApiError::invalid(key, &message),
-                ErrorKind::Message(message) => path_segment_error(parts, app, &message).await,
+                ErrorKind::Message(message) => path_segment_error::<T>(parts, app, &message).await,
                 other => ApiError::invalid("path", &other.to_string()),
             }),
             Err(_) => Err(ApiError::internal("route has no path parameters")),
@@ -135,17 +136,23 @@ impl<T: DeserializeOwned + Send> FromRequestParts<Shared> for PathParams<T> {
     }
 }
 
-/// Attributes a custom deserialization error to a path segment. axum omits the key, so this matches the value quoted in
-/// the message.
-async fn path_segment_error(parts: &mut Parts, app: &Shared, message: &str) -> ApiError {
+/// Attributes a custom deserialization error to a path parameter. axum omits the name, so this deserializes the path
+/// again and tracks the failing field.
+async fn path_segment_error<T: DeserializeOwned + Send>(parts: &mut Parts, app: &Shared, message: &str) -> ApiError {
+    let field = Path::<InvalidField<T>>::from_request_parts(parts, app).await.ok().and_then(|Path(field)| field.0);
+    // The parameter name replaces the message's own subject.
     let reason = message.split_once(": ").map_or(message, |(_, reason)| reason);
-    let params = RawPathParams::from_request_parts(parts, app).await.ok();
-    let segment = params.as_ref().and_then(|params| {
-        params
-            .iter()
-            .find(|(_, value)| reason.starts_with(&format!("{value:?} ")) || reason.starts_with(&format!("{value} ")))
-    });
-    ApiError::invalid(segment.map_or("path", |(key, _)| key), reason)
+    ApiError::invalid(field.as_deref().unwrap_or("path"), reason)
+}
+
+/// The name of the first field of `T` that fails to deserialize.
+struct InvalidField<T>(Option<String>, PhantomData<T>);
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for InvalidField<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let error = serde_path_to_error::deserialize::<D, T>(deserializer).err();
+        Ok(Self(error.and_then(|error| error.path().iter().next().map(ToString::to_string)), PhantomData))
+    }
 }
 
 /// Parses a query string.

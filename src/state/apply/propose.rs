@@ -44,8 +44,7 @@ pub(super) fn propose(
         events.push(cluster.plan_changed(old));
     }
     if cluster.plans.values().filter(|record| !record.state.is_final()).count() >= OPEN_PLANS_MAX {
-        let what = "open plans".to_owned();
-        return Err(Rejection::LimitExceeded { what, limit: OPEN_PLANS_MAX as u64 });
+        return Err(Rejection::TooManyOpenPlans { limit: OPEN_PLANS_MAX as u64 });
     }
     let digest = Digest::of_plan(plan);
     let record = PlanRecord {

@@ -136,7 +136,7 @@ impl From<&LoadReport> for LoadView {
         Self {
             metric: load.metric,
             total: load.total,
-            requested_ppm: load.asked.0,
+            requested_ppm: load.requested.0,
             before_ppm: load.before.0,
             reached_ppm: load.reached.0,
             floor_ppm: load.floor.0,
@@ -163,7 +163,7 @@ impl From<&LoadView> for LoadReport {
         Self {
             metric: load.metric,
             total: load.total,
-            asked: Tolerance(load.requested_ppm),
+            requested: Tolerance(load.requested_ppm),
             before: Tolerance(load.before_ppm),
             reached: Tolerance(load.reached_ppm),
             floor: Tolerance(load.floor_ppm),

@@ -201,7 +201,7 @@ fn parse_body(view: &PlanView) -> Result<PlanBody, Invalid> {
         waves: parse_waves(&view.waves, actions.len())?,
         actions,
         figures: parse_metrics(view.costs, &view.curve, view.load.as_ref())?,
-        empty_because: view.no_plan_reason.clone(),
+        no_plan_reason: view.no_plan_reason.clone(),
         placement: view.placement.clone().map(TryInto::try_into).transpose()?,
     })
 }

@@ -70,7 +70,7 @@ fn example() -> Plan {
             actions: vec![step(1, &["8192-12000"]), step(2, &["12001-16383"])],
             waves: vec![vec![ActionId(1)], vec![ActionId(2)]],
             figures: PlanMetrics::default(),
-            empty_because: None,
+            no_plan_reason: None,
             placement: None,
         },
         checks: vec![Check {

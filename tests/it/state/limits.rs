@@ -32,7 +32,7 @@ impl Fixture {
 
     fn limit(&mut self, line: &str) -> u64 {
         match self.submit(line).outcome {
-            Err(Rejection::LimitExceeded { limit, .. }) => limit,
+            Err(Rejection::LimitExceeded { limit, .. } | Rejection::TooManyOpenPlans { limit }) => limit,
             other => panic!("{line}: {other:?}"),
         }
     }

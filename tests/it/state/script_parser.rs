@@ -354,7 +354,7 @@ pub fn plan(cluster: &Cluster, name: &str, kinds: Vec<ActionKind>, by: &Principa
         waves: actions.iter().map(|action| vec![action.id]).collect(),
         actions,
         figures: PlanMetrics::default(),
-        empty_because: None,
+        no_plan_reason: None,
         placement: None,
     };
     let fingerprint = cluster.fingerprint(&body.moved_slots());

@@ -68,9 +68,9 @@ fn event_table(comparison: &Comparison) -> String {
             metrics.balance.heaviest.to_string(),
             metrics.balance.lightest.to_string(),
             if uneven { metrics.heaviest_requests.to_string() } else { format!("{:.3}", metrics.balance.variation) },
-            takeover.map_or_else(|| "-".to_owned(), |takeover| takeover.heirs.to_string()),
+            takeover.map_or_else(|| "-".to_owned(), |takeover| takeover.receivers.to_string()),
             takeover
-                .and_then(|takeover| takeover.heir_growth)
+                .and_then(|takeover| takeover.receiver_growth)
                 .map_or_else(|| "-".to_owned(), |growth| growth.to_string()),
             metrics.misses.total.to_string(),
             metrics.misses.peak_per_second.to_string(),

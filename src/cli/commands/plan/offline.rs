@@ -293,7 +293,7 @@ impl DesiredCluster {
             plan::plan_for(&input, goal, objective, limits).map_err(|error| CliError::invalid(error.to_string()))?;
         let nodes: BTreeMap<_, _> = self.source.nodes.iter().map(|node| (&node.id, node)).collect();
         let mut body = with_roles(body, self.promotions, &PlacementInput { shards, nodes: &nodes }, placement)?;
-        if let (Some(description), Some(message)) = (replicas, &mut body.empty_because) {
+        if let (Some(description), Some(message)) = (replicas, &mut body.no_plan_reason) {
             *message = format!("{description} can be removed without moving slots; {message}");
         }
         plan::check(&input, goal, limits, &body).map_err(|violations| verification_error(&violations))?;
@@ -355,8 +355,8 @@ fn with_roles(
     })?;
     let mut body = plan::with_leading_waves(body, placed.waves);
     if body.actions.is_empty() {
-        body.empty_because =
-            body.empty_because.map(|message| message + ", and replicas are already placed as requested");
+        body.no_plan_reason =
+            body.no_plan_reason.map(|message| message + ", and replicas are already placed as requested");
     }
     body.placement = Some(placed.placement);
     plan::check_placement(input, goal, &body).map_err(|violations| verification_error(&violations))?;

@@ -406,7 +406,7 @@ fn repair_is_blocked_only_by_drift_that_it_does_not_fix() {
     assert!(corrupt(|body| body.actions[1].kind = body.actions[0].kind.clone()).contains("slot 0 is repaired twice"));
     assert!(corrupt(|body| body.waves[0].truncate(3)).contains("exactly once"));
     let nothing = repair(&cluster.input(), &BTreeMap::new(), &limits()).unwrap();
-    assert!(nothing.actions.is_empty() && nothing.empty_because.is_some());
+    assert!(nothing.actions.is_empty() && nothing.no_plan_reason.is_some());
 }
 
 /// The fourth shard claims the unassigned slots 0 to 9, and slot 200 is open on the first shard.

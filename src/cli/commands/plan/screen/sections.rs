@@ -8,7 +8,7 @@ use super::{Screen, WIDTH, fit};
 use crate::cli::term::format::{duration, first_ranges, iec, join_ranges, percent, si, signed, span};
 use crate::cli::term::output::{Style, escape, plural};
 use crate::cli::term::short_ids::ShortIds;
-use crate::domain::{Address, CheckLevel, Instant, PlanState, ShardId, ShardState, Slot, SlotRange, ranges_of};
+use crate::domain::{CheckLevel, Instant, PlanState, ShardId, ShardState, Slot, SlotRange, ranges_of};
 use crate::wire::plan::{
     ActionKindView, CheckView, MoveView, PlacementView, PlanView, ShardChangeView, ShardWeight, SpreadView,
 };
@@ -351,7 +351,7 @@ pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
             vec![format!("Next: add -o json > plan.json, then {}", check(plan, "plan.json"))]
         }
         PlanState::Proposed | PlanState::Approved if fails(plan, "lost-node-runs") => {
-            undrain_commands(plan, global_flags)
+            vec![format!("Next: slotkeeper{global_flags} node undrain NODE    # for each lost node that is running")]
         }
         PlanState::Proposed | PlanState::Approved if !plan.freshness.fresh || failed => {
             let refresh = format!("slotkeeper{global_flags} plan refresh {id}");
@@ -395,16 +395,6 @@ pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
 
 fn fails(plan: &PlanView, name: &str) -> bool {
     plan.checks.iter().any(|check| check.level == CheckLevel::Fail && check.name == name)
-}
-
-/// Returns an undrain command for each node that is marked as lost but still running.
-fn undrain_commands(plan: &PlanView, global_flags: &str) -> Vec<String> {
-    let checks = plan.checks.iter().filter(|check| check.name == "lost-node-runs");
-    let words =
-        checks.flat_map(|check| check.message.split(" is drained").next().unwrap_or_default().split([',', ' ']));
-    let run = words.filter(|word| word.parse::<Address>().is_ok());
-    let first = ["Next: "].into_iter().chain(std::iter::repeat("      "));
-    first.zip(run).map(|(before, node)| format!("{before}slotkeeper{global_flags} node undrain {node}")).collect()
 }
 
 /// Formats a time to the minute: `2026-03-02 14:05Z`.

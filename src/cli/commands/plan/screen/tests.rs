@@ -231,10 +231,11 @@ fn displayed_digest_matches_the_plan() {
 #[test]
 fn running_lost_node_suggests_undrain() {
     let mut view = view();
-    let text = "10.0.0.2:7000 and [fd00::2]:7000 is drained as lost, and runs: its keys would be gone".to_owned();
+    let text = "10.0.0.2:7000 and [fd00::2]:7000 are running".to_owned();
     let (name, level) = ("lost-node-runs".to_owned(), CheckLevel::Fail);
     view.checks[1] = CheckView { name, level, message: text, ..view.checks[1].clone() };
     let text = render(&view, Format::Table, false);
-    let next = "Next: slotkeeper --cluster prod-eu node undrain 10.0.0.2:7000\n      slotkeeper --cluster prod-eu node undrain [fd00::2]:7000\n";
+    assert!(text.contains("10.0.0.2:7000") && text.contains("[fd00::2]:7000"), "{text}");
+    let next = "Next: slotkeeper --cluster prod-eu node undrain NODE    # for each lost node that is running\n";
     assert!(text.ends_with(next), "{text}");
 }
