@@ -108,7 +108,8 @@ async fn target_failover_after_each_step_keeps_keys(flavor: Flavor) {
     let [before, after] = [2, promoted].map(|index: usize| cluster.servers[index].port);
     let failover = format!("127.0.0.1:{before} failed over to 127.0.0.1:{after}");
     let warning = format!(
-        "action a-1: slots 600-606: the target {failover} during the migration; keys that had not reached its replica are lost"
+        "action a-1: slots 600-606: the target {failover} during the migration; \
+         keys that had not reached its replica are lost"
     );
     assert_eq!(job.progress.warning(), Some(warning), "expected a warning although another driver opened the slots");
     assert_moved(&cluster, promoted);

@@ -95,9 +95,11 @@ impl Cluster {
         self.wait("the cluster is healthy", || {
             self.running().all(|server| {
                 let healthy = server.try_call(&["CLUSTER", "INFO"]).is_ok_and(|info| {
-                    matches!(&info, Value::BulkString(text) if String::from_utf8_lossy(text).contains("cluster_state:ok"))
+                    let Value::BulkString(text) = info else { return false };
+                    String::from_utf8_lossy(&text).contains("cluster_state:ok")
                 });
-                let in_sync = server.is_primary() || server.text(&["INFO", "replication"]).contains("master_link_status:up");
+                let in_sync =
+                    server.is_primary() || server.text(&["INFO", "replication"]).contains("master_link_status:up");
                 healthy && in_sync
             })
         });
@@ -232,16 +234,16 @@ impl Cluster {
         let address = format!("127.0.0.1:{}", self.running().next().unwrap().port);
         let check = || {
             let output = Command::new("redis-cli").args(["--cluster", "check", &address]).output().unwrap();
-            let output = String::from_utf8_lossy(&output.stdout).into_owned();
+            let report = String::from_utf8_lossy(&output.stdout).into_owned();
             let healthy = output.status.success()
-                && output.contains("All nodes agree")
-                && output.contains("All 16384 slots covered")
-                && !output.contains("WARNING")
-                && !output.contains("[ERR]");
-            (!healthy).then_some(output)
+                && report.contains("All nodes agree")
+                && report.contains("All 16384 slots covered")
+                && !report.contains("WARNING")
+                && !report.contains("[ERR]");
+            (!healthy).then_some(report)
         };
-        if let Some(output) = check() {
-            self.wait(&format!("the cluster check passes: {output}"), || check().is_none());
+        if let Some(report) = check() {
+            self.wait(&format!("the cluster check passes: {report}"), || check().is_none());
         }
     }
 

@@ -45,7 +45,7 @@ async fn repair_keeps_imported_keys_of_node_losing_its_last_slot() {
         let (shared, owner) = (Arc::clone(&shared), owner.clone());
         Box::pin(async move {
             // After the first batch, delay the remaining keys until the node has lost its last slot, which is empty.
-            let owns = || shared.servers[3].view().owner(Slot::at(SLOT.into())).is_none_or(|owner| owner.id != owner);
+            let owns = || shared.servers[3].view().owner(Slot::at(SLOT.into())).is_none_or(|node| node.id != owner);
             while failpoint == "in-drain" && owns() {
                 sleep(Duration::from_millis(20)).await;
             }

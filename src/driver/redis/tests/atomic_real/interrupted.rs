@@ -275,8 +275,7 @@ async fn failed_export_does_not_block_classic_migration(flavor: Flavor) {
     assert!(moving.await.unwrap_err().is_cancelled());
     cancel(&cluster, dialect, (0, 3));
     StallPoint::Replicating.set(&cluster, dialect, false);
-    cluster
-        .wait("the source hears of it", || tasks(&cluster.servers[0], dialect)[0]["state"] == "the export has failed");
+    cluster.wait("the export has failed", || tasks(&cluster.servers[0], dialect)[0]["state"] == "failed");
     let open = |index: usize, flag: &str, other: usize| {
         let other = cluster.servers[other].id();
         cluster.servers[index].try_call(&["CLUSTER", "SETSLOT", "900", flag, other.as_str()])
