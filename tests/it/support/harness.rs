@@ -1,5 +1,4 @@
-//! Starts the real binary on free loopback ports, talks to it over HTTP and the command line, kills it with -9 and starts
-//! it again. Everything started is ended when it goes out of scope.
+//! Runs the real binary on loopback ports and drives it over HTTP and the CLI. Processes are killed on drop.
 
 use std::fs::File;
 use std::os::unix::fs::PermissionsExt as _;
@@ -15,75 +14,75 @@ pub use crate::test_support::free_port;
 
 pub const BINARY: &str = env!("CARGO_BIN_EXE_slotkeeper");
 
-/// How long anything may take before a test fails; generous, since two cores run everything at once.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// Upper bound on any wait. It is generous because tests run in parallel on small machines.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Numbers the idempotency keys of this run.
-static KEYS: AtomicU64 = AtomicU64::new(0);
+/// Counter for unique idempotency keys.
+static NEXT_KEY: AtomicU64 = AtomicU64::new(0);
 
-/// The text of a real `CLUSTER NODES` output.
+/// Reads a captured `CLUSTER NODES` reply from `tests/fixtures/redis`.
 pub fn fixture(name: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/redis").join(name);
     std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// One controller process and its folder.
+/// A controller process. Its log is printed if the test fails.
 pub struct Member {
     child: Option<Child>,
     args: Vec<String>,
     env: Vec<(String, String)>,
     log: PathBuf,
-    /// Base URL of its HTTP interface.
+    /// Base URL of the HTTP API.
     pub url: String,
     /// Bearer token sent with every request; empty for none.
     pub token: String,
 }
 
 impl Member {
-    /// `slotkeeper dev` in this folder: no tokens.
-    pub fn dev(folder: &Path) -> Self {
-        Self::dev_with(folder, &[])
+    /// Starts `slotkeeper dev`, which requires no token.
+    pub fn dev(temp_dir: &Path) -> Self {
+        Self::dev_with(temp_dir, &[])
     }
 
-    /// The same with more arguments.
-    pub fn dev_with(folder: &Path, more: &[&str]) -> Self {
+    /// Like [`Self::dev`], with extra arguments.
+    pub fn dev_with(temp_dir: &Path, extra_args: &[&str]) -> Self {
         let listen = format!("127.0.0.1:{}", free_port());
-        let dir = folder.join("dev");
-        let args = [&["dev", "--data-dir", dir.to_str().unwrap(), "--listen", &listen], more].concat();
+        let dir = temp_dir.join("dev");
+        let args = [&["dev", "--data-dir", dir.to_str().unwrap(), "--listen", &listen], extra_args].concat();
         let args = args.into_iter().map(str::to_owned).collect();
-        Self::spawn(args, Vec::new(), folder.join("dev.log"), format!("http://{listen}"))
+        Self::spawn(args, Vec::new(), temp_dir.join("dev.log"), format!("http://{listen}"))
     }
 
-    /// `slotkeeper serve` over this data directory: alone, no tokens, with arguments and an environment of one's own.
-    pub fn serve(dir: &Path, more: &[&str], env: Vec<(String, String)>) -> Self {
-        Self::serve_on(free_port(), dir, more, env)
+    /// Starts `slotkeeper serve --insecure-dev` with `dir` as the data directory.
+    pub fn serve(dir: &Path, extra_args: &[&str], env: Vec<(String, String)>) -> Self {
+        Self::serve_on(free_port(), dir, extra_args, env)
     }
 
-    /// The same at this port.
-    pub fn serve_on(port: u16, dir: &Path, more: &[&str], env: Vec<(String, String)>) -> Self {
+    /// Like [`Self::serve`], on the given port.
+    pub fn serve_on(port: u16, dir: &Path, extra_args: &[&str], env: Vec<(String, String)>) -> Self {
         let listen = format!("127.0.0.1:{port}");
         let dir_text = dir.to_str().unwrap();
-        let args = [&["serve", "--insecure-dev", "--data-dir", dir_text, "--listen", &listen], more].concat();
+        let args = [&["serve", "--insecure-dev", "--data-dir", dir_text, "--listen", &listen], extra_args].concat();
         let args = args.into_iter().map(str::to_owned).collect();
         let name = dir.file_name().unwrap().to_str().unwrap();
         Self::spawn(args, env, dir.with_file_name(format!("{name}.log")), format!("http://{listen}"))
     }
 
-    /// `slotkeeper serve` in this folder with these arguments besides; with tokens.
-    pub fn serve_with(folder: &Path, name: &str, args: &[&str]) -> Self {
+    /// Starts `slotkeeper serve` with authentication enabled and its data in the subdirectory `name`.
+    pub fn serve_with(temp_dir: &Path, name: &str, args: &[&str]) -> Self {
         let listen = format!("127.0.0.1:{}", free_port());
-        let dir = folder.join(name);
+        let dir = temp_dir.join(name);
         let first = ["serve", "--data-dir", dir.to_str().unwrap(), "--listen", &listen];
         let args = first.iter().chain(args).map(ToString::to_string).collect();
-        Self::spawn(args, Vec::new(), folder.join(format!("{name}.log")), format!("http://{listen}"))
+        Self::spawn(args, Vec::new(), temp_dir.join(format!("{name}.log")), format!("http://{listen}"))
     }
 
-    /// Gives it one more argument at its next start.
+    /// Appends arguments for subsequent starts.
     pub fn add_args(&mut self, args: &[&str]) {
         self.args.extend(args.iter().map(ToString::to_string));
     }
 
-    /// Gives it this variable at its next start.
+    /// Sets an environment variable for subsequent starts.
     pub fn set_env(&mut self, name: &str, value: String) {
         self.env.retain(|(other, _)| other != name);
         self.env.push((name.to_owned(), value));
@@ -95,9 +94,9 @@ impl Member {
         member
     }
 
-    /// Starts the process (again) with the same arguments and folder.
+    /// Starts or restarts the process.
     pub fn start(&mut self) {
-        assert!(self.child.is_none(), "it runs already");
+        assert!(self.child.is_none(), "the member is already running");
         let log = File::options().create(true).append(true).open(&self.log).unwrap();
         let child = Command::new(BINARY)
             .args(&self.args)
@@ -121,53 +120,52 @@ impl Member {
         })
     }
 
-    /// SIGKILL, at once.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill_9(&mut self) {
-        let mut child = self.child.take().expect("it runs");
+        let mut child = self.child.take().expect("the member is not running");
         child.kill().unwrap();
         child.wait().unwrap();
     }
 
     /// Sends a signal such as `STOP` to the process.
     pub fn signal(&self, name: &str) {
-        let child = self.child.as_ref().expect("it runs");
-        let sent = Command::new("kill").args(["-s", name, &child.id().to_string()]).status().unwrap();
-        assert!(sent.success(), "kill -s {name}: {sent}");
+        let child = self.child.as_ref().expect("the member is not running");
+        let status = Command::new("kill").args(["-s", name, &child.id().to_string()]).status().unwrap();
+        assert!(status.success(), "kill -s {name}: {status}");
     }
 
-    /// SIGTERM; returns the exit status.
+    /// Sends SIGTERM and waits for the process to exit.
     pub fn terminate(&mut self) -> std::process::ExitStatus {
-        let mut child = self.child.take().expect("it runs");
+        let mut child = self.child.take().expect("the member is not running");
         Command::new("kill").arg(child.id().to_string()).status().unwrap();
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             if let Some(status) = child.try_wait().unwrap() {
                 return status;
             }
-            assert!(Instant::now() < deadline, "it did not end; log:\n{}", self.log_text());
+            assert!(Instant::now() < deadline, "the member did not exit; log:\n{}", self.log_text());
             std::thread::sleep(Duration::from_millis(2));
         }
     }
 
-    /// The exit code, once the process has ended by itself.
-    pub fn ended(&mut self) -> Option<i32> {
+    /// Returns the exit code once, after the process has exited. Does not block.
+    pub fn exit_code(&mut self) -> Option<i32> {
         let status = self.child.as_mut()?.try_wait().unwrap()?;
         self.child = None;
-        Some(status.code().expect("it ended by itself"))
+        Some(status.code().expect("the member was killed by a signal"))
     }
 
-    /// Its data directory.
     pub fn data_dir(&self) -> PathBuf {
         PathBuf::from(self.argument("--data-dir"))
     }
 
-    /// What follows this flag.
+    /// Returns the value of a command-line flag.
     pub fn argument(&self, flag: &str) -> String {
         let position = self.args.iter().position(|arg| arg == flag).unwrap();
         self.args[position + 1].clone()
     }
 
-    /// Has this follow the flag from its next start on.
+    /// Replaces the value of a command-line flag for subsequent starts.
     pub fn set_argument(&mut self, flag: &str, value: &str) {
         let position = self.args.iter().position(|arg| arg == flag).unwrap();
         value.clone_into(&mut self.args[position + 1]);
@@ -181,8 +179,8 @@ impl Member {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// One request; the body is sent as JSON unless it is a string (then as text).
-    pub async fn request(&self, method: Method, path: &str, body: Option<Value>) -> reqwest::Result<Answer> {
+    /// Sends one request. A string body is sent as plain text, and any other body as JSON.
+    pub async fn request(&self, method: Method, path: &str, body: Option<Value>) -> reqwest::Result<Response> {
         self.request_with(method, path, body, &[]).await
     }
 
@@ -192,9 +190,9 @@ impl Member {
         path: &str,
         body: Option<Value>,
         headers: &[(&str, &str)],
-    ) -> reqwest::Result<Answer> {
+    ) -> reqwest::Result<Response> {
         // Loading the system certificates would cost more than the request itself.
-        let client = reqwest::Client::builder().tls_certs_only([]).timeout(PATIENCE).build()?;
+        let client = reqwest::Client::builder().tls_certs_only([]).timeout(TIMEOUT).build()?;
         let mut request = client.request(method, format!("{}{path}", self.url));
         if !self.token.is_empty() {
             request = request.bearer_auth(&self.token);
@@ -211,27 +209,26 @@ impl Member {
         let (status, headers) = (response.status(), response.headers().clone());
         let text = response.text().await?;
         let body = serde_json::from_str(&text).unwrap_or(Value::String(text));
-        Ok(Answer { status, headers, body })
+        Ok(Response { status, headers, body })
     }
 
-    pub async fn get(&self, path: &str) -> Answer {
+    pub async fn get(&self, path: &str) -> Response {
         self.request(Method::GET, path, None).await.unwrap_or_else(|error| panic!("GET {path}: {error}"))
     }
 
-    /// Retried like a careful client does: a 503 says that the outcome is unknown or that no leader is there, and the
-    /// idempotency key makes asking again safe.
-    pub async fn post(&self, path: &str, body: Value) -> Answer {
-        let key = format!("test-{}-{}", std::process::id(), KEYS.fetch_add(1, Ordering::Relaxed));
+    /// Sends a POST and retries on 503. An idempotency key makes the retries safe.
+    pub async fn post(&self, path: &str, body: Value) -> Response {
+        let key = format!("test-{}-{}", std::process::id(), NEXT_KEY.fetch_add(1, Ordering::Relaxed));
         let headers = [("idempotency-key", key.as_str())];
-        eventually(&format!("an answer to POST {path}"), || async {
-            let answer = self.request_with(Method::POST, path, Some(body.clone()), &headers).await;
-            let answer = answer.unwrap_or_else(|error| panic!("POST {path}: {error}"));
-            (answer.status != StatusCode::SERVICE_UNAVAILABLE).then_some(answer)
+        eventually(&format!("a response to POST {path}"), || async {
+            let response = self.request_with(Method::POST, path, Some(body.clone()), &headers).await;
+            let response = response.unwrap_or_else(|error| panic!("POST {path}: {error}"));
+            (response.status != StatusCode::SERVICE_UNAVAILABLE).then_some(response)
         })
         .await
     }
 
-    /// Waits until the member is ready and its group is in use: the first cluster is there.
+    /// Waits until the member is ready and the default cluster exists.
     pub async fn ready(&self) {
         eventually("ready", || async {
             let ready = self.request(Method::GET, "/readyz", None).await.ok()?;
@@ -241,12 +238,12 @@ impl Member {
         .await;
     }
 
-    /// The command line against this member.
+    /// Runs a CLI command against this member.
     pub fn cli(&self, args: &[&str]) -> Output {
         self.command(args).output().unwrap()
     }
 
-    /// The same, still to be started.
+    /// Builds a CLI command with this member's endpoint and token.
     pub fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(BINARY);
         command.args(args).args(["--endpoint", &self.url]).stdin(Stdio::null());
@@ -259,7 +256,7 @@ impl Member {
         command
     }
 
-    /// The command line, expected to succeed; its standard output.
+    /// Runs a CLI command, asserts that it succeeds, and returns stdout.
     pub fn cli_ok(&self, args: &[&str]) -> String {
         let output = self.cli(args);
         let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
@@ -280,16 +277,16 @@ impl Drop for Member {
     }
 }
 
-/// An answer, whole.
+/// A buffered HTTP response. A body that is not JSON is stored as a string.
 #[derive(Debug)]
-pub struct Answer {
+pub struct Response {
     pub status: StatusCode,
     pub headers: reqwest::header::HeaderMap,
     pub body: Value,
 }
 
-impl Answer {
-    /// The body of an answer that must have this status.
+impl Response {
+    /// Asserts the status and returns the body.
     #[track_caller]
     pub fn expect(self, status: u16) -> Value {
         assert_eq!(self.status.as_u16(), status, "{}", self.body);
@@ -297,24 +294,24 @@ impl Answer {
     }
 }
 
-/// Members that form one group.
+/// A Raft group. The member at index `i` starts with ID `i + 1`.
 pub struct Group {
     pub members: Vec<Member>,
 }
 
-/// What differs from group to group. The first member is the first entry of every list.
+/// Ports and environment of a group. The port lists are indexed like [`Group::members`].
 #[derive(Clone, Debug, Default)]
-pub struct Setting {
+pub struct GroupConfig {
     /// Ports of the peer listeners.
     pub peers: Vec<u16>,
-    /// Ports at which the members know each other; the peer listeners' own unless something stands in between.
+    /// Advertised peer ports. They differ from `peers` only behind proxies.
     pub advertised: Vec<u16>,
-    /// Environment of every process; `{id}` in a value is the member's.
+    /// Environment of every process. `{id}` in a value expands to the member ID.
     pub env: Vec<(String, String)>,
 }
 
-impl Setting {
-    /// So many members that reach each other directly.
+impl GroupConfig {
+    /// Configures `count` members without proxies.
     pub fn direct(count: usize) -> Self {
         let peers: Vec<u16> = (0..count).map(|_| free_port()).collect();
         Self { advertised: peers.clone(), peers, env: Vec::new() }
@@ -322,21 +319,21 @@ impl Setting {
 }
 
 impl Group {
-    /// Starts three members in the order given and takes the first admin token.
-    pub async fn start(folder: &Path, order: [usize; 3]) -> Self {
-        Self::start_with(folder, &order, &Setting::direct(3)).await
+    /// Starts three members without proxies. See [`Self::start_with`].
+    pub async fn start(temp_dir: &Path, order: [usize; 3]) -> Self {
+        Self::start_with(temp_dir, &order, &GroupConfig::direct(3)).await
     }
 
-    /// Starts members in the order given and takes the first admin token.
-    pub async fn start_with(folder: &Path, order: &[usize], setting: &Setting) -> Self {
-        let list = setting.advertised.iter().enumerate();
+    /// Starts the members in `order` and waits until they are ready. Requests use the initial admin token.
+    pub async fn start_with(temp_dir: &Path, order: &[usize], config: &GroupConfig) -> Self {
+        let list = config.advertised.iter().enumerate();
         let list: Vec<String> = list.map(|(index, peer)| format!("{}=127.0.0.1:{peer}", index + 1)).collect();
-        let token_file = folder.join("admin.token");
+        let token_file = temp_dir.join("admin.token");
         let mut members: Vec<Option<Member>> = order.iter().map(|_| None).collect();
         for &index in order {
-            let (listen, peer) = (free_port(), setting.peers[index]);
+            let (listen, peer) = (free_port(), config.peers[index]);
             let id = (index + 1).to_string();
-            let dir = folder.join(format!("member-{id}"));
+            let dir = temp_dir.join(format!("member-{id}"));
             let (listen, peer) = (format!("127.0.0.1:{listen}"), format!("127.0.0.1:{peer}"));
             let args = [
                 ["serve", "--data-dir"],
@@ -348,8 +345,8 @@ impl Group {
             ];
             let mut args: Vec<String> = args.concat().into_iter().map(str::to_owned).collect();
             args.push(token_file.to_str().unwrap().to_owned());
-            let log = folder.join(format!("member-{id}.log"));
-            let env = setting.env.iter().map(|(name, value)| (name.clone(), value.replace("{id}", &id))).collect();
+            let log = temp_dir.join(format!("member-{id}.log"));
+            let env = config.env.iter().map(|(name, value)| (name.clone(), value.replace("{id}", &id))).collect();
             members[index] = Some(Member::spawn(args, env, log, format!("http://{listen}")));
         }
         let mut group = Self { members: members.into_iter().map(Option::unwrap).collect() };
@@ -366,14 +363,14 @@ impl Group {
         group
     }
 
-    /// Index of the member that leads, by what the running members say.
+    /// Waits until a running member reports that it is the leader, and returns its index.
     pub async fn leader(&self) -> usize {
         eventually("a leader", || async {
             for (index, member) in self.members.iter().enumerate().filter(|(_, member)| member.is_running()) {
-                let Ok(answer) = member.request(Method::GET, "/v1/status", None).await else {
+                let Ok(response) = member.request(Method::GET, "/v1/status", None).await else {
                     continue;
                 };
-                if answer.body["role"] == "leader" {
+                if response.body["role"] == "leader" {
                     return Some(index);
                 }
             }
@@ -383,15 +380,15 @@ impl Group {
     }
 }
 
-/// Asks again and again until there is an answer; fails after [`PATIENCE`].
-pub async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut ask: impl FnMut() -> F) -> T {
-    let deadline = Instant::now() + PATIENCE;
-    let mut pause = tokio::time::interval(Duration::from_millis(25));
+/// Calls `poll` until it returns a value. Panics after [`TIMEOUT`].
+pub async fn eventually<T, F: Future<Output = Option<T>>>(condition: &str, mut poll: impl FnMut() -> F) -> T {
+    let deadline = Instant::now() + TIMEOUT;
+    let mut interval = tokio::time::interval(Duration::from_millis(25));
     loop {
-        pause.tick().await;
-        if let Some(answer) = ask().await {
-            return answer;
+        interval.tick().await;
+        if let Some(value) = poll().await {
+            return value;
         }
-        assert!(Instant::now() < deadline, "not within {PATIENCE:?}: {what}");
+        assert!(Instant::now() < deadline, "timed out after {TIMEOUT:?} waiting for: {condition}");
     }
 }
