@@ -1,5 +1,5 @@
-//! What applying one command costs on clusters of 3, 100 and 1000 shards: it must follow what the command changes, not
-//! the size of the cluster. `State::apply` alone, no log, no network; every command is made outside of the time taken.
+//! Measures `State::apply` on clusters of 3, 100 and 1000 shards. The cost should depend on the size of the change, not
+//! of the cluster. The log, the network and command construction are excluded.
 //!
 //! `cargo bench --bench apply`
 
@@ -15,7 +15,7 @@ use slotkeeper::domain::{
 use slotkeeper::state::{COMMAND_VERSION, Change, Cluster, Command, Op, State};
 
 const SIZES: [usize; 3] = [3, 100, 1000];
-/// Commands of each kind in one round; rounds go by turns over the sizes.
+/// Commands per workload and round. Rounds alternate between the cluster sizes.
 const COMMANDS: usize = 256;
 const ROUNDS: usize = 5;
 /// Actions begun and finished at a time.
@@ -43,7 +43,7 @@ fn accept(state: &mut State, command: &Command) {
     assert!(outcome.is_ok(), "{outcome:?}");
 }
 
-/// A state with one cluster of so many shards, each with two nodes, and a few tokens.
+/// Creates a state with one cluster that has two nodes per shard.
 fn state(shards: usize) -> State {
     let mut state = State::default();
     let limits =
@@ -69,7 +69,7 @@ fn state(shards: usize) -> State {
     state
 }
 
-/// A plan that moves the first slots of the cluster, one action a slot, to the last shard.
+/// Creates a plan that moves the first slots to the last shard, with one action per slot.
 fn plan(cluster: &Cluster, id: &PlanId, slots: usize, supersedes: Option<PlanId>) -> Plan {
     let to = cluster.table.shards()[cluster.table.shards().len() - 1].clone();
     let movable = Slot::all().filter(|slot| cluster.table.owner(*slot) != Some(&to)).take(slots);
@@ -128,21 +128,19 @@ fn plan_id(number: usize) -> PlanId {
     PlanId::new(&format!("p-{number}")).unwrap()
 }
 
-/// What is measured: its name and the commands of one round, on the state as it is then.
-struct Kind {
+/// Generates the commands of a round. Setup and teardown are not timed.
+struct Workload {
     name: &'static str,
-    /// How many times the time on 3 shards the time on 1000 may be.
-    wanted: &'static str,
-    /// What comes before the commands that count.
-    before: fn(&mut State, usize),
+    /// Maximum ratio of the time on 1000 shards to the time on 3.
+    target: &'static str,
+    setup: fn(&mut State, usize),
     commands: fn(&State, usize) -> Vec<Command>,
-    /// What comes after them.
-    after: fn(&mut State, usize),
+    teardown: fn(&mut State, usize),
 }
 
-fn set_shard(state: &State, number: usize, what: impl Fn(usize, ShardId) -> Change) -> Command {
+fn set_shard(state: &State, number: usize, change: impl Fn(usize, ShardId) -> Change) -> Command {
     let shards = state.clusters[&name()].table.shards();
-    let changes = vec![what(number, shards[number * 7 % shards.len()].clone())];
+    let changes = vec![change(number, shards[number * 7 % shards.len()].clone())];
     command(Op::Change { cluster: name(), changes, plan: None })
 }
 
@@ -191,7 +189,7 @@ fn tokens(_: &State, _: usize) -> Vec<Command> {
         .collect()
 }
 
-fn refused(state: &State, round: usize) -> Vec<Command> {
+fn rejected(state: &State, round: usize) -> Vec<Command> {
     let mut commands = bounds(state, round);
     for command in &mut commands {
         if let Op::Change { changes, .. } = &mut command.op
@@ -209,12 +207,12 @@ fn proposals(state: &State, round: usize) -> Vec<Command> {
         .map(|number| {
             let number = round * COMMANDS + number;
             let newest = cluster.plans.values().find(|record| !record.state.is_final());
-            let before = if number.is_multiple_of(COMMANDS) {
+            let supersedes = if number.is_multiple_of(COMMANDS) {
                 newest.map(|record| record.plan.id.clone())
             } else {
                 Some(plan_id(number - 1))
             };
-            let plan = Some(Arc::new(plan(cluster, &plan_id(number), 8, before)));
+            let plan = Some(Arc::new(plan(cluster, &plan_id(number), 8, supersedes)));
             command(Op::Change { cluster: name(), changes: Vec::new(), plan })
         })
         .collect()
@@ -241,38 +239,38 @@ fn batches(_: &State, round: usize) -> Vec<Command> {
         .collect()
 }
 
-/// Ends the rollout; the slots go back in a plan of their own, so that the next round finds them where they were.
+/// Completes the rollout so that the next round can start another.
 fn complete(state: &mut State, round: usize) {
     let system = |op| Command { by: Principal::system("executor"), ..command(op) };
     accept(state, &system(Op::Complete { cluster: name(), plan: plan_id(1_000_000 + round) }));
 }
 
-fn nothing(_: &mut State, _: usize) {}
+fn noop(_: &mut State, _: usize) {}
 
-const KINDS: [Kind; 7] = [
-    Kind { name: "a shard's bound", wanted: "5", before: nothing, commands: bounds, after: nothing },
-    Kind { name: "a shard's weight (clients see it)", wanted: "5", before: nothing, commands: weights, after: nothing },
-    Kind { name: "a node's port (clients see it)", wanted: "5", before: nothing, commands: ports, after: nothing },
-    Kind { name: "refused by its revision", wanted: "5", before: nothing, commands: refused, after: nothing },
-    Kind { name: "a token", wanted: "1.2", before: nothing, commands: tokens, after: nothing },
-    Kind { name: "a batch of 4 begun, or finished", wanted: "5", before: start, commands: batches, after: complete },
-    Kind { name: "a plan that lists every shard", wanted: "", before: nothing, commands: proposals, after: nothing },
+const WORKLOADS: [Workload; 7] = [
+    Workload { name: "set shard bound", target: "5", setup: noop, commands: bounds, teardown: noop },
+    Workload { name: "set shard weight", target: "5", setup: noop, commands: weights, teardown: noop },
+    Workload { name: "set node port", target: "5", setup: noop, commands: ports, teardown: noop },
+    Workload { name: "rejected: stale revision", target: "5", setup: noop, commands: rejected, teardown: noop },
+    Workload { name: "create or revoke token", target: "1.2", setup: noop, commands: tokens, teardown: noop },
+    Workload { name: "begin or finish 4 actions", target: "5", setup: start, commands: batches, teardown: complete },
+    Workload { name: "propose a plan", target: "", setup: noop, commands: proposals, teardown: noop },
 ];
 
-/// The time of each command, with readers that hold the state as it was: nothing may be changed in place under them.
-fn measure(kind: &Kind, state: &mut State, round: usize, took: &mut Vec<Duration>) {
-    (kind.before)(state, round);
-    let commands = (kind.commands)(state, round);
-    let refused = kind.name.starts_with("refused");
+/// Times each command while a reader holds the previous cluster, which forces copy-on-write.
+fn measure(workload: &Workload, state: &mut State, round: usize, latencies: &mut Vec<Duration>) {
+    (workload.setup)(state, round);
+    let commands = (workload.commands)(state, round);
+    let rejected = workload.name.starts_with("rejected");
     for command in &commands {
-        let held = state.clusters[&name()].clone();
-        let began = Instant::now();
+        let reader = state.clusters[&name()].clone();
+        let started = Instant::now();
         let applied = state.apply(command);
-        took.push(began.elapsed());
-        assert_eq!(applied.outcome.is_err(), refused, "{:?}", applied.outcome);
-        drop(held);
+        latencies.push(started.elapsed());
+        assert_eq!(applied.outcome.is_err(), rejected, "{:?}", applied.outcome);
+        drop(reader);
     }
-    (kind.after)(state, round);
+    (workload.teardown)(state, round);
 }
 
 fn median(mut times: Vec<Duration>) -> f64 {
@@ -281,24 +279,24 @@ fn median(mut times: Vec<Duration>) -> f64 {
 }
 
 fn main() {
-    // `cargo test --benches` starts this too, and wants no figures.
+    // `cargo test --benches` also runs this binary; skip the measurements then.
     if !std::env::args().any(|argument| argument == "--bench") {
         return;
     }
     println!("µs per command, medians, with a reader that holds the cluster as it was before");
-    println!("| command | {} | 1000 / 3 | wanted at most |", SIZES.map(|size| format!("{size} shards")).join(" | "));
-    for kind in &KINDS {
+    println!("median µs per command, while a reader holds the previous state");
+    for workload in &WORKLOADS {
         let mut states = SIZES.map(state);
-        let mut took = SIZES.map(|_| Vec::new());
+        let mut latencies = SIZES.map(|_| Vec::new());
         for round in 0..ROUNDS {
-            for (state, took) in states.iter_mut().zip(&mut took) {
-                measure(kind, state, round, took);
+            for (state, latencies) in states.iter_mut().zip(&mut latencies) {
+                measure(workload, state, round, latencies);
             }
         }
-        let micros = took.map(median);
+        let micros = latencies.map(median);
         let ratio = micros[SIZES.len() - 1] / micros[0];
         let micros = micros.map(|micros| format!("{micros:.1}"));
-        println!("| {} | {} | {ratio:.1} | {} |", kind.name, micros.join(" | "), kind.wanted);
+        println!("| {} | {} | {ratio:.1} | {} |", workload.name, micros.join(" | "), workload.target);
         let hashes: BTreeSet<String> = states.iter().map(State::hash).collect();
         assert_eq!(hashes.len(), SIZES.len());
     }

@@ -1,5 +1,5 @@
-//! How long a commit waits while the member writes a snapshot: 256 clusters of 1000 shards each, 100,000 audit records,
-//! one writer that commits small changes all the time, and snapshots one after the other beside it.
+//! Measures the commit latency of one writer with and without continuous snapshots. The state has 256 clusters of 1000
+//! shards and 100,000 audit records.
 //!
 //! `cargo bench --bench compaction`
 
@@ -18,7 +18,7 @@ const CLUSTERS: usize = 256;
 const SHARDS: usize = 1000;
 const RECORDS: u64 = 100_000;
 const WRITERS: usize = 64;
-const EACH_FOR: Duration = Duration::from_secs(15);
+const PHASE_DURATION: Duration = Duration::from_secs(15);
 
 fn command(op: Op) -> Command {
     let (version, by) = (COMMAND_VERSION, Principal::system("bench"));
@@ -57,29 +57,29 @@ async fn submit(raft: &Raft, command: Command) {
     committed.applied.outcome.expect("accepted");
 }
 
-/// Commits small changes for a time; how long each took, in microseconds, ascending.
+/// Commits small changes for one phase. Returns sorted latencies in microseconds.
 async fn commits(raft: &Raft) -> Vec<u128> {
-    let (began, mut took) = (Instant::now(), Vec::new());
+    let (started, mut latencies) = (Instant::now(), Vec::new());
     for number in 0_usize.. {
-        // A cluster that was created is deleted as well: the next turn begins with creating it.
-        if number.is_multiple_of(2) && began.elapsed() >= EACH_FOR {
+        // Stop only after a delete, because the next phase creates the cluster again.
+        if number.is_multiple_of(2) && started.elapsed() >= PHASE_DURATION {
             break;
         }
         let command = if number.is_multiple_of(2) { create("small") } else { delete("small") };
         let at = Instant::now();
         submit(raft, command).await;
-        took.push(at.elapsed().as_micros());
+        latencies.push(at.elapsed().as_micros());
     }
-    took.sort_unstable();
-    took
+    latencies.sort_unstable();
+    latencies
 }
 
-fn tell(what: &str, took: &[u128]) {
-    let at = |share: usize| took[(took.len() - 1) * share / 1000];
+fn report(label: &str, latencies: &[u128]) {
+    let at = |permille: usize| latencies[(latencies.len() - 1) * permille / 1000];
     let ms = |micros: u128| micros as f64 / 1000.0;
     println!(
-        "{what}: {} commits, p50 {:.2} ms, p99 {:.2} ms, p99.9 {:.2} ms, longest {:.2} ms",
-        took.len(),
+        "{label}: {} commits, p50 {:.2} ms, p99 {:.2} ms, p99.9 {:.2} ms, longest {:.2} ms",
+        latencies.len(),
         ms(at(500)),
         ms(at(990)),
         ms(at(999)),
@@ -89,14 +89,14 @@ fn tell(what: &str, took: &[u128]) {
 
 #[tokio::main]
 async fn main() {
-    // Asked by `cargo test --benches` to do nothing.
+    // Skip the measurements in test mode.
     if std::env::args().any(|argument| argument == "--test") {
         return;
     }
     let folder = std::env::temp_dir().join(format!("slotkeeper-compaction-{}", std::process::id()));
     let tuning = Tuning { snapshot_every: 10_000_000, ..Tuning::default() };
     let config = Config { tuning, ..Config::new(&folder, "127.0.0.1:0") };
-    let (raft, _) = Raft::open(config).await.expect("opens");
+    let (raft, _) = Raft::open(config).await.expect("open the store");
     let mut recovered = raft.recovered();
     recovered.wait_for(|&yes| yes).await.unwrap();
     let done = AtomicU64::new(0);
@@ -116,27 +116,27 @@ async fn main() {
         submit(&raft, create(&name)).await;
         submit(&raft, import(&name)).await;
     }
-    tell("without a snapshot", &commits(&raft).await);
+    report("without a snapshot", &commits(&raft).await);
     let stop = Arc::new(AtomicBool::new(false));
     let snapshots = tokio::spawn({
         let (raft, stop) = (raft.clone(), Arc::clone(&stop));
         async move {
-            let mut took = Vec::new();
+            let mut latencies = Vec::new();
             while !stop.load(Ordering::Relaxed) {
                 let at = Instant::now();
-                raft.take_snapshot().await.expect("taken");
-                took.push(at.elapsed().as_millis());
+                raft.take_snapshot().await.expect("take a snapshot");
+                latencies.push(at.elapsed().as_millis());
             }
-            took
+            latencies
         }
     });
-    tell("snapshots all the time", &commits(&raft).await);
+    report("continuous snapshots", &commits(&raft).await);
     stop.store(true, Ordering::Relaxed);
-    let took = snapshots.await.unwrap();
+    let latencies = snapshots.await.unwrap();
     let files = std::fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap());
     let largest = files.filter(|file| file.path().extension().is_some_and(|end| end == "jsonl"));
     let bytes = largest.map(|file| file.metadata().unwrap().len()).max().unwrap_or(0);
-    println!("{} snapshots of {} MB, {:?} ms each", took.len(), bytes / 1_000_000, took);
+    println!("{} snapshots of {} MB, {:?} ms each", latencies.len(), bytes / 1_000_000, latencies);
     raft.shutdown().await;
     drop(std::fs::remove_dir_all(&folder));
 }

@@ -1,5 +1,5 @@
-//! All hash families over a million keys and ten nodes that become eleven, on all processors as `slotkeeper compare` does it: 3 s
-//! at most on two cores. Then the figures of Swift's documentation to the last id, and of the Maglev paper's large table.
+//! Compares all hash families as `slotkeeper compare` does, with a million keys and growth from 10 to 11 nodes.
+//! Target: 3 s on two cores. Also reproduces results from the Swift documentation and the Maglev paper.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -13,16 +13,16 @@ use slotkeeper::hashing::{
 const KEYS: u64 = 1_000_000;
 
 fn main() {
-    // `cargo test` runs benches too, to see that they build.
+    // Skip the measurements in test mode.
     if std::env::args().any(|argument| argument == "--test") {
         return;
     }
-    whole_comparison();
+    compare_all();
     swift();
-    maglevs_rendezvous();
+    rendezvous_imbalance();
 }
 
-fn whole_comparison() {
+fn compare_all() {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     let started = Instant::now();
     let keys: Vec<Key> = std::thread::scope(|scope| {
@@ -31,17 +31,17 @@ fn whole_comparison() {
         let threads: Vec<_> = (0..parts).map(part).collect();
         threads.into_iter().flat_map(|thread| thread.join().expect("no panic")).collect()
     });
-    let sample = Sample::of_generated(keys, false).expect("some");
-    let nodes = |count| numbered(count, 11).expect("few");
-    let question = Scenario::new(nodes(10), nodes(11), Options::default(), None).expect("an event");
+    let sample = Sample::of_generated(keys, false).expect("not empty");
+    let nodes = |count| numbered(count, 11).expect("valid node count");
+    let scenario = Scenario::new(nodes(10), nodes(11), Options::default(), None).expect("valid scenario");
     let hashed = started.elapsed();
-    let clock = || u64::try_from(started.elapsed().as_nanos()).expect("not that long");
+    let clock = || u64::try_from(started.elapsed().as_nanos()).expect("duration fits");
     let next = AtomicUsize::new(0);
     let order: Vec<Family> = Family::ALL.into_iter().rev().collect();
     let work = || {
         let mut done = Vec::new();
         while let Some(&family) = order.get(next.fetch_add(1, Ordering::Relaxed)) {
-            done.push(evaluate(&question, &sample, family, &clock));
+            done.push(evaluate(&scenario, &sample, family, &clock));
         }
         done
     };
@@ -49,47 +49,48 @@ fn whole_comparison() {
         let threads: Vec<_> = (0..processors).map(|_| scope.spawn(work)).collect();
         threads.into_iter().flat_map(|thread| thread.join().expect("no panic")).collect()
     });
-    let comparison = summarize(&question, &sample, outcomes);
+    let comparison = summarize(&scenario, &sample, outcomes);
     let total = started.elapsed();
     println!(
         "{KEYS} keys, 10 -> 11 nodes, {processors} processors: hashed in {hashed:.2?}, compared in {total:.2?} in all"
     );
-    table(&comparison, &nodes(10));
-    println!("\nTotal {total:.2?}; wanted: at most 3 s.");
+    print_table(&comparison, &nodes(10));
+    println!("\nTotal {total:.2?}; target: at most 3 s.");
     assert!(total < Duration::from_secs(3), "{total:?}");
 }
 
-/// Every measure as Markdown. Look-ups are timed alone, one family after another.
-fn table(comparison: &Comparison, before: &[PlacedNode]) {
+/// Prints all metrics as Markdown. Lookups are timed separately for each family.
+fn print_table(comparison: &Comparison, before: &[PlacedNode]) {
     println!(
-        "\n| family | keys moved | of the least | strays | heaviest | lightest | CV | heirs | heir grows | spread mean, max | view \
-         load | copies on nodes | in zones | look-up | memory | told | misses | peak/s |\n|{}",
+        "\n| family | keys moved | moved / minimum | stray moves | heaviest | lightest | CV | receivers \
+         | receiver growth | spread mean, max | view load | distinct nodes | distinct zones | lookup | memory \
+         | metadata | misses | peak/s |\n|{}",
         "---|".repeat(18)
     );
     for outcome in &comparison.outcomes {
-        let figures = outcome.figures.as_ref().expect("every family can grow");
+        let metrics = outcome.figures.as_ref().expect("every family can grow");
         let placed = build(outcome.family, &members(before.to_vec()), Tuning::default(), None).expect("equal nodes");
-        let (balance, views, copies) = (figures.balance, figures.views, figures.copies);
+        let (balance, views, copies) = (metrics.balance, metrics.views, metrics.copies);
         let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
         let cells = [
             outcome.family.to_string(),
-            figures.keys_moved.to_string(),
-            or_dash(figures.moved_to_least.map(|ratio| ratio.to_string())),
-            figures.stray_moves.to_string(),
+            metrics.keys_moved.to_string(),
+            or_dash(metrics.moved_to_least.map(|ratio| ratio.to_string())),
+            metrics.stray_moves.to_string(),
             format!("{:.3}", balance.heaviest),
             format!("{:.3}", balance.lightest),
             format!("{:.4}", balance.variation),
-            or_dash(figures.takeover.map(|takeover| takeover.heirs.to_string())),
-            or_dash(figures.takeover.and_then(|takeover| takeover.heir_growth).map(|growth| growth.to_string())),
+            or_dash(metrics.takeover.map(|takeover| takeover.heirs.to_string())),
+            or_dash(metrics.takeover.and_then(|takeover| takeover.heir_growth).map(|growth| growth.to_string())),
             format!("{}, {}", views.spread_mean, views.spread_max),
             views.load_max.to_string(),
             copies.distinct_nodes.to_string(),
             or_dash(copies.distinct_zones.map(|zones| zones.to_string())),
             format!("{:.1} ns", lookup_ns(&*placed)),
-            format!("{} B", figures.memory_bytes),
-            format!("{} B", figures.metadata_bytes),
-            figures.misses.total.to_string(),
-            figures.misses.peak_per_second.to_string(),
+            format!("{} B", metrics.memory_bytes),
+            format!("{} B", metrics.metadata_bytes),
+            metrics.misses.total.to_string(),
+            metrics.misses.peak_per_second.to_string(),
         ];
         println!("| {} |", cells.join(" | "));
     }
@@ -114,10 +115,10 @@ fn lookup_ns(placement: &dyn slotkeeper::hashing::Placement) -> f64 {
 fn swift() {
     const IDS: u64 = 10_000_000;
     let started = Instant::now();
-    let all = members(numbered(101, 101).expect("few"));
+    let all = members(numbered(101, 101).expect("valid node count"));
     let modulo = |nodes: &[Member]| build(Family::Modulo, nodes, Tuning::default(), None).expect("equal nodes");
     let (before, after) = (modulo(&all[..100]), modulo(&all));
-    // Whose a place among the ids is: the first start at or after it; after the last one, the first (`bisect_left`).
+    // As with `bisect_left`, a position belongs to the first range that starts at or after it, wrapping around.
     let range = |place: u64, nodes: u64| place.div_ceil(IDS / nodes).min(nodes) % nodes;
     let vnode = |place: u64| place.div_ceil(IDS / 1000) % 1000;
     let (mut by_modulo, mut by_range, mut by_vnode) = (0, 0, 0);
@@ -137,17 +138,19 @@ fn swift() {
     );
 }
 
-/// The Maglev paper: rendezvous needs 12.3 % more at 655373 entries and 1000 backends. One draw: within a half.
-fn maglevs_rendezvous() {
+/// The Maglev paper reports 12.3% overprovisioning for rendezvous with 655373 entries and 1000 backends. This is a
+/// single sample, so it may deviate by half of that value.
+fn rendezvous_imbalance() {
     const ENTRIES: u64 = 655_373;
     let started = Instant::now();
-    let placed = build(Family::Rendezvous, &members(numbered(1000, 1000).expect("few")), Tuning::default(), None);
+    let placed =
+        build(Family::Rendezvous, &members(numbered(1000, 1000).expect("valid node count")), Tuning::default(), None);
     let mut counts = [0_u32; 1000];
     let owners = placed.expect("equal nodes").place(&generate(3, 0..ENTRIES));
     for &owner in &owners {
         counts[usize::from(owner)] += 1;
     }
-    let over = f64::from(*counts.iter().max().expect("some")) * 1000.0 / ENTRIES as f64 - 1.0;
+    let over = f64::from(*counts.iter().max().expect("not empty")) * 1000.0 / ENTRIES as f64 - 1.0;
     assert!((0.061..0.185).contains(&over), "{over}");
     println!(
         "rendezvous at 655373 entries and 1000 nodes: {:.1} % over, the paper 12.3 % ({:.1?})",

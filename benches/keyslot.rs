@@ -1,4 +1,4 @@
-//! Key → slot: the SDK's hot path beside the `crc16` crate, which hashes the bytes and looks for no hash tag.
+//! Compares key-to-slot hashing with the `crc16` crate, which does not search for hash tags.
 
 use std::hint::black_box;
 

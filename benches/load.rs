@@ -1,8 +1,8 @@
-//! Plans that balance load within 5 %, for random skewed loads: their moves beside the lower bound, why some do not reach
-//! their bands, and their CPU time. Prints what `docs/benchmarks.md` has of them; the checker has to accept each.
+//! Measures plans that balance random skewed loads to within 5%: moves relative to the lower bound, reasons for missing
+//! the tolerance, and CPU time. Every plan must pass the verifier.
 //!
-//! `cargo bench --bench load`, a minute for each of four draws, or with `-- 12` for twelve. A draw is told by its number: the
-//! same one gives the same loads and, with the same planner, the same plans.
+//! `cargo bench --bench load` runs four seeds at about a minute each. Append `-- 12` for twelve. A seed always produces
+//! the same loads and plans.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use slotkeeper::domain::{
 use slotkeeper::plan::{Input, check, plan};
 
 const SLOTS: usize = 16384;
-const DRAWS: u64 = 4;
+const SEEDS: u64 = 4;
 const SHARDS: [usize; 5] = [10, 30, 100, 300, 1000];
 const TOLERANCE: Tolerance = Tolerance(50_000);
 const KEYS: u32 = 1_000_000;
@@ -58,7 +58,7 @@ impl std::fmt::Display for Skew {
     }
 }
 
-/// What happens to equal shards that own contiguous slots.
+/// A change to a cluster of equal shards with contiguous slots.
 #[derive(Clone, Copy, Debug)]
 enum Event {
     Rebalance,
@@ -68,21 +68,21 @@ enum Event {
 }
 
 const EVENTS: [(Event, &str); 4] = [
-    (Event::Rebalance, "as they are"),
-    (Event::Add, "one shard more"),
-    (Event::Drain, "the fifth drained"),
-    (Event::Reweight, "the fifth with twice the weight"),
+    (Event::Rebalance, "rebalance"),
+    (Event::Add, "add a shard"),
+    (Event::Drain, "drain a shard"),
+    (Event::Reweight, "double a weight"),
 ];
 
 /// Knuth's MMIX generator.
-struct Dice(u64);
+struct Lcg(u64);
 
-impl Dice {
-    /// The first numbers of neighbouring seeds are alike.
-    fn stirred(seed: u64) -> Self {
-        let mut dice = Self(seed);
-        (0..4).for_each(|_| _ = dice.unit());
-        dice
+impl Lcg {
+    /// Discards the first outputs, which are correlated for adjacent seeds.
+    fn seeded(seed: u64) -> Self {
+        let mut rng = Self(seed);
+        (0..4).for_each(|_| _ = rng.unit());
+        rng
     }
 
     fn unit(&mut self) -> f64 {
@@ -90,7 +90,7 @@ impl Dice {
         (self.0 >> 11) as f64 / (1_u64 << 53) as f64
     }
 
-    /// By Box and Muller.
+    /// Box-Muller transform.
     fn normal(&mut self) -> f64 {
         let (a, b) = (self.unit().max(1e-12), self.unit());
         (-2.0 * a.ln()).sqrt() * (std::f64::consts::TAU * b).cos()
@@ -98,22 +98,22 @@ impl Dice {
 }
 
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "between 0 and 10^10")]
-fn loads(skew: Skew, draw: u64) -> Vec<u64> {
-    let mut dice = Dice::stirred(draw);
+fn loads(skew: Skew, seed: u64) -> Vec<u64> {
+    let mut rng = Lcg::seeded(seed);
     let of_rank = |rank: f64, s: f64| (1e9 / rank.powf(s)) as u64;
     match skew {
-        Skew::LogNormal(sigma) => (0..SLOTS).map(|_| (1e6 * (sigma * dice.normal()).exp()) as u64).collect(),
+        Skew::LogNormal(sigma) => (0..SLOTS).map(|_| (1e6 * (sigma * rng.normal()).exp()) as u64).collect(),
         Skew::Slots(s) => {
             let mut ranks: Vec<usize> = (1..=SLOTS).collect();
             for i in (1..SLOTS).rev() {
-                ranks.swap(i, (dice.unit() * (i + 1) as f64) as usize);
+                ranks.swap(i, (rng.unit() * (i + 1) as f64) as usize);
             }
             ranks.into_iter().map(|rank| of_rank(rank as f64, s)).collect()
         }
         Skew::Keys(s) => {
             let mut loads = vec![0; SLOTS];
             for rank in 1..=KEYS {
-                loads[Slot::of_key(format!("key:{draw}:{rank}").as_bytes()).index()] += of_rank(f64::from(rank), s);
+                loads[Slot::of_key(format!("key:{seed}:{rank}").as_bytes()).index()] += of_rank(f64::from(rank), s);
             }
             loads
         }
@@ -134,7 +134,7 @@ impl Cluster {
         for (i, id) in ids.iter().take(shards).enumerate() {
             let next = first + SLOTS / shards + usize::from(i < SLOTS % shards);
             let range = SlotRange::new(Slot::at(first), Slot::at(next - 1)).expect("ascending");
-            table.assign(range, Some(id)).expect("listed");
+            table.assign(range, Some(id)).expect("shard exists");
             first = next;
         }
         let shard = |id: ShardId| Shard::new(id.clone(), NodeId::new(id.as_str()).expect("valid"), Weight::ONE);
@@ -151,13 +151,13 @@ impl Cluster {
 /// Why a plan does not reach its bands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Unreached {
-    /// Impossible: a slot is hotter than a whole band.
+    /// Infeasible: the load of a single slot exceeds a band.
     Hot,
-    /// Impossible: one hot slot or two together are too much for each shard that is left for them.
+    /// Infeasible: there are too few shards large enough for the hot slots.
     Crowded,
-    /// The planner found no such owners, and neither does [`can_be_dealt`], which proves nothing.
+    /// Neither the planner nor [`greedy_fits`] found an assignment. One may still exist.
     NotFound,
-    /// The planner found no such owners, though there are some.
+    /// An assignment exists, but the planner did not find one.
     Missed,
 }
 
@@ -165,7 +165,7 @@ struct Row {
     skew: usize,
     shards: usize,
     event: &'static str,
-    draw: u64,
+    seed: u64,
     moves: u32,
     bound: u32,
     cpu_ms: f64,
@@ -181,8 +181,8 @@ impl Row {
         self.unreached.is_none()
     }
 
-    fn is(&self, why: Unreached) -> bool {
-        self.unreached == Some(why)
+    fn is(&self, reason: Unreached) -> bool {
+        self.unreached == Some(reason)
     }
 
     fn is_above(&self) -> bool {
@@ -190,10 +190,10 @@ impl Row {
     }
 }
 
-/// What this thread has had of a processor: the first number, in nanoseconds (`Documentation/scheduler/sched-stats` of Linux).
+/// CPU time of this thread. The first field of `schedstat` is in nanoseconds.
 fn cpu_ms() -> f64 {
-    let told = std::fs::read_to_string("/proc/thread-self/schedstat").expect("Linux tells it");
-    told.split(' ').next().and_then(|time| time.parse::<f64>().ok()).expect("a number first") / 1e6
+    let stats = std::fs::read_to_string("/proc/thread-self/schedstat").expect("read schedstat");
+    stats.split(' ').next().and_then(|time| time.parse::<f64>().ok()).expect("a number first") / 1e6
 }
 
 fn unreached(body: &PlanBody, loads: &[u64]) -> Option<Unreached> {
@@ -202,32 +202,32 @@ fn unreached(body: &PlanBody, loads: &[u64]) -> Option<Unreached> {
     Some(match () {
         () if !load.hot.is_empty() => Unreached::Hot,
         () if load.floor > load.asked => Unreached::Crowded,
-        () if can_be_dealt(loads, &load.shards) => Unreached::Missed,
+        () if greedy_fits(loads, &load.shards) => Unreached::Missed,
         () => Unreached::NotFound,
     })
 }
 
-/// Whether every shard ends within its band when slots are dealt anew, the hottest first, each to the shard that lacks most.
-fn can_be_dealt(loads: &[u64], shards: &[ShardLoad]) -> bool {
+/// Whether all bands are met by assigning slots from scratch, hottest first, to the shard with the largest deficit.
+fn greedy_fits(loads: &[u64], shards: &[ShardLoad]) -> bool {
     let mut hottest = loads.to_vec();
     hottest.sort_unstable_by(|a, b| b.cmp(a));
-    let mut dealt = vec![0; shards.len()];
+    let mut assigned = vec![0; shards.len()];
     for load in hottest {
-        let lacks = |i: &usize| i128::from(shards[*i].lo) + i128::from(shards[*i].hi) - 2 * i128::from(dealt[*i]);
-        let neediest = (0..shards.len()).filter(|&i| shards[i].hi > 0).max_by_key(lacks).expect("a shard with a share");
-        dealt[neediest] += load;
+        let deficit = |i: &usize| i128::from(shards[*i].lo) + i128::from(shards[*i].hi) - 2 * i128::from(assigned[*i]);
+        let target = (0..shards.len()).filter(|&i| shards[i].hi > 0).max_by_key(deficit).expect("a shard with a share");
+        assigned[target] += load;
     }
-    shards.iter().zip(dealt).all(|(shard, load)| (shard.lo..=shard.hi).contains(&load))
+    shards.iter().zip(assigned).all(|(shard, load)| (shard.lo..=shard.hi).contains(&load))
 }
 
-/// Every plan for one draw of one kind of load.
-fn plans(skew: usize, draw: u64) -> Vec<Row> {
+/// Plans every cluster size and event for one distribution and seed.
+fn plans(skew: usize, seed: u64) -> Vec<Row> {
     let limits = DriverKind::Manual.default_limits();
     let goal = Goal::BalanceLoad { metric: LoadMetric::Ops, tolerance: TOLERANCE };
-    let mut statistics = Statistics::new(&[LoadMetric::Ops], None).expect("a column");
-    let loads = loads(SKEWS[skew], draw);
+    let mut statistics = Statistics::new(&[LoadMetric::Ops], None).expect("valid metrics");
+    let loads = loads(SKEWS[skew], seed);
     for (slot, load) in loads.iter().enumerate() {
-        statistics.add(Slot::at(slot), &[*load]).expect("once");
+        statistics.add(Slot::at(slot), &[*load]).expect("slot is added once");
     }
     let lost = BTreeSet::new();
     let mut rows = Vec::new();
@@ -238,75 +238,75 @@ fn plans(skew: usize, draw: u64) -> Vec<Row> {
             let started = cpu_ms();
             let body = plan(&input, goal, &limits).expect("feasible");
             let cpu_ms = cpu_ms() - started;
-            if let Err(faults) = check(&input, goal, &limits, &body) {
-                panic!("{}, {shards} shards, {event}, draw {draw}: {faults:#?}", SKEWS[skew]);
+            if let Err(violations) = check(&input, goal, &limits, &body) {
+                panic!("{}, {shards} shards, {event}, seed {seed}: {violations:#?}", SKEWS[skew]);
             }
             let (moves, bound) = (body.summary.slots, body.summary.lower_bound);
-            rows.push(Row { skew, shards, event, draw, moves, bound, cpu_ms, unreached: unreached(&body, &loads) });
+            rows.push(Row { skew, shards, event, seed, moves, bound, cpu_ms, unreached: unreached(&body, &loads) });
         }
     }
     rows
 }
 
 fn main() {
-    // `cargo test --benches` starts this too, and wants no figures.
+    // `cargo test --benches` also runs this binary; skip the measurements then.
     if !std::env::args().any(|argument| argument == "--bench") {
         return;
     }
-    let draws = std::env::args().find_map(|argument| argument.parse().ok()).unwrap_or(DRAWS);
+    let seeds = std::env::args().find_map(|argument| argument.parse().ok()).unwrap_or(SEEDS);
     let mut rows = Vec::new();
     for (skew, name) in SKEWS.iter().enumerate() {
         eprintln!("{name}");
-        rows.extend((1..=draws).flat_map(|draw| plans(skew, draw)));
+        rows.extend((1..=seeds).flat_map(|seed| plans(skew, seed)));
     }
-    head("moves / bound");
+    print_header("moves / bound");
     for (skew, name) in SKEWS.iter().enumerate() {
-        line(&name.to_string(), &rows, |row| row.skew == skew, farthest);
+        print_row(&name.to_string(), &rows, |row| row.skew == skew, worst);
     }
-    head("plans");
-    for (name, which) in PLANS {
-        line(name, &rows, which, |rows| rows.len().to_string());
+    print_header("plans");
+    for (name, filter) in PLANS {
+        print_row(name, &rows, filter, |rows| rows.len().to_string());
     }
-    line("CPU time in ms: median, 99 of 100, longest", &rows, |_| true, times);
+    print_row("CPU ms: p50, p99, max", &rows, |_| true, times);
     println!();
     for row in rows.iter().filter(|row| row.is_above() || row.is(Unreached::NotFound) || row.is(Unreached::Missed)) {
-        let Row { shards, event, draw, moves, bound, unreached, .. } = row;
-        let result = unreached.map_or_else(|| format!("{moves} / {bound}"), |_| "no owners found".to_owned());
-        println!("{}, {shards} shards, {event}, draw {draw}: {result}", SKEWS[row.skew]);
+        let Row { shards, event, seed, moves, bound, unreached, .. } = row;
+        let result = unreached.map_or_else(|| format!("{moves} / {bound}"), |_| "no assignment found".to_owned());
+        println!("{}, {shards} shards, {event}, seed {seed}: {result}", SKEWS[row.skew]);
     }
 }
 
-type Which = fn(&Row) -> bool;
+type Filter = fn(&Row) -> bool;
 
-const PLANS: [(&str, Which); 8] = [
+const PLANS: [(&str, Filter); 8] = [
     ("all", |_| true),
     ("within their bands", Row::is_within),
     ("… with as many moves as the bound", |row| row.is_within() && row.moves == row.bound),
-    ("… with more than 1.1 of it", Row::is_above),
+    ("… above 1.1 times the bound", Row::is_above),
     ("impossible: a slot is hotter than a band", |row| row.is(Unreached::Hot)),
     ("impossible: too many hot slots for the largest shards", |row| row.is(Unreached::Crowded)),
-    ("no owners found; nothing is known against them", |row| row.is(Unreached::NotFound)),
-    ("no owners found, though there are some", |row| row.is(Unreached::Missed)),
+    ("no assignment found, feasibility unknown", |row| row.is(Unreached::NotFound)),
+    ("no assignment found, but one exists", |row| row.is(Unreached::Missed)),
 ];
 
-fn head(name: &str) {
+fn print_header(name: &str) {
     println!("\n| {name} | {} |", SHARDS.map(|shards| format!("{shards} shards")).join(" | "));
     println!("|{}", "---|".repeat(SHARDS.len() + 1));
 }
 
-/// A line of a table: a cell for each number of shards.
-fn line(name: &str, rows: &[Row], which: impl Fn(&Row) -> bool, cell: impl Fn(&[&Row]) -> String) {
+/// Prints a table row with one cell per cluster size.
+fn print_row(name: &str, rows: &[Row], filter: impl Fn(&Row) -> bool, cell: impl Fn(&[&Row]) -> String) {
     let cells =
-        SHARDS.map(|shards| cell(&rows.iter().filter(|row| row.shards == shards && which(row)).collect::<Vec<_>>()));
+        SHARDS.map(|shards| cell(&rows.iter().filter(|row| row.shards == shards && filter(row)).collect::<Vec<_>>()));
     println!("| {name} | {} |", cells.join(" | "));
 }
 
-/// Moves and bound of the plan farthest from its bound, and how many reach their bands where not all do.
-fn farthest(rows: &[&Row]) -> String {
+/// Formats the worst ratio of moves to bound and, unless all plans met their bands, the number that did.
+fn worst(rows: &[&Row]) -> String {
     let within: Vec<_> = rows.iter().filter(|row| row.is_within()).collect();
-    let farthest = within.iter().max_by(|a, b| a.ratio().total_cmp(&b.ratio()).then(a.moves.cmp(&b.moves)));
-    let Some(Row { moves, bound, .. }) = farthest else { return "–".to_owned() };
-    let bold = if farthest.is_some_and(|row| row.is_above()) { "**" } else { "" };
+    let worst = within.iter().max_by(|a, b| a.ratio().total_cmp(&b.ratio()).then(a.moves.cmp(&b.moves)));
+    let Some(Row { moves, bound, .. }) = worst else { return "–".to_owned() };
+    let bold = if worst.is_some_and(|row| row.is_above()) { "**" } else { "" };
     let of = if within.len() < rows.len() { format!(" ({} of {})", within.len(), rows.len()) } else { String::new() };
     format!("{bold}{moves} / {bound}{bold}{of}")
 }

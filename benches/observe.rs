@@ -1,5 +1,5 @@
-//! What the leader's look at the nodes costs it, once they have answered: their `CLUSTER NODES` is read, and compared with
-//! the table. It looks every second; the largest cluster that Redis is made for has 1000 nodes.
+//! Measures the CPU cost of the drift check that the leader runs every second: parsing each node's `CLUSTER NODES` and
+//! comparing it with the slot table. Sizes go up to 1000 nodes, the design limit of Redis Cluster.
 //!
 //! `cargo bench --bench observe`
 
@@ -14,7 +14,7 @@ use slotkeeper::driver::nodes::{Facts, NodeReport, NodeSurvey, Survey};
 
 const ROUNDS: usize = 5;
 
-/// What the node of this number prints, in a cluster of so many shards of two nodes each.
+/// Returns the `CLUSTER NODES` output of node `me` in a cluster with two nodes per shard.
 fn text(shards: usize, me: usize) -> String {
     (0..2 * shards).fold(String::new(), |mut text, n| {
         let shard = n % shards;
@@ -53,33 +53,33 @@ fn main() {
     if !std::env::args().any(|argument| argument == "--bench") {
         return;
     }
-    println!("| nodes | reading their answers | comparing |\n|---|---|---|");
+    println!("| nodes | parsing | comparing |\n|---|---|---|");
     for shards in [3, 50, 150, 500] {
         let texts: Vec<String> = (0..2 * shards).map(|node| text(shards, node)).collect();
         let topology = topology(&texts[0]);
         let nodes: Vec<&Node> =
             topology.shards.iter().flat_map(|shard| std::iter::once(&shard.primary).chain(&shard.replicas)).collect();
-        let (mut reading, mut comparing) = (Duration::MAX, Duration::MAX);
+        let (mut parsing, mut comparing) = (Duration::MAX, Duration::MAX);
         for _ in 0..ROUNDS {
-            let begun = Instant::now();
+            let started = Instant::now();
             let views: Vec<_> = texts.iter().map(|text| view(text.as_bytes(), None).unwrap()).collect();
-            reading = reading.min(begun.elapsed());
-            let answers = views.into_iter().map(|view| {
+            parsing = parsing.min(started.elapsed());
+            let reports = views.into_iter().map(|view| {
                 let id = view.myself().unwrap().id.clone();
                 let node = nodes.iter().find(|node| node.id == id).unwrap();
                 let report = Ok(NodeReport { view, facts: Facts::default() });
                 (id, NodeSurvey { address: Address::from(*node), report })
             });
-            let survey = Survey { nodes: answers.collect() };
-            let begun = Instant::now();
+            let survey = Survey { nodes: reports.collect() };
+            let started = Instant::now();
             assert_eq!(drift(&topology, &survey, &ExpectedChanges::default()), []);
             assert_eq!(failovers(&topology, &survey, &ExpectedChanges::default()), []);
-            comparing = comparing.min(begun.elapsed());
+            comparing = comparing.min(started.elapsed());
         }
         println!(
             "| {} | {:.1} ms | {:.1} ms |",
             2 * shards,
-            reading.as_secs_f64() * 1e3,
+            parsing.as_secs_f64() * 1e3,
             comparing.as_secs_f64() * 1e3
         );
     }

@@ -1,5 +1,5 @@
-//! A whole plan (targets, slots, actions, waves) of 16384 slots. Targets: 1 ms for a typical change of 1000 shards, 10 ms for
-//! the worst case, where every slot has a random owner and every shard a new weight; 50 ms for balancing load.
+//! Measures complete plans for 16384 slots. Targets with 1000 shards: 1 ms for a typical change, 10 ms for the worst
+//! case (random slot owners and weights), and 50 ms for load balancing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hint::black_box;
@@ -28,18 +28,18 @@ impl Cluster {
         Self { table: SlotTable::with_shards(ids).expect("distinct"), shards, lost: BTreeSet::new() }
     }
 
-    fn give(&mut self, first: usize, count: usize, shard: usize) {
+    fn assign(&mut self, first: usize, count: usize, shard: usize) {
         let range = SlotRange::new(Slot::at(first), Slot::at(first + count - 1)).expect("ascending");
-        self.table.assign(range, Some(&self.shards[shard].id)).expect("listed");
+        self.table.assign(range, Some(&self.shards[shard].id)).expect("shard exists");
     }
 
-    /// Equal contiguous shards, one more that is empty, one draining.
+    /// Equal contiguous shards, one of them draining, plus an empty shard.
     fn typical(shards: usize) -> Self {
         let mut cluster = Self::new(shards + 1);
         let mut first = 0;
         for shard in 0..shards {
             let count = SLOTS / shards + usize::from(shard < SLOTS % shards);
-            cluster.give(first, count, shard);
+            cluster.assign(first, count, shard);
             first += count;
         }
         cluster.shards[4].state = ShardState::Draining;
@@ -54,10 +54,10 @@ impl Cluster {
             (state >> 33) % below
         };
         for slot in 0..SLOTS {
-            cluster.give(slot, 1, usize::try_from(random(1000)).expect("small"));
+            cluster.assign(slot, 1, usize::try_from(random(1000)).expect("value fits"));
         }
         for shard in &mut cluster.shards {
-            shard.weight = Weight::new(1 + u32::try_from(random(10)).expect("small")).expect("valid");
+            shard.weight = Weight::new(1 + u32::try_from(random(10)).expect("value fits")).expect("valid");
         }
         cluster
     }
@@ -89,10 +89,10 @@ fn planner(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// Lognormal loads of σ = 0.6; one shard more, one draining.
+/// Plans the typical change with lognormal loads (σ = 0.6).
 fn with_statistics(group: &mut BenchmarkGroup<'_, WallTime>) {
     let limits = DriverKind::Manual.default_limits();
-    let mut statistics = Statistics::new(&[LoadMetric::Bytes], None).expect("a column");
+    let mut statistics = Statistics::new(&[LoadMetric::Bytes], None).expect("valid metrics");
     let mut state = 7_u64;
     let mut unit = || {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -102,7 +102,7 @@ fn with_statistics(group: &mut BenchmarkGroup<'_, WallTime>) {
         let normal = (-2.0 * unit().ln()).sqrt() * (std::f64::consts::TAU * unit()).cos();
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a load between 0 and 10^8")]
         let load = (1e6 * (0.6 * normal).exp()) as u64;
-        statistics.add(Slot::at(slot), &[load]).expect("once");
+        statistics.add(Slot::at(slot), &[load]).expect("slot is added once");
     }
     for shards in [10, 100, 1000] {
         let cluster = Cluster::typical(shards);
@@ -122,8 +122,8 @@ fn with_statistics(group: &mut BenchmarkGroup<'_, WallTime>) {
     }
 }
 
-/// 1000 shards of three nodes over 300 hosts in six zones: every node at random, so that two thirds of the copies are
-/// where they must not be; and the same once placed, with one host drained.
+/// Places 1000 shards of three nodes on 300 hosts in six zones, first from a random assignment and then from a valid
+/// placement with one host draining.
 fn placement(criterion: &mut Criterion) {
     let goal = PlacementGoal { replicas: 2, spread: Spread::Zone };
     let mut state = 1_u64;
@@ -135,7 +135,7 @@ fn placement(criterion: &mut Criterion) {
     let node = |number: usize| Node {
         id: id(number),
         host: Host::new(&format!("host-{:03}", number % 300)).expect("valid"),
-        port: u16::try_from(7000 + number / 300).expect("ten a host"),
+        port: u16::try_from(7000 + number / 300).expect("port fits"),
         zone: Some(Zone::new(&format!("zone-{}", number % 300 % 6)).expect("valid")),
         state: NodeState::Active,
     };
@@ -151,25 +151,25 @@ fn placement(criterion: &mut Criterion) {
         shard.replicas.sort();
     }
     let mut group = criterion.benchmark_group("planner");
-    let known: BTreeMap<&NodeId, &Node> = nodes.iter().map(|node| (&node.id, node)).collect();
-    let input = PlacementInput { shards: &shards, nodes: &known };
+    let by_id: BTreeMap<&NodeId, &Node> = nodes.iter().map(|node| (&node.id, node)).collect();
+    let input = PlacementInput { shards: &shards, nodes: &by_id };
     group.bench_function("placement/1000x3/300", |bencher| bencher.iter(|| place(black_box(&input), goal)));
-    let apart = PlacementGoal { replicas: 2, spread: Spread::Host };
-    group.bench_function("placement/hosts/1000x3/300", |bencher| bencher.iter(|| place(black_box(&input), apart)));
+    let host_goal = PlacementGoal { replicas: 2, spread: Spread::Host };
+    group.bench_function("placement/hosts/1000x3/300", |bencher| bencher.iter(|| place(black_box(&input), host_goal)));
     let placed = place(&input, goal).expect("feasible");
     let (changes, failovers) = (placed.placement.changes, placed.placement.failovers);
     eprintln!("{changes} nodes change shard, {failovers} shards fail over");
     for (shard, placed) in shards.iter_mut().zip(placed.placement.shards) {
         (shard.primary, shard.replicas) = (placed.primary, placed.replicas);
     }
-    // Ten more nodes on ten hosts, of the first ten shards, and then one host is drained.
+    // Drain one host and add a replica to each of the first ten shards.
     nodes.iter_mut().filter(|node| node.host.as_str() == "host-007").for_each(|node| node.state = NodeState::Draining);
     for number in 3000..3010 {
         nodes.push(node(number));
         shards[number - 3000].replicas.push(id(number));
     }
-    let known: BTreeMap<&NodeId, &Node> = nodes.iter().map(|node| (&node.id, node)).collect();
-    let input = PlacementInput { shards: &shards, nodes: &known };
+    let by_id: BTreeMap<&NodeId, &Node> = nodes.iter().map(|node| (&node.id, node)).collect();
+    let input = PlacementInput { shards: &shards, nodes: &by_id };
     group.bench_function("placement/drain-a-host", |bencher| bencher.iter(|| place(black_box(&input), goal)));
     group.finish();
 }

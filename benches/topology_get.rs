@@ -1,10 +1,9 @@
-//! `GET …/topology` beside a bare axum handler that answers with the same bytes, both over loopback with keep-alive.
-//! The one passes everything a request passes (request id, metrics, guard, token, route table); the other only sends
-//! what it holds: the same head and body. A third sends the body without the headers of the topology, to tell what those
-//! cost. All are asked by turns, for a moment each, so that what else the machine does meets all alike.
-//! Target: at least 0.85 of the bare one's requests per second.
+//! Compares `GET …/topology`, including all middleware, with two bare axum handlers on loopback with keep-alive.
 //!
-//! `cargo bench --bench topology_get`, with `-- --profile slotkeeper|same|body` to keep one of them busy for a profiler
+//! `same` returns identical headers and body. `body` omits the topology headers to show their cost. Short samples
+//! alternate between the servers so that background load affects all equally. Target: 0.85 of the throughput of `same`.
+//!
+//! `cargo bench --bench topology_get`; append `-- --profile slotkeeper|same|body` to load one server for profiling.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -25,28 +24,28 @@ use tokio::sync::watch;
 
 const CONNECTIONS: usize = 16;
 const ROUNDS: usize = 41;
-const TURN: Duration = Duration::from_millis(150);
+const SAMPLE_DURATION: Duration = Duration::from_millis(150);
 
-/// A cluster of equal shards as `CLUSTER NODES` tells it.
+/// Returns `CLUSTER NODES` output for equal shards.
 fn nodes_text(shards: usize) -> String {
     (0..shards).fold(String::new(), |mut text, n| {
         let (first, last) = (n * 16384 / shards, (n + 1) * 16384 / shards - 1);
         let flags = if n == 0 { "myself,master" } else { "master" };
         writeln!(text, "{n:040x} 10.0.{}.{}:7000@17000 {flags} - 0 0 1 connected {first}-{last}", n / 250, n % 250 + 1)
-            .expect("a String takes every write");
+            .expect("writing to a String cannot fail");
         text
     })
 }
 
-/// The servers over a cluster of so many shards: the request to each, and the size of the body.
+/// Starts the three servers. Returns the address and request for each, and the response body size.
 async fn start(shards: usize) -> ([(SocketAddr, String); 3], usize) {
     let controller = Controller::new(InMemoryGroup::new());
     let (background, stop) = watch::channel(false);
     drop(controller.spawn_background(stop));
-    // The background and the servers run until the process ends.
+    // Keep the background tasks running until the process exits.
     std::mem::forget(background);
     let policy = Policy::default_for(DriverKind::Flip);
-    controller.bootstrap(&BootstrapConfig { driver: DriverKind::Flip, policy }, |_| {}).await.expect("starts");
+    controller.bootstrap(&BootstrapConfig { driver: DriverKind::Flip, policy }, |_| {}).await.expect("bootstrap");
     let (caller, cluster) = (Caller::system("bench"), ClusterName::new("default").expect("valid"));
     let name = PrincipalName::new("bench").expect("valid");
     let (_, token) = controller.create_token(&caller, name, Role::Client, None).await.expect("a token");
@@ -54,7 +53,7 @@ async fn start(shards: usize) -> ([(SocketAddr, String); 3], usize) {
     let imported = controller
         .import_nodes_text(&caller, &cluster, text.as_bytes(), None, &ImportOptions::default())
         .await
-        .expect("sound");
+        .expect("import succeeds");
     let body = loop {
         match controller.publisher().newest(&cluster) {
             Some(newest) if newest.topology.version == imported.cluster.version() => break newest.full.json.clone(),
@@ -76,25 +75,25 @@ async fn start(shards: usize) -> ([(SocketAddr, String); 3], usize) {
     content_type.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     for (listener, headers) in [(same, headers), (only_body, content_type)] {
         let body = body.clone();
-        let answer = move || async move { (headers.clone(), Bytes::clone(&body)) };
-        let app = Router::new().route("/v1/clusters/{cluster}/topology", get(answer));
+        let handler = move || async move { (headers.clone(), Bytes::clone(&body)) };
+        let app = Router::new().route("/v1/clusters/{cluster}/topology", get(handler));
         tokio::spawn(axum::serve(listener, app).into_future());
     }
     (requests, size)
 }
 
-/// The headers of an answer, but for those that every server makes by itself.
+/// Fetches the response headers, except those that the HTTP library adds.
 async fn headers_of((address, request): &(SocketAddr, String)) -> HeaderMap {
-    let mut stream = TcpStream::connect(address).await.expect("it listens");
-    stream.write_all(request.as_bytes()).await.expect("it reads");
+    let mut stream = TcpStream::connect(address).await.expect("connect");
+    stream.write_all(request.as_bytes()).await.expect("send the request");
     let mut read = Vec::new();
     let end = loop {
-        stream.read_buf(&mut read).await.expect("it writes");
+        stream.read_buf(&mut read).await.expect("read the response");
         if let Some(end) = memmem::find(&read, b"\r\n\r\n") {
             break end;
         }
     };
-    let head = std::str::from_utf8(&read[..end]).expect("heads are ASCII");
+    let head = std::str::from_utf8(&read[..end]).expect("headers are ASCII");
     let fields = head.split("\r\n").skip(1).filter_map(|line| line.split_once(": "));
     let named = fields.map(|(name, value)| {
         (name.parse::<HeaderName>().expect("a name"), value.parse::<HeaderValue>().expect("a value"))
@@ -106,7 +105,7 @@ async fn bind() -> TcpListener {
     TcpListener::bind("127.0.0.1:0").await.expect("a free port")
 }
 
-/// One of them, with connections that stay open.
+/// Persistent connections to one server.
 struct Target {
     request: String,
     connections: Vec<(TcpStream, Vec<u8>)>,
@@ -116,29 +115,29 @@ impl Target {
     async fn connect((address, request): (SocketAddr, String)) -> Self {
         let mut connections = Vec::new();
         for _ in 0..CONNECTIONS {
-            let stream = TcpStream::connect(address).await.expect("it listens");
+            let stream = TcpStream::connect(address).await.expect("connect");
             stream.set_nodelay(true).expect("a TCP socket");
             connections.push((stream, vec![0; 1 << 18]));
         }
         Self { request, connections }
     }
 
-    /// Seconds per request while every connection asks again and again for a while.
-    async fn ask(&mut self, turn: Duration) -> f64 {
+    /// Sends requests on all connections for `duration`. Returns seconds per request.
+    async fn measure(&mut self, duration: Duration) -> f64 {
         let started = Instant::now();
-        let end = started + turn;
+        let end = started + duration;
         let clients = self.connections.drain(..).map(|(stream, buffer)| {
             let request = self.request.clone();
             tokio::spawn(client(stream, buffer, request, end))
         });
         let clients: Vec<_> = clients.collect();
-        let mut answered = 0;
+        let mut completed = 0;
         for client in clients {
-            let (connection, count) = client.await.expect("every answer came");
+            let (connection, count) = client.await.expect("client succeeds");
             self.connections.push(connection);
-            answered += count;
+            completed += count;
         }
-        started.elapsed().as_secs_f64() / f64::from(answered)
+        started.elapsed().as_secs_f64() / f64::from(completed)
     }
 }
 
@@ -148,23 +147,23 @@ async fn client(
     request: String,
     end: Instant,
 ) -> ((TcpStream, Vec<u8>), u32) {
-    let mut answered = 0;
+    let mut completed = 0;
     while Instant::now() < end {
-        stream.write_all(request.as_bytes()).await.expect("it reads");
-        let (mut filled, mut whole) = (0, usize::MAX);
-        while filled < whole {
-            let read = stream.read(&mut buffer[filled..]).await.expect("it writes");
-            assert!(read > 0, "the connection ended");
+        stream.write_all(request.as_bytes()).await.expect("send the request");
+        let (mut filled, mut total_len) = (0, usize::MAX);
+        while filled < total_len {
+            let read = stream.read(&mut buffer[filled..]).await.expect("read the response");
+            assert!(read > 0, "connection closed");
             filled += read;
-            if whole == usize::MAX
+            if total_len == usize::MAX
                 && let Some(head) = memmem::find(&buffer[..filled], b"\r\n\r\n")
             {
-                whole = head + 4 + body_length(&buffer[..head]);
+                total_len = head + 4 + body_length(&buffer[..head]);
             }
         }
-        answered += 1;
+        completed += 1;
     }
-    ((stream, buffer), answered)
+    ((stream, buffer), completed)
 }
 
 fn body_length(head: &[u8]) -> usize {
@@ -183,7 +182,7 @@ fn median(mut values: Vec<f64>) -> f64 {
 async fn main() {
     let arguments: Vec<String> = std::env::args().collect();
     let profiled = arguments.iter().position(|argument| argument == "--profile").map(|at| arguments[at + 1].as_str());
-    // `cargo test --benches` starts this too, and wants no figures.
+    // `cargo test --benches` also runs this binary; skip the measurements then.
     if !arguments.iter().any(|argument| argument == "--bench") {
         return;
     }
@@ -194,24 +193,23 @@ async fn main() {
         if let Some(profiled) = profiled {
             let names = ["slotkeeper", "same", "body"];
             let at = names.iter().position(|name| *name == profiled).expect("slotkeeper, same or body");
-            return println!("{:.2} us", 1e6 * targets[at].ask(40 * TURN).await);
+            return println!("{:.2} us", 1e6 * targets[at].measure(40 * SAMPLE_DURATION).await);
         }
         let mut rounds = Vec::new();
         for round in 0..=ROUNDS {
             let mut us = [0.0; 3];
             for (target, us) in targets.iter_mut().zip(&mut us) {
-                *us = 1e6 * target.ask(TURN).await;
+                *us = 1e6 * target.measure(SAMPLE_DURATION).await;
             }
-            // The first round warms all up.
+            // Discard the warm-up round.
             if round > 0 {
                 rounds.push(us);
             }
         }
-        let of = |what: fn(&[f64; 3]) -> f64| median(rounds.iter().map(what).collect());
+        let of = |metric: fn(&[f64; 3]) -> f64| median(rounds.iter().map(metric).collect());
         println!(
-            "{shards} shards, {size} bytes: slotkeeper {:.1} us a request, bare axum with the same head and body {:.1} us, \
-             with the same body {:.1} us; {:.2} of the requests per second of the first (at least 0.85), {:.2} of the second \
-             (medians of {ROUNDS} turns each)",
+            "{shards} shards, {size} bytes, median µs per request over {ROUNDS} rounds: slotkeeper {:.1}, \
+             same headers and body {:.1}, body only {:.1}; throughput ratios {:.2} (target 0.85) and {:.2}",
             of(|us| us[0]),
             of(|us| us[1]),
             of(|us| us[2]),

@@ -1,5 +1,5 @@
-//! Durable writes per second of one member on a real disk: 64 clients against one, in turn, in one run. Batches reach
-//! the disk together, so that many clients share one wait for it: at least four times as many writes.
+//! Measures durable writes per second on one member with a real disk. Target: group commit gives 64 clients at least
+//! four times the throughput of one.
 //!
 //! `cargo bench --bench writes`
 
@@ -16,7 +16,7 @@ const ROUNDS: usize = 5;
 const ROUND: Duration = Duration::from_secs(2);
 const MANY: usize = 64;
 
-/// Each client makes its own token and revokes it, by turns: every command is accepted and leaves an audit record.
+/// Alternately creates and revokes a client's token, so that every command is accepted and audited.
 fn command(client: usize, turn: u64) -> Command {
     let id = TokenId::new(&format!("t-{client}")).expect("a valid name");
     let op = if turn.is_multiple_of(2) {
@@ -38,9 +38,9 @@ async fn writes_per_second(raft: &Raft, clients: usize) -> f64 {
             let (raft, stop, written) = (raft.clone(), Arc::clone(&stop), Arc::clone(&written));
             tokio::spawn(async move {
                 let mut turn = 0;
-                // An even number of turns: the next round starts without the token.
+                // Stop only after a revocation, because the next round creates the token again.
                 while !stop.load(Ordering::Relaxed) || turn % 2 == 1 {
-                    let committed = raft.submit(command(client, turn)).await.expect("a leader of one member");
+                    let committed = raft.submit(command(client, turn)).await.expect("commit succeeds");
                     committed.applied.outcome.expect("accepted");
                     written.fetch_add(1, Ordering::Relaxed);
                     turn += 1;
@@ -63,7 +63,7 @@ fn median(mut values: Vec<f64>) -> f64 {
 
 #[tokio::main]
 async fn main() {
-    // `cargo test --benches` starts this too, and wants no figures.
+    // `cargo test --benches` also runs this binary; skip the measurements then.
     if !std::env::args().any(|argument| argument == "--bench") {
         return;
     }

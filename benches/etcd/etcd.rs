@@ -1,4 +1,4 @@
-//! etcd with its defaults, and a client of its own protocol: gRPC over HTTP/2, with the few messages written by hand.
+//! An etcd cluster with default settings, and a minimal gRPC client with hand-encoded messages.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -9,35 +9,34 @@ use bytes::{BufMut, Bytes, BytesMut};
 use h2::client::SendRequest;
 use tokio::net::TcpStream;
 
-use super::process::{self, Failed, Process, System, eventually, free_port};
+use super::process::{self, Process, RequestError, System, eventually, free_port};
 
-/// Loads that share a connection, as with etcd's own client.
-const SHARE: usize = 8;
-/// How long a value is: about what slotkeeper's log entry says in its own words.
+/// Clients are multiplexed over connections, as in etcd's own client.
+const CLIENTS_PER_CONNECTION: usize = 8;
+/// About the size of the payload of a slotkeeper log entry.
 const VALUE: [u8; 64] = [b'v'; 64];
 
-/// A connection and how many loads it has.
+/// A connection and the number of clients that use it.
 type Shared = (SendRequest<Bytes>, usize);
 
-/// A group.
 pub struct Group {
     processes: Vec<Process>,
     addresses: Vec<SocketAddr>,
-    /// The newest connection to each member, and how many loads it has.
+    /// The newest connection to each member.
     connections: Vec<Mutex<Option<Shared>>>,
 }
 
 impl Group {
-    /// Starts so many members and waits for a leader.
-    pub async fn start(folder: &Path, binary: &Path, members: usize) -> Self {
-        std::fs::create_dir_all(folder).expect("a directory");
+    /// Starts the members and waits for a leader.
+    pub async fn start(data_dir: &Path, binary: &Path, members: usize) -> Self {
+        std::fs::create_dir_all(data_dir).expect("a directory");
         let ports: Vec<(u16, u16)> = (0..members).map(|_| (free_port(), free_port())).collect();
         let cluster: Vec<String> =
             ports.iter().enumerate().map(|(n, (_, peer))| format!("m{n}=http://127.0.0.1:{peer}")).collect();
         let cluster = cluster.join(",");
         let start = |(n, (client, peer)): (usize, &(u16, u16))| {
             let (client, peer) = (format!("http://127.0.0.1:{client}"), format!("http://127.0.0.1:{peer}"));
-            let (name, dir) = (format!("m{n}"), folder.join(format!("m{n}")));
+            let (name, dir) = (format!("m{n}"), data_dir.join(format!("m{n}")));
             let args = [
                 ["--name", &name],
                 ["--data-dir", dir.to_str().expect("UTF-8")],
@@ -49,7 +48,7 @@ impl Group {
                 ["--log-level", "error"],
             ];
             let args = args.concat().into_iter().map(str::to_owned).collect();
-            Process::start(binary, args, folder.join(format!("m{n}.log")))
+            Process::start(binary, args, data_dir.join(format!("m{n}.log")))
         };
         let processes = ports.iter().enumerate().map(start).collect();
         let addresses = ports.iter().map(|(client, _)| SocketAddr::from(([127, 0, 0, 1], *client))).collect();
@@ -59,7 +58,7 @@ impl Group {
         group
     }
 
-    async fn channel(&self, member: usize) -> Result<SendRequest<Bytes>, Failed> {
+    async fn channel(&self, member: usize) -> Result<SendRequest<Bytes>, RequestError> {
         let stream = TcpStream::connect(self.addresses[member]).await?;
         stream.set_nodelay(true)?;
         let (sender, connection) = h2::client::handshake(stream).await?;
@@ -67,7 +66,7 @@ impl Group {
         Ok(sender)
     }
 
-    /// The member's own id and the one it takes for the leader.
+    /// Returns the member's ID and the leader ID that it reports.
     async fn status(&self, member: usize) -> Option<(u64, u64)> {
         let sender = self.channel(member).await.ok()?;
         let mut client = Client { sender, key: Bytes::new() };
@@ -98,12 +97,12 @@ impl System for Group {
         .await
     }
 
-    async fn connect(&self, member: usize, number: usize) -> Result<Client, Failed> {
+    async fn connect(&self, member: usize, number: usize) -> Result<Client, RequestError> {
         let shared = {
             let mut newest = self.connections[member].lock().expect("no panics");
             match newest.as_mut() {
-                Some((sender, loads)) if *loads < SHARE => {
-                    *loads += 1;
+                Some((sender, clients)) if *clients < CLIENTS_PER_CONNECTION => {
+                    *clients += 1;
                     Some(sender.clone())
                 }
                 _ => None,
@@ -116,7 +115,7 @@ impl System for Group {
         let sender = if let Some(sender) = alive {
             sender
         } else {
-            // None yet, enough loads on it, or one that the member did not survive.
+            // The connection is missing, full or closed.
             let sender = self.channel(member).await?;
             *self.connections[member].lock().expect("no panics") = Some((sender.clone(), 1));
             sender
@@ -129,15 +128,15 @@ impl System for Group {
     }
 }
 
-/// A load on one key.
+/// A client that reads and writes one key.
 pub struct Client {
     sender: SendRequest<Bytes>,
     key: Bytes,
 }
 
 impl Client {
-    /// One unary call; the message of the answer.
-    async fn call(&mut self, path: &str, message: &[u8]) -> Result<Vec<u8>, Failed> {
+    /// Makes a unary call and returns the response message.
+    async fn call(&mut self, path: &str, message: &[u8]) -> Result<Vec<u8>, RequestError> {
         let request = Request::post(format!("http://etcd{path}"))
             .header("content-type", "application/grpc")
             .header("te", "trailers")
@@ -145,7 +144,7 @@ impl Client {
             .expect("a valid request");
         let mut body = BytesMut::with_capacity(5 + message.len());
         body.put_u8(0);
-        body.put_u32(u32::try_from(message.len()).expect("small"));
+        body.put_u32(u32::try_from(message.len()).expect("value fits"));
         body.put_slice(message);
         let mut sender = self.sender.clone().ready().await?;
         let (response, mut stream) = sender.send_request(request, false)?;
@@ -162,20 +161,20 @@ impl Client {
         if status(&trailers).or(status(&head.headers)) == Some(true) && received.len() >= 5 {
             Ok(received.split_off(5))
         } else {
-            Err(Failed(format!("{trailers:?} {:?}", head.headers)))
+            Err(RequestError(format!("{trailers:?} {:?}", head.headers)))
         }
     }
 }
 
 impl process::Client for Client {
-    async fn write(&mut self) -> Result<(), Failed> {
+    async fn write(&mut self) -> Result<(), RequestError> {
         let mut put = Vec::new();
         bytes_field(&mut put, 1, &self.key);
         bytes_field(&mut put, 2, &VALUE);
         self.call("/etcdserverpb.KV/Put", &put).await.map(drop)
     }
 
-    async fn read(&mut self) -> Result<(), Failed> {
+    async fn read(&mut self) -> Result<(), RequestError> {
         let mut range = Vec::new();
         bytes_field(&mut range, 1, &self.key);
         self.call("/etcdserverpb.KV/Range", &range).await.map(drop)
@@ -203,8 +202,8 @@ fn bytes_field(message: &mut Vec<u8>, number: u8, bytes: &[u8]) {
     message.extend_from_slice(bytes);
 }
 
-/// A field of a message, out of those that are numbers and bytes.
-fn field(mut message: &[u8], wanted: u64) -> Option<Field<'_>> {
+/// Finds a field by number. Supports only the varint and length-delimited wire types.
+fn field(mut message: &[u8], target: u64) -> Option<Field<'_>> {
     while !message.is_empty() {
         let key = varint(&mut message)?;
         let value = varint(&mut message)?;
@@ -217,7 +216,7 @@ fn field(mut message: &[u8], wanted: u64) -> Option<Field<'_>> {
             }
             _ => return None,
         };
-        if key >> 3 == wanted {
+        if key >> 3 == target {
             return Some(field);
         }
     }

@@ -1,5 +1,5 @@
-//! kill -9 of the leader → next acknowledged write. From the kill on, a write is begun every 10 ms at one of the members
-//! that are left, by turns and whatever became of the ones before; the first acknowledgement counts.
+//! Measures the time from killing the leader to the first acknowledged write. A new write starts every 10 ms on
+//! alternating survivors, without waiting for earlier writes.
 
 use std::time::{Duration, Instant};
 
@@ -7,56 +7,58 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
 use super::median;
-use super::process::{Client, PATIENCE, System, eventually};
+use super::process::{Client, System, TIMEOUT, eventually};
 
-const EVERY: Duration = Duration::from_millis(10);
-/// How long an attempt is heard of.
-const ATTEMPT: Duration = Duration::from_secs(8);
-/// Between two kills, with everybody there.
-pub const CALM: Duration = Duration::from_secs(1);
+const WRITE_INTERVAL: Duration = Duration::from_millis(10);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
+/// Time between kills during which all members run.
+pub const SETTLE_TIME: Duration = Duration::from_secs(1);
 
-/// Kills so many leaders; prints one line and returns the median in milliseconds.
-pub async fn measure<S: System>(name: &str, mut system: S, kills: usize, than: Option<f64>, wanted: &str) -> f64 {
-    let mut took = Vec::new();
+/// Kills the leader `kills` times, prints a table row and returns the median in milliseconds.
+pub async fn measure<S: System>(name: &str, mut system: S, kills: usize, baseline: Option<f64>, target: &str) -> f64 {
+    let mut latencies = Vec::new();
     for kill in 0..kills {
         let leader = system.leader().await;
-        let left: Vec<usize> = (0..system.members()).filter(|member| *member != leader).collect();
+        let survivors: Vec<usize> = (0..system.members()).filter(|member| *member != leader).collect();
         system.processes()[leader].kill_9();
         let killed = Instant::now();
-        acknowledged(&system, &left, kill * 1000).await;
-        took.push(killed.elapsed().as_secs_f64() * 1e3);
+        wait_for_write(&system, &survivors, kill * 1000).await;
+        latencies.push(killed.elapsed().as_secs_f64() * 1e3);
         restore(&mut system, leader).await;
     }
-    let max = took.iter().copied().fold(0.0, f64::max);
-    let median = median(took);
-    let share = than.map_or(String::new(), |than| format!("{:.2}", median / than));
-    println!("| {name}, {kills} kills | {median:.0} | {max:.0} | {share} | {wanted} |");
+    let max = latencies.iter().copied().fold(0.0, f64::max);
+    let median = median(latencies);
+    let ratio = baseline.map_or(String::new(), |baseline| format!("{:.2}", median / baseline));
+    println!("| {name}, {kills} kills | {median:.0} | {max:.0} | {ratio} | {target} |");
     median
 }
 
-/// Starts a member again; returns a while after it takes part.
+/// Restarts a member, waits until it serves reads and lets the group settle.
 pub async fn restore<S: System>(system: &mut S, member: usize) {
     system.processes()[member].restart();
-    eventually("member that comes back", async || {
+    eventually("restarted member", async || {
         let mut client = system.connect(member, 0).await.ok()?;
         client.read().await.ok()
     })
     .await;
-    tokio::time::sleep(CALM).await;
+    tokio::time::sleep(SETTLE_TIME).await;
 }
 
-async fn acknowledged<S: System>(system: &S, members: &[usize], first: usize) {
-    let deadline = Instant::now() + PATIENCE;
+async fn wait_for_write<S: System>(system: &S, members: &[usize], first: usize) {
+    let deadline = Instant::now() + TIMEOUT;
     let attempt = |number: usize| {
         let member = members[number % members.len()];
-        tokio::time::timeout(ATTEMPT, async move { system.connect(member, first + number).await?.change().await })
+        tokio::time::timeout(
+            ATTEMPT_TIMEOUT,
+            async move { system.connect(member, first + number).await?.change().await },
+        )
     };
     let (mut attempts, mut number) = (FuturesUnordered::new(), 0);
-    let mut ticks = tokio::time::interval(EVERY);
+    let mut ticks = tokio::time::interval(WRITE_INTERVAL);
     loop {
         tokio::select! {
             _ = ticks.tick() => {
-                assert!(Instant::now() < deadline, "no write within {PATIENCE:?}");
+                assert!(Instant::now() < deadline, "no write within {TIMEOUT:?}");
                 attempts.push(attempt(number));
                 number += 1;
             }

@@ -1,10 +1,10 @@
-//! So many clients that ask again and again for a while.
+//! Closed-loop load generator.
 
 use std::time::{Duration, Instant};
 
-use super::process::{Client, Failed, Process, System};
+use super::process::{Client, Process, RequestError, System};
 
-/// What is asked.
+/// Request type.
 #[derive(Clone, Copy)]
 pub enum Kind {
     Write,
@@ -12,50 +12,48 @@ pub enum Kind {
     Read,
 }
 
-/// A load.
-pub struct Plan {
+pub struct Workload {
     pub kind: Kind,
     pub clients: usize,
 }
 
-/// What it came to.
 pub struct Outcome {
     pub per_second: f64,
     pub median_us: f64,
-    /// Processor time of all members, per request.
-    pub processor_us: f64,
+    /// CPU time per request, summed over all members.
+    pub cpu_us: f64,
 }
 
-/// Runs a load for a while.
-pub async fn run<S: System>(system: &mut S, plan: &Plan, turn: Duration) -> Outcome {
+pub async fn run<S: System>(system: &mut S, workload: &Workload, duration: Duration) -> Outcome {
     let leader = system.leader().await;
     let mut clients = Vec::new();
-    for number in 0..plan.clients {
-        let member = match plan.kind {
+    for number in 0..workload.clients {
+        let member = match workload.kind {
             Kind::Write | Kind::Change => leader,
             Kind::Read => number % system.members(),
         };
-        clients.push(system.connect(member, number).await.expect("every member is there"));
+        clients.push(system.connect(member, number).await.expect("connect"));
     }
-    let processor_s = |system: &mut S| system.processes().iter().map(Process::processor_s).sum::<f64>();
-    let (kind, before, started) = (plan.kind, processor_s(system), Instant::now());
-    let tasks: Vec<_> = clients.into_iter().map(|client| tokio::spawn(ask(client, kind, started + turn))).collect();
-    let mut took = Vec::new();
+    let cpu_seconds = |system: &mut S| system.processes().iter().map(Process::cpu_seconds).sum::<f64>();
+    let (kind, before, started) = (workload.kind, cpu_seconds(system), Instant::now());
+    let tasks: Vec<_> =
+        clients.into_iter().map(|client| tokio::spawn(run_client(client, kind, started + duration))).collect();
+    let mut latencies = Vec::new();
     for task in tasks {
-        took.extend(task.await.expect("no client panics").expect("every request is answered"));
+        latencies.extend(task.await.expect("no client panics").expect("requests succeed"));
     }
     let elapsed = started.elapsed().as_secs_f64();
-    took.sort_unstable();
-    let requests = took.len() as f64;
+    latencies.sort_unstable();
+    let requests = latencies.len() as f64;
     Outcome {
         per_second: requests / elapsed,
-        median_us: took[took.len() / 2].as_secs_f64() * 1e6,
-        processor_us: (processor_s(system) - before) * 1e6 / requests,
+        median_us: latencies[latencies.len() / 2].as_secs_f64() * 1e6,
+        cpu_us: (cpu_seconds(system) - before) * 1e6 / requests,
     }
 }
 
-async fn ask<C: Client>(mut client: C, kind: Kind, end: Instant) -> Result<Vec<Duration>, Failed> {
-    let mut took = Vec::new();
+async fn run_client<C: Client>(mut client: C, kind: Kind, end: Instant) -> Result<Vec<Duration>, RequestError> {
+    let mut latencies = Vec::new();
     let mut before = Instant::now();
     while before < end {
         match kind {
@@ -64,9 +62,9 @@ async fn ask<C: Client>(mut client: C, kind: Kind, end: Instant) -> Result<Vec<D
             Kind::Read => client.read().await?,
         }
         let now = Instant::now();
-        took.push(now - before);
+        latencies.push(now - before);
         before = now;
     }
-    client.settle().await?;
-    Ok(took)
+    client.clean_up().await?;
+    Ok(latencies)
 }

@@ -1,39 +1,41 @@
-//! slotkeeper beside etcd in one run: real processes, real files, loopback. Says so where etcd is not installed (Debian:
-//! `etcd-server`; another binary: `ETCD=/path/to/etcd`), and goes on with what needs none.
+//! Compares slotkeeper with etcd, using real processes and disks on loopback.
 //!
-//! `make bench-etcd`, or `cargo bench --bench etcd`, with `-- --quick` for short turns and few kills; `--writes`,
-//! `--reads`, `--failover`, `--only "64 writers"`, `--one` and `--three` (members) for a part of it. Without etcd:
-//! `--promises` (times when members die or end; also part of `--failover`) and `--steps` (where the time of one writer
-//! goes; also part of `--writes`)
+//! Install etcd (Debian: `etcd-server`) or set `ETCD=/path/to/etcd`; otherwise the comparisons are skipped.
+//! Run `make bench-etcd` or `cargo bench --bench etcd -- [OPTIONS]`:
 //!
-//! A write of slotkeeper creates a token or revokes it, by turns; a change is `PATCH` of one of 64 shards. Both are
-//! authorised, checked, audited and answered as JSON over HTTP/1.1; etcd's is a `Put` of 64 bytes over gRPC. A read is
-//! one slot, or one key; both linearizable. Writers talk to the leader, readers to all members. Both systems are asked
-//! by turns.
+//! - `--quick`: use shorter rounds and fewer kills.
+//! - `--writes`, `--reads`, `--failover`: select parts.
+//! - `--only "64 writers"`: select a workload.
+//! - `--one`, `--three`: select the group size.
+//! - `--recovery`: measure recovery times. Part of `--failover`; does not need etcd.
+//! - `--breakdown`: break down the latency of one writer. Part of `--writes`; does not need etcd.
+//!
+//! In slotkeeper, a write creates or revokes a token and a change patches one of 64 shards. Both are authorized,
+//! validated and audited, and use JSON over HTTP/1.1. In etcd, both are a 64-byte `Put` over gRPC. Reads are
+//! linearizable and fetch one slot or key. Writers connect to the leader and readers to all members.
 
 mod etcd;
 mod failover;
-mod keeper;
+mod controller;
 mod load;
 mod process;
-mod promises;
+mod recovery;
 mod rollouts;
-mod steps;
+mod breakdown;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use self::load::{Kind, Plan};
+use self::load::{Kind, Workload};
 
-/// What can be asked for by itself.
-const PARTS: [&str; 5] = ["--writes", "--reads", "--failover", "--promises", "--steps"];
-/// The load that is taken apart, too.
+/// Flags that select parts of the benchmark.
+const PARTS: [&str; 5] = ["--writes", "--reads", "--failover", "--recovery", "--breakdown"];
+/// The workload that `--breakdown` analyzes.
 const ONE_WRITER: &str = "1 writer";
 
-/// What is measured, and for how long.
-struct Measure {
-    turn: Duration,
+struct Settings {
+    duration: Duration,
     rounds: usize,
     kills: usize,
 }
@@ -50,63 +52,66 @@ fn median(mut values: Vec<f64>) -> f64 {
     values[values.len() / 2]
 }
 
-/// Both systems by turns; prints one line.
-async fn compare(measure: &Measure, folder: &Path, etcd: &Path, members: usize, plans: &[(&str, Plan, &str)]) {
-    if plans.is_empty() {
+/// Runs each workload alternately on both systems and prints a table row for it.
+async fn compare(
+    settings: &Settings,
+    data_dir: &Path,
+    etcd: &Path,
+    members: usize,
+    workloads: &[(&str, Workload, &str)],
+) {
+    if workloads.is_empty() {
         return;
     }
-    let mut ours = keeper::Group::start(&folder.join(format!("keeper-{members}")), members, &[]).await;
-    let mut other = etcd::Group::start(&folder.join(format!("etcd-{members}")), etcd, members).await;
-    for (name, plan, wanted) in plans {
-        let (mut one, mut two, mut spent) = (Vec::new(), Vec::new(), [(); 4].map(|()| Vec::new()));
-        for round in 0..=measure.rounds {
-            let ours = load::run(&mut ours, plan, measure.turn).await;
-            let other = load::run(&mut other, plan, measure.turn).await;
-            // The first round warms both up.
+    let mut ours = controller::Group::start(&data_dir.join(format!("keeper-{members}")), members, &[]).await;
+    let mut other = etcd::Group::start(&data_dir.join(format!("etcd-{members}")), etcd, members).await;
+    for (name, workload, target) in workloads {
+        let (mut our_rates, mut etcd_rates, mut samples) = (Vec::new(), Vec::new(), [(); 4].map(|()| Vec::new()));
+        for round in 0..=settings.rounds {
+            let ours = load::run(&mut ours, workload, settings.duration).await;
+            let other = load::run(&mut other, workload, settings.duration).await;
+            // Discard the warm-up round.
             if round > 0 {
-                one.push(ours.per_second);
-                two.push(other.per_second);
-                let figures = [ours.median_us, other.median_us, ours.processor_us, other.processor_us];
-                spent.iter_mut().zip(figures).for_each(|(all, figure)| all.push(figure));
+                our_rates.push(ours.per_second);
+                etcd_rates.push(other.per_second);
+                let values = [ours.median_us, other.median_us, ours.cpu_us, other.cpu_us];
+                samples.iter_mut().zip(values).for_each(|(all, value)| all.push(value));
             }
         }
-        let ratio = median(one.iter().zip(&two).map(|(one, two)| one / two).collect());
-        let [us, other_us, processor_us, other_processor_us] = spent.map(median);
+        let ratio = median(our_rates.iter().zip(&etcd_rates).map(|(ours, etcd)| ours / etcd).collect());
+        let [us, other_us, cpu_us, other_cpu_us] = samples.map(median);
         println!(
-            "| {name}, {members} member{} | {:.0} | {:.0} | {ratio:.2} | {wanted} | {us:.0} | {other_us:.0} | {processor_us:.0} | {other_processor_us:.0} |",
+            "| {name}, {members} member{} | {:.0} | {:.0} | {ratio:.2} | {target} | {us:.0} | {other_us:.0} | {cpu_us:.0} | {other_cpu_us:.0} |",
             if members == 1 { "" } else { "s" },
-            median(one),
-            median(two),
+            median(our_rates),
+            median(etcd_rates),
         );
     }
 }
 
-/// What was asked for on the command line.
-struct Asked(Vec<String>);
+struct Args(Vec<String>);
 
-impl Asked {
+impl Args {
     fn has(&self, flag: &str) -> bool {
-        self.0.iter().any(|given| given == flag)
+        self.0.iter().any(|arg| arg == flag)
     }
 
-    /// Whether one of these parts is wanted; all are where none is named.
-    fn wants(&self, parts: &[&str]) -> bool {
+    /// Whether any of `parts` is selected. All parts are selected by default.
+    fn selects_part(&self, parts: &[&str]) -> bool {
         !PARTS.iter().any(|part| self.has(part)) || parts.iter().any(|part| self.has(part))
     }
 
-    /// Whether a load is wanted, by its name.
-    fn names(&self, load: &str) -> bool {
-        self.0.iter().skip_while(|given| *given != "--only").nth(1).is_none_or(|only| only == load)
+    fn selects_workload(&self, load: &str) -> bool {
+        self.0.iter().skip_while(|arg| *arg != "--only").nth(1).is_none_or(|only| only == load)
     }
 }
 
-/// All that has etcd beside it.
-async fn beside_etcd(measure: &Measure, folder: &Path, etcd: &Path, asked: &Asked) {
-    let write = |clients| Plan { kind: Kind::Write, clients };
-    let change = |clients| Plan { kind: Kind::Change, clients };
-    let read = |clients| Plan { kind: Kind::Read, clients };
+async fn compare_with_etcd(settings: &Settings, data_dir: &Path, etcd: &Path, args: &Args) {
+    let write = |clients| Workload { kind: Kind::Write, clients };
+    let change = |clients| Workload { kind: Kind::Change, clients };
+    let read = |clients| Workload { kind: Kind::Read, clients };
     println!(
-        "| | slotkeeper /s | etcd /s | ratio | wanted | slotkeeper, median µs | etcd, median µs | slotkeeper, CPU µs each | etcd, CPU µs each |\n|---|---|---|---|---|---|---|---|---|"
+        "| | slotkeeper /s | etcd /s | ratio | target | slotkeeper, median µs | etcd, median µs | slotkeeper, CPU µs each | etcd, CPU µs each |\n|---|---|---|---|---|---|---|---|---|"
     );
     let writes = [
         (ONE_WRITER, write(1), "1.0"),
@@ -114,54 +119,54 @@ async fn beside_etcd(measure: &Measure, folder: &Path, etcd: &Path, asked: &Aske
         ("1 writer of shards", change(1), ""),
         ("64 writers of shards", change(64), ""),
     ];
-    let is_wanted = |part: &str, name: &str| asked.wants(&[part]) && asked.names(name);
-    let writes: Vec<_> = writes.into_iter().filter(|(name, ..)| is_wanted("--writes", name)).collect();
+    let is_selected = |part: &str, name: &str| args.selects_part(&[part]) && args.selects_workload(name);
+    let writes: Vec<_> = writes.into_iter().filter(|(name, ..)| is_selected("--writes", name)).collect();
     let reads = [("64 linearizable readers", read(64), "2.0")];
-    let reads = reads.into_iter().filter(|(name, ..)| is_wanted("--reads", name));
-    if !asked.has("--three") {
-        compare(measure, folder, etcd, 1, &writes).await;
+    let reads = reads.into_iter().filter(|(name, ..)| is_selected("--reads", name));
+    if !args.has("--three") {
+        compare(settings, data_dir, etcd, 1, &writes).await;
     }
-    if !asked.has("--one") {
-        compare(measure, folder, etcd, 3, &writes.into_iter().chain(reads).collect::<Vec<_>>()).await;
+    if !args.has("--one") {
+        compare(settings, data_dir, etcd, 3, &writes.into_iter().chain(reads).collect::<Vec<_>>()).await;
     }
-    if asked.wants(&["--failover"]) {
+    if args.selects_part(&["--failover"]) {
         println!(
-            "\n| kill -9 of the leader of three → next acknowledged write, ms | median | max | of etcd's median | wanted |\n|---|---|---|---|---|"
+            "\n| kill -9 of the leader of three → next acknowledged write, ms | median | max | of etcd's median | target |\n|---|---|---|---|---|"
         );
-        let other = etcd::Group::start(&folder.join("etcd-kill"), etcd, 3).await;
-        let theirs = failover::measure("etcd", other, measure.kills, None, "").await;
-        for (name, flags, wanted) in
+        let other = etcd::Group::start(&data_dir.join("etcd-kill"), etcd, 3).await;
+        let theirs = failover::measure("etcd", other, settings.kills, None, "").await;
+        for (name, flags, target) in
             [("slotkeeper", &[][..], "0.85"), ("slotkeeper --fast-lan", &["--fast-lan"], "0.5")]
         {
-            let ours = keeper::Group::start(&folder.join(name.replace(' ', "")), 3, flags).await;
-            failover::measure(name, ours, measure.kills, Some(theirs), wanted).await;
+            let ours = controller::Group::start(&data_dir.join(name.replace(' ', "")), 3, flags).await;
+            failover::measure(name, ours, settings.kills, Some(theirs), target).await;
         }
     }
 }
 
 #[tokio::main]
 async fn main() {
-    let asked = Asked(std::env::args().collect());
-    // `cargo test --benches` starts this too, and wants no figures.
-    if !asked.has("--bench") {
+    let args = Args(std::env::args().collect());
+    // `cargo test --benches` also runs this binary; skip the measurements then.
+    if !args.has("--bench") {
         return;
     }
-    let measure = if asked.has("--quick") {
-        Measure { turn: Duration::from_secs(1), rounds: 3, kills: 4 }
+    let settings = if args.has("--quick") {
+        Settings { duration: Duration::from_secs(1), rounds: 3, kills: 4 }
     } else {
-        Measure { turn: Duration::from_secs(3), rounds: 5, kills: 12 }
+        Settings { duration: Duration::from_secs(3), rounds: 5, kills: 12 }
     };
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory on a real disk");
-    if asked.wants(&["--writes", "--reads", "--failover"]) {
+    if args.selects_part(&["--writes", "--reads", "--failover"]) {
         match etcd_binary() {
-            Some(etcd) => beside_etcd(&measure, dir.path(), &etcd, &asked).await,
+            Some(etcd) => compare_with_etcd(&settings, dir.path(), &etcd, &args).await,
             None => println!("etcd is not installed: nothing to compare with"),
         }
     }
-    if asked.wants(&["--writes", "--steps"]) && asked.names(ONE_WRITER) && !asked.has("--one") {
-        steps::measure(dir.path(), measure.turn).await;
+    if args.selects_part(&["--writes", "--breakdown"]) && args.selects_workload(ONE_WRITER) && !args.has("--one") {
+        breakdown::measure(dir.path(), settings.duration).await;
     }
-    if asked.wants(&["--failover", "--promises"]) {
-        promises::measure(dir.path(), measure.rounds).await;
+    if args.selects_part(&["--failover", "--recovery"]) {
+        recovery::measure(dir.path(), settings.rounds).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Processes that end with what started them, and what the measures need of a group of them.
+//! Child process management and the interface that both benchmarked systems implement.
 
 use std::fs::File;
 use std::net::TcpListener;
@@ -9,14 +9,14 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::task::{JoinHandle, spawn_blocking};
 
-/// How long a group may take to be there.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// Time allowed for a group to become available.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Why a request brought nothing: no connection, no leader, or a refusal.
+/// A connection failure or an error response.
 #[derive(Debug)]
-pub struct Failed(#[expect(dead_code, reason = "shown when it ends the run")] pub String);
+pub struct RequestError(#[expect(dead_code, reason = "shown when it ends the run")] pub String);
 
-impl<E: std::error::Error> From<E> for Failed {
+impl<E: std::error::Error> From<E> for RequestError {
     fn from(error: E) -> Self {
         Self(error.to_string())
     }
@@ -29,28 +29,28 @@ pub trait System {
 
     /// Number of members.
     fn members(&self) -> usize;
-    /// The member that leads.
+    /// Waits for a leader and returns its index.
     fn leader(&self) -> impl Future<Output = usize>;
-    /// A connection to a member, for one load that is numbered.
-    fn connect(&self, member: usize, number: usize) -> impl Future<Output = Result<Self::Client, Failed>> + Send;
+    /// Connects to a member. `number` selects the client's key or shard.
+    fn connect(&self, member: usize, number: usize) -> impl Future<Output = Result<Self::Client, RequestError>> + Send;
     /// The members' processes.
     fn processes(&mut self) -> &mut [Process];
 }
 
-/// One load over a connection.
+/// A benchmark client.
 pub trait Client: Send + 'static {
-    /// A write, acknowledged.
-    fn write(&mut self) -> impl Future<Output = Result<(), Failed>> + Send;
-    /// A write that has more to look after, where there is one.
-    fn change(&mut self) -> impl Future<Output = Result<(), Failed>> + Send {
+    /// Writes and waits for the acknowledgement.
+    fn write(&mut self) -> impl Future<Output = Result<(), RequestError>> + Send;
+    /// Performs a more expensive kind of write, if the system has one.
+    fn change(&mut self) -> impl Future<Output = Result<(), RequestError>> + Send {
         self.write()
     }
-    /// Takes back what a write may have left.
-    fn settle(&mut self) -> impl Future<Output = Result<(), Failed>> + Send {
+    /// Removes state left by earlier writes.
+    fn clean_up(&mut self) -> impl Future<Output = Result<(), RequestError>> + Send {
         std::future::ready(Ok(()))
     }
     /// A linearizable read.
-    fn read(&mut self) -> impl Future<Output = Result<(), Failed>> + Send;
+    fn read(&mut self) -> impl Future<Output = Result<(), RequestError>> + Send;
 }
 
 /// A process that can be killed and started again with the same arguments.
@@ -62,40 +62,39 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts it; what it says goes to the log.
+    /// Starts the process with its output redirected to `log`.
     pub fn start(program: &Path, args: Vec<String>, log: PathBuf) -> Self {
         let mut process = Self { child: None, program: program.to_owned(), args, log };
         process.restart();
         process
     }
 
-    /// Processor time that it has used, in seconds and to a hundredth of one.
-    pub fn processor_s(&self) -> f64 {
+    /// CPU time used so far, with a resolution of 10 ms.
+    pub fn cpu_seconds(&self) -> f64 {
         let Some(child) = &self.child else { return 0.0 };
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", child.id())).unwrap_or_default();
-        // The name, in parentheses, may hold blanks; the times in user and in kernel mode are fields 14 and 15.
+        // The parenthesized name may contain spaces. Fields 14 and 15 are user and system time.
         let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace().skip(11).take(2);
         fields.filter_map(|ticks| ticks.parse::<f64>().ok()).sum::<f64>() / 100.0
     }
 
-    /// SIGKILL, at once.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill_9(&mut self) {
         if let Some(mut child) = self.child.take() {
-            child.kill().expect("it is ours");
-            child.wait().expect("it is ours");
+            child.kill().expect("child process exists");
+            child.wait().expect("child process exists");
         }
     }
 
-    /// SIGTERM; the task ends when the process has.
+    /// Sends SIGTERM. The returned task completes when the process exits.
     pub fn terminate(&mut self) -> JoinHandle<std::io::Result<ExitStatus>> {
-        let mut child = self.child.take().expect("it runs");
-        kill_process(Pid::from_child(&child), Signal::TERM).expect("it is ours");
+        let mut child = self.child.take().expect("process is running");
+        kill_process(Pid::from_child(&child), Signal::TERM).expect("child process exists");
         spawn_blocking(move || child.wait())
     }
 
-    /// Starts it again.
     pub fn restart(&mut self) {
-        let log = File::options().create(true).append(true).open(&self.log).expect("the log is ours");
+        let log = File::options().create(true).append(true).open(&self.log).expect("open the log");
         let spawned = Command::new(&self.program)
             .args(&self.args)
             .stdin(Stdio::null())
@@ -120,14 +119,14 @@ pub fn free_port() -> u16 {
     TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("loopback").port()
 }
 
-/// Asks until there is an answer.
-pub async fn eventually<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+/// Polls until a value is returned. Panics after [`TIMEOUT`].
+pub async fn eventually<T>(label: &str, mut poll: impl AsyncFnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        if let Some(answer) = ask().await {
-            return answer;
+        if let Some(response) = poll().await {
+            return response;
         }
-        assert!(Instant::now() < deadline, "no {what} within {PATIENCE:?}");
+        assert!(Instant::now() < deadline, "no {label} within {TIMEOUT:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

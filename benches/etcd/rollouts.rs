@@ -1,4 +1,4 @@
-//! Rollouts whose leader is killed, or in which a server answers nobody: how long until somebody goes on, or says why not.
+//! Measures how quickly a rollout resumes after a leader crash or reports an unresponsive server.
 
 use std::path::Path;
 use std::process::Command;
@@ -12,18 +12,18 @@ use slotkeeper::wire::{
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+use super::controller::{BINARY, Group};
 use super::failover::restore;
-use super::keeper::{BINARY, Group};
 use super::process::{Process, System, eventually, free_port};
 
-/// Slots a second: a new leader begins its first action of 16 after 80 ms, and a rollout takes half a minute.
-const PACE: u32 = 200;
+/// At this rate, a new leader starts its first 16-slot action after 80 ms and the rollout takes about 30 s.
+const SLOTS_PER_SECOND: u32 = 200;
 
-/// kill -9 of the leader → what the next one's executor does first. A rollout is read linearizably: the first answer has all
-/// that the old leader committed, and what differs from it is the next one's doing.
-pub async fn resumed(group: &mut Group, rounds: usize) -> Vec<Duration> {
+/// Measures the time from killing the leader to the first progress under its successor. Reads are linearizable, so the
+/// first response includes all commits of the old leader and any later change comes from the new one.
+pub async fn resume_times(group: &mut Group, rounds: usize) -> Vec<Duration> {
     let plan = begin(&group.sdk(0)).await;
-    let mut took = Vec::new();
+    let mut latencies = Vec::new();
     for _ in 0..rounds {
         let leader = group.leader().await;
         group.processes()[leader].kill_9();
@@ -34,67 +34,67 @@ pub async fn resumed(group: &mut Group, rounds: usize) -> Vec<Duration> {
             (*before.get_or_insert(now) != now).then_some(())
         })
         .await;
-        took.push(killed.elapsed());
+        latencies.push(killed.elapsed());
         restore(group, leader).await;
     }
-    plan.steer(Steer::Abort, &SteerRequest::default()).await.expect("it is under way");
-    took
+    plan.steer(Steer::Abort, &SteerRequest::default()).await.expect("abort the rollout");
+    latencies
 }
 
-/// A Redis server answers nobody from now on → the rollout says what it waits for. One controller and three servers, new ones
-/// each time; nothing where redis-server is not installed.
-pub async fn stuck(folder: &Path, rounds: usize) -> Vec<Duration> {
-    let mut took = Vec::new();
+/// Measures the time from pausing a Redis server until the rollout reports a cause. Each round uses a new controller
+/// and three new servers. Returns no samples if redis-server is not installed.
+pub async fn stall_report_times(data_dir: &Path, rounds: usize) -> Vec<Duration> {
+    let mut latencies = Vec::new();
     if Command::new("redis-server").arg("--version").output().is_err() {
-        return took;
+        return latencies;
     }
     for round in 0..rounds {
-        let (listen, dir) = (format!("127.0.0.1:{}", free_port()), folder.join(format!("stuck-{round}")));
+        let (listen, dir) = (format!("127.0.0.1:{}", free_port()), data_dir.join(format!("stuck-{round}")));
         let args = ["dev", "--with-redis", "3", "--listen", &listen, "--data-dir", dir.to_str().expect("UTF-8")];
         let args = args.into_iter().map(str::to_owned).collect();
         let mut controller = Process::start(Path::new(BINARY), args, dir.with_extension("log"));
         let client = Sdk::new([listen]).expect("an address");
         let plan = begin(&client).await;
         let nodes = client.cluster(&name()).nodes().await.expect("three servers");
-        // The second of them gives the slots: every action needs it.
-        let mut server = TcpStream::connect(("127.0.0.1", nodes[1].port)).await.expect("it listens");
-        server.write_all(b"CLIENT PAUSE 60000\r\n").await.expect("it reads");
-        let mut answer = [0; 5];
-        server.read_exact(&mut answer).await.expect("it answers once more");
-        assert_eq!(answer, *b"+OK\r\n");
+        // The second server is the source of every action.
+        let mut server = TcpStream::connect(("127.0.0.1", nodes[1].port)).await.expect("connect");
+        server.write_all(b"CLIENT PAUSE 60000\r\n").await.expect("send the request");
+        let mut response = [0; 5];
+        server.read_exact(&mut response).await.expect("read the reply");
+        assert_eq!(response, *b"+OK\r\n");
         let paused = Instant::now();
         eventually("reason", async || plan.rollout().await.ok()?.cause).await;
-        took.push(paused.elapsed());
-        controller.terminate().await.expect("it waits").expect("it is ours");
+        latencies.push(paused.elapsed());
+        controller.terminate().await.expect("join the wait task").expect("child process exists");
     }
-    took
+    latencies
 }
 
 fn name() -> ClusterName {
     ClusterName::new("default").expect("a name")
 }
 
-/// Has every other shard take nearly all slots; returns once the first have moved.
+/// Starts a rollout that moves nearly all slots to every second shard, and waits for its first progress.
 async fn begin(client: &Sdk) -> PlanHandle {
     let cluster = client.cluster(&name());
-    let shown = eventually("cluster with nodes", async || {
-        cluster.show().await.ok().filter(|shown| shown.nodes > 0 && shown.unassigned == 0)
+    let details = eventually("cluster with nodes", async || {
+        cluster.show().await.ok().filter(|details| details.nodes > 0 && details.unassigned == 0)
     })
     .await;
-    let limits = Some(LimitsPatch { slots_per_second: Some(Some(PACE)), ..LimitsPatch::default() });
+    let limits = Some(LimitsPatch { slots_per_second: Some(Some(SLOTS_PER_SECOND)), ..LimitsPatch::default() });
     let policy = Some(PolicyPatch { author_may_approve: Some(true), limits, ..PolicyPatch::default() });
     let patch = ClusterPatch { policy, ..ClusterPatch::default() };
-    cluster.configure(shown.revision, &patch).await.expect("the newest revision");
+    cluster.configure(details.revision, &patch).await.expect("the newest revision");
     let (shards, heavy) = (cluster.shards().await.expect("shards"), Weight::new(100).expect("a weight"));
     let reweight = shards.into_iter().step_by(2).map(|shard| (shard.id, heavy)).collect();
     let request = PlanRequest { reweight, ..PlanRequest::default() };
-    let plan = cluster.propose(&request, false).await.expect("a goal within reach").plan.expect("slots to move");
+    let plan = cluster.propose(&request, false).await.expect("feasible goal").plan.expect("slots to move");
     let needed = plan.checks.iter().filter(|check| check.needs_ack);
     let acks = needed.map(|check| Text::new(&check.code).expect("a short text")).collect();
     let handle = cluster.plan(&plan.id);
     let approval = ApprovalRequest { digest: plan.digest, acks, reason: None };
-    handle.approve(&approval).await.expect("the author may");
-    handle.start(&ReasonRequest::default()).await.expect("it is approved");
+    handle.approve(&approval).await.expect("approve the plan");
+    handle.start(&ReasonRequest::default()).await.expect("start the rollout");
     eventually("slot that has moved", async || {
         handle.rollout().await.ok().filter(|rollout| rollout.progress.slots_done > 0)
     })

@@ -1,12 +1,11 @@
 #!/usr/bin/env python3
-"""The planner beside OpenStack Swift's RingBuilder and redis-cli's algorithm, in one run.
+"""Compares the planner with OpenStack Swift's RingBuilder and redis-cli's rebalancing algorithm.
 
     cargo build --release && benches/peers/planner.py [path/to/slotkeeper]
 
-Moves, ranges afterwards and time of the same scale events on 16384 slots (part power 14, one replica); of several events,
-one after another, all moves, all time, and the ranges in the end. Swift comes from PyPI (`pip install swift`, in a virtual
-environment); where it cannot be imported, its column says so. redis-cli's `--cluster rebalance` is written out below as
-clusterManagerCommandRebalance of Redis 7.0 does it.
+Reports total moves, final range count and total time for scaling events on 16384 slots (part power 14, one replica).
+Swift is optional: run `pip install swift` in a virtual environment. The RedisCli class models
+clusterManagerCommandRebalance from Redis 7.0.
 """
 
 import ctypes
@@ -20,7 +19,7 @@ SLOTS = 16384
 
 
 def contiguous(weights):
-    """Owners by weight, extra slots by largest remainder, then to the lowest id."""
+    """Assigns contiguous slots by weight, using largest remainders and breaking ties by lowest ID."""
     total = sum(weights)
     counts = [SLOTS * w // total for w in weights]
     order = sorted(range(len(weights)), key=lambda i: -(SLOTS * weights[i] % total))
@@ -33,7 +32,7 @@ def ranges(owners):
     return 1 + sum(a != b for a, b in zip(owners, owners[1:]))
 
 
-# name, weights at first, then after each change (0: drained)
+# name, initial weights, weights after each change (0 means drained)
 CASES = [
     ("3→4", [1] * 3, [1] * 4),
     ("10→11", [1] * 10, [1] * 11),
@@ -49,7 +48,7 @@ CASES = [
 
 
 class Slotkeeper:
-    """A process for each plan: `plan create --offline` with the output of CLUSTER NODES."""
+    """Runs `plan create --offline` on CLUSTER NODES output, with one process per plan."""
 
     def __init__(self, binary, owners):
         self.binary, self.owners = binary, list(owners)
@@ -83,7 +82,7 @@ class Slotkeeper:
             for first, last in move["ranges"]:
                 self.owners[first : last + 1] = [int(move["to"], 16)] * (last + 1 - first)
         if ranges(self.owners) != plan["summary"]["ranges_after"]:
-            raise SystemExit(f"slotkeeper tells {plan['summary']['ranges_after']} ranges, its moves make {ranges(self.owners)}")
+            raise SystemExit(f"plan reports {plan['summary']['ranges_after']} ranges, expected {ranges(self.owners)}")
         return seconds
 
 
@@ -129,7 +128,7 @@ class Swift:
         for i, weight in enumerate(weights):
             self.builder.add_dev(self.device(i, weight))
         self.builder.rebalance(seed=1)
-        # The same contiguous start for all.
+        # Start from the same contiguous assignment as the other planners.
         for part, owner in enumerate(owners):
             self.builder._replica2part2dev[0][part] = owner
         for dev in self.builder.devs:
@@ -155,7 +154,7 @@ class Swift:
 
 
 def run(peer, steps):
-    """Moves and time of all changes, one after another, and the ranges in the end."""
+    """Applies the changes in order and formats total moves, final range count and total time."""
     moves, seconds = 0, 0.0
     for before, after in zip(steps, steps[1:]):
         first = list(peer.owners)
@@ -169,8 +168,8 @@ def main():
     try:
         importlib.import_module("swift.common.ring")
         with_swift = True
-    except ImportError as why:
-        print(f"Swift is not here ({why}): pip install swift", file=sys.stderr)
+    except ImportError as error:
+        print(f"cannot import Swift ({error}); run `pip install swift`", file=sys.stderr)
         with_swift = False
     print("| case | slotkeeper: moves, ranges, time of the process | redis-cli 7.0 | Swift |")
     print("|---|---|---|---|")

@@ -3,13 +3,11 @@
 mod architecture;
 #[cfg(feature = "server")]
 mod cli;
-#[cfg(feature = "server")]
-mod client_http;
+mod client;
 #[cfg(feature = "server")]
 mod e2e;
 #[cfg(feature = "server")]
 mod harness;
-mod keyslot;
 mod linearizability;
 #[cfg(feature = "server")]
 mod redis;
@@ -35,7 +33,3 @@ mod simulation;
 mod state;
 #[cfg(feature = "server")]
 mod scripted;
-#[cfg(feature = "server")]
-mod tls;
-#[cfg(feature = "server")]
-mod topology_cache;

@@ -1,5 +1,4 @@
-//! What clients do: they change registers and read them, follow topologies, and have rollouts carried out. Each says
-//! what it saw to the oracle.
+//! Simulated clients that read and write registers, poll topologies and report their observations to the oracle.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -12,8 +11,8 @@ use serde_json::json;
 use slotkeeper::domain::{Epoch, Generation, Version};
 use tokio::time::sleep;
 
-use super::member::{Seat, host, is};
-use super::net::{Answer, request};
+use super::member::{Machine, host, is_set};
+use super::net::{ApiResponse, request};
 use super::oracle::Oracle;
 
 const NODES: &str = "\
@@ -22,71 +21,71 @@ bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb 10.0.0.2:7000@17000 master - 0 0 2 conn
 ";
 const REGISTERS: [&str; 2] = ["aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa", "bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb"];
 
-/// What the clients of one run share.
+/// State shared by all clients of a run.
 pub struct Clients {
     pub oracle: Arc<Mutex<Oracle>>,
-    pub seats: Vec<Arc<Seat>>,
-    /// The hosts that clients know as members.
+    pub machines: Vec<Arc<Machine>>,
+    /// Hosts that clients send requests to.
     pub members: Mutex<Vec<u64>>,
-    /// Whether the group is changed.
-    regrouping: bool,
+    /// Whether this run changes the membership.
+    reconfigure: bool,
     pub seed: u64,
     pub serial: AtomicU64,
-    /// Both clusters are there.
+    /// Both clusters have been imported.
     ready: AtomicBool,
-    /// Ask more often for a while.
-    pub hurry: AtomicBool,
-    /// A host that is to die for good as soon as the group can do without it.
-    pub doomed: Mutex<Option<u64>>,
-    /// The faults are over: end what is under way.
+    /// Clients shorten their pauses while this is set.
+    pub burst: AtomicBool,
+    /// A host to destroy as soon as the group can tolerate its loss.
+    pub kill_target: Mutex<Option<u64>>,
+    /// Fault injection has ended, so clients finish the operations in progress.
     pub healed: AtomicBool,
-    /// A write that began after the healing was acknowledged.
-    pub wrote_healed: AtomicBool,
-    /// No rollout is under way any more.
-    pub rolled_out: AtomicBool,
-    /// The dead are taken out of the group.
-    pub regrouped: AtomicBool,
+    /// A write that started after healing was acknowledged.
+    pub wrote_after_heal: AtomicBool,
+    /// No rollout is in progress.
+    pub rollouts_done: AtomicBool,
+    /// All destroyed members have been removed from the group.
+    pub membership_done: AtomicBool,
     pub stop: AtomicBool,
 }
 
 impl Clients {
-    pub fn new(oracle: Arc<Mutex<Oracle>>, seats: Vec<Arc<Seat>>, regrouping: bool, seed: u64) -> Self {
-        let members = seats.iter().filter(|seat| seat.in_play()).map(|seat| seat.number).collect();
+    pub fn new(oracle: Arc<Mutex<Oracle>>, machines: Vec<Arc<Machine>>, reconfigure: bool, seed: u64) -> Self {
+        let members = machines.iter().filter(|machine| machine.is_active()).map(|machine| machine.number).collect();
         Self {
             oracle,
-            seats,
+            machines,
             members: Mutex::new(members),
-            regrouping,
+            reconfigure,
             seed,
             serial: AtomicU64::new(0),
             ready: AtomicBool::new(false),
-            hurry: AtomicBool::new(false),
-            doomed: Mutex::default(),
+            burst: AtomicBool::new(false),
+            kill_target: Mutex::default(),
             healed: AtomicBool::new(false),
-            wrote_healed: AtomicBool::new(false),
-            rolled_out: AtomicBool::new(false),
-            regrouped: AtomicBool::new(!regrouping),
+            wrote_after_heal: AtomicBool::new(false),
+            rollouts_done: AtomicBool::new(false),
+            membership_done: AtomicBool::new(!reconfigure),
             stop: AtomicBool::new(false),
         }
     }
 
-    pub fn told(&self, tell: impl FnOnce(&mut Oracle)) {
-        tell(&mut self.oracle.lock().unwrap());
+    pub fn with_oracle(&self, update: impl FnOnce(&mut Oracle)) {
+        update(&mut self.oracle.lock().unwrap());
     }
 
     pub fn stopped(&self) -> bool {
-        is(&self.stop)
+        is_set(&self.stop)
     }
 
     pub fn healed(&self) -> bool {
-        is(&self.healed)
+        is_set(&self.healed)
     }
 }
 
 /// Runs every client until they are stopped.
 pub async fn run(clients: Arc<Clients>) -> turmoil::Result {
-    let seats = clients.seats.iter().cloned();
-    let polls = seats.map(|seat| tokio::spawn(Client::new(&clients, 100 + seat.number).follow(seat)));
+    let machines = clients.machines.iter().cloned();
+    let polls = machines.map(|machine| tokio::spawn(Client::new(&clients, 100 + machine.number).follow(machine)));
     let mut tasks: Vec<_> = polls.collect();
     Client::new(&clients, 0).prepare().await;
     clients.ready.store(true, Ordering::Relaxed);
@@ -95,8 +94,8 @@ pub async fn run(clients: Arc<Clients>) -> turmoil::Result {
     }
     tasks.push(tokio::spawn(Client::new(&clients, 3).read_registers()));
     tasks.push(tokio::spawn(Client::new(&clients, 4).roll_out()));
-    if clients.regrouping {
-        tasks.push(tokio::spawn(Client::new(&clients, 5).regroup()));
+    if clients.reconfigure {
+        tasks.push(tokio::spawn(Client::new(&clients, 5).change_membership()));
     }
     for task in tasks {
         task.await?;
@@ -105,69 +104,70 @@ pub async fn run(clients: Arc<Clients>) -> turmoil::Result {
 }
 
 pub struct Client {
-    pub all: Arc<Clients>,
+    pub shared: Arc<Clients>,
     number: u64,
     pub rng: SmallRng,
 }
 
 impl Client {
-    fn new(all: &Arc<Clients>, number: u64) -> Self {
-        let rng = SmallRng::seed_from_u64(all.seed.wrapping_mul(1009).wrapping_add(number));
-        Self { all: Arc::clone(all), number, rng }
+    fn new(shared: &Arc<Clients>, number: u64) -> Self {
+        let rng = SmallRng::seed_from_u64(shared.seed.wrapping_mul(1009).wrapping_add(number));
+        Self { shared: Arc::clone(shared), number, rng }
     }
 
-    fn somebody(&mut self) -> String {
-        let members = self.all.members.lock().unwrap();
+    fn random_member(&mut self) -> String {
+        let members = self.shared.members.lock().unwrap();
         host(members[self.rng.random_range(0..members.len())])
     }
 
-    pub async fn pause(&mut self, most_ms: u64) {
-        let most_ms = if is(&self.all.hurry) { most_ms.min(40) } else { most_ms };
-        sleep(Duration::from_millis(self.rng.random_range(1..=most_ms))).await;
+    pub async fn pause(&mut self, max_ms: u64) {
+        let max_ms = if is_set(&self.shared.burst) { max_ms.min(40) } else { max_ms };
+        sleep(Duration::from_millis(self.rng.random_range(1..=max_ms))).await;
     }
 
-    /// One request. What was sent before the healing and got lost is not waited for long after it.
-    async fn ask(
+    /// Sends one request. A request sent before healing may have been lost, so it is abandoned soon after healing.
+    async fn send(
         &self,
         to: &str,
         method: Method,
         path: &str,
         headers: &[(&'static str, String)],
         body: &str,
-    ) -> Option<Answer> {
-        let began_healed = self.all.healed();
+    ) -> Option<ApiResponse> {
+        let began_healed = self.shared.healed();
         let healed_meanwhile = async {
-            while began_healed || !self.all.healed() {
+            while began_healed || !self.shared.healed() {
                 sleep(Duration::from_millis(100)).await;
             }
             sleep(Duration::from_millis(300)).await;
         };
         tokio::select! {
             biased;
-            answer = request(to, method, path, headers, body) => answer,
+            response = request(to, method, path, headers, body) => response,
             () = healed_meanwhile => None,
         }
     }
 
-    /// Sends a request until a member answers it for good; the same key tells it is the same request.
-    pub async fn insist(
+    /// Retries a request on random members, with one idempotency key, until the status is below 500.
+    /// Returns `None` if the outcome is unknown.
+    pub async fn send_with_retries(
         &mut self,
         method: Method,
         path: &str,
         headers: &[(&'static str, String)],
         body: &str,
-    ) -> Option<Answer> {
-        let serial = self.all.serial.fetch_add(1, Ordering::Relaxed);
+    ) -> Option<ApiResponse> {
+        let serial = self.shared.serial.fetch_add(1, Ordering::Relaxed);
         let mut headers = headers.to_vec();
         headers.push(("idempotency-key", format!("key-{serial}")));
-        let attempts = if self.all.healed() { 40 } else { 6 };
+        let attempts = if self.shared.healed() { 40 } else { 6 };
         for _ in 0..attempts {
-            let to = self.somebody();
-            match self.ask(&to, method.clone(), path, &headers, body).await {
-                Some(answer) if answer.status.as_u16() < 500 => return Some(answer),
+            let to = self.random_member();
+            match self.send(&to, method.clone(), path, &headers, body).await {
+                Some(response) if response.status.as_u16() < 500 => return Some(response),
                 _ => {}
             }
-            if self.all.stopped() {
+            if self.shared.stopped() {
                 break;
             }
             self.pause(200).await;
@@ -175,38 +175,38 @@ impl Client {
         None
     }
 
-    pub async fn get(&mut self, path: &str) -> Option<Answer> {
-        let to = self.somebody();
-        self.ask(&to, Method::GET, path, &[], "").await.filter(|answer| answer.status == 200)
+    pub async fn get(&mut self, path: &str) -> Option<ApiResponse> {
+        let to = self.random_member();
+        self.send(&to, Method::GET, path, &[], "").await.filter(|response| response.status == 200)
     }
 
-    /// Makes the clusters: `default`, for rollouts, is there; `reg` has the registers.
+    /// Sets up two clusters: `default` for rollouts and `reg` for the registers.
     async fn prepare(&mut self) {
         let text = [("content-type", "text/plain".to_owned())];
         let create = json!({"name": "reg", "driver": "manual"}).to_string();
         for (path, headers, body) in [
-            // Made by the first leader, unless somebody makes another one before.
+            // The first leader creates `default` only if no other cluster exists, so this comes first.
             ("/v1/clusters/default/import", &text[..], NODES),
             ("/v1/clusters", &[], create.as_str()),
             ("/v1/clusters/reg/import", &text, NODES),
         ] {
             loop {
                 match self
-                    .insist(Method::POST, path, headers, body)
+                    .send_with_retries(Method::POST, path, headers, body)
                     .await
-                    .map(|answer| (answer.status.as_u16(), answer))
+                    .map(|response| (response.status.as_u16(), response))
                 {
                     Some((200 | 201 | 409, _)) => break,
-                    // The cluster that every group starts with is not there yet.
+                    // `default` may not exist yet.
                     Some((404, _)) | None => self.pause(50).await,
-                    Some((_, answer)) => panic!("{path}: {answer:?}"),
+                    Some((_, response)) => panic!("{path}: {response:?}"),
                 }
             }
         }
     }
 
     async fn write_registers(mut self) {
-        while !self.all.stopped() {
+        while !self.shared.stopped() {
             self.write_one().await;
             self.pause(400).await;
         }
@@ -215,37 +215,40 @@ impl Client {
     async fn write_one(&mut self) {
         let register = REGISTERS[self.rng.random_range(0..2)];
         let Some((revision, _)) = self.read_one(register).await else { return };
-        let began_healed = self.all.healed();
-        let value = format!("z{}", self.all.serial.fetch_add(1, Ordering::Relaxed));
+        let began_healed = self.shared.healed();
+        let value = format!("z{}", self.shared.serial.fetch_add(1, Ordering::Relaxed));
         let path = format!("/v1/clusters/reg/nodes/{register}");
-        let floor = self.all.oracle.lock().unwrap().floor(register);
+        let floor = self.shared.oracle.lock().unwrap().floor(register);
         let headers = [("if-match", format!("\"r{revision}\""))];
-        let answer = self.insist(Method::PATCH, &path, &headers, &json!({"zone": value}).to_string()).await;
-        match answer.map(|answer| (answer.status.as_u16(), answer)) {
-            Some((200, answer)) => {
-                // A repeated request tells of the register as it is now; only the epoch is that of its own write.
-                let shown = answer.json["node"]["zone"].as_str().unwrap_or_default().to_owned();
-                let revision = revision_of(answer.header("etag")).expect("a revision");
-                let epoch = answer.number("epoch");
-                self.all.told(|oracle| {
-                    if shown == value {
-                        oracle.wrote(register, floor, revision, epoch, &value);
+        let response =
+            self.send_with_retries(Method::PATCH, &path, &headers, &json!({"zone": value}).to_string()).await;
+        match response.map(|response| (response.status.as_u16(), response)) {
+            Some((200, response)) => {
+                // A retry returns the current register value. Only the epoch belongs to the original write.
+                let current = response.json["node"]["zone"].as_str().unwrap_or_default().to_owned();
+                let revision = revision_of(response.header("etag")).expect("a revision");
+                let epoch = response.number("epoch");
+                self.shared.with_oracle(|oracle| {
+                    if current == value {
+                        oracle.record_write(register, floor, revision, epoch, &value);
                     } else {
-                        oracle.wrote_before(register, floor, epoch, &value);
+                        oracle.record_overwritten_write(register, floor, epoch, &value);
                     }
                 });
                 if began_healed {
-                    self.all.wrote_healed.store(true, Ordering::Relaxed);
+                    self.shared.wrote_after_heal.store(true, Ordering::Relaxed);
                 }
             }
-            Some((412, _)) => self.all.told(|oracle| oracle.refused(register, &value)),
-            Some((_, answer)) => self.all.told(|oracle| oracle.violation(format!("a write: {answer:?}"))),
-            None => self.all.told(|oracle| oracle.counts.unknown += 1),
+            Some((412, _)) => self.shared.with_oracle(|oracle| oracle.record_rejection(register, &value)),
+            Some((_, response)) => {
+                self.shared.with_oracle(|oracle| oracle.violation(format!("write failed: {response:?}")))
+            }
+            None => self.shared.with_oracle(|oracle| oracle.counts.unknown += 1),
         }
     }
 
     async fn read_registers(mut self) {
-        while !self.all.stopped() {
+        while !self.shared.stopped() {
             let register = REGISTERS[self.rng.random_range(0..2)];
             match self.rng.random_range(0..4) {
                 0 => drop(self.read_one(register).await),
@@ -257,79 +260,79 @@ impl Client {
     }
 
     async fn read_one(&mut self, register: &str) -> Option<(u64, String)> {
-        let floor = self.all.oracle.lock().unwrap().floor(register);
+        let floor = self.shared.oracle.lock().unwrap().floor(register);
         let (revision, value) = self.get_register(register, "linearizable").await?;
-        self.all.told(|oracle| oracle.read(register, floor, revision, &value));
+        self.shared.with_oracle(|oracle| oracle.read(register, floor, revision, &value));
         Some((revision, value))
     }
 
     async fn read_by_lease(&mut self, register: &str) {
         let began = {
-            let mut oracle = self.all.oracle.lock().unwrap();
+            let mut oracle = self.shared.oracle.lock().unwrap();
             (oracle.now_ms, oracle.floor(register))
         };
         if let Some((revision, value)) = self.get_register(register, "lease").await {
-            self.all.told(|oracle| oracle.read_by_lease(register, began, revision, &value));
+            self.shared.with_oracle(|oracle| oracle.read_by_lease(register, began, revision, &value));
         }
     }
 
     async fn get_register(&mut self, register: &str, consistency: &str) -> Option<(u64, String)> {
-        let answer = self.get(&format!("/v1/clusters/reg/nodes/{register}?consistency={consistency}")).await?;
-        let value = answer.json["zone"].as_str().unwrap_or_default().to_owned();
-        Some((revision_of(answer.header("etag"))?, value))
+        let response = self.get(&format!("/v1/clusters/reg/nodes/{register}?consistency={consistency}")).await?;
+        let value = response.json["zone"].as_str().unwrap_or_default().to_owned();
+        Some((revision_of(response.header("etag"))?, value))
     }
 
-    /// Reads at one member what is known to have been written.
+    /// Checks that a linearizable read on `member` reflects all acknowledged writes.
     async fn read_topology_at(&mut self, member: u64) {
-        let floor = self.all.oracle.lock().unwrap().floor(REGISTERS[0]);
+        let floor = self.shared.oracle.lock().unwrap().floor(REGISTERS[0]);
         let path = "/v1/clusters/reg/topology?consistency=linearizable";
-        match self.ask(&host(member), Method::GET, path, &[], "").await {
-            Some(answer) if answer.status == 200 => {
-                self.all.told(|oracle| oracle.read_epoch(floor, version_of(&answer).epoch.0));
+        match self.send(&host(member), Method::GET, path, &[], "").await {
+            Some(response) if response.status == 200 => {
+                self.shared.with_oracle(|oracle| oracle.read_epoch(floor, version_of(&response).epoch.0));
             }
             _ => {}
         }
     }
 
     async fn read_topology(&mut self, register: &str) {
-        let floor = self.all.oracle.lock().unwrap().floor(register);
+        let floor = self.shared.oracle.lock().unwrap().floor(register);
         let path = "/v1/clusters/reg/topology?consistency=linearizable";
-        if let Some(answer) = self.get(path).await {
-            let (version, client) = (version_of(&answer), usize::try_from(self.number).expect("small"));
-            self.all.told(|oracle| {
+        if let Some(response) = self.get(path).await {
+            let (version, client) = (version_of(&response), usize::try_from(self.number).expect("value fits"));
+            self.shared.with_oracle(|oracle| {
                 oracle.read_epoch(floor, version.epoch.0);
-                oracle.held(client, "reg", version);
+                oracle.check_client_version(client, "reg", version);
             });
         }
     }
 
-    /// Follows both topologies at one member, by long polls and by asking anew, and reads what must not be stale.
-    async fn follow(mut self, seat: Arc<Seat>) {
-        let (member, mut held) = (seat.number, [Version::default(); 2]);
-        while !self.all.stopped() {
-            if !seat.in_play() {
+    /// Follows both topologies on one member with long polls and plain reads. Adds linearizable reads during bursts.
+    async fn follow(mut self, machine: Arc<Machine>) {
+        let (member, mut versions) = (machine.number, [Version::default(); 2]);
+        while !self.shared.stopped() {
+            if !machine.is_active() {
                 sleep(Duration::from_millis(100)).await;
                 continue;
             }
-            if is(&self.all.hurry) && self.rng.random_bool(0.3) {
+            if is_set(&self.shared.burst) && self.rng.random_bool(0.3) {
                 self.read_topology_at(member).await;
             }
-            let which = self.rng.random_range(0..2);
-            let cluster = ["reg", "default"][which];
+            let index = self.rng.random_range(0..2);
+            let cluster = ["reg", "default"][index];
             let path = if self.rng.random_bool(0.7) {
-                format!("/v1/clusters/{cluster}/topology?after={}&wait=1s", held[which])
+                format!("/v1/clusters/{cluster}/topology?after={}&wait=1s", versions[index])
             } else {
                 format!("/v1/clusters/{cluster}/topology")
             };
-            match self.ask(&host(member), Method::GET, &path, &[], "").await {
-                Some(answer) if answer.status == 200 || answer.status == 204 => {
-                    let version = version_of(&answer);
-                    let tag = if answer.status == 200 { answer.header("etag") } else { "" };
-                    self.all.told(|oracle| oracle.published(member, cluster, version, tag));
-                    held[which] = version;
+            match self.send(&host(member), Method::GET, &path, &[], "").await {
+                Some(response) if response.status == 200 || response.status == 204 => {
+                    let version = version_of(&response);
+                    let tag = if response.status == 200 { response.header("etag") } else { "" };
+                    self.shared.with_oracle(|oracle| oracle.check_published(member, cluster, version, tag));
+                    versions[index] = version;
                     self.pause(250).await;
                 }
-                // Soon again: the first answer after a restart is the one that must not go back.
+                // Retry quickly: the first response after a restart is the most likely to be stale.
                 _ => self.pause(60).await,
             }
         }
@@ -340,7 +343,7 @@ fn revision_of(tag: &str) -> Option<u64> {
     tag.trim_matches('"').strip_prefix('r')?.parse().ok()
 }
 
-fn version_of(answer: &Answer) -> Version {
-    let number = |name| answer.header(name).parse().expect("a number");
+fn version_of(response: &ApiResponse) -> Version {
+    let number = |name| response.header(name).parse().expect("a number");
     Version { generation: Generation(number("slotkeeper-generation")), epoch: Epoch(number("slotkeeper-epoch")) }
 }

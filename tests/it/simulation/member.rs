@@ -1,4 +1,4 @@
-//! A member as a simulated host: the real store, raft, controller, executor and HTTP interface, with a scripted driver.
+//! Runs a real member with a scripted driver on a simulated host.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -23,46 +23,43 @@ use slotkeeper::server::{self, ServerConfig};
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
-use super::net::{self, API_PORT, PEER_PORT, Wire, request};
+use super::net::{self, API_PORT, PEER_PORT, SimulatedTransport, request};
 use super::nodes;
 use super::oracle::Oracle;
 
-/// What is asked of a running member from outside.
+/// A command from the simulation to a running member.
 #[derive(Clone, Copy, Debug)]
-pub enum Ask {
-    /// Hand the lead over.
+pub enum Control {
     TransferLeader(MemberId),
-    /// Report the audit records.
+    /// Submit the audit log to the oracle.
     Audit,
 }
 
-/// A member that runs.
+/// Handles to a running member.
 pub struct Running {
     pub raft: Raft,
     pub controller: Controller,
     pub leading: watch::Receiver<Option<u64>>,
-    pub asks: mpsc::UnboundedSender<Ask>,
+    pub control_tx: mpsc::UnboundedSender<Control>,
 }
 
-/// A host that is a member, may become one, or was one: what outlives its crashes.
-pub struct Seat {
-    /// The host's number; that of the member as well when it is there from the first.
+/// A simulated host: the state that survives a crash of its member.
+pub struct Machine {
+    /// Host number. For initial members this is also the member ID.
     pub number: u64,
     pub seed: u64,
     pub group_seed: u64,
     pub disk: Disk,
     pub skew_ms: AtomicI64,
-    /// The first members; none on a host that joins.
+    /// Empty on a host that joins later.
     pub initial_members: BTreeMap<MemberId, String>,
-    /// The token that it may join with.
-    pub invitation: Mutex<Option<String>>,
-    /// What it was told when it joined.
+    pub join_token: Mutex<Option<String>>,
+    /// The response to this host's join request.
     pub join: Mutex<Option<Join>>,
-    /// Somebody asked the group to take it out.
-    pub leaving: AtomicBool,
-    /// It learned that it was taken out, and ended.
-    pub left: AtomicBool,
-    /// It is gone with its disk and does not come back.
+    pub removal_requested: AtomicBool,
+    /// The member learned of its removal and exited.
+    pub removed: AtomicBool,
+    /// The host and its disk are permanently lost.
     pub dead: AtomicBool,
     pub running: Mutex<Option<Running>>,
     pub starts: Mutex<u64>,
@@ -70,7 +67,7 @@ pub struct Seat {
     pub oracle: Arc<Mutex<Oracle>>,
 }
 
-impl Seat {
+impl Machine {
     pub fn new(
         number: u64,
         (group_seed, seed): (u64, u64),
@@ -85,10 +82,10 @@ impl Seat {
             disk: Disk::new(dir, seed),
             skew_ms: AtomicI64::new(0),
             initial_members,
-            invitation: Mutex::default(),
+            join_token: Mutex::default(),
             join: Mutex::default(),
-            leaving: AtomicBool::new(false),
-            left: AtomicBool::new(false),
+            removal_requested: AtomicBool::new(false),
+            removed: AtomicBool::new(false),
             dead: AtomicBool::new(false),
             running: Mutex::default(),
             starts: Mutex::default(),
@@ -97,17 +94,17 @@ impl Seat {
         }
     }
 
-    pub fn ask(&self, ask: Ask) {
+    pub fn send(&self, control: Control) {
         if let Some(running) = &*self.running.lock().unwrap() {
-            // One that has just ended does not hear it.
-            let _ = running.asks.send(ask);
+            // The member may have just exited.
+            let _ = running.control_tx.send(control);
         }
     }
 
-    /// Whether its software runs, or would if it were not down.
-    pub fn in_play(&self) -> bool {
-        let began = !self.initial_members.is_empty() || self.invitation.lock().unwrap().is_some();
-        began && !is(&self.left) && !is(&self.dead)
+    /// Whether the member is running or will be restarted.
+    pub fn is_active(&self) -> bool {
+        let enrolled = !self.initial_members.is_empty() || self.join_token.lock().unwrap().is_some();
+        enrolled && !is_set(&self.removed) && !is_set(&self.dead)
     }
 
     pub fn address(&self) -> String {
@@ -115,8 +112,7 @@ impl Seat {
     }
 }
 
-/// Whether a flag is up.
-pub fn is(flag: &AtomicBool) -> bool {
+pub fn is_set(flag: &AtomicBool) -> bool {
     flag.load(Ordering::Relaxed)
 }
 
@@ -125,90 +121,92 @@ pub fn host(number: u64) -> String {
     format!("m{number}")
 }
 
-/// Where the members reach each other.
 pub fn peer_address(number: u64) -> String {
     format!("{}:{PEER_PORT}", host(number))
 }
 
-/// The short timeouts mostly, since more happens in a second then; short logs and snapshots, so that they matter.
+/// Most seeds use short timeouts to fit more elections into a run. A short log forces snapshot transfers.
 fn tuning(seed: u64) -> Tuning {
     let times = if seed.is_multiple_of(4) { Tuning::default() } else { Tuning::fast_lan() };
     Tuning { snapshot_every: 12, entries_kept: 12, ..times }
 }
 
-/// The host's software, from a start to a crash.
-pub async fn run(seat: Arc<Seat>) -> turmoil::Result {
+/// Runs a member until it crashes or is removed.
+pub async fn run(machine: Arc<Machine>) -> turmoil::Result {
     let start = {
-        let mut starts = seat.starts.lock().unwrap();
+        let mut starts = machine.starts.lock().unwrap();
         *starts += 1;
         *starts
     };
-    seat.oracle.lock().unwrap().started();
-    let seed = seat.seed.wrapping_mul(31).wrapping_add(start);
-    if seat.initial_members.is_empty() {
-        join(&seat).await;
+    machine.oracle.lock().unwrap().record_start();
+    let seed = machine.seed.wrapping_mul(31).wrapping_add(start);
+    if machine.initial_members.is_empty() {
+        join(&machine).await;
     }
-    seeded(seed, live(seat, seed)).await
+    seeded(seed, serve(machine, seed)).await
 }
 
-/// Joins with the token, at the first members in turn, as a process does that is started for it.
-async fn join(seat: &Seat) {
-    let token = seat.invitation.lock().unwrap().clone().expect("it is started to join");
+/// Sends the join token to the first three hosts in turn until one accepts it.
+async fn join(machine: &Machine) {
+    let token = machine.join_token.lock().unwrap().clone().expect("joining host has a token");
     let authorization = [("authorization", format!("Bearer {token}"))];
-    let mut asked = seat.number;
-    while seat.join.lock().unwrap().is_none() {
-        asked += 1;
-        match request(&host(1 + asked % 3), Method::POST, "/v1/join", &authorization, "").await {
-            Some(answer) if answer.status == 200 => *seat.join.lock().unwrap() = Some(joined(&answer.json)),
+    let mut attempt = machine.number;
+    while machine.join.lock().unwrap().is_none() {
+        attempt += 1;
+        match request(&host(1 + attempt % 3), Method::POST, "/v1/join", &authorization, "").await {
+            Some(response) if response.status == 200 => {
+                *machine.join.lock().unwrap() = Some(parse_join(&response.json))
+            }
             _ => sleep(Duration::from_millis(50)).await,
         }
     }
 }
 
-fn joined(answer: &Value) -> Join {
+fn parse_join(response: &Value) -> Join {
     let number = |value: &Value| value.as_u64().expect("a number");
-    let text = |value: &Value| value.as_str().expect("a text").to_owned();
-    let members = answer["members"].as_array().expect("members").iter();
+    let text = |value: &Value| value.as_str().expect("a string").to_owned();
+    let members = response["members"].as_array().expect("members").iter();
     Join {
-        group_id: text(&answer["group_id"]),
-        member_id: number(&answer["member_id"]),
+        group_id: text(&response["group_id"]),
+        member_id: number(&response["member_id"]),
         members: members.map(|peer| (number(&peer["id"]), text(&peer["peer_address"]))).collect(),
     }
 }
 
-fn config(seat: &Arc<Seat>) -> Config {
-    let hook = Arc::downgrade(seat);
-    let join = seat.join.lock().unwrap().clone();
+fn config(machine: &Arc<Machine>) -> Config {
+    let hook = Arc::downgrade(machine);
+    let join = machine.join.lock().unwrap().clone();
     Config {
-        member_id: join.is_none().then_some(seat.number),
-        initial_members: seat.initial_members.clone(),
+        member_id: join.is_none().then_some(machine.number),
+        initial_members: machine.initial_members.clone(),
         join,
-        tuning: tuning(seat.group_seed),
+        tuning: tuning(machine.group_seed),
         on_fatal: FatalHook::new(move |reason| {
-            if let Some(seat) = hook.upgrade() {
-                seat.fatal.lock().unwrap().get_or_insert_with(|| reason.to_owned());
+            if let Some(machine) = hook.upgrade() {
+                machine.fatal.lock().unwrap().get_or_insert_with(|| reason.to_owned());
             }
         }),
-        ..Config::new(std::path::Path::new("unused"), &seat.address())
+        ..Config::new(std::path::Path::new("unused"), &machine.address())
     }
 }
 
-async fn live(seat: Arc<Seat>, seed: u64) -> turmoil::Result {
-    let opened = Raft::open_simulated(config(&seat), seat.disk.clone(), Arc::new(Wire::default())).await;
+async fn serve(machine: Arc<Machine>, seed: u64) -> turmoil::Result {
+    let opened =
+        Raft::open_simulated(config(&machine), machine.disk.clone(), Arc::new(SimulatedTransport::default())).await;
     let (raft, peers) = match opened {
-        Err(OpenError::Refused { reason: why, .. }) if is(&seat.leaving) => {
-            leave(&seat, &why);
+        Err(OpenError::Refused { reason, .. }) if is_set(&machine.removal_requested) => {
+            record_removal(&machine, &reason);
             return Ok(());
         }
-        // Its disk failed while it started: the process has ended, and what is left of it is cleared away in a moment.
-        Err(_) if seat.fatal.lock().unwrap().is_some() => return std::future::pending().await,
+        // The disk failed during startup. The fault injector will crash this host.
+        Err(_) if machine.fatal.lock().unwrap().is_some() => return std::future::pending().await,
         opened => opened?,
     };
     let rng = Mutex::new(SmallRng::seed_from_u64(seed));
-    let clock_of = Arc::clone(&seat);
+    let clock_machine = Arc::clone(&machine);
     let clock = move || {
-        let now = i64::try_from(turmoil::since_epoch().expect("on a host").as_millis()).expect("a time of today");
-        Instant(u64::try_from(now + clock_of.skew_ms.load(Ordering::Relaxed)).expect("a time after 1970"))
+        let now = i64::try_from(turmoil::since_epoch().expect("on a host").as_millis()).expect("timestamp fits");
+        Instant(u64::try_from(now + clock_machine.skew_ms.load(Ordering::Relaxed)).expect("a time after 1970"))
     };
     let random = move || {
         let mut bits = [0; 32];
@@ -216,82 +214,80 @@ async fn live(seat: Arc<Seat>, seed: u64) -> turmoil::Result {
         bits
     };
     let controller = Controller::with_sources(raft.clone(), clock, random);
-    let (asks, asked) = mpsc::unbounded_channel();
-    let running = Running { raft: raft.clone(), controller: controller.clone(), leading: raft.leading(), asks };
-    *seat.running.lock().unwrap() = Some(running);
+    let (control_tx, control_rx) = mpsc::unbounded_channel();
+    let running = Running { raft: raft.clone(), controller: controller.clone(), leading: raft.leading(), control_tx };
+    *machine.running.lock().unwrap() = Some(running);
 
     let (_stop, stopping) = watch::channel(false);
-    let driver = nodes::driver(&seat, controller.clone(), seed);
+    let driver = nodes::driver(&machine, controller.clone(), seed);
     let drivers = executor::drivers([Arc::new(driver) as Arc<dyn Driver>]);
     drop(controller.spawn_background(stopping.clone()));
     drop(executor::spawn(controller.clone(), drivers, stopping));
     let router = server::router(controller.clone(), ServerConfig { insecure_dev: true, ..ServerConfig::default() });
-    tokio::spawn(async move { controller.bootstrap(&first_start(), |_| {}).await });
-    let peers = peers.layer(from_fn_with_state(Arc::clone(&seat), count_snapshots));
+    tokio::spawn(async move { controller.bootstrap(&bootstrap_config(), |_| {}).await });
+    let peers = peers.layer(from_fn_with_state(Arc::clone(&machine), count_snapshots));
     let mut removed = raft.removed();
-    let ended = async {
+    let removal = async {
         match removed.wait_for(Option::is_some).await {
-            Ok(why) => why.clone().unwrap_or_default(),
-            // The member ends in another way.
+            Ok(reason) => reason.clone().unwrap_or_default(),
+            // Raft stopped for another reason.
             Err(_) => std::future::pending().await,
         }
     };
     tokio::select! {
-        ended = net::serve(PEER_PORT, peers) => Ok(ended?),
-        ended = net::serve(API_PORT, router) => Ok(ended?),
-        () = listen(&seat, &raft, asked) => Ok(()),
-        why = ended => {
-            *seat.running.lock().unwrap() = None;
+        result = net::serve(PEER_PORT, peers) => Ok(result?),
+        result = net::serve(API_PORT, router) => Ok(result?),
+        () = handle_controls(&machine, &raft, control_rx) => Ok(()),
+        reason = removal => {
+            *machine.running.lock().unwrap() = None;
             raft.shutdown().await;
-            leave(&seat, &why);
+            record_removal(&machine, &reason);
             Ok(())
         }
     }
 }
 
-/// Takes note of the snapshots that a member was given and has installed.
-async fn count_snapshots(State(seat): State<Arc<Seat>>, request: Request, next: Next) -> Response {
+/// Middleware that counts installed snapshots.
+async fn count_snapshots(State(machine): State<Arc<Machine>>, request: Request, next: Next) -> Response {
     let snapshot = request.uri().path().ends_with("/snapshot");
     let response = next.run(request).await;
     if !snapshot {
         return response;
     }
     let (head, body) = response.into_parts();
-    let body = axum::body::to_bytes(body, usize::MAX).await.expect("it is in memory");
+    let body = axum::body::to_bytes(body, usize::MAX).await.expect("read the body");
     if body.starts_with(br#"{"installed""#) {
-        let mut oracle = seat.oracle.lock().unwrap();
-        oracle.event(&format!("member {} has a snapshot installed", seat.number));
+        let mut oracle = machine.oracle.lock().unwrap();
+        oracle.event(&format!("member {} installed a snapshot", machine.number));
         oracle.counts.snapshots += 1;
     }
     Response::from_parts(head, Body::from(body))
 }
 
-async fn listen(seat: &Seat, raft: &Raft, mut asked: mpsc::UnboundedReceiver<Ask>) {
-    while let Some(ask) = asked.recv().await {
-        match ask {
-            Ask::TransferLeader(to) => drop(raft.transfer_leader(to).await),
-            Ask::Audit => {
+async fn handle_controls(machine: &Machine, raft: &Raft, mut control_rx: mpsc::UnboundedReceiver<Control>) {
+    while let Some(control) = control_rx.recv().await {
+        match control {
+            Control::TransferLeader(to) => drop(raft.transfer_leader(to).await),
+            Control::Audit => {
                 if let Ok(records) = raft.audit(0, usize::MAX).await {
                     let head = raft.read(|state| state.audit_head.clone());
-                    seat.oracle.lock().unwrap().audit(seat.number, &records, &head);
+                    machine.oracle.lock().unwrap().check_audit(machine.number, &records, &head);
                 }
             }
         }
     }
 }
 
-/// The member learned that it belongs to the group no more.
-fn leave(seat: &Seat, why: &str) {
-    seat.left.store(true, Ordering::Relaxed);
-    let mut oracle = seat.oracle.lock().unwrap();
-    oracle.event(&format!("member {} ends: {why}", seat.number));
-    if !is(&seat.leaving) {
-        oracle
-            .violation(format!("member {} ends as one that was removed, and nobody asked for it: {why}", seat.number));
+fn record_removal(machine: &Machine, reason: &str) {
+    machine.removed.store(true, Ordering::Relaxed);
+    let mut oracle = machine.oracle.lock().unwrap();
+    oracle.event(&format!("member {} exited: {reason}", machine.number));
+    if !is_set(&machine.removal_requested) {
+        oracle.violation(format!("member {} was removed without a request: {reason}", machine.number));
     }
 }
 
-fn first_start() -> BootstrapConfig {
+fn bootstrap_config() -> BootstrapConfig {
     let driver = DriverKind::Manual;
     let limits =
         Limits { slots_per_second: None, slots_per_move: 1024, moves_per_source: 2, ..driver.default_limits() };

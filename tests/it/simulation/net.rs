@@ -1,4 +1,4 @@
-//! HTTP over the simulated network: the listeners of members, the way between them, and that of clients.
+//! HTTP server, peer transport and API client on the simulated network.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -21,8 +21,8 @@ use turmoil::net::{TcpListener, TcpStream};
 pub const PEER_PORT: u16 = 7000;
 pub const API_PORT: u16 = 80;
 
-const CONNECT_WITHIN: Duration = Duration::from_millis(500);
-const REQUEST_WITHIN: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Serves a router on a port of this host.
 pub async fn serve(port: u16, router: Router) -> std::io::Result<()> {
@@ -35,19 +35,19 @@ pub async fn serve(port: u16, router: Router) -> std::io::Result<()> {
                 .timer(TokioTimer::new())
                 .header_read_timeout(Duration::from_secs(10))
                 .serve_connection(TokioIo::new(stream), service);
-            // A connection that breaks is what the simulation is about.
+            // Injected faults make connection errors expected.
             drop(connection.await);
         });
     }
 }
 
-/// The way to other members: connections that are used again while they last.
+/// Peer transport with a pool of idle connections.
 #[derive(Default)]
-pub struct Wire {
+pub struct SimulatedTransport {
     idle: Mutex<Vec<(Lane, String, SendRequest<Body>)>>,
 }
 
-impl Wire {
+impl SimulatedTransport {
     fn take(&self, lane: Lane, to: &str) -> Option<SendRequest<Body>> {
         let mut idle = self.idle.lock().unwrap();
         idle.retain(|(_, _, connection)| !connection.is_closed());
@@ -56,7 +56,7 @@ impl Wire {
     }
 }
 
-impl Transport for Wire {
+impl Transport for SimulatedTransport {
     fn send(&self, lane: Lane, request: Request<Body>) -> BoxFuture<'_, Result<Response<Body>, TransportError>> {
         Box::pin(async move {
             let to = request.uri().authority().expect("an absolute URI").to_string();
@@ -80,7 +80,7 @@ where
     B::Data: Send,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    let stream = timeout(CONNECT_WITHIN, TcpStream::connect(to)).await.map_err(|_| "no connection".to_owned())?;
+    let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(to)).await.map_err(|_| "connect timed out".to_owned())?;
     let stream = stream.map_err(|error| error.to_string())?;
     let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
     tokio::spawn(async move { drop(connection.await) });
@@ -94,15 +94,14 @@ fn in_origin_form<B>(mut request: Request<B>) -> Request<B> {
     request
 }
 
-/// What a member answered a client.
 #[derive(Debug)]
-pub struct Answer {
+pub struct ApiResponse {
     pub status: StatusCode,
     pub headers: HeaderMap,
     pub json: Value,
 }
 
-impl Answer {
+impl ApiResponse {
     pub fn number(&self, field: &str) -> u64 {
         self.json[field].as_u64().unwrap_or_else(|| panic!("no {field} in {}", self.json))
     }
@@ -112,14 +111,14 @@ impl Answer {
     }
 }
 
-/// One request of a client; none when nothing came back in time.
+/// Sends an API request. Returns `None` on a timeout or connection error.
 pub async fn request(
     to: &str,
     method: Method,
     path: &str,
     headers: &[(&'static str, String)],
     body: &str,
-) -> Option<Answer> {
+) -> Option<ApiResponse> {
     let exchange = async {
         let mut connection = connect::<Full<Bytes>>(&format!("{to}:{API_PORT}")).await.ok()?;
         let mut request = Request::builder().method(method).uri(path).header(HOST, "127.0.0.1");
@@ -135,7 +134,7 @@ pub async fn request(
         let (head, body) = response.into_parts();
         let body = body.collect().await.ok()?.to_bytes();
         let json = serde_json::from_slice(&body).unwrap_or(Value::Null);
-        Some(Answer { status: head.status, headers: head.headers, json })
+        Some(ApiResponse { status: head.status, headers: head.headers, json })
     };
-    timeout(REQUEST_WITHIN, exchange).await.ok().flatten()
+    timeout(REQUEST_TIMEOUT, exchange).await.ok().flatten()
 }

@@ -1,4 +1,4 @@
-//! What is seen, and whether it may be. Every check holds at any moment; what breaks one is kept with its words.
+//! Records observations and checks them against the guarantees in `docs/consistency.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -11,45 +11,46 @@ use slotkeeper::state::{AuditHead, AuditRecord, Cluster, State};
 
 use super::nodes::Nodes;
 
-/// How long a leader may go on to trust a lease that a member forgot when it was started again: 0.6 s, and a slow way.
+/// How long a leader may rely on a lease that a restarted member has forgotten: 600 ms plus network delay.
 const LEASE_MAX_MS: u64 = 800;
 
-/// Everything known of one run.
+/// The observed history of one run.
 #[derive(Default)]
 pub struct Oracle {
     pub now_ms: u64,
     /// When a member was last started.
     started_ms: u64,
     violations: Vec<String>,
-    /// A digest of everything that happened, for comparing runs.
+    /// Hash of all events, for comparing runs.
     trace: u64,
     log: Option<String>,
     leaders: BTreeMap<u64, MemberId>,
     hashes: BTreeMap<u64, String>,
     published: BTreeMap<(MemberId, String), Version>,
     tags: BTreeMap<(String, Version), String>,
-    held: BTreeMap<(usize, String), Version>,
+    client_versions: BTreeMap<(usize, String), Version>,
     registers: BTreeMap<String, Register>,
-    /// Epoch of the cluster of registers that a completed operation proves.
+    /// Highest epoch of the register cluster that a completed operation has observed.
     epoch_floor: u64,
     written_at: BTreeMap<u64, String>,
-    driven: BTreeSet<(PlanId, ActionId, bool)>,
+    executed: BTreeSet<(PlanId, ActionId, bool)>,
     digests: BTreeMap<PlanId, String>,
     audited: BTreeMap<MemberId, AuditHead>,
-    /// The term that each host led in when it was last looked at.
+    /// The term in which each host was leader at the last tick.
     leading: BTreeMap<u64, Option<u64>>,
     group_id: Option<String>,
-    /// The address of every member there ever was, and the number that each host has.
+    /// Addresses of all current and former members.
     addresses: BTreeMap<MemberId, String>,
-    numbers: BTreeMap<u64, MemberId>,
-    /// Numbers that were given to new members.
-    given: BTreeSet<MemberId>,
-    news: u64,
+    /// Member ID of each host.
+    member_ids: BTreeMap<u64, MemberId>,
+    /// IDs assigned to added members.
+    assigned_ids: BTreeSet<MemberId>,
+    progress: u64,
     pub nodes: Nodes,
     pub counts: Counts,
 }
 
-/// How much was done.
+/// Operation counts, used to verify the coverage of the runs.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Counts {
     pub writes: u64,
@@ -62,7 +63,7 @@ pub struct Counts {
     pub promoted: u64,
     pub removed: u64,
     pub lost: u64,
-    /// Snapshots that went to a member that the log was too short for.
+    /// Snapshots installed on lagging members.
     pub snapshots: u64,
     /// States that were compared with another at the same index.
     pub compared: u64,
@@ -87,13 +88,13 @@ impl std::ops::AddAssign for Counts {
     }
 }
 
-/// A value that clients change by compare and swap; its revision is the order of its writes.
+/// A compare-and-swap register. Revisions order its writes.
 #[derive(Default)]
 struct Register {
     values: BTreeMap<u64, String>,
     floor: u64,
-    /// Values of writes that were refused for good.
-    refused: BTreeSet<String>,
+    /// Values of writes that were definitely rejected.
+    rejected: BTreeSet<String>,
 }
 
 impl Oracle {
@@ -101,26 +102,26 @@ impl Oracle {
         Self { log: log.then(String::new), ..Self::default() }
     }
 
-    pub fn violation(&mut self, what: impl Into<String>) {
-        let what = format!("at {} ms: {}", self.now_ms, what.into());
-        self.event(&what);
-        self.violations.push(what);
+    pub fn violation(&mut self, message: impl Into<String>) {
+        let message = format!("at {} ms: {}", self.now_ms, message.into());
+        self.event(&message);
+        self.violations.push(message);
     }
 
-    fn check(&mut self, holds: bool, what: impl FnOnce() -> String) {
-        if !holds {
-            self.violation(what());
+    fn check(&mut self, condition: bool, message: impl FnOnce() -> String) {
+        if !condition {
+            self.violation(message());
         }
     }
 
-    /// Something that a second run with the same seed must do as well, at the same time.
-    pub fn event(&mut self, what: &str) {
-        let line = format!("{} {what}", self.now_ms);
+    /// Records an event. Runs with the same seed must record the same events at the same times.
+    pub fn event(&mut self, message: &str) {
+        let line = format!("{} {message}", self.now_ms);
         for byte in line.bytes() {
             self.trace = (self.trace ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
         }
         if let Some(log) = &mut self.log {
-            writeln!(log, "{line}").expect("a String takes every write");
+            writeln!(log, "{line}").expect("writing to a String cannot fail");
         }
     }
 
@@ -136,39 +137,39 @@ impl Oracle {
         self.log.take().unwrap_or_default()
     }
 
-    /// Grows with everything that is acknowledged or published for the first time.
-    pub const fn news(&self) -> u64 {
-        self.news
+    /// A counter that increases with each acknowledged write and each newly published version.
+    pub const fn progress(&self) -> u64 {
+        self.progress
     }
 
-    /// Which term a host leads in, when the world stands still.
-    pub fn stands(&mut self, host: u64, leading: Option<u64>) {
+    /// Records a host's leader term at the end of a tick.
+    pub fn observe_leadership(&mut self, host: u64, leading: Option<u64>) {
         self.leading.insert(host, leading);
         if let Some(term) = leading {
-            self.leads(term, host);
+            self.record_leader(term, host);
         }
     }
 
-    /// S6: an executor acts in a term; one that knew already at the last look that it does not lead has stopped.
-    pub fn acts_in(&mut self, host: u64, term: u64, leading: Option<u64>) {
+    /// Checks that an executor stops acting within one tick of its member losing leadership.
+    pub fn check_acting_term(&mut self, host: u64, term: u64, leading: Option<u64>) {
         let before = self.leading.get(&host).copied().flatten();
         self.check([before, leading].contains(&Some(term)), || {
-            format!("S6: member {host} acts in term {term}, and led in {before:?} before, {leading:?} now")
+            format!("member {host} acted in term {term}, but its leader term was {before:?} and is now {leading:?}")
         });
     }
 
-    /// A number was given to a new member.
-    pub fn given(&mut self, member: MemberId) {
+    /// Checks that the ID of an added member was never used before.
+    pub fn record_added_member(&mut self, member: MemberId) {
         self.counts.added += 1;
-        let new = self.given.insert(member) && !self.addresses.contains_key(&member);
-        self.check(new, || format!("number {member} is given to another member"));
+        let new = self.assigned_ids.insert(member) && !self.addresses.contains_key(&member);
+        self.check(new, || format!("member ID {member} was reused"));
     }
 
-    /// What a member says of the group: a number is one member for ever, and the group is one.
-    pub fn group(&mut self, host: u64, status: &Status) {
+    /// Checks that the group ID, member IDs and member addresses never change.
+    pub fn check_membership(&mut self, host: u64, status: &Status) {
         let group_id = self.group_id.get_or_insert_with(|| status.group_id.clone()).clone();
-        self.check(group_id == status.group_id, || format!("member {host} is of group {}", status.group_id));
-        let number = *self.numbers.entry(host).or_insert(status.id);
+        self.check(group_id == status.group_id, || format!("member {host} reports another group: {}", status.group_id));
+        let number = *self.member_ids.entry(host).or_insert(status.id);
         self.check(number == status.id, || format!("host {host} is member {number} and {}", status.id));
         for (id, address) in &status.members {
             let known = self.addresses.entry(*id).or_insert_with(|| address.clone()).clone();
@@ -176,8 +177,8 @@ impl Oracle {
         }
     }
 
-    /// One leader a term.
-    fn leads(&mut self, term: u64, member: MemberId) {
+    /// Checks that a term has at most one leader.
+    fn record_leader(&mut self, term: u64, member: MemberId) {
         if self.leaders.get(&term) == Some(&member) {
             return;
         }
@@ -187,155 +188,153 @@ impl Oracle {
         self.counts.terms = self.leaders.len() as u64;
     }
 
-    /// S11: members at the same index have the same state, to the byte.
-    pub fn state_hash(&mut self, member: MemberId, index: u64, hash: &str) {
+    /// Checks that members have identical state at the same log index.
+    pub fn check_state_hash(&mut self, member: MemberId, index: u64, hash: &str) {
         let known = self.hashes.insert(index, hash.to_owned());
         self.counts.compared += u64::from(known.is_some());
         self.check(known.is_none_or(|known| known == hash), || {
-            format!("S11: member {member} has another state at {index} than one before")
+            format!("state of member {member} diverged at index {index}")
         });
     }
 
-    /// S1, S3 and S5 of an applied state.
-    pub fn state(&mut self, member: MemberId, state: &State) {
+    /// Checks that slot owners exist, approved plans are unchanged, and completed actions were executed.
+    pub fn check_state(&mut self, member: MemberId, state: &State) {
         for (name, cluster) in &state.clusters {
             if name.as_str() == "default" {
-                self.nodes(cluster);
+                self.check_open_slots(cluster);
             }
             let owners = cluster.table.owners();
             let shards = cluster.shards.len();
             let wrong = owners.iter().position(|&owner| usize::from(owner) >= shards && owner != UNASSIGNED);
             self.check(owners.len() == SLOT_COUNT && wrong.is_none(), || {
-                format!(
-                    "S1: member {member}, cluster {name}: slot {wrong:?} of {} has no owner that exists",
-                    owners.len()
-                )
+                format!("member {member}, cluster {name}: slot {wrong:?} of {} has an unknown owner", owners.len())
             });
             for record in cluster.plans.values() {
                 let id = &record.plan.id;
                 if !record.approvals.is_empty() {
-                    let told = self.digests.get(id).cloned();
+                    let proposed = self.digests.get(id).cloned();
                     let bound = record.digest == Digest::of_plan(&record.plan);
-                    let same = told.is_none_or(|told| told == record.digest.to_string());
-                    self.check(bound && same, || format!("S3: plan {id} is approved and not what was proposed"));
+                    let same = proposed.is_none_or(|proposed| proposed == record.digest.to_string());
+                    self.check(bound && same, || format!("approved plan {id} differs from its proposal"));
                 }
                 let actions = record.rollout.iter().flat_map(|rollout| rollout.actions.iter());
                 for (action, progress) in actions {
-                    let (needs, back) = match progress.state {
+                    let (requires_execution, back) = match progress.state {
                         ActionState::Done | ActionState::Reverting => (true, false),
                         ActionState::Reverted => (true, true),
                         ActionState::Begun | ActionState::Failed => (false, false),
                     };
-                    let driven = !needs || self.driven.contains(&(id.clone(), *action, back));
-                    self.check(driven, || format!("S5: {action} of {id} is {:?} and was not driven", progress.state));
+                    let executed = !requires_execution || self.executed.contains(&(id.clone(), *action, back));
+                    self.check(executed, || format!("{action} of {id} is {:?} but was not executed", progress.state));
                 }
             }
         }
     }
 
-    /// S8: what the nodes have, beside what a member says of their cluster.
-    fn nodes(&mut self, cluster: &Cluster) {
+    /// Checks that finished rollouts left no slot open.
+    fn check_open_slots(&mut self, cluster: &Cluster) {
         if !cluster.table.shards().is_empty() {
-            self.nodes.learn(&cluster.table);
+            self.nodes.initialize(&cluster.table);
         }
         let ended = |id: &&PlanId| cluster.plans[*id].rollout.as_ref().is_some_and(|rollout| rollout.state.is_final());
         let closed = cluster.plans.keys().filter(ended).try_for_each(|plan| self.nodes.check_closed(plan));
-        if let Err(what) = closed {
-            self.violation(what);
+        if let Err(message) = closed {
+            self.violation(message);
         }
     }
 
-    /// S7, whatever is under way.
-    pub fn keys(&mut self) {
-        if let Err(what) = self.nodes.check() {
-            self.violation(what);
+    /// Checks that no key is lost or duplicated. This also holds during migrations.
+    pub fn check_keys(&mut self) {
+        if let Err(message) = self.nodes.check() {
+            self.violation(message);
         }
         self.counts.keys = self.nodes.keys();
     }
 
-    /// The end of a run: nothing is under way, so the nodes are as the controllers say.
-    pub fn settled(&mut self, state: &State) {
-        let agree = state.clusters.values().filter(|cluster| cluster.name.as_str() == "default");
-        for cluster in agree {
-            if let Err(what) = self.nodes.check_agree(&cluster.table) {
-                self.violation(what);
+    /// Checks that the nodes match the slot table at the end of a run.
+    pub fn check_final_state(&mut self, state: &State) {
+        let clusters = state.clusters.values().filter(|cluster| cluster.name.as_str() == "default");
+        for cluster in clusters {
+            if let Err(message) = self.nodes.check_matches_table(&cluster.table) {
+                self.violation(message);
             }
         }
     }
 
-    /// A driver did what it was asked.
-    pub fn driven(&mut self, plan: &PlanId, action: ActionId, direction: Direction) {
-        self.event(&format!("{action} of {plan} is driven {direction:?}"));
-        self.driven.insert((plan.clone(), action, matches!(direction, Direction::Back)));
+    /// Records that a driver completed an action.
+    pub fn record_execution(&mut self, plan: &PlanId, action: ActionId, direction: Direction) {
+        self.event(&format!("{action} of {plan} executed {direction:?}"));
+        self.executed.insert((plan.clone(), action, matches!(direction, Direction::Back)));
     }
 
-    /// A client was told the digest of a plan that it proposed.
-    pub fn proposed(&mut self, plan: &str, digest: &str) {
+    /// Records the digest returned to the client that proposed a plan.
+    pub fn record_proposal(&mut self, plan: &str, digest: &str) {
         let plan = PlanId::new(plan).expect("an id");
         self.digests.insert(plan, digest.to_owned());
     }
 
-    /// S2: a topology that a member answered. No member goes back, also over restarts; one version is one text.
-    pub fn published(&mut self, member: MemberId, cluster: &str, version: Version, tag: &str) {
+    /// Checks that a member's topology version never decreases, even across restarts, and that a version has one tag.
+    pub fn check_published(&mut self, member: MemberId, cluster: &str, version: Version, tag: &str) {
         self.counts.polls += 1;
         let key = (member, cluster.to_owned());
         let before = self.published.get(&key).copied().unwrap_or_default();
-        self.news += u64::from(version > before);
-        self.check(version >= before, || format!("S2: member {member} answers {cluster} at {version} after {before}"));
+        self.progress += u64::from(version > before);
+        self.check(version >= before, || format!("member {member} served {cluster} at {version} after {before}"));
         self.published.insert(key, version.max(before));
         if !tag.is_empty() {
             let known = self.tags.entry((cluster.to_owned(), version)).or_insert_with(|| tag.to_owned()).clone();
-            self.check(known == tag, || format!("S1: member {member} has another {cluster} at {version}"));
+            self.check(known == tag, || format!("member {member} served a different ETag for {cluster} at {version}"));
         }
     }
 
-    /// S2 for a client that says what it holds.
-    pub fn held(&mut self, client: usize, cluster: &str, version: Version) {
+    /// Checks that the versions read by one client never decrease.
+    pub fn check_client_version(&mut self, client: usize, cluster: &str, version: Version) {
         let key = (client, cluster.to_owned());
-        let before = self.held.insert(key, version).unwrap_or_default();
-        self.check(version >= before, || format!("S2: client {client} got {cluster} {version} after {before}"));
+        let before = self.client_versions.insert(key, version).unwrap_or_default();
+        self.check(version >= before, || format!("client {client} got {cluster} {version} after {before}"));
     }
 
-    /// What every operation that begins now must have seen: revision of the register, epoch of its cluster.
+    /// Returns the minimum register revision and cluster epoch that an operation starting now must observe.
     pub fn floor(&mut self, register: &str) -> (u64, u64) {
         (self.registers.entry(register.to_owned()).or_default().floor, self.epoch_floor)
     }
 
-    fn value(&mut self, register: &str, revision: u64, value: &str) {
-        let held = self.registers.entry(register.to_owned()).or_default();
-        let known = held.values.entry(revision).or_insert_with(|| value.to_owned()).clone();
-        let refused = held.refused.contains(value);
-        let twice = held.values.iter().find(|(other, text)| **other != revision && *text == value && !value.is_empty());
-        let twice = twice.map(|(other, _)| *other);
-        held.floor = held.floor.max(revision);
-        self.check(known == value, || format!("S4: revision {revision} of {register} is {value:?}, and was {known:?}"));
-        self.check(twice.is_none(), || {
-            format!("{value:?} was written to {register} twice, as {twice:?} and {revision}")
+    fn record_value(&mut self, register: &str, revision: u64, value: &str) {
+        let history = self.registers.entry(register.to_owned()).or_default();
+        let known = history.values.entry(revision).or_insert_with(|| value.to_owned()).clone();
+        let rejected = history.rejected.contains(value);
+        let duplicate =
+            history.values.iter().find(|(other, text)| **other != revision && *text == value && !value.is_empty());
+        let duplicate = duplicate.map(|(other, _)| *other);
+        history.floor = history.floor.max(revision);
+        self.check(known == value, || format!("revision {revision} of {register} is {value:?}, and was {known:?}"));
+        self.check(duplicate.is_none(), || {
+            format!("{value:?} was written to {register} twice, as {duplicate:?} and {revision}")
         });
-        self.check(!refused, || format!("{value:?} of {register} was refused and is there"));
+        self.check(!rejected, || format!("rejected value {value:?} of {register} was observed"));
     }
 
-    /// A write was acknowledged.
-    pub fn wrote(&mut self, register: &str, floor: (u64, u64), revision: u64, epoch: u64, value: &str) {
+    /// Records an acknowledged write.
+    pub fn record_write(&mut self, register: &str, floor: (u64, u64), revision: u64, epoch: u64, value: &str) {
         self.counts.writes += 1;
         self.event(&format!("{register} is {value} at revision {revision}, epoch {epoch}"));
         self.check(revision > floor.0, || {
-            format!("a write of {register} got revision {revision}; {} was there before it began", floor.0)
+            format!("write to {register} got revision {revision}, expected more than {}", floor.0)
         });
-        self.acknowledged(floor.1, epoch, value);
-        self.value(register, revision, value);
+        self.record_ack(floor.1, epoch, value);
+        self.record_value(register, revision, value);
     }
 
-    /// A write was acknowledged, and then another one came: only its epoch is known.
-    pub fn wrote_before(&mut self, register: &str, floor: (u64, u64), epoch: u64, value: &str) {
+    /// Records an acknowledged write that was already overwritten, so that only its epoch is known.
+    pub fn record_overwritten_write(&mut self, register: &str, floor: (u64, u64), epoch: u64, value: &str) {
         self.counts.writes += 1;
         self.event(&format!("{register} was {value}, epoch {epoch}"));
-        self.acknowledged(floor.1, epoch, value);
+        self.record_ack(floor.1, epoch, value);
     }
 
-    fn acknowledged(&mut self, floor: u64, epoch: u64, value: &str) {
-        self.news += 1;
-        self.check(epoch > floor, || format!("a write got epoch {epoch}; {floor} was there before it began"));
+    fn record_ack(&mut self, floor: u64, epoch: u64, value: &str) {
+        self.progress += 1;
+        self.check(epoch > floor, || format!("write got epoch {epoch}, expected more than {floor}"));
         let other = self.written_at.insert(epoch, value.to_owned());
         self.check(other.as_ref().is_none_or(|other| other == value), || {
             format!("epoch {epoch} was acknowledged for {other:?} and {value:?}")
@@ -343,54 +342,50 @@ impl Oracle {
         self.epoch_floor = self.epoch_floor.max(epoch);
     }
 
-    /// A write was refused: it must not come up later.
-    pub fn refused(&mut self, register: &str, value: &str) {
-        let held = self.registers.entry(register.to_owned()).or_default();
-        let there = held.values.values().any(|known| known == value);
-        held.refused.insert(value.to_owned());
-        self.check(!there, || format!("{value:?} of {register} is there and is refused"));
+    /// Records a rejected write, whose value must never be observed.
+    pub fn record_rejection(&mut self, register: &str, value: &str) {
+        let history = self.registers.entry(register.to_owned()).or_default();
+        let observed = history.values.values().any(|known| known == value);
+        history.rejected.insert(value.to_owned());
+        self.check(!observed, || format!("observed value {value:?} of {register} was rejected"));
     }
 
-    /// A linearizable read answered.
+    /// Records a linearizable read.
     pub fn read(&mut self, register: &str, floor: (u64, u64), revision: u64, value: &str) {
         self.counts.reads += 1;
         self.event(&format!("{register} is read as {value} at revision {revision}"));
         self.check(revision >= floor.0, || {
-            format!("a stale read of {register}: revision {revision}, and {} was known when it began", floor.0)
+            format!("stale read of {register}: revision {revision}, expected at least {}", floor.0)
         });
-        self.value(register, revision, value);
+        self.record_value(register, revision, value);
     }
 
-    /// A member starts.
-    pub fn started(&mut self) {
+    /// Records that a member started.
+    pub fn record_start(&mut self) {
         self.started_ms = self.now_ms;
     }
 
-    /// A read by the leader's lease answered: as fresh as any, unless a member has forgotten that lease.
+    /// Records a lease read. It may be stale only shortly after a restart, when a member may have forgotten the lease.
     pub fn read_by_lease(&mut self, register: &str, began: (u64, (u64, u64)), revision: u64, value: &str) {
         let (began_ms, floor) = began;
         let is_fresh = self.started_ms + LEASE_MAX_MS < began_ms;
         self.read(register, if is_fresh { floor } else { (0, 0) }, revision, value);
     }
 
-    /// A linearizable read of the topology answered.
+    /// Records a linearizable read of the topology.
     pub fn read_epoch(&mut self, floor: (u64, u64), epoch: u64) {
         self.counts.reads += 1;
-        self.check(epoch >= floor.1, || {
-            format!("a stale read: epoch {epoch}, and {} was known when it began", floor.1)
-        });
+        self.check(epoch >= floor.1, || format!("stale read: epoch {epoch}, expected at least {}", floor.1));
         self.epoch_floor = self.epoch_floor.max(epoch);
     }
 
-    /// S9 and S4 at the end: the chain has no gap, and every acknowledged write is in it.
-    pub fn audit(&mut self, member: MemberId, records: &[AuditRecord], head: &AuditHead) {
+    /// Checks that the audit chain is intact and contains every acknowledged write.
+    pub fn check_audit(&mut self, member: MemberId, records: &[AuditRecord], head: &AuditHead) {
         match AuditHead::default().verify(records) {
-            Err(broken) => self.violation(format!("S9: member {member}: {broken}")),
+            Err(error) => self.violation(format!("member {member}: {error}")),
             Ok(end) => {
                 let reached = end.seq >= head.seq;
-                self.check(reached, || {
-                    format!("S9: the audit of member {member} ends at {}, not {}", end.seq, head.seq)
-                });
+                self.check(reached, || format!("the audit of member {member} ends at {}, not {}", end.seq, head.seq));
                 self.audited.insert(member, end);
             }
         }
@@ -400,11 +395,11 @@ impl Oracle {
             .filter_map(|record| Some(record.version?.epoch.0))
             .collect();
         let lost: Vec<u64> = self.written_at.keys().copied().filter(|epoch| !recorded.contains(epoch)).collect();
-        self.check(lost.is_empty(), || format!("S4: member {member} has no record of epochs {lost:?}"));
+        self.check(lost.is_empty(), || format!("member {member} has no record of epochs {lost:?}"));
     }
 
-    /// Whose audit was looked at.
-    pub fn audited(&self) -> usize {
+    /// Number of members whose audit chain was verified.
+    pub fn audited_count(&self) -> usize {
         self.audited.len()
     }
 }

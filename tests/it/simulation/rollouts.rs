@@ -1,4 +1,4 @@
-//! The operator of rollouts: proposes, approves, starts, pauses, aborts and rolls back.
+//! A simulated operator that proposes and approves plans and starts, pauses, aborts and rolls back rollouts.
 
 use std::sync::atomic::Ordering;
 
@@ -9,21 +9,21 @@ use serde_json::{Value, json};
 use super::clients::Client;
 
 impl Client {
-    /// Has one plan after the other carried out, steered as operators do.
+    /// Rolls out one plan after another until healing.
     pub async fn roll_out(mut self) {
         let mut added: Vec<String> = Vec::new();
-        while !self.all.healed() {
+        while !self.shared.healed() {
             if let Some(plan) = self.propose(&mut added).await {
-                self.carry_out(&plan).await;
-                self.all.told(|oracle| oracle.counts.rollouts += 1);
+                self.supervise(&plan).await;
+                self.shared.with_oracle(|oracle| oracle.counts.rollouts += 1);
             }
             self.pause(300).await;
         }
-        // What an answer that was lost may have started is brought to its end as well.
-        while !self.all.stopped() {
-            match self.get("/v1/clusters/default").await.map(|answer| answer.json["active_plan"].clone()) {
-                Some(Value::Null) => self.all.rolled_out.store(true, Ordering::Relaxed),
-                Some(Value::String(plan)) => self.carry_out(&plan).await,
+        // A request whose response was lost may have started a rollout. Finish that too.
+        while !self.shared.stopped() {
+            match self.get("/v1/clusters/default").await.map(|response| response.json["active_plan"].clone()) {
+                Some(Value::Null) => self.shared.rollouts_done.store(true, Ordering::Relaxed),
+                Some(Value::String(plan)) => self.supervise(&plan).await,
                 _ => {}
             }
             self.pause(100).await;
@@ -32,51 +32,52 @@ impl Client {
 
     async fn propose(&mut self, added: &mut Vec<String>) -> Option<String> {
         let body = if added.len() >= 2 && self.rng.random_bool(0.5) {
-            json!({"drain": [added.remove(0)], "reason": "less room"})
+            json!({"drain": [added.remove(0)], "reason": "scale in"})
         } else {
-            let name = format!("n{}", self.all.serial.fetch_add(1, Ordering::Relaxed));
+            let name = format!("n{}", self.shared.serial.fetch_add(1, Ordering::Relaxed));
             added.push(name.clone());
-            json!({"add": [{"host": name, "port": 7000, "name": name}], "reason": "more room"})
+            json!({"add": [{"host": name, "port": 7000, "name": name}], "reason": "scale out"})
         };
-        let answer = self.insist(Method::POST, "/v1/clusters/default/plans", &[], &body.to_string()).await?;
-        let plan = answer.json["plan"]["id"].as_str()?.to_owned();
-        let digest = answer.json["plan"]["digest"].as_str()?.to_owned();
-        self.all.told(|oracle| oracle.proposed(&plan, &digest));
+        let response =
+            self.send_with_retries(Method::POST, "/v1/clusters/default/plans", &[], &body.to_string()).await?;
+        let plan = response.json["plan"]["id"].as_str()?.to_owned();
+        let digest = response.json["plan"]["digest"].as_str()?.to_owned();
+        self.shared.with_oracle(|oracle| oracle.record_proposal(&plan, &digest));
         let path = format!("/v1/clusters/default/plans/{plan}");
         if self.rng.random_bool(0.3) {
             let wrong = json!({"digest": format!("sha256:{}", "0".repeat(64))}).to_string();
-            let answer = self.insist(Method::POST, &format!("{path}/approvals"), &[], &wrong).await;
-            if answer.is_some_and(|answer| answer.status.is_success()) {
-                self.all.told(|oracle| oracle.violation("S3: a plan was approved by another digest"));
+            let response = self.send_with_retries(Method::POST, &format!("{path}/approvals"), &[], &wrong).await;
+            if response.is_some_and(|response| response.status.is_success()) {
+                self.shared.with_oracle(|oracle| oracle.violation("a plan was approved with the wrong digest"));
             }
         }
         let approval = json!({"digest": digest}).to_string();
-        self.insist(Method::POST, &format!("{path}/approvals"), &[], &approval).await?;
-        self.insist(Method::POST, &format!("{path}/rollout"), &[], "").await?;
+        self.send_with_retries(Method::POST, &format!("{path}/approvals"), &[], &approval).await?;
+        self.send_with_retries(Method::POST, &format!("{path}/rollout"), &[], "").await?;
         Some(plan)
     }
 
-    /// Looks at a rollout until it has ended.
-    async fn carry_out(&mut self, plan: &str) {
+    /// Polls a rollout until it ends. Randomly interrupts it, and resumes it if it is paused or blocked.
+    async fn supervise(&mut self, plan: &str) {
         let path = format!("/v1/clusters/default/plans/{plan}/rollout");
-        while !self.all.stopped() {
+        while !self.shared.stopped() {
             self.pause(150).await;
-            let Some(answer) = self.get(&path).await else {
-                if self.all.healed() {
+            let Some(response) = self.get(&path).await else {
+                if self.shared.healed() {
                     return;
                 }
                 continue;
             };
-            let state = answer.json["state"].as_str().unwrap_or_default().to_owned();
+            let state = response.json["state"].as_str().unwrap_or_default().to_owned();
             let verb = match state.as_str() {
                 "succeeded" | "aborted" | "rolled_back" => return,
                 "paused" | "blocked" => "resume",
-                "running" if !self.all.healed() && self.rng.random_bool(0.08) => {
+                "running" if !self.shared.healed() && self.rng.random_bool(0.08) => {
                     ["pause", "abort", "rollback"][self.rng.random_range(0..3)]
                 }
                 _ => continue,
             };
-            self.insist(Method::POST, &format!("{path}/{verb}"), &[], "").await;
+            self.send_with_retries(Method::POST, &format!("{path}/{verb}"), &[], "").await;
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Key → slot against a real redis-server: `tests/fixtures/keyslot.json`, made by `make_keyslot.py` beside it.
+//! Checks key hashing against results recorded from redis-server by `tests/fixtures/make_keyslot.py`.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -7,7 +7,7 @@ use slotkeeper::domain::Slot;
 
 #[test]
 fn both_implementations_agree_with_redis() {
-    let fixture: Value = serde_json::from_str(include_str!("../fixtures/keyslot.json")).unwrap();
+    let fixture: Value = serde_json::from_str(include_str!("../../fixtures/keyslot.json")).unwrap();
     let vectors = fixture["vectors"].as_array().unwrap();
     assert!(vectors.len() > 300);
     for vector in vectors {

@@ -1,4 +1,4 @@
-//! The SDK's topology cache against a controller that answers what the test tells it to.
+//! Tests the SDK's topology cache against a scripted server.
 
 use std::time::Duration;
 
@@ -17,8 +17,8 @@ fn cache<const N: usize>(endpoints: [&str; N]) -> TopologyCache {
     )
 }
 
-/// A cache that holds version 7.5 with port 1, and its controller.
-async fn holding() -> (TopologyCache, Scripted) {
+/// Returns a cache at version 7.5 that routes to port 1, and its server.
+async fn ready_cache() -> (TopologyCache, Scripted) {
     let mut server = Scripted::start().await;
     let cache = cache([&server.address]);
     server.asked().await.reply(200, &topology("c", 7, 5, 1));
@@ -30,7 +30,7 @@ fn version(text: &str) -> Version {
     text.parse().unwrap()
 }
 
-async fn reaches(cache: &TopologyCache, text: &str) {
+async fn wait_for_version(cache: &TopologyCache, text: &str) {
     let mut versions = cache.watch();
     within(versions.wait_for(|now| *now == Some(version(text)))).await.unwrap();
 }
@@ -39,7 +39,7 @@ fn port(cache: &TopologyCache) -> u16 {
     cache.route(b"any").unwrap().port
 }
 
-/// What changed between two epochs of generation 7: the port.
+/// A delta between two epochs of generation 7 that changes the port.
 fn delta(from: u64, to: u64, port: u16) -> serde_json::Value {
     let mut shard = topology("c", 7, 1, port)["shards"][0].clone();
     shard.as_object_mut().unwrap().remove("ranges");
@@ -50,7 +50,7 @@ fn delta(from: u64, to: u64, port: u16) -> serde_json::Value {
 }
 
 #[tokio::test]
-async fn takes_the_first_map_and_waits_for_the_next() {
+async fn loads_the_topology_and_polls_for_updates() {
     let mut server = Scripted::start().await;
     let cache = cache([&server.address]);
     assert!(cache.route(b"any").is_none() && cache.version().is_none());
@@ -65,7 +65,7 @@ async fn takes_the_first_map_and_waits_for_the_next() {
         poll.reply_unchanged();
     }
     server.asked().await.reply(200, &topology("c", 7, 6, 2));
-    reaches(&cache, "7.6").await;
+    wait_for_version(&cache, "7.6").await;
     assert_eq!(port(&cache), 2);
     let poll = server.asked().await;
     assert!(poll.target.contains("after=7.6"), "{}", poll.target);
@@ -74,8 +74,8 @@ async fn takes_the_first_map_and_waits_for_the_next() {
 }
 
 #[tokio::test]
-async fn never_goes_back() {
-    let (cache, mut server) = holding().await;
+async fn cached_version_never_decreases() {
+    let (cache, mut server) = ready_cache().await;
     for (generation, epoch) in [(7, 4), (7, 5), (6, 99)] {
         server.asked().await.reply(200, &topology("c", generation, epoch, 9));
         let next = server.asked().await;
@@ -86,9 +86,9 @@ async fn never_goes_back() {
         next.reply_unchanged();
     }
     server.asked().await.reply(200, &topology("c", 7, 8, 2));
-    reaches(&cache, "7.8").await;
+    wait_for_version(&cache, "7.8").await;
     server.asked().await.reply(200, &topology("c", 8, 1, 3));
-    reaches(&cache, "8.1").await;
+    wait_for_version(&cache, "8.1").await;
     assert_eq!(port(&cache), 3, "a higher generation replaces everything");
     server.asked().await.reply(200, &topology("c", 7, 1000, 9));
     server.asked().await.reply_unchanged();
@@ -96,34 +96,34 @@ async fn never_goes_back() {
 }
 
 #[tokio::test]
-async fn refuses_the_map_of_another_cluster_until_it_is_accepted() {
-    let (cache, mut server) = holding().await;
+async fn rejects_another_cluster_until_accepted() {
+    let (cache, mut server) = ready_cache().await;
     let other = ClusterId::new("other").unwrap();
     server.asked().await.reply(200, &topology("other", 9, 1, 9));
-    let refuse = async |server: &mut Scripted| server.asked().await.reply(200, &topology("other", 9, 1, 9));
-    let (refreshed, ()) = tokio::join!(cache.refresh(), refuse(&mut server));
+    let send_other = async |server: &mut Scripted| server.asked().await.reply(200, &topology("other", 9, 1, 9));
+    let (refreshed, ()) = tokio::join!(cache.refresh(), send_other(&mut server));
     let error = CacheError::OtherCluster { cached: ClusterId::new("c").unwrap(), offered: other.clone() };
     assert_eq!(refreshed, Err(error.clone()));
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert_eq!(cache.status().error, Some(error));
-    assert!(!server.is_asked(), "each answer would be a whole map");
+    assert!(!server.is_asked(), "the cache must back off instead of refetching");
     assert_eq!(port(&cache), 1);
 
-    // The one that is followed is taken as before, and then there is no reason to pause.
+    // A topology of the original cluster is still accepted, and it ends the backoff.
     let (refreshed, ()) =
         tokio::join!(cache.refresh(), async { server.asked().await.reply(200, &topology("c", 7, 6, 2)) });
     assert_eq!((refreshed, port(&cache)), (Ok(version("7.6")), 2));
-    let begun = Instant::now();
+    let start = Instant::now();
     server.asked().await.reply(200, &topology("other", 9, 1, 9));
-    assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
-    let refused = async {
+    assert!(start.elapsed() < Duration::from_secs(3), "{:?}", start.elapsed());
+    let rejected = async {
         while cache.status().failures < 2 {
             tokio::task::yield_now().await;
         }
     };
-    within(refused).await;
+    within(rejected).await;
 
-    let (accepted, ()) = tokio::join!(cache.accept(&other), refuse(&mut server));
+    let (accepted, ()) = tokio::join!(cache.accept(&other), send_other(&mut server));
     assert_eq!((accepted, port(&cache)), (Ok(version("9.1")), 9));
     let poll = server.asked().await;
     assert!(poll.target.contains("after=9.1&wait="), "{}", poll.target);
@@ -135,33 +135,33 @@ async fn refuses_the_map_of_another_cluster_until_it_is_accepted() {
 }
 
 #[tokio::test]
-async fn refuses_a_map_that_is_not_sound() {
-    let (cache, mut server) = holding().await;
-    let mut holed = topology("c", 7, 6, 9);
-    holed["shards"][0]["ranges"] = serde_json::json!([[0, 100]]);
-    server.asked().await.reply(200, &holed);
+async fn rejects_an_invalid_topology() {
+    let (cache, mut server) = ready_cache().await;
+    let mut incomplete = topology("c", 7, 6, 9);
+    incomplete["shards"][0]["ranges"] = serde_json::json!([[0, 100]]);
+    server.asked().await.reply(200, &incomplete);
     server.asked().await.reply_unchanged();
     assert_eq!((port(&cache), cache.version()), (1, Some(version("7.5"))));
 }
 
 #[tokio::test]
-async fn takes_what_changed_and_asks_for_all_where_that_does_not_fit() {
-    let (cache, mut server) = holding().await;
+async fn applies_deltas_and_refetches_after_a_gap() {
+    let (cache, mut server) = ready_cache().await;
     server.asked().await.reply(200, &delta(5, 8, 4));
-    reaches(&cache, "7.8").await;
+    wait_for_version(&cache, "7.8").await;
     assert_eq!(port(&cache), 4);
-    // From a version that it has not got to.
+    // This delta starts at a version that the cache has not reached.
     server.asked().await.reply(200, &delta(9, 11, 9));
-    let all = server.asked().await;
-    assert_eq!(all.target, "/v1/clusters/default/topology?after=7.8&wait=30000ms&max_stale=10000");
+    let full = server.asked().await;
+    assert_eq!(full.target, "/v1/clusters/default/topology?after=7.8&wait=30000ms&max_stale=10000");
     assert_eq!((port(&cache), cache.version()), (4, Some(version("7.8"))));
-    all.reply(200, &topology("c", 7, 11, 2));
-    reaches(&cache, "7.11").await;
+    full.reply(200, &topology("c", 7, 11, 2));
+    wait_for_version(&cache, "7.11").await;
     assert_eq!(port(&cache), 2);
 }
 
 #[tokio::test]
-async fn goes_on_with_the_next_endpoint() {
+async fn fails_over_to_the_next_endpoint() {
     let mut second = Scripted::start().await;
     let mut third = Scripted::start().await;
     let cache = cache([&nobody().await, &second.address, &third.address]);
@@ -172,19 +172,19 @@ async fn goes_on_with_the_next_endpoint() {
     let poll = second.asked().await;
     assert!(poll.target.contains("after=7.5"));
     poll.reply(200, &topology("c", 7, 6, 2));
-    reaches(&cache, "7.6").await;
+    wait_for_version(&cache, "7.6").await;
     assert!(cache.status().endpoint.ends_with(&second.address));
-    assert!(!third.is_asked(), "the endpoint that answers is kept");
+    assert!(!third.is_asked(), "the cache must keep the working endpoint");
 }
 
 #[tokio::test]
-async fn keeps_the_map_while_the_controller_restarts() {
-    let (cache, mut server) = holding().await;
+async fn keeps_the_topology_during_a_controller_restart() {
+    let (cache, mut server) = ready_cache().await;
     let address = server.address.clone();
     let poll = server.asked().await;
     drop(server);
-    poll.reply_text(500, "the last words of a dying server");
-    let gone = within(async {
+    poll.reply_text(500, "shutting down");
+    let failed = within(async {
         loop {
             let status = cache.status();
             if status.failures >= 2 {
@@ -195,18 +195,18 @@ async fn keeps_the_map_while_the_controller_restarts() {
         }
     })
     .await;
-    assert!(matches!(gone.error, Some(CacheError::Client(ClientError::Unreachable { .. }))), "{:?}", gone.error);
+    assert!(matches!(failed.error, Some(CacheError::Client(ClientError::Unreachable { .. }))), "{:?}", failed.error);
     let mut server = Scripted::at(&address).await;
     let poll = server.asked().await;
     assert!(poll.target.contains("after=7.5"));
     poll.reply(200, &topology("c", 7, 6, 2));
-    reaches(&cache, "7.6").await;
+    wait_for_version(&cache, "7.6").await;
     assert_eq!(cache.status().failures, 0);
 }
 
 #[tokio::test]
-async fn refreshes_in_one_flight_and_not_too_often() {
-    let (cache, mut server) = holding().await;
+async fn refreshes_are_coalesced_and_rate_limited() {
+    let (cache, mut server) = ready_cache().await;
     let poll = server.asked().await;
     let refresh = || {
         let cache = cache.clone();
@@ -223,7 +223,7 @@ async fn refreshes_in_one_flight_and_not_too_often() {
     }
     assert_eq!(port(&cache), 2);
 
-    // They wait together for the next that may be sent, and share its fault as well.
+    // Concurrent callers share the next rate-limited request and its error.
     let callers: Vec<_> = (0..20).map(|_| refresh()).collect();
     let asked = server.asked().await;
     assert!(before.elapsed() >= Duration::from_millis(200), "too early: {:?}", before.elapsed());
@@ -235,14 +235,14 @@ async fn refreshes_in_one_flight_and_not_too_often() {
     assert!(!server.is_asked());
     assert_eq!(cache.version(), Some(version("7.6")));
 
-    // The poll that was under way brings what the refresh brought already: no fault.
+    // It is not an error if the pending poll returns the version that the refresh already fetched.
     poll.reply(200, &topology("c", 7, 6, 2));
     server.asked().await.reply_unchanged();
     assert_eq!(cache.status().error, None);
 }
 
 #[tokio::test]
-async fn a_refresh_goes_where_the_cache_follows_and_brings_what_changed() {
+async fn refresh_fetches_a_delta_from_the_polled_endpoint() {
     let (mut first, mut second) = (Scripted::start().await, Scripted::start().await);
     let cache = cache([&first.address, &second.address]);
     first.asked().await.refuse(503, "unavailable");
@@ -253,39 +253,39 @@ async fn a_refresh_goes_where_the_cache_follows_and_brings_what_changed() {
     assert_eq!(refreshed, Ok(version("7.5")), "nothing is newer");
     let (refreshed, ()) = tokio::join!(cache.refresh(), async { second.asked().await.reply(200, &delta(5, 8, 4)) });
     assert_eq!((refreshed, port(&cache)), (Ok(version("7.8")), 4));
-    // From a version that is not held.
-    let answers = async {
+    // This delta does not start at the cached version.
+    let respond = async {
         second.asked().await.reply(200, &delta(7, 9, 5));
-        let all = second.asked().await;
-        assert!(all.target.ends_with("/topology"), "{}", all.target);
-        all.reply(200, &topology("c", 7, 9, 6));
+        let full = second.asked().await;
+        assert!(full.target.ends_with("/topology"), "{}", full.target);
+        full.reply(200, &topology("c", 7, 9, 6));
     };
-    let (refreshed, ()) = tokio::join!(cache.refresh(), answers);
+    let (refreshed, ()) = tokio::join!(cache.refresh(), respond);
     assert_eq!((refreshed, port(&cache)), (Ok(version("7.9")), 6));
     assert!(!first.is_asked());
 }
 
 #[tokio::test]
-async fn a_refresh_takes_no_longer_than_a_request_may() {
+async fn refresh_respects_the_request_timeout() {
     let mut server = Scripted::start().await;
     let client = Client::builder([&*server.address]).timeout(Duration::from_secs(2)).build().unwrap();
     let cache = TopologyCache::start(&client, &ClusterName::new("default").unwrap(), CacheOptions::default());
     server.asked().await.reply(200, &topology("c", 7, 5, 1));
     cache.ready(DEADLINE).await.unwrap();
     let _poll = server.asked().await;
-    let begun = Instant::now();
-    // One that hangs is asked once more, whatever it has.
+    let start = Instant::now();
+    // After a timeout, the cache retries once without the staleness limit.
     let hangs = async {
         server.asked().await.given_up().await;
         server.asked().await.given_up().await;
     };
     let (refreshed, ()) = tokio::join!(cache.refresh(), hangs);
     assert!(matches!(refreshed, Err(CacheError::Client(ClientError::Timeout { .. }))), "{refreshed:?}");
-    assert!(begun.elapsed() < Duration::from_millis(3500), "{:?}", begun.elapsed());
+    assert!(start.elapsed() < Duration::from_millis(3500), "{:?}", start.elapsed());
 }
 
 #[tokio::test]
-async fn says_why_there_is_no_map() {
+async fn ready_returns_the_last_error_on_timeout() {
     let mut server = Scripted::start().await;
     let cache = cache([&server.address]);
     let waiting = tokio::spawn({
@@ -298,8 +298,8 @@ async fn says_why_there_is_no_map() {
 }
 
 #[tokio::test]
-async fn ends_with_its_last_clone() {
-    let (cache, mut server) = holding().await;
+async fn polling_stops_when_the_last_clone_is_dropped() {
+    let (cache, mut server) = ready_cache().await;
     let poll = server.asked().await;
     let clone = cache.clone();
     drop(cache);
@@ -310,38 +310,38 @@ async fn ends_with_its_last_clone() {
 }
 
 #[tokio::test]
-async fn leaves_a_member_that_is_cut_off_for_another() {
+async fn fails_over_from_a_stale_member() {
     const STALE: &str = "&max_stale=10000";
-    let (mut alone, mut other) = (Scripted::start().await, Scripted::start().await);
-    let cache = cache([&alone.address, &other.address]);
-    alone.asked().await.reply(200, &topology("c", 7, 5, 1));
+    let (mut isolated, mut other) = (Scripted::start().await, Scripted::start().await);
+    let cache = cache([&isolated.address, &other.address]);
+    isolated.asked().await.reply(200, &topology("c", 7, 5, 1));
     cache.ready(DEADLINE).await.unwrap();
-    let poll = alone.asked().await;
+    let poll = isolated.asked().await;
     assert!(poll.target.ends_with(&format!("after=7.5&wait=30000ms&delta=1{STALE}")), "{}", poll.target);
     poll.refuse(503, "stale-member");
     other.asked().await.reply(200, &topology("c", 7, 6, 2));
-    reaches(&cache, "7.6").await;
-    // Where nobody hears of the group, a member with an old map is better than none.
+    wait_for_version(&cache, "7.6").await;
+    // If every member is stale, the cache accepts a stale topology.
     let poll = other.asked().await;
     assert!(poll.target.ends_with(STALE), "{}", poll.target);
     poll.refuse(503, "stale-member");
-    alone.asked().await.refuse(503, "stale-member");
+    isolated.asked().await.refuse(503, "stale-member");
     let poll = other.asked().await;
     assert!(poll.target.ends_with("after=7.6&wait=2000ms&delta=1"), "{}", poll.target);
-    // And who asks for the map at once gets it when each was asked once.
-    let answers = async {
+    // A refresh also drops the staleness limit after trying each member once.
+    let respond = async {
         for _ in 0..2 {
-            let asked = tokio::select! { asked = alone.asked() => asked, asked = other.asked() => asked };
+            let asked = tokio::select! { asked = isolated.asked() => asked, asked = other.asked() => asked };
             assert!(asked.target.ends_with("max_stale=10000"), "{}", asked.target);
             asked.refuse(503, "stale-member");
         }
-        let asked = tokio::select! { asked = alone.asked() => asked, asked = other.asked() => asked };
+        let asked = tokio::select! { asked = isolated.asked() => asked, asked = other.asked() => asked };
         assert!(asked.target.ends_with("/topology?after=7.6&delta=1"), "{}", asked.target);
         asked.reply(200, &topology("c", 7, 6, 2));
     };
-    let (refreshed, ()) = tokio::join!(cache.refresh(), answers);
+    let (refreshed, ()) = tokio::join!(cache.refresh(), respond);
     assert_eq!(refreshed.unwrap(), version("7.6"));
-    // It waited, as a long poll does; then one that hears of the group is looked for again.
+    // When the long poll ends, the cache requires a fresh member again.
     tokio::time::sleep(Duration::from_millis(150)).await;
     poll.reply_unchanged();
     let poll = other.asked().await;
@@ -349,10 +349,10 @@ async fn leaves_a_member_that_is_cut_off_for_another() {
 }
 
 #[tokio::test]
-async fn starts_with_the_map_of_a_member_that_is_not_cut_off() {
-    let (mut alone, mut other) = (Scripted::start().await, Scripted::start().await);
-    let cache = cache([&alone.address, &other.address]);
-    let first = alone.asked().await;
+async fn initial_load_prefers_a_fresh_member() {
+    let (mut isolated, mut other) = (Scripted::start().await, Scripted::start().await);
+    let cache = cache([&isolated.address, &other.address]);
+    let first = isolated.asked().await;
     assert_eq!(first.target, "/v1/clusters/default/topology?max_stale=10000");
     first.refuse(503, "stale-member");
     other.asked().await.reply(200, &topology("c", 7, 6, 2));
@@ -360,11 +360,11 @@ async fn starts_with_the_map_of_a_member_that_is_not_cut_off() {
 }
 
 #[tokio::test]
-async fn starts_with_an_old_map_where_all_are_cut_off() {
-    let mut alone = Scripted::start().await;
-    let cache = cache([&alone.address]);
-    alone.asked().await.refuse(503, "stale-member");
-    let second = alone.asked().await;
+async fn initial_load_succeeds_if_all_members_are_stale() {
+    let mut isolated = Scripted::start().await;
+    let cache = cache([&isolated.address]);
+    isolated.asked().await.refuse(503, "stale-member");
+    let second = isolated.asked().await;
     assert_eq!(second.target, "/v1/clusters/default/topology");
     second.reply(200, &topology("c", 7, 5, 1));
     assert_eq!(cache.ready(DEADLINE).await.unwrap().version(), version("7.5"));

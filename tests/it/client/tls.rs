@@ -1,4 +1,4 @@
-//! `--cacert`, `--cert` and `--key` against servers that speak TLS, with certificates of `tests/fixtures/tls`.
+//! Tests `--cacert`, `--cert` and `--key` with the certificates in `tests/fixtures/tls`.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ fn fixture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/tls").join(name)
 }
 
-/// A server that answers every request with 404 and a problem; with `mutual` only to those who show a certificate.
+/// Starts a TLS server that always returns 404, and returns its port. `mutual` requires a client certificate.
 async fn serve(mutual: bool) -> u16 {
     let certificates = CertificateDer::pem_file_iter(fixture("server.pem")).unwrap().collect::<Result<_, _>>().unwrap();
     let key = PrivateKeyDer::from_pem_file(fixture("server.key")).unwrap();
@@ -38,14 +38,14 @@ async fn serve(mutual: bool) -> u16 {
                 let Ok(mut stream) = acceptor.accept(stream).await else { return };
                 let mut head = vec![0; 4096];
                 if stream.read(&mut head).await.is_ok_and(|read| read > 0) {
-                    let body = r#"{"type":"urn:slotkeeper:problem:not-found","title":"It does not exist","status":404,
-                        "detail":"told over TLS","code":"not-found","request_id":"r"}"#;
-                    let answer = format!(
+                    let body = r#"{"type":"urn:slotkeeper:problem:not-found","title":"Not found","status":404,
+                        "detail":"sent over TLS","code":"not-found","request_id":"r"}"#;
+                    let response = format!(
                         "HTTP/1.1 404 Not Found\r\ncontent-type: application/problem+json\r\nconnection: close\r\n\
                          content-length: {}\r\n\r\n{body}",
                         body.len()
                     );
-                    drop(stream.write_all(answer.as_bytes()).await);
+                    drop(stream.write_all(response.as_bytes()).await);
                     drop(stream.shutdown().await);
                 }
             });
@@ -54,7 +54,7 @@ async fn serve(mutual: bool) -> u16 {
     port
 }
 
-/// Exit code and stderr of `status` at a port.
+/// Runs `slotkeeper status` and returns its exit code and stderr.
 async fn status(port: u16, args: &[&str]) -> (i32, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_slotkeeper"));
     command.env_clear().args(["status", "--timeout", "5s", "--endpoint", &format!("https://127.0.0.1:{port}")]);
@@ -64,55 +64,55 @@ async fn status(port: u16, args: &[&str]) -> (i32, String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_is_believed_by_the_authority_that_is_named() {
+async fn server_is_verified_against_the_given_ca() {
     let port = serve(false).await;
     let ca = fixture("ca.pem");
-    let (code, told) = status(port, &["--cacert", ca.to_str().unwrap()]).await;
-    assert!(code == 5 && told.contains("told over TLS"), "{code}: {told}");
-    let (code, told) = status(port, &[]).await;
-    assert!([2, 6].contains(&code) && !told.contains("told over TLS"), "{code}: {told}");
-    // Another authority: the client's own certificate is none at all.
-    let (code, told) = status(port, &["--cacert", fixture("client.pem").to_str().unwrap()]).await;
-    assert!(code == 6 && told.contains("certificate"), "{code}: {told}");
+    let (code, stderr) = status(port, &["--cacert", ca.to_str().unwrap()]).await;
+    assert!(code == 5 && stderr.contains("sent over TLS"), "{code}: {stderr}");
+    let (code, stderr) = status(port, &[]).await;
+    assert!([2, 6].contains(&code) && !stderr.contains("sent over TLS"), "{code}: {stderr}");
+    // The client certificate is not a CA and did not sign the server certificate.
+    let (code, stderr) = status(port, &["--cacert", fixture("client.pem").to_str().unwrap()]).await;
+    assert!(code == 6 && stderr.contains("certificate"), "{code}: {stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_wants_to_know_its_clients_is_shown_the_certificate() {
+async fn mutual_tls_sends_the_client_certificate() {
     let port = serve(true).await;
-    let folder = tempfile::tempdir().unwrap();
-    let key = folder.path().join("client.key");
+    let dir = tempfile::tempdir().unwrap();
+    let key = dir.path().join("client.key");
     std::fs::copy(fixture("client.key"), &key).unwrap();
     std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600)).unwrap();
     let (ca, cert) = (fixture("ca.pem"), fixture("client.pem"));
-    let trusting = ["--cacert", ca.to_str().unwrap()];
+    let ca_args = ["--cacert", ca.to_str().unwrap()];
     let identity = ["--cert", cert.to_str().unwrap(), "--key", key.to_str().unwrap()];
-    let (code, told) = status(port, &[trusting, [identity[0], identity[1]]].concat()).await;
-    assert!(code == 2 && told.contains("--key"), "{code}: {told}");
-    let (code, told) = status(port, &trusting).await;
-    assert!(code == 6 && !told.contains("told over TLS"), "{code}: {told}");
-    let (code, told) = status(port, &[&trusting[..], &identity].concat()).await;
-    assert!(code == 5 && told.contains("told over TLS"), "{code}: {told}");
+    let (code, stderr) = status(port, &[ca_args, [identity[0], identity[1]]].concat()).await;
+    assert!(code == 2 && stderr.contains("--key"), "{code}: {stderr}");
+    let (code, stderr) = status(port, &ca_args).await;
+    assert!(code == 6 && !stderr.contains("sent over TLS"), "{code}: {stderr}");
+    let (code, stderr) = status(port, &[&ca_args[..], &identity].concat()).await;
+    assert!(code == 5 && stderr.contains("sent over TLS"), "{code}: {stderr}");
     std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o644)).unwrap();
-    let (code, told) = status(port, &[&trusting[..], &identity].concat()).await;
-    assert!(code == 2 && told.contains("client.key") && told.contains("chmod 600"), "{code}: {told}");
+    let (code, stderr) = status(port, &[&ca_args[..], &identity].concat()).await;
+    assert!(code == 2 && stderr.contains("client.key") && stderr.contains("chmod 600"), "{code}: {stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn files_that_cannot_be_are_named() {
-    let folder = tempfile::tempdir().unwrap();
-    let broken = folder.path().join("broken.pem");
+async fn tls_file_errors_name_the_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let broken = dir.path().join("broken.pem");
     std::fs::write(&broken, "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n").unwrap();
     std::fs::set_permissions(&broken, std::fs::Permissions::from_mode(0o600)).unwrap();
     let (broken, cert, key) = (broken.to_str().unwrap(), fixture("client.pem"), fixture("README.md"));
     let (cert, readme) = (cert.to_str().unwrap(), key.to_str().unwrap());
-    for (args, named) in [
+    for (args, expected) in [
         (vec!["--cacert", "/nonexistent.pem"], "/nonexistent.pem"),
         (vec!["--cacert", readme], "README.md"),
         (vec!["--cacert", broken], "broken.pem"),
         (vec!["--key", broken], "--cert"),
         (vec!["--cert", cert, "--key", broken], "broken.pem"),
     ] {
-        let (code, told) = status(9, &args).await;
-        assert!(code == 2 && told.contains(named), "{args:?}: {code}: {told}");
+        let (code, stderr) = status(9, &args).await;
+        assert!(code == 2 && stderr.contains(expected), "{args:?}: {code}: {stderr}");
     }
 }

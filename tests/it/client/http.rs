@@ -1,4 +1,4 @@
-//! The SDK's HTTP client against a controller that answers what the test tells it to.
+//! Tests the SDK's HTTP client against a scripted server.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ fn receipt() -> Value {
 }
 
 #[tokio::test]
-async fn a_problem_is_an_answer_and_is_not_asked_for_twice() {
+async fn conflict_response_is_not_retried() {
     let (mut first, mut second) = (Scripted::start().await, Scripted::start().await);
     let client = Client::new([&*first.address, &*second.address]).unwrap();
     let plan = client.cluster(&default()).plan(&PlanId::new("p-1").unwrap());
@@ -37,7 +37,7 @@ async fn a_problem_is_an_answer_and_is_not_asked_for_twice() {
 }
 
 #[tokio::test]
-async fn a_write_goes_to_the_next_endpoint_under_the_same_key() {
+async fn write_fails_over_with_the_same_idempotency_key() {
     let (mut first, mut second) = (Scripted::start().await, Scripted::start().await);
     let endpoints = [format!("http://{}/", first.address), second.address.clone()];
     let client = Client::builder(endpoints).token("sk_t_secret").build().unwrap();
@@ -62,14 +62,14 @@ async fn a_write_goes_to_the_next_endpoint_under_the_same_key() {
 
     let call = delete();
     let asked = second.asked().await;
-    assert_ne!(asked.header("idempotency-key"), key, "another write");
+    assert_ne!(asked.header("idempotency-key"), key, "each write needs a new key");
     asked.reply(200, &receipt());
     within(call).await.unwrap().unwrap();
-    assert!(!first.is_asked(), "the endpoint that answered last is asked first");
+    assert!(!first.is_asked(), "the last working endpoint must be tried first");
 }
 
 #[tokio::test]
-async fn a_connection_that_breaks_is_tried_again() {
+async fn bad_gateway_response_is_retried() {
     let mut first = Scripted::start().await;
     let address = first.address.clone();
     let client = Client::new([&*address]).unwrap();
@@ -82,7 +82,7 @@ async fn a_connection_that_breaks_is_tried_again() {
 }
 
 #[tokio::test]
-async fn an_endpoint_that_hangs_leaves_time_for_the_next() {
+async fn hanging_endpoint_leaves_time_for_the_next() {
     let (mut first, mut second) = (Scripted::start().await, Scripted::start().await);
     let client = Client::builder([&*first.address, &*second.address]).timeout(Duration::from_secs(2)).build().unwrap();
     let call = tokio::spawn(async move { client.clusters().await });
@@ -93,7 +93,7 @@ async fn an_endpoint_that_hangs_leaves_time_for_the_next() {
 }
 
 #[tokio::test]
-async fn what_nodes_are_asked_for_goes_to_a_controller_that_answers() {
+async fn node_query_selects_a_live_endpoint_first() {
     let (mut silent, mut other) = (Scripted::start().await, Scripted::start().await);
     let client = Client::builder([&*silent.address, &*other.address]).timeout(Duration::from_secs(4)).build().unwrap();
     let cluster = client.cluster(&default());
@@ -112,24 +112,24 @@ async fn what_nodes_are_asked_for_goes_to_a_controller_that_answers() {
 }
 
 #[tokio::test]
-async fn the_topology_is_that_of_a_member_that_is_not_cut_off() {
+async fn topology_read_prefers_a_fresh_member() {
     const FRESH: &str = "/v1/clusters/default/topology?max_stale=10000";
-    let (mut alone, mut other) = (Scripted::start().await, Scripted::start().await);
-    let cluster = Client::new([&*alone.address, &*other.address]).unwrap().cluster(&default());
+    let (mut isolated, mut other) = (Scripted::start().await, Scripted::start().await);
+    let cluster = Client::new([&*isolated.address, &*other.address]).unwrap().cluster(&default());
     let map = topology("c", 7, 6, 2);
     let call = tokio::spawn({
         let cluster = cluster.clone();
         async move { cluster.topology().await }
     });
-    let asked = alone.asked().await;
+    let asked = isolated.asked().await;
     assert_eq!(asked.target, FRESH);
     asked.refuse(503, "stale-member");
     other.asked().await.reply(200, &map);
     assert_eq!(within(call).await.unwrap().unwrap().version.to_string(), "7.6");
 
-    // Where all are, an old one is better than none.
+    // If every member is stale, the client accepts a stale topology.
     let call = tokio::spawn(async move { cluster.topology_body().await });
-    for server in [&mut other, &mut alone] {
+    for server in [&mut other, &mut isolated] {
         let asked = server.asked().await;
         assert_eq!(asked.target, FRESH);
         asked.refuse(503, "stale-member");
@@ -141,7 +141,7 @@ async fn the_topology_is_that_of_a_member_that_is_not_cut_off() {
 }
 
 #[tokio::test]
-async fn nobody_there_names_every_endpoint() {
+async fn unreachable_error_lists_every_endpoint() {
     let (first, second) = (nobody().await, nobody().await);
     let client = Client::new([&*first, &*second]).unwrap();
     let error = within(client.whoami()).await.unwrap_err();
@@ -152,7 +152,7 @@ async fn nobody_there_names_every_endpoint() {
 }
 
 #[tokio::test]
-async fn no_answer_in_time_is_told_apart() {
+async fn missing_response_is_a_timeout_error() {
     let mut server = Scripted::start().await;
     let client = Client::builder([&*server.address]).timeout(Duration::from_millis(200)).build().unwrap();
     let call = tokio::spawn(async move { client.whoami().await });
@@ -161,43 +161,48 @@ async fn no_answer_in_time_is_told_apart() {
     assert!(matches!(error, ClientError::Timeout { .. }), "{error}");
 }
 
-/// For how many seconds a call waits for a controller that never answers.
-async fn waited<T>(call: impl Future<Output = Result<T, ClientError>>) -> u64 {
-    let begun = Instant::now();
+async fn seconds_until_timeout<T>(call: impl Future<Output = Result<T, ClientError>>) -> u64 {
+    let start = Instant::now();
     assert!(matches!(call.await, Err(ClientError::Timeout { .. })));
-    begun.elapsed().as_secs()
+    start.elapsed().as_secs()
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_nodes_are_asked_for_may_take_a_minute() {
-    // It takes connections, and that is all.
+async fn node_queries_default_to_a_60_second_timeout() {
+    // Accepts connections but never responds.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = silent.local_addr().unwrap().to_string();
     let cluster = Client::new([&*address]).unwrap().cluster(&default());
     let plan = cluster.plan(&PlanId::new("p-1").unwrap());
     let (node, shard) = (NodeId::new("n").unwrap(), ShardId::new("s").unwrap());
-    assert_eq!([waited(cluster.show()).await, waited(plan.withdraw(&EndRequest::default())).await], [10; 2]);
-    let asking = [
-        waited(cluster.drift()).await,
-        waited(cluster.statistics()).await,
-        waited(cluster.import(&ImportRequest::default())).await,
-        waited(cluster.propose(&PlanRequest::default(), false)).await,
-        waited(plan.refresh(&ReasonRequest::default())).await,
-        waited(plan.start(&ReasonRequest::default())).await,
-        waited(cluster.remove_node(&node, Revision(1))).await,
-        waited(cluster.drain_node(&node, &DrainRequest::default())).await,
-        waited(cluster.undrain_node(&node)).await,
-        waited(cluster.set_shard(&shard, Revision(1), &ShardPatch::default())).await,
-        waited(cluster.drain_shard(&shard, &ShardDrainRequest::default())).await,
-        waited(cluster.undrain_shard(&shard)).await,
+    assert_eq!(
+        [
+            seconds_until_timeout(cluster.show()).await,
+            seconds_until_timeout(plan.withdraw(&EndRequest::default())).await
+        ],
+        [10; 2]
+    );
+    let timeouts = [
+        seconds_until_timeout(cluster.drift()).await,
+        seconds_until_timeout(cluster.statistics()).await,
+        seconds_until_timeout(cluster.import(&ImportRequest::default())).await,
+        seconds_until_timeout(cluster.propose(&PlanRequest::default(), false)).await,
+        seconds_until_timeout(plan.refresh(&ReasonRequest::default())).await,
+        seconds_until_timeout(plan.start(&ReasonRequest::default())).await,
+        seconds_until_timeout(cluster.remove_node(&node, Revision(1))).await,
+        seconds_until_timeout(cluster.drain_node(&node, &DrainRequest::default())).await,
+        seconds_until_timeout(cluster.undrain_node(&node)).await,
+        seconds_until_timeout(cluster.set_shard(&shard, Revision(1), &ShardPatch::default())).await,
+        seconds_until_timeout(cluster.drain_shard(&shard, &ShardDrainRequest::default())).await,
+        seconds_until_timeout(cluster.undrain_shard(&shard)).await,
     ];
-    assert_eq!(asking, [60; 12]);
-    let told = Client::builder([&*address]).timeout(Duration::from_secs(5)).build().unwrap();
-    assert_eq!(waited(told.cluster(&default()).drift()).await, 5);
+    assert_eq!(timeouts, [60; 12]);
+    let configured = Client::builder([&*address]).timeout(Duration::from_secs(5)).build().unwrap();
+    assert_eq!(seconds_until_timeout(configured.cluster(&default()).drift()).await, 5);
 }
 
-/// What a call ends with when its attempts meet these, in this order; 0 stands for no answer.
-async fn end_of(write: bool, statuses: &[(u16, &str)]) -> ClientError {
+/// Returns the error of a call whose attempts receive `statuses` in order. Status 0 means no response.
+async fn final_error(write: bool, statuses: &[(u16, &str)]) -> ClientError {
     let mut server = Scripted::start().await;
     let client = Client::builder([&*server.address]).timeout(Duration::from_millis(1500)).build().unwrap();
     let cluster = client.cluster(&default());
@@ -212,21 +217,21 @@ async fn end_of(write: bool, statuses: &[(u16, &str)]) -> ClientError {
 }
 
 #[tokio::test]
-async fn the_reason_is_told_and_not_how_the_last_attempt_failed() {
+async fn retries_return_the_most_informative_error() {
     let (no_leader, unknown) = ((503, "unavailable"), (503, "outcome-unknown"));
-    let read = end_of(false, &[no_leader, (0, "")]).await;
+    let read = final_error(false, &[no_leader, (0, "")]).await;
     assert_eq!(read.code(), Some("unavailable"), "{read}");
-    // Nobody knows whether a write was carried out that got no answer.
-    let write = end_of(true, &[no_leader, (0, "")]).await;
+    // A write without a response has an unknown outcome.
+    let write = final_error(true, &[no_leader, (0, "")]).await;
     assert!(matches!(write, ClientError::Timeout { .. }), "{write}");
     assert!(write.to_string().ends_with("ms; an earlier attempt failed with: unavailable! (unavailable)"), "{write}");
-    let write = end_of(true, &[unknown, no_leader, no_leader, no_leader]).await;
+    let write = final_error(true, &[unknown, no_leader, no_leader, no_leader]).await;
     assert_eq!(write.code(), Some("outcome-unknown"), "{write}");
 
-    // Another endpoint that is not there says nothing of the one that is.
+    // An unreachable endpoint must not hide the error from a reachable one.
     let (mut server, nobody) = (Scripted::start().await, nobody().await);
-    let there = server.address.clone();
-    for endpoints in [[&there, &nobody], [&nobody, &there]] {
+    let reachable = server.address.clone();
+    for endpoints in [[&reachable, &nobody], [&nobody, &reachable]] {
         let client = Client::new(endpoints.map(String::as_str)).unwrap();
         let call = tokio::spawn(async move { client.clusters().await });
         for _ in 0..4 {
@@ -238,7 +243,7 @@ async fn the_reason_is_told_and_not_how_the_last_attempt_failed() {
 }
 
 #[tokio::test]
-async fn answers_of_something_else_are_told_apart() {
+async fn non_api_response_is_a_protocol_error() {
     let mut server = Scripted::start().await;
     let client = Client::new([&*server.address]).unwrap();
     for (status, body) in [(200, "<html>hello</html>"), (404, "not here"), (302, "")] {
@@ -253,7 +258,7 @@ async fn answers_of_something_else_are_told_apart() {
 }
 
 #[tokio::test]
-async fn every_page_of_a_list_is_read() {
+async fn list_reads_every_page() {
     let mut server = Scripted::start().await;
     let client = Client::new([&*server.address]).unwrap();
     let call = tokio::spawn(async move { client.tokens().await });
@@ -267,7 +272,7 @@ async fn every_page_of_a_list_is_read() {
 }
 
 #[tokio::test]
-async fn keys_are_bytes() {
+async fn binary_keys_are_percent_encoded() {
     let mut server = Scripted::start().await;
     let cluster = Client::new([&*server.address]).unwrap().cluster(&default());
     let call = tokio::spawn(async move { cluster.key_slot(b"a b{\0\xff}&=%").await });
@@ -278,13 +283,13 @@ async fn keys_are_bytes() {
 }
 
 #[test]
-fn bad_settings_are_refused() {
-    let refusal = |endpoints: &[&str]| Client::new(endpoints.iter().copied()).unwrap_err().to_string();
-    assert_eq!(refusal(&[]), "endpoint: at least one is required");
+fn invalid_client_settings_are_rejected() {
+    let error_for = |endpoints: &[&str]| Client::new(endpoints.iter().copied()).unwrap_err().to_string();
+    assert_eq!(error_for(&[]), "endpoint: at least one is required");
     for bad in ["", "http://", "ftp://h:1", "http://user:pw@h:1", "http://h:1/?a=b", "http://h:1/#x", "h:99999"] {
-        assert!(refusal(&["h:1", bad]).starts_with("endpoint: "), "{bad}");
+        assert!(error_for(&["h:1", bad]).starts_with("endpoint: "), "{bad}");
     }
-    assert!(!refusal(&["http://user:pw@h:1"]).contains("pw"));
+    assert!(!error_for(&["http://user:pw@h:1"]).contains("pw"));
     assert!(Client::builder(["h:1"]).token("a\nb").build().is_err());
     assert!(Client::builder(["h:1"]).authorities("no certificate").identity("none").build().is_err());
     let client = Client::builder(["h:1", "http://[::1]:7/"]).token("sk_t_secret").build().unwrap();
@@ -292,21 +297,21 @@ fn bad_settings_are_refused() {
     assert!(!format!("{client:?}").contains("secret"));
 }
 
-/// What Linux does with a connection on which a request waits: when it next looks whether the other end is there.
+/// Reads the kernel's keepalive timer for a connection with a pending request.
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn a_connection_without_an_answer_is_looked_after_within_seconds() {
+async fn tcp_keepalive_starts_within_five_seconds() {
     let mut server = Scripted::start().await;
     let client = Client::new([&*server.address]).unwrap();
     let call = tokio::spawn(async move { client.whoami().await });
-    let _waits = server.asked().await;
-    // Until then it waits for the request to be acknowledged.
+    let _pending = server.asked().await;
+    // The retransmission timer is active until the request is acknowledged.
     tokio::time::sleep(Duration::from_millis(300)).await;
     let port: u16 = server.address.rsplit_once(':').unwrap().1.parse().unwrap();
     let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
     let line = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    let line = line.into_iter().find(|line| line[2].ends_with(&format!(":{port:04X}"))).expect("it is connected");
-    // proc(5): the kind of the timer, 2 for keepalive, and hundredths of a second.
+    let line = line.into_iter().find(|line| line[2].ends_with(&format!(":{port:04X}"))).expect("open connection");
+    // proc(5): timer type (2 is keepalive) and remaining time in hundredths of a second.
     let (kind, left) = line[5].split_once(':').unwrap();
     assert_eq!(kind, "02", "{line:?}");
     assert!(u32::from_str_radix(left, 16).unwrap() <= 500, "{line:?}");

@@ -1,11 +1,11 @@
-//! The real binary: one controller, which adopts the cluster, takes the new server in, and carries the plan out.
+//! Rebalances the cluster with a slotkeeper process.
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use serde_json::Value;
 
-use super::Care;
+use super::Throttle;
 use super::cluster::Cluster;
 use super::server::until;
 
@@ -19,11 +19,11 @@ pub struct Prepared {
 }
 
 /// Starts a controller, adopts the cluster, adds the server, and approves the plan for it.
-pub fn prepare(folder: &Path, cluster: &Cluster, new: usize, care: Care) -> Prepared {
+pub fn prepare(folder: &Path, cluster: &Cluster, new: usize, throttle: Throttle) -> Prepared {
     let listen = std::net::TcpListener::bind("127.0.0.1:0").and_then(|socket| socket.local_addr()).expect("a port");
     let log = std::fs::File::create(folder.join("controller.log")).expect("a file");
     let config = folder.join("slotkeeper.toml");
-    std::fs::write(&config, format!("[redis]\nmax_block_time = \"{}us\"\n", care.block_time_us)).expect("a file");
+    std::fs::write(&config, format!("[redis]\nmax_block_time = \"{}us\"\n", throttle.block_time_us)).expect("a file");
     let child = Command::new(BINARY)
         .args(["serve", "--insecure-dev", "--listen", &listen.to_string(), "--data-dir"])
         .arg(folder.join("controller"))
@@ -33,22 +33,23 @@ pub fn prepare(folder: &Path, cluster: &Cluster, new: usize, care: Care) -> Prep
         .stdout(log.try_clone().expect("a handle"))
         .stderr(log)
         .spawn()
-        .expect("it starts");
+        .expect("start the controller");
     let mut prepared = Prepared { child, endpoint: format!("http://{listen}"), plan: String::new() };
     until("the controller is ready", || prepared.call(&["cluster", "show", "default"]).map(drop));
     let seed = cluster.servers[0].address().to_string();
-    prepared.must(&["cluster", "import", "--seed", &seed]);
-    let moves = care.moves_per_target.to_string();
-    prepared.must(&["cluster", "configure", "default", "--moves-per-target", &moves]);
-    let added = prepared.must(&["node", "add", &cluster.servers[new].address().to_string()]);
+    prepared.call_ok(&["cluster", "import", "--seed", &seed]);
+    let moves = throttle.moves_per_target.to_string();
+    prepared.call_ok(&["cluster", "configure", "default", "--moves-per-target", &moves]);
+    let added = prepared.call_ok(&["node", "add", &cluster.servers[new].address().to_string()]);
     let plan = &added["plan"];
     plan["id"].as_str().expect("a plan").clone_into(&mut prepared.plan);
-    let shown = prepared.must(&["plan", "show", &prepared.plan]);
-    let mut approve = vec!["plan", "approve", &prepared.plan, "--digest", shown["digest"].as_str().expect("a digest")];
-    for check in shown["checks"].as_array().expect("checks").iter().filter(|check| check["needs_ack"] == true) {
+    let details = prepared.call_ok(&["plan", "show", &prepared.plan]);
+    let mut approve =
+        vec!["plan", "approve", &prepared.plan, "--digest", details["digest"].as_str().expect("a digest")];
+    for check in details["checks"].as_array().expect("checks").iter().filter(|check| check["needs_ack"] == true) {
         approve.extend(["--ack", check["code"].as_str().expect("a code")]);
     }
-    prepared.must(&approve);
+    prepared.call_ok(&approve);
     prepared
 }
 
@@ -59,21 +60,21 @@ impl Prepared {
             .args(["--endpoint", &self.endpoint, "-o", "json"])
             .stdin(Stdio::null())
             .output()
-            .expect("it runs");
+            .expect("process is running");
         if !output.status.success() {
             return Err(format!("{args:?}: {}", String::from_utf8_lossy(&output.stderr)));
         }
         Ok(serde_json::from_slice(&output.stdout).unwrap_or_default())
     }
 
-    fn must(&self, args: &[&str]) -> Value {
-        self.call(args).unwrap_or_else(|why| panic!("{why}"))
+    fn call_ok(&self, args: &[&str]) -> Value {
+        self.call(args).unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// Starts the plan and follows it to its end.
-    pub fn carry_out(self) {
-        self.must(&["plan", "start", &self.plan, "--yes"]);
-        self.must(&["rollout", "watch", &self.plan]);
+    /// Starts the rollout and waits for it to finish.
+    pub fn execute(self) {
+        self.call_ok(&["plan", "start", &self.plan, "--yes"]);
+        self.call_ok(&["rollout", "watch", &self.plan]);
     }
 }
 
