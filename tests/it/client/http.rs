@@ -10,7 +10,7 @@ use slotkeeper::wire::{
 };
 use tokio::time::Instant;
 
-use crate::scripted::{Scripted, nobody, topology, within};
+use crate::support::mock_server::{MockServer, topology, unused_address, within};
 
 fn default() -> ClusterName {
     ClusterName::new("default").unwrap()
@@ -22,23 +22,23 @@ fn receipt() -> Value {
 
 #[tokio::test]
 async fn conflict_response_is_not_retried() {
-    let (mut first, mut second) = (Scripted::start().await, Scripted::start().await);
+    let (mut first, mut second) = (MockServer::start().await, MockServer::start().await);
     let client = Client::new([&*first.address, &*second.address]).unwrap();
     let plan = client.cluster(&default()).plan(&PlanId::new("p-1").unwrap());
     let call = tokio::spawn(async move { plan.withdraw(&EndRequest::default()).await });
-    let asked = first.asked().await;
+    let asked = first.next_request().await;
     assert_eq!((asked.method.as_str(), &*asked.target), ("POST", "/v1/clusters/default/plans/p-1/withdrawal"));
     assert_eq!(asked.header("content-type"), "application/json");
-    asked.refuse(409, "invalid-plan-state");
+    asked.reply_problem(409, "invalid-plan-state");
     let error = within(call).await.unwrap().unwrap_err();
     assert_eq!((error.status(), error.code()), (Some(409), Some("invalid-plan-state")));
     assert_eq!(error.to_string(), "invalid-plan-state! (invalid-plan-state)");
-    assert!(!first.is_asked() && !second.is_asked());
+    assert!(!first.has_request() && !second.has_request());
 }
 
 #[tokio::test]
 async fn write_fails_over_with_the_same_idempotency_key() {
-    let (mut first, mut second) = (Scripted::start().await, Scripted::start().await);
+    let (mut first, mut second) = (MockServer::start().await, MockServer::start().await);
     let endpoints = [format!("http://{}/", first.address), second.address.clone()];
     let client = Client::builder(endpoints).token("sk_t_secret").build().unwrap();
     let cluster = client.cluster(&default()).with_reason(Text::new("no longer needed").unwrap());
@@ -47,11 +47,11 @@ async fn write_fails_over_with_the_same_idempotency_key() {
         tokio::spawn(async move { cluster.delete(Revision(3)).await })
     };
     let call = delete();
-    let asked = first.asked().await;
+    let asked = first.next_request().await;
     let key = asked.header("idempotency-key").to_owned();
     assert_eq!(key.len(), 32);
-    asked.refuse(503, "unavailable");
-    let asked = second.asked().await;
+    asked.reply_problem(503, "unavailable");
+    let asked = second.next_request().await;
     assert_eq!((asked.method.as_str(), &*asked.target), ("DELETE", "/v1/clusters/default?reason=no%20longer%20needed"));
     assert_eq!(asked.header("idempotency-key"), key);
     assert_eq!(asked.header("authorization"), "Bearer sk_t_secret");
@@ -61,80 +61,80 @@ async fn write_fails_over_with_the_same_idempotency_key() {
     assert_eq!(within(call).await.unwrap().unwrap().epoch, 5);
 
     let call = delete();
-    let asked = second.asked().await;
+    let asked = second.next_request().await;
     assert_ne!(asked.header("idempotency-key"), key, "each write needs a new key");
     asked.reply(200, &receipt());
     within(call).await.unwrap().unwrap();
-    assert!(!first.is_asked(), "the last working endpoint must be tried first");
+    assert!(!first.has_request(), "the last working endpoint must be tried first");
 }
 
 #[tokio::test]
 async fn bad_gateway_response_is_retried() {
-    let mut first = Scripted::start().await;
+    let mut first = MockServer::start().await;
     let address = first.address.clone();
     let client = Client::new([&*address]).unwrap();
     let call = tokio::spawn(async move { client.clusters().await });
-    let asked = first.asked().await;
+    let asked = first.next_request().await;
     assert_eq!(asked.target, "/v1/clusters?limit=1000");
     asked.reply_text(502, "<html>a proxy without its server</html>");
-    first.asked().await.reply(200, &json!({"items": []}));
+    first.next_request().await.reply(200, &json!({"items": []}));
     assert_eq!(within(call).await.unwrap().unwrap(), []);
 }
 
 #[tokio::test]
 async fn hanging_endpoint_leaves_time_for_the_next() {
-    let (mut first, mut second) = (Scripted::start().await, Scripted::start().await);
+    let (mut first, mut second) = (MockServer::start().await, MockServer::start().await);
     let client = Client::builder([&*first.address, &*second.address]).timeout(Duration::from_secs(2)).build().unwrap();
     let call = tokio::spawn(async move { client.clusters().await });
-    let hanging = first.asked().await;
-    second.asked().await.reply(200, &json!({"items": []}));
+    let hanging = first.next_request().await;
+    second.next_request().await.reply(200, &json!({"items": []}));
     within(call).await.unwrap().unwrap();
-    hanging.given_up().await;
+    hanging.wait_for_cancel().await;
 }
 
 #[tokio::test]
 async fn node_query_selects_a_live_endpoint_first() {
-    let (mut silent, mut other) = (Scripted::start().await, Scripted::start().await);
+    let (mut silent, mut other) = (MockServer::start().await, MockServer::start().await);
     let client = Client::builder([&*silent.address, &*other.address]).timeout(Duration::from_secs(4)).build().unwrap();
     let cluster = client.cluster(&default());
     let call = tokio::spawn(async move { cluster.drift().await });
-    let hanging = silent.asked().await;
+    let hanging = silent.next_request().await;
     assert_eq!(hanging.target, "/livez");
-    let asked = other.asked().await;
+    let asked = other.next_request().await;
     assert_eq!(asked.target, "/livez");
     asked.reply(200, &json!({"status": "ok"}));
-    let asked = other.asked().await;
+    let asked = other.next_request().await;
     assert_eq!(asked.target, "/v1/clusters/default/drift");
-    asked.refuse(409, "conflict");
+    asked.reply_problem(409, "conflict");
     assert_eq!(within(call).await.unwrap().unwrap_err().code(), Some("conflict"));
-    hanging.given_up().await;
-    assert!(!silent.is_asked());
+    hanging.wait_for_cancel().await;
+    assert!(!silent.has_request());
 }
 
 #[tokio::test]
 async fn topology_read_prefers_a_fresh_member() {
     const FRESH: &str = "/v1/clusters/default/topology?max_stale=10000";
-    let (mut isolated, mut other) = (Scripted::start().await, Scripted::start().await);
+    let (mut isolated, mut other) = (MockServer::start().await, MockServer::start().await);
     let cluster = Client::new([&*isolated.address, &*other.address]).unwrap().cluster(&default());
     let map = topology("c", 7, 6, 2);
     let call = tokio::spawn({
         let cluster = cluster.clone();
         async move { cluster.topology().await }
     });
-    let asked = isolated.asked().await;
+    let asked = isolated.next_request().await;
     assert_eq!(asked.target, FRESH);
-    asked.refuse(503, "stale-member");
-    other.asked().await.reply(200, &map);
+    asked.reply_problem(503, "stale-member");
+    other.next_request().await.reply(200, &map);
     assert_eq!(within(call).await.unwrap().unwrap().version.to_string(), "7.6");
 
     // If every member is stale, the client accepts a stale topology.
     let call = tokio::spawn(async move { cluster.topology_body().await });
     for server in [&mut other, &mut isolated] {
-        let asked = server.asked().await;
+        let asked = server.next_request().await;
         assert_eq!(asked.target, FRESH);
-        asked.refuse(503, "stale-member");
+        asked.reply_problem(503, "stale-member");
     }
-    let asked = other.asked().await;
+    let asked = other.next_request().await;
     assert_eq!(asked.target, "/v1/clusters/default/topology");
     asked.reply(200, &map);
     assert_eq!(within(call).await.unwrap().unwrap().epoch, 6);
@@ -142,7 +142,7 @@ async fn topology_read_prefers_a_fresh_member() {
 
 #[tokio::test]
 async fn unreachable_error_lists_every_endpoint() {
-    let (first, second) = (nobody().await, nobody().await);
+    let (first, second) = (unused_address().await, unused_address().await);
     let client = Client::new([&*first, &*second]).unwrap();
     let error = within(client.whoami()).await.unwrap_err();
     assert!(matches!(&error, ClientError::Unreachable { tried } if tried.len() == 2), "{error}");
@@ -153,10 +153,10 @@ async fn unreachable_error_lists_every_endpoint() {
 
 #[tokio::test]
 async fn missing_response_is_a_timeout_error() {
-    let mut server = Scripted::start().await;
+    let mut server = MockServer::start().await;
     let client = Client::builder([&*server.address]).timeout(Duration::from_millis(200)).build().unwrap();
     let call = tokio::spawn(async move { client.whoami().await });
-    server.asked().await.given_up().await;
+    server.next_request().await.wait_for_cancel().await;
     let error = within(call).await.unwrap().unwrap_err();
     assert!(matches!(error, ClientError::Timeout { .. }), "{error}");
 }
@@ -203,15 +203,15 @@ async fn node_queries_default_to_a_60_second_timeout() {
 
 /// Returns the error of a call whose attempts receive `statuses` in order. Status 0 means no response.
 async fn final_error(write: bool, statuses: &[(u16, &str)]) -> ClientError {
-    let mut server = Scripted::start().await;
+    let mut server = MockServer::start().await;
     let client = Client::builder([&*server.address]).timeout(Duration::from_millis(1500)).build().unwrap();
     let cluster = client.cluster(&default());
     let call = tokio::spawn(async move {
         if write { cluster.delete(Revision(1)).await.map(drop) } else { client.clusters().await.map(drop) }
     });
     for (status, code) in statuses {
-        let asked = server.asked().await;
-        if *status == 0 { asked.given_up().await } else { asked.refuse(*status, code) }
+        let asked = server.next_request().await;
+        if *status == 0 { asked.wait_for_cancel().await } else { asked.reply_problem(*status, code) }
     }
     within(call).await.unwrap().unwrap_err()
 }
@@ -229,13 +229,13 @@ async fn retries_return_the_most_informative_error() {
     assert_eq!(write.code(), Some("outcome-unknown"), "{write}");
 
     // An unreachable endpoint must not hide the error from a reachable one.
-    let (mut server, nobody) = (Scripted::start().await, nobody().await);
+    let (mut server, nobody) = (MockServer::start().await, unused_address().await);
     let reachable = server.address.clone();
     for endpoints in [[&reachable, &nobody], [&nobody, &reachable]] {
         let client = Client::new(endpoints.map(String::as_str)).unwrap();
         let call = tokio::spawn(async move { client.clusters().await });
         for _ in 0..4 {
-            server.asked().await.refuse(503, "unavailable");
+            server.next_request().await.reply_problem(503, "unavailable");
         }
         let error = within(call).await.unwrap().unwrap_err();
         assert_eq!(error.code(), Some("unavailable"), "{error}");
@@ -244,14 +244,14 @@ async fn retries_return_the_most_informative_error() {
 
 #[tokio::test]
 async fn non_api_response_is_a_protocol_error() {
-    let mut server = Scripted::start().await;
+    let mut server = MockServer::start().await;
     let client = Client::new([&*server.address]).unwrap();
     for (status, body) in [(200, "<html>hello</html>"), (404, "not here"), (302, "")] {
         let call = tokio::spawn({
             let client = client.clone();
             async move { client.whoami().await }
         });
-        server.asked().await.reply_text(status, body);
+        server.next_request().await.reply_text(status, body);
         let error = within(call).await.unwrap().unwrap_err();
         assert!(matches!(error, ClientError::Protocol { .. }), "{status}: {error}");
     }
@@ -259,12 +259,12 @@ async fn non_api_response_is_a_protocol_error() {
 
 #[tokio::test]
 async fn list_reads_every_page() {
-    let mut server = Scripted::start().await;
+    let mut server = MockServer::start().await;
     let client = Client::new([&*server.address]).unwrap();
     let call = tokio::spawn(async move { client.tokens().await });
     let token = |id: &str| json!({"id": id, "name": "ops", "role": "viewer", "created_at": "2026-03-02T14:05:00Z", "expires_at": null, "later": 1});
-    server.asked().await.reply(200, &json!({"items": [token("a")], "next": "61"}));
-    let asked = server.asked().await;
+    server.next_request().await.reply(200, &json!({"items": [token("a")], "next": "61"}));
+    let asked = server.next_request().await;
     assert_eq!(asked.target, "/v1/tokens?limit=1000&cursor=61");
     asked.reply(200, &json!({"items": [token("b")]}));
     let ids: Vec<String> = within(call).await.unwrap().unwrap().iter().map(|token| token.id.to_string()).collect();
@@ -273,12 +273,12 @@ async fn list_reads_every_page() {
 
 #[tokio::test]
 async fn binary_keys_are_percent_encoded() {
-    let mut server = Scripted::start().await;
+    let mut server = MockServer::start().await;
     let cluster = Client::new([&*server.address]).unwrap().cluster(&default());
     let call = tokio::spawn(async move { cluster.key_slot(b"a b{\0\xff}&=%").await });
-    let asked = server.asked().await;
+    let asked = server.next_request().await;
     assert_eq!(asked.target, "/v1/clusters/default/keyslot?key=a%20b%7B%00%FF%7D%26%3D%25");
-    asked.refuse(404, "not-found");
+    asked.reply_problem(404, "not-found");
     within(call).await.unwrap().unwrap_err();
 }
 
@@ -301,10 +301,10 @@ fn invalid_client_settings_are_rejected() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn tcp_keepalive_starts_within_five_seconds() {
-    let mut server = Scripted::start().await;
+    let mut server = MockServer::start().await;
     let client = Client::new([&*server.address]).unwrap();
     let call = tokio::spawn(async move { client.whoami().await });
-    let _pending = server.asked().await;
+    let _pending = server.next_request().await;
     // The retransmission timer is active until the request is acknowledged.
     tokio::time::sleep(Duration::from_millis(300)).await;
     let port: u16 = server.address.rsplit_once(':').unwrap().1.parse().unwrap();

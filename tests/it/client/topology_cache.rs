@@ -6,7 +6,7 @@ use slotkeeper::client::{CacheError, CacheOptions, Client, ClientError, Topology
 use slotkeeper::domain::{ClusterId, ClusterName, Version};
 use tokio::time::Instant;
 
-use crate::scripted::{DEADLINE, Scripted, nobody, topology, within};
+use crate::support::mock_server::{DEADLINE, MockServer, topology, unused_address, within};
 
 fn cache<const N: usize>(endpoints: [&str; N]) -> TopologyCache {
     let client = Client::new(endpoints).unwrap();
@@ -18,10 +18,10 @@ fn cache<const N: usize>(endpoints: [&str; N]) -> TopologyCache {
 }
 
 /// Returns a cache at version 7.5 that routes to port 1, and its server.
-async fn ready_cache() -> (TopologyCache, Scripted) {
-    let mut server = Scripted::start().await;
+async fn ready_cache() -> (TopologyCache, MockServer) {
+    let mut server = MockServer::start().await;
     let cache = cache([&server.address]);
-    server.asked().await.reply(200, &topology("c", 7, 5, 1));
+    server.next_request().await.reply(200, &topology("c", 7, 5, 1));
     cache.ready(DEADLINE).await.unwrap();
     (cache, server)
 }
@@ -51,23 +51,23 @@ fn delta(from: u64, to: u64, port: u16) -> serde_json::Value {
 
 #[tokio::test]
 async fn loads_the_topology_and_polls_for_updates() {
-    let mut server = Scripted::start().await;
+    let mut server = MockServer::start().await;
     let cache = cache([&server.address]);
     assert!(cache.route(b"any").is_none() && cache.version().is_none());
-    let first = server.asked().await;
+    let first = server.next_request().await;
     assert_eq!(first.target, "/v1/clusters/default/topology?max_stale=10000");
     first.reply(200, &topology("c", 7, 5, 1));
     assert_eq!(cache.ready(DEADLINE).await.unwrap().version(), version("7.5"));
     assert_eq!(port(&cache), 1);
     for _ in 0..2 {
-        let poll = server.asked().await;
+        let poll = server.next_request().await;
         assert_eq!(poll.target, "/v1/clusters/default/topology?after=7.5&wait=30000ms&delta=1&max_stale=10000");
         poll.reply_unchanged();
     }
-    server.asked().await.reply(200, &topology("c", 7, 6, 2));
+    server.next_request().await.reply(200, &topology("c", 7, 6, 2));
     wait_for_version(&cache, "7.6").await;
     assert_eq!(port(&cache), 2);
-    let poll = server.asked().await;
+    let poll = server.next_request().await;
     assert!(poll.target.contains("after=7.6"), "{}", poll.target);
     let status = cache.status();
     assert_eq!((status.version, status.error, status.failures), (Some(version("7.6")), None, 0));
@@ -77,21 +77,21 @@ async fn loads_the_topology_and_polls_for_updates() {
 async fn cached_version_never_decreases() {
     let (cache, mut server) = ready_cache().await;
     for (generation, epoch) in [(7, 4), (7, 5), (6, 99)] {
-        server.asked().await.reply(200, &topology("c", generation, epoch, 9));
-        let next = server.asked().await;
+        server.next_request().await.reply(200, &topology("c", generation, epoch, 9));
+        let next = server.next_request().await;
         assert!(next.target.contains("after=7.5"), "{}", next.target);
         let error = cache.status().error.unwrap();
         assert!(matches!(error, CacheError::NotNewer { .. }), "{error}");
         assert_eq!((port(&cache), cache.version()), (1, Some(version("7.5"))));
         next.reply_unchanged();
     }
-    server.asked().await.reply(200, &topology("c", 7, 8, 2));
+    server.next_request().await.reply(200, &topology("c", 7, 8, 2));
     wait_for_version(&cache, "7.8").await;
-    server.asked().await.reply(200, &topology("c", 8, 1, 3));
+    server.next_request().await.reply(200, &topology("c", 8, 1, 3));
     wait_for_version(&cache, "8.1").await;
     assert_eq!(port(&cache), 3, "a higher generation replaces everything");
-    server.asked().await.reply(200, &topology("c", 7, 1000, 9));
-    server.asked().await.reply_unchanged();
+    server.next_request().await.reply(200, &topology("c", 7, 1000, 9));
+    server.next_request().await.reply_unchanged();
     assert_eq!((port(&cache), cache.version()), (3, Some(version("8.1"))));
 }
 
@@ -99,22 +99,23 @@ async fn cached_version_never_decreases() {
 async fn rejects_another_cluster_until_accepted() {
     let (cache, mut server) = ready_cache().await;
     let other = ClusterId::new("other").unwrap();
-    server.asked().await.reply(200, &topology("other", 9, 1, 9));
-    let send_other = async |server: &mut Scripted| server.asked().await.reply(200, &topology("other", 9, 1, 9));
+    server.next_request().await.reply(200, &topology("other", 9, 1, 9));
+    let send_other =
+        async |server: &mut MockServer| server.next_request().await.reply(200, &topology("other", 9, 1, 9));
     let (refreshed, ()) = tokio::join!(cache.refresh(), send_other(&mut server));
     let error = CacheError::OtherCluster { cached: ClusterId::new("c").unwrap(), offered: other.clone() };
     assert_eq!(refreshed, Err(error.clone()));
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert_eq!(cache.status().error, Some(error));
-    assert!(!server.is_asked(), "the cache must back off instead of refetching");
+    assert!(!server.has_request(), "the cache must back off instead of refetching");
     assert_eq!(port(&cache), 1);
 
     // A topology of the original cluster is still accepted, and it ends the backoff.
     let (refreshed, ()) =
-        tokio::join!(cache.refresh(), async { server.asked().await.reply(200, &topology("c", 7, 6, 2)) });
+        tokio::join!(cache.refresh(), async { server.next_request().await.reply(200, &topology("c", 7, 6, 2)) });
     assert_eq!((refreshed, port(&cache)), (Ok(version("7.6")), 2));
     let start = Instant::now();
-    server.asked().await.reply(200, &topology("other", 9, 1, 9));
+    server.next_request().await.reply(200, &topology("other", 9, 1, 9));
     assert!(start.elapsed() < Duration::from_secs(3), "{:?}", start.elapsed());
     let rejected = async {
         while cache.status().failures < 2 {
@@ -125,11 +126,11 @@ async fn rejects_another_cluster_until_accepted() {
 
     let (accepted, ()) = tokio::join!(cache.accept(&other), send_other(&mut server));
     assert_eq!((accepted, port(&cache)), (Ok(version("9.1")), 9));
-    let poll = server.asked().await;
+    let poll = server.next_request().await;
     assert!(poll.target.contains("after=9.1&wait="), "{}", poll.target);
     poll.reply(200, &topology("c", 10, 1, 1));
     let (refreshed, ()) =
-        tokio::join!(cache.refresh(), async { server.asked().await.reply(200, &topology("c", 10, 1, 1)) });
+        tokio::join!(cache.refresh(), async { server.next_request().await.reply(200, &topology("c", 10, 1, 1)) });
     assert!(matches!(refreshed, Err(CacheError::OtherCluster { .. })), "{refreshed:?}");
     assert_eq!(port(&cache), 9);
 }
@@ -139,20 +140,20 @@ async fn rejects_an_invalid_topology() {
     let (cache, mut server) = ready_cache().await;
     let mut incomplete = topology("c", 7, 6, 9);
     incomplete["shards"][0]["ranges"] = serde_json::json!([[0, 100]]);
-    server.asked().await.reply(200, &incomplete);
-    server.asked().await.reply_unchanged();
+    server.next_request().await.reply(200, &incomplete);
+    server.next_request().await.reply_unchanged();
     assert_eq!((port(&cache), cache.version()), (1, Some(version("7.5"))));
 }
 
 #[tokio::test]
 async fn applies_deltas_and_refetches_after_a_gap() {
     let (cache, mut server) = ready_cache().await;
-    server.asked().await.reply(200, &delta(5, 8, 4));
+    server.next_request().await.reply(200, &delta(5, 8, 4));
     wait_for_version(&cache, "7.8").await;
     assert_eq!(port(&cache), 4);
     // This delta starts at a version that the cache has not reached.
-    server.asked().await.reply(200, &delta(9, 11, 9));
-    let full = server.asked().await;
+    server.next_request().await.reply(200, &delta(9, 11, 9));
+    let full = server.next_request().await;
     assert_eq!(full.target, "/v1/clusters/default/topology?after=7.8&wait=30000ms&max_stale=10000");
     assert_eq!((port(&cache), cache.version()), (4, Some(version("7.8"))));
     full.reply(200, &topology("c", 7, 11, 2));
@@ -162,26 +163,26 @@ async fn applies_deltas_and_refetches_after_a_gap() {
 
 #[tokio::test]
 async fn fails_over_to_the_next_endpoint() {
-    let mut second = Scripted::start().await;
-    let mut third = Scripted::start().await;
-    let cache = cache([&nobody().await, &second.address, &third.address]);
-    second.asked().await.refuse(503, "unavailable");
-    third.asked().await.reply(200, &topology("c", 7, 5, 1));
+    let mut second = MockServer::start().await;
+    let mut third = MockServer::start().await;
+    let cache = cache([&unused_address().await, &second.address, &third.address]);
+    second.next_request().await.reply_problem(503, "unavailable");
+    third.next_request().await.reply(200, &topology("c", 7, 5, 1));
     cache.ready(DEADLINE).await.unwrap();
-    third.asked().await.refuse(503, "unavailable");
-    let poll = second.asked().await;
+    third.next_request().await.reply_problem(503, "unavailable");
+    let poll = second.next_request().await;
     assert!(poll.target.contains("after=7.5"));
     poll.reply(200, &topology("c", 7, 6, 2));
     wait_for_version(&cache, "7.6").await;
     assert!(cache.status().endpoint.ends_with(&second.address));
-    assert!(!third.is_asked(), "the cache must keep the working endpoint");
+    assert!(!third.has_request(), "the cache must keep the working endpoint");
 }
 
 #[tokio::test]
 async fn keeps_the_topology_during_a_controller_restart() {
     let (cache, mut server) = ready_cache().await;
     let address = server.address.clone();
-    let poll = server.asked().await;
+    let poll = server.next_request().await;
     drop(server);
     poll.reply_text(500, "shutting down");
     let failed = within(async {
@@ -196,8 +197,8 @@ async fn keeps_the_topology_during_a_controller_restart() {
     })
     .await;
     assert!(matches!(failed.error, Some(CacheError::Client(ClientError::Unreachable { .. }))), "{:?}", failed.error);
-    let mut server = Scripted::at(&address).await;
-    let poll = server.asked().await;
+    let mut server = MockServer::at(&address).await;
+    let poll = server.next_request().await;
     assert!(poll.target.contains("after=7.5"));
     poll.reply(200, &topology("c", 7, 6, 2));
     wait_for_version(&cache, "7.6").await;
@@ -207,14 +208,14 @@ async fn keeps_the_topology_during_a_controller_restart() {
 #[tokio::test]
 async fn refreshes_are_coalesced_and_rate_limited() {
     let (cache, mut server) = ready_cache().await;
-    let poll = server.asked().await;
+    let poll = server.next_request().await;
     let refresh = || {
         let cache = cache.clone();
         tokio::spawn(async move { cache.refresh().await })
     };
     let before = Instant::now();
     let callers: Vec<_> = (0..20).map(|_| refresh()).collect();
-    let asked = server.asked().await;
+    let asked = server.next_request().await;
     assert!(asked.target.ends_with("/topology?after=7.5&delta=1&max_stale=10000"), "no wait: {}", asked.target);
     assert_eq!(asked.header("accept-encoding"), "gzip");
     asked.reply(200, &topology("c", 7, 6, 2));
@@ -225,59 +226,60 @@ async fn refreshes_are_coalesced_and_rate_limited() {
 
     // Concurrent callers share the next rate-limited request and its error.
     let callers: Vec<_> = (0..20).map(|_| refresh()).collect();
-    let asked = server.asked().await;
+    let asked = server.next_request().await;
     assert!(before.elapsed() >= Duration::from_millis(200), "too early: {:?}", before.elapsed());
-    asked.refuse(404, "not-found");
+    asked.reply_problem(404, "not-found");
     for caller in callers {
         let error = within(caller).await.unwrap().unwrap_err();
         assert!(matches!(&error, CacheError::Client(error) if error.code() == Some("not-found")), "{error}");
     }
-    assert!(!server.is_asked());
+    assert!(!server.has_request());
     assert_eq!(cache.version(), Some(version("7.6")));
 
     // It is not an error if the pending poll returns the version that the refresh already fetched.
     poll.reply(200, &topology("c", 7, 6, 2));
-    server.asked().await.reply_unchanged();
+    server.next_request().await.reply_unchanged();
     assert_eq!(cache.status().error, None);
 }
 
 #[tokio::test]
 async fn refresh_fetches_a_delta_from_the_polled_endpoint() {
-    let (mut first, mut second) = (Scripted::start().await, Scripted::start().await);
+    let (mut first, mut second) = (MockServer::start().await, MockServer::start().await);
     let cache = cache([&first.address, &second.address]);
-    first.asked().await.refuse(503, "unavailable");
-    second.asked().await.reply(200, &topology("c", 7, 5, 1));
+    first.next_request().await.reply_problem(503, "unavailable");
+    second.next_request().await.reply(200, &topology("c", 7, 5, 1));
     cache.ready(DEADLINE).await.unwrap();
-    let _poll = second.asked().await;
-    let (refreshed, ()) = tokio::join!(cache.refresh(), async { second.asked().await.reply_unchanged() });
+    let _poll = second.next_request().await;
+    let (refreshed, ()) = tokio::join!(cache.refresh(), async { second.next_request().await.reply_unchanged() });
     assert_eq!(refreshed, Ok(version("7.5")), "nothing is newer");
-    let (refreshed, ()) = tokio::join!(cache.refresh(), async { second.asked().await.reply(200, &delta(5, 8, 4)) });
+    let (refreshed, ()) =
+        tokio::join!(cache.refresh(), async { second.next_request().await.reply(200, &delta(5, 8, 4)) });
     assert_eq!((refreshed, port(&cache)), (Ok(version("7.8")), 4));
     // This delta does not start at the cached version.
     let respond = async {
-        second.asked().await.reply(200, &delta(7, 9, 5));
-        let full = second.asked().await;
+        second.next_request().await.reply(200, &delta(7, 9, 5));
+        let full = second.next_request().await;
         assert!(full.target.ends_with("/topology"), "{}", full.target);
         full.reply(200, &topology("c", 7, 9, 6));
     };
     let (refreshed, ()) = tokio::join!(cache.refresh(), respond);
     assert_eq!((refreshed, port(&cache)), (Ok(version("7.9")), 6));
-    assert!(!first.is_asked());
+    assert!(!first.has_request());
 }
 
 #[tokio::test]
 async fn refresh_respects_the_request_timeout() {
-    let mut server = Scripted::start().await;
+    let mut server = MockServer::start().await;
     let client = Client::builder([&*server.address]).timeout(Duration::from_secs(2)).build().unwrap();
     let cache = TopologyCache::start(&client, &ClusterName::new("default").unwrap(), CacheOptions::default());
-    server.asked().await.reply(200, &topology("c", 7, 5, 1));
+    server.next_request().await.reply(200, &topology("c", 7, 5, 1));
     cache.ready(DEADLINE).await.unwrap();
-    let _poll = server.asked().await;
+    let _poll = server.next_request().await;
     let start = Instant::now();
     // After a timeout, the cache retries once without the staleness limit.
     let hangs = async {
-        server.asked().await.given_up().await;
-        server.asked().await.given_up().await;
+        server.next_request().await.wait_for_cancel().await;
+        server.next_request().await.wait_for_cancel().await;
     };
     let (refreshed, ()) = tokio::join!(cache.refresh(), hangs);
     assert!(matches!(refreshed, Err(CacheError::Client(ClientError::Timeout { .. }))), "{refreshed:?}");
@@ -286,13 +288,13 @@ async fn refresh_respects_the_request_timeout() {
 
 #[tokio::test]
 async fn ready_returns_the_last_error_on_timeout() {
-    let mut server = Scripted::start().await;
+    let mut server = MockServer::start().await;
     let cache = cache([&server.address]);
     let waiting = tokio::spawn({
         let cache = cache.clone();
         async move { cache.ready(Duration::from_millis(300)).await }
     });
-    server.asked().await.refuse(403, "forbidden");
+    server.next_request().await.reply_problem(403, "forbidden");
     let error = within(waiting).await.unwrap().unwrap_err();
     assert!(matches!(&error, CacheError::Client(error) if error.status() == Some(403)), "{error}");
 }
@@ -300,42 +302,43 @@ async fn ready_returns_the_last_error_on_timeout() {
 #[tokio::test]
 async fn polling_stops_when_the_last_clone_is_dropped() {
     let (cache, mut server) = ready_cache().await;
-    let poll = server.asked().await;
+    let poll = server.next_request().await;
     let clone = cache.clone();
     drop(cache);
     poll.reply_unchanged();
-    let poll = server.asked().await;
+    let poll = server.next_request().await;
     drop(clone);
-    poll.given_up().await;
+    poll.wait_for_cancel().await;
 }
 
 #[tokio::test]
 async fn fails_over_from_a_stale_member() {
     const STALE: &str = "&max_stale=10000";
-    let (mut isolated, mut other) = (Scripted::start().await, Scripted::start().await);
+    let (mut isolated, mut other) = (MockServer::start().await, MockServer::start().await);
     let cache = cache([&isolated.address, &other.address]);
-    isolated.asked().await.reply(200, &topology("c", 7, 5, 1));
+    isolated.next_request().await.reply(200, &topology("c", 7, 5, 1));
     cache.ready(DEADLINE).await.unwrap();
-    let poll = isolated.asked().await;
+    let poll = isolated.next_request().await;
     assert!(poll.target.ends_with(&format!("after=7.5&wait=30000ms&delta=1{STALE}")), "{}", poll.target);
-    poll.refuse(503, "stale-member");
-    other.asked().await.reply(200, &topology("c", 7, 6, 2));
+    poll.reply_problem(503, "stale-member");
+    other.next_request().await.reply(200, &topology("c", 7, 6, 2));
     wait_for_version(&cache, "7.6").await;
     // If every member is stale, the cache accepts a stale topology.
-    let poll = other.asked().await;
+    let poll = other.next_request().await;
     assert!(poll.target.ends_with(STALE), "{}", poll.target);
-    poll.refuse(503, "stale-member");
-    isolated.asked().await.refuse(503, "stale-member");
-    let poll = other.asked().await;
+    poll.reply_problem(503, "stale-member");
+    isolated.next_request().await.reply_problem(503, "stale-member");
+    let poll = other.next_request().await;
     assert!(poll.target.ends_with("after=7.6&wait=2000ms&delta=1"), "{}", poll.target);
     // A refresh also drops the staleness limit after trying each member once.
     let respond = async {
         for _ in 0..2 {
-            let asked = tokio::select! { asked = isolated.asked() => asked, asked = other.asked() => asked };
+            let asked =
+                tokio::select! { asked = isolated.next_request() => asked, asked = other.next_request() => asked };
             assert!(asked.target.ends_with("max_stale=10000"), "{}", asked.target);
-            asked.refuse(503, "stale-member");
+            asked.reply_problem(503, "stale-member");
         }
-        let asked = tokio::select! { asked = isolated.asked() => asked, asked = other.asked() => asked };
+        let asked = tokio::select! { asked = isolated.next_request() => asked, asked = other.next_request() => asked };
         assert!(asked.target.ends_with("/topology?after=7.6&delta=1"), "{}", asked.target);
         asked.reply(200, &topology("c", 7, 6, 2));
     };
@@ -344,27 +347,27 @@ async fn fails_over_from_a_stale_member() {
     // When the long poll ends, the cache requires a fresh member again.
     tokio::time::sleep(Duration::from_millis(150)).await;
     poll.reply_unchanged();
-    let poll = other.asked().await;
+    let poll = other.next_request().await;
     assert!(poll.target.ends_with(&format!("wait=30000ms&delta=1{STALE}")), "{}", poll.target);
 }
 
 #[tokio::test]
 async fn initial_load_prefers_a_fresh_member() {
-    let (mut isolated, mut other) = (Scripted::start().await, Scripted::start().await);
+    let (mut isolated, mut other) = (MockServer::start().await, MockServer::start().await);
     let cache = cache([&isolated.address, &other.address]);
-    let first = isolated.asked().await;
+    let first = isolated.next_request().await;
     assert_eq!(first.target, "/v1/clusters/default/topology?max_stale=10000");
-    first.refuse(503, "stale-member");
-    other.asked().await.reply(200, &topology("c", 7, 6, 2));
+    first.reply_problem(503, "stale-member");
+    other.next_request().await.reply(200, &topology("c", 7, 6, 2));
     assert_eq!(cache.ready(DEADLINE).await.unwrap().version(), version("7.6"));
 }
 
 #[tokio::test]
 async fn initial_load_succeeds_if_all_members_are_stale() {
-    let mut isolated = Scripted::start().await;
+    let mut isolated = MockServer::start().await;
     let cache = cache([&isolated.address]);
-    isolated.asked().await.refuse(503, "stale-member");
-    let second = isolated.asked().await;
+    isolated.next_request().await.reply_problem(503, "stale-member");
+    let second = isolated.next_request().await;
     assert_eq!(second.target, "/v1/clusters/default/topology");
     second.reply(200, &topology("c", 7, 5, 1));
     assert_eq!(cache.ready(DEADLINE).await.unwrap().version(), version("7.5"));

@@ -1,55 +1,55 @@
-//! End to end: the real binary, over HTTP and the command line, killed with -9 and started again.
+//! End-to-end tests that drive the real binary over HTTP and the CLI.
 
 mod administration;
 mod backup;
-mod command_line;
+mod cli;
 mod comparisons;
 mod crash;
-mod directories;
+mod data_dir;
 mod disk;
-mod explained;
+mod explain;
 mod faults;
-mod fixtures;
 mod group;
-mod identity;
+mod import;
 mod joining;
 mod membership;
-mod moving;
 mod on_call;
+mod peer_address;
 mod peer_auth;
 mod placement;
 mod removal;
-mod slice;
+mod smoke;
+mod store_identity;
 
 use std::collections::BTreeMap;
 
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::harness::{Member, eventually, fixture};
+use crate::support::harness::{Member, eventually, fixture};
 
 const CLUSTER: &str = "/v1/clusters/default";
 
-/// Adopts a real `CLUSTER NODES` output.
+/// Imports a `CLUSTER NODES` fixture into the default cluster.
 async fn import(member: &Member, name: &str) -> Value {
     member.post(&format!("{CLUSTER}/import"), Value::String(fixture(name))).await.expect(200)
 }
 
-/// Sets the pace of later plans; both the cluster's approvals and author rule stay.
+/// Sets the limits for future plans without changing the rest of the policy.
 async fn set_limits(member: &Member, limits: Value) {
-    let answer = member.get(CLUSTER).await;
-    let etag = answer.headers["etag"].to_str().unwrap().to_owned();
+    let response = member.get(CLUSTER).await;
+    let etag = response.headers["etag"].to_str().unwrap().to_owned();
     let body = json!({"policy": {"limits": limits}});
     member.request_with(Method::PATCH, CLUSTER, Some(body), &[("if-match", &etag)]).await.unwrap().expect(200);
 }
 
-/// Proposes and returns the plan.
+/// Creates a plan and returns it.
 async fn propose(member: &Member, request: Value) -> Value {
-    let answer = member.post(&format!("{CLUSTER}/plans"), request).await.expect(201);
-    answer["plan"].clone()
+    let response = member.post(&format!("{CLUSTER}/plans"), request).await.expect(201);
+    response["plan"].clone()
 }
 
-/// Approves with every acknowledgement the plan asks for, and starts.
+/// Approves the plan with all required acknowledgements and starts its rollout.
 async fn approve_and_start(approver: &Member, operator: &Member, plan: &Value) {
     let path = format!("{CLUSTER}/plans/{}", plan["id"].as_str().unwrap());
     let acks: Vec<&Value> =
@@ -59,14 +59,14 @@ async fn approve_and_start(approver: &Member, operator: &Member, plan: &Value) {
     operator.post(&format!("{path}/rollout"), json!({})).await.expect(201);
 }
 
-/// What a command said as JSON.
-pub fn told(member: &Member, args: &[&str]) -> Value {
+/// Runs a CLI command with `-o json` and parses its output.
+pub fn cli_json(member: &Member, args: &[&str]) -> Value {
     let out = member.cli_ok(&[args, &["-o", "json"]].concat());
     serde_json::from_str(&out).unwrap_or_else(|error| panic!("{args:?}: {error}\n{out}"))
 }
 
-/// Approves on the command line as the plan's screen says, and starts; returns once the rollout has succeeded.
-pub fn review_and_carry_out(member: &Member, plan: &Value) {
+/// Approves and starts the plan through the CLI, then waits for the rollout to succeed.
+pub fn approve_and_execute(member: &Member, plan: &Value) {
     let (id, digest) = (plan["id"].as_str().unwrap(), plan["digest"].as_str().unwrap());
     let mut args = vec!["plan", "approve", id, "--digest", digest];
     let needed = plan["checks"].as_array().unwrap().iter().filter(|check| check["needs_ack"] == true);
@@ -74,19 +74,19 @@ pub fn review_and_carry_out(member: &Member, plan: &Value) {
     let approved = member.cli_ok(&args);
     assert!(approved.contains("is approved"), "{approved}");
     member.cli_ok(&["plan", "start", id, "--yes", "--watch"]);
-    assert_eq!(told(member, &["plan", "show", id])["state"], "succeeded");
+    assert_eq!(cli_json(member, &["plan", "show", id])["state"], "succeeded");
 }
 
-/// The rollout's body, or null while the member cannot tell.
+/// Returns the plan's rollout, or null if the request fails.
 async fn rollout(member: &Member, plan: &Value) -> Value {
     let path = format!("{CLUSTER}/plans/{}/rollout", plan["id"].as_str().unwrap());
     match member.request(Method::GET, &path, None).await {
-        Ok(answer) if answer.status.is_success() => answer.body,
+        Ok(response) if response.status.is_success() => response.body,
         _ => Value::Null,
     }
 }
 
-async fn until_state(member: &Member, plan: &Value, state: &str) -> Value {
+async fn wait_for_state(member: &Member, plan: &Value, state: &str) -> Value {
     eventually(&format!("the rollout is {state}"), || async {
         let rollout = rollout(member, plan).await;
         (rollout["state"] == state).then_some(rollout)
@@ -94,24 +94,24 @@ async fn until_state(member: &Member, plan: &Value, state: &str) -> Value {
     .await
 }
 
-async fn until_slots_done(member: &Member, plan: &Value, slots: u64) {
+async fn wait_for_slots_done(member: &Member, plan: &Value, slots: u64) {
     eventually(&format!("{slots} slots are done"), || async {
         (rollout(member, plan).await["progress"]["slots_done"].as_u64()? >= slots).then_some(())
     })
     .await;
 }
 
-/// The topology as of now: what is published may be 50 ms behind what was answered.
+/// Reads the topology linearizably, because the published copy can lag an acknowledged write by 50 ms.
 async fn topology(member: &Member) -> Value {
     member.get(&format!("{CLUSTER}/topology?consistency=linearizable")).await.expect(200)
 }
 
-/// Slots of each shard, as of now.
-async fn counts(member: &Member) -> BTreeMap<String, u64> {
-    counts_in(&topology(member).await)
+/// Returns the current slot count of each shard.
+async fn slot_counts(member: &Member) -> BTreeMap<String, u64> {
+    slot_counts_in(&topology(member).await)
 }
 
-fn counts_in(topology: &Value) -> BTreeMap<String, u64> {
+fn slot_counts_in(topology: &Value) -> BTreeMap<String, u64> {
     let count = |shard: &Value| {
         let ranges = shard["ranges"].as_array().unwrap().iter();
         ranges.map(|range| range[1].as_u64().unwrap() - range[0].as_u64().unwrap() + 1).sum()
@@ -120,68 +120,68 @@ fn counts_in(topology: &Value) -> BTreeMap<String, u64> {
     shards.iter().map(|shard| (shard["id"].as_str().unwrap().to_owned(), count(shard))).collect()
 }
 
-/// What the plan says each shard will own.
-fn target(plan: &Value) -> BTreeMap<String, u64> {
+/// Returns the slot count that each shard will have after the plan.
+fn target_counts(plan: &Value) -> BTreeMap<String, u64> {
     let shards = plan["shards"].as_array().unwrap();
     shards.iter().map(|shard| (shard["id"].as_str().unwrap().to_owned(), shard["after"].as_u64().unwrap())).collect()
 }
 
-/// A client that long-polls until it is dropped, over restarts and changes of leader, and keeps every version it saw.
+/// Long-polls the topology across restarts and leader changes, and records every version received.
 struct Watcher {
-    seen: std::sync::Arc<std::sync::Mutex<Vec<(u64, u64)>>>,
+    versions: std::sync::Arc<std::sync::Mutex<Vec<(u64, u64)>>>,
     task: tokio::task::JoinHandle<()>,
 }
 
 impl Watcher {
     fn start(urls: Vec<String>, token: String) -> Self {
-        let seen = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
-        let keep = seen.clone();
+        let versions = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
+        let recorded = versions.clone();
         let task = tokio::spawn(async move {
             let client = reqwest::Client::new();
-            let mut turn = 0;
+            let mut attempt = 0;
             loop {
-                let url = &urls[turn % urls.len()];
-                turn += 1;
+                let url = &urls[attempt % urls.len()];
+                attempt += 1;
                 let after =
-                    keep.lock().unwrap().last().map(|(g, e)| format!("?after={g}.{e}&wait=2")).unwrap_or_default();
+                    recorded.lock().unwrap().last().map(|(g, e)| format!("?after={g}.{e}&wait=2")).unwrap_or_default();
                 let mut request = client.get(format!("{url}{CLUSTER}/topology{after}"));
                 if !token.is_empty() {
                     request = request.bearer_auth(&token);
                 }
-                let Ok(answer) = request.send().await else {
+                let Ok(response) = request.send().await else {
                     tokio::task::yield_now().await;
                     continue;
                 };
-                if answer.status() == 200
-                    && let Ok(body) = answer.json::<Value>().await
+                if response.status() == 200
+                    && let Ok(body) = response.json::<Value>().await
                 {
                     let version = (body["generation"].as_u64().unwrap(), body["epoch"].as_u64().unwrap());
-                    keep.lock().unwrap().push(version);
+                    recorded.lock().unwrap().push(version);
                 }
             }
         });
-        Self { seen, task }
+        Self { versions, task }
     }
 
-    /// The versions seen so far; each must exceed the one before.
+    /// Stops polling, asserts that the versions increase strictly, and returns them.
     fn finish(self) -> Vec<(u64, u64)> {
         self.task.abort();
-        let seen = self.seen.lock().unwrap().clone();
-        for pair in seen.windows(2) {
-            assert!(pair[0] < pair[1], "a long poll after {:?} answered {:?}", pair[0], pair[1]);
+        let versions = self.versions.lock().unwrap().clone();
+        for pair in versions.windows(2) {
+            assert!(pair[0] < pair[1], "a long poll after {:?} returned {:?}", pair[0], pair[1]);
         }
-        seen
+        versions
     }
 }
 
-/// The audit is one chain without gaps.
-async fn audit_is_whole(member: &Member) -> Vec<Value> {
+/// Reads the audit log, asserts that it forms one chain without gaps, and returns it.
+async fn verify_audit_log(member: &Member) -> Vec<Value> {
     let mut records: Vec<Value> = Vec::new();
     let mut path = "/v1/audit?limit=500".to_owned();
     loop {
-        let page = eventually("a page of the audit", || async {
-            let answer = member.get(&path).await;
-            (answer.status != 503).then_some(answer)
+        let page = eventually("an audit log page", || async {
+            let response = member.get(&path).await;
+            (response.status != 503).then_some(response)
         })
         .await
         .expect(200);
@@ -200,11 +200,11 @@ async fn audit_is_whole(member: &Member) -> Vec<Value> {
     records
 }
 
-/// The exit code of a process that ends by itself.
-async fn end_of(member: &mut Member) -> i32 {
-    eventually("it has ended", || {
-        let ended = member.ended();
-        async move { ended }
+/// Waits for the process to exit and returns its exit code.
+async fn wait_for_exit(member: &mut Member) -> i32 {
+    eventually("the member exits", || {
+        let exit_code = member.exit_code();
+        async move { exit_code }
     })
     .await
 }

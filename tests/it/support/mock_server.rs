@@ -1,4 +1,4 @@
-//! A controller that answers what the test tells it to: every request waits until the test replies.
+//! A mock controller. Each request stays pending until the test responds to it.
 
 use std::time::Duration;
 
@@ -11,19 +11,19 @@ use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 
-/// The longest a test waits for anything.
+/// Upper bound on any wait.
 pub const DEADLINE: Duration = Duration::from_secs(20);
 
-/// The server; it ends, with its connections, when it is dropped.
-pub struct Scripted {
+/// A mock HTTP server that stops on drop.
+pub struct MockServer {
     pub address: String,
-    requests: mpsc::UnboundedReceiver<Asked>,
+    requests: mpsc::UnboundedReceiver<PendingRequest>,
     task: JoinHandle<()>,
 }
 
-/// A request that waits for its reply.
+/// A request that is waiting for its response.
 #[derive(Debug)]
-pub struct Asked {
+pub struct PendingRequest {
     pub method: Method,
     pub target: String,
     pub headers: HeaderMap,
@@ -31,42 +31,42 @@ pub struct Asked {
     reply: oneshot::Sender<Response<Body>>,
 }
 
-impl Scripted {
+impl MockServer {
     pub async fn start() -> Self {
         Self::at("127.0.0.1:0").await
     }
 
-    /// Starts at an address, such as that of a server that was dropped.
+    /// Starts at a fixed address, for example to simulate a restart.
     pub async fn at(address: &str) -> Self {
-        let listener = TcpListener::bind(address).await.expect("the address is free");
+        let listener = TcpListener::bind(address).await.expect("cannot bind the mock server");
         let address = listener.local_addr().unwrap().to_string();
         let (sender, requests) = mpsc::unbounded_channel();
-        let router = axum::Router::new().fallback(ask).with_state(sender);
+        let router = axum::Router::new().fallback(handle_request).with_state(sender);
         let task = tokio::spawn(async move { axum::serve(listener, router).await.unwrap() });
         Self { address, requests, task }
     }
 
-    /// The next request.
-    pub async fn asked(&mut self) -> Asked {
-        within(self.requests.recv()).await.expect("the server runs as long as this value")
+    /// Waits for the next request.
+    pub async fn next_request(&mut self) -> PendingRequest {
+        within(self.requests.recv()).await.expect("the mock server stopped")
     }
 
-    /// Whether a request waits that was not looked at.
-    pub fn is_asked(&mut self) -> bool {
+    /// Returns whether a request is queued.
+    pub fn has_request(&mut self) -> bool {
         !self.requests.is_empty()
     }
 }
 
-impl Drop for Scripted {
+impl Drop for MockServer {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl Asked {
+impl PendingRequest {
     pub fn reply(self, status: u16, body: &Value) {
         let response = Response::builder().status(status).header("content-type", "application/json");
-        // The client may have given up on the answer; then there is nobody to tell.
+        // Sending fails if the client has cancelled the request.
         let _ = self.reply.send(response.body(Body::from(body.to_string())).unwrap());
     }
 
@@ -74,12 +74,12 @@ impl Asked {
         let _ = self.reply.send(Response::builder().status(status).body(Body::from(body)).unwrap());
     }
 
-    /// The end of a wait without news.
+    /// Responds like a long poll that timed out without a change.
     pub fn reply_unchanged(self) {
         let _ = self.reply.send(Response::builder().status(204).body(Body::empty()).unwrap());
     }
 
-    pub fn refuse(self, status: u16, code: &str) {
+    pub fn reply_problem(self, status: u16, code: &str) {
         let problem = Problem { status, code: code.to_owned(), detail: format!("{code}!"), ..Problem::default() };
         self.reply(status, &serde_json::to_value(problem).unwrap());
     }
@@ -88,27 +88,30 @@ impl Asked {
         self.headers.get(name).map_or("", |value| value.to_str().unwrap())
     }
 
-    /// Returns once the client has given up on the answer.
-    pub async fn given_up(mut self) {
+    /// Waits until the client cancels the request.
+    pub async fn wait_for_cancel(mut self) {
         within(self.reply.closed()).await;
     }
 }
 
-async fn ask(State(sender): State<mpsc::UnboundedSender<Asked>>, request: Request<Body>) -> Response<Body> {
+async fn handle_request(
+    State(sender): State<mpsc::UnboundedSender<PendingRequest>>,
+    request: Request<Body>,
+) -> Response<Body> {
     let (parts, body) = request.into_parts();
     let body = axum::body::to_bytes(body, 1 << 20).await.unwrap();
-    let (reply, replied) = oneshot::channel();
+    let (reply, response) = oneshot::channel();
     let target = parts.uri.to_string();
-    let _ = sender.send(Asked { method: parts.method, target, headers: parts.headers, body, reply });
-    replied.await.unwrap_or_else(|_| Response::builder().status(500).body(Body::empty()).unwrap())
+    let _ = sender.send(PendingRequest { method: parts.method, target, headers: parts.headers, body, reply });
+    response.await.unwrap_or_else(|_| Response::builder().status(500).body(Body::empty()).unwrap())
 }
 
-/// Awaits, but not for ever.
+/// Awaits `future`. Panics after [`DEADLINE`].
 pub async fn within<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(DEADLINE, future).await.expect("it takes no 20 seconds")
+    tokio::time::timeout(DEADLINE, future).await.expect("timed out")
 }
 
-/// A topology of one node that owns every slot; its port tells the map apart.
+/// Builds a topology in which one node owns every slot. Tests distinguish topologies by `port`.
 pub fn topology(cluster: &str, generation: u64, epoch: u64, port: u16) -> Value {
     json!({
         "kind": "full", "cluster_id": cluster, "generation": generation, "epoch": epoch, "slots": 16384,
@@ -119,7 +122,7 @@ pub fn topology(cluster: &str, generation: u64, epoch: u64, port: u16) -> Value 
     })
 }
 
-/// An address where nobody listens.
-pub async fn nobody() -> String {
+/// Returns a loopback address with no listener.
+pub async fn unused_address() -> String {
     TcpListener::bind(("127.0.0.1", crate::test_support::free_port())).await.unwrap().local_addr().unwrap().to_string()
 }
