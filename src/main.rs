@@ -8,7 +8,7 @@ use slotkeeper::raft::{OpenError, RestoreReport};
 use slotkeeper::wire::SnapshotSummary;
 use slotkeeper::{app, cli};
 
-// Requests allocate and free many small objects across two threads; see docs/benchmarks.md.
+// Requests allocate and free many small objects across two threads.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

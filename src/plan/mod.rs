@@ -9,7 +9,7 @@
 //! 3. `schedule` groups the moves into actions and waves.
 //! 4. `verify` checks the result independently, and `review` reports operational risks.
 //!
-//! `placement` assigns replicas and primaries to hosts. See `docs/planner.md` for the guarantees.
+//! `placement` assigns replicas and primaries to hosts. See `docs/internals/planner.md` for the guarantees.
 
 use std::collections::BTreeSet;
 

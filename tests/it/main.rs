@@ -3,18 +3,16 @@
 mod architecture;
 #[cfg(feature = "server")]
 mod cli;
-#[cfg(feature = "server")]
-mod client_http;
+mod client;
 #[cfg(feature = "server")]
 mod cluster_nodes;
+mod doc_references;
 #[cfg(feature = "server")]
 mod e2e;
-mod keyslot;
 #[cfg(feature = "server")]
 mod openapi;
 #[cfg(feature = "server")]
 mod plan;
-mod promises;
 #[cfg(feature = "server")]
 mod raft;
 #[cfg(feature = "server")]
@@ -29,7 +27,3 @@ mod support;
 #[cfg(feature = "server")]
 #[path = "../support/mod.rs"]
 mod test_support;
-#[cfg(feature = "server")]
-mod tls;
-#[cfg(feature = "server")]
-mod topology_cache;

@@ -174,7 +174,7 @@ fn tolerance_curve_matches_reference_values() {
     let mut cluster = Cluster::equal(10);
     cluster.add(1);
     let curve = cluster.plan(BALANCE).figures.curve;
-    // Reference values from `docs/planner.md`.
+    // Reference values from `docs/internals/planner.md`.
     for (percent, moves) in [("0", 1489), ("0.5", 1483), ("1", 1475), ("2", 1460), ("5", 1415), ("10", 1341)] {
         let tolerance = Tolerance::from_percent(percent).unwrap();
         assert!(curve.contains(&CurvePoint { tolerance, moves }), "{percent} %: {curve:?}");

@@ -5,7 +5,7 @@ use super::*;
 #[test]
 fn planner_doc_example_matches_the_output() {
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
-    let page = std::fs::read_to_string(root.join("docs/planner.md")).unwrap();
+    let page = std::fs::read_to_string(root.join("docs/internals/planner.md")).unwrap();
     let example = page.split("\n## ").find(|part| part.starts_with("Worked example")).unwrap();
     let is_output = |line: &&str| line.starts_with("       ");
     let shown: Vec<&str> = example.lines().filter(is_output).map(str::trim).collect();

@@ -214,7 +214,7 @@ async fn redis_6_accepts_the_term_user() {
 /// Checks both documented variants of the `ACL SETUSER` command.
 #[test]
 fn servers_accept_the_documented_acl() {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/redis.md")).unwrap();
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/how-to/adopt.md")).unwrap();
     let commands = page.lines().map(str::trim_start).filter(|line| line.starts_with("ACL SETUSER slotkeeper "));
     let commands: Vec<Vec<&str>> = commands.map(|line| line.split(' ').collect()).collect();
     let [current, legacy] = commands.as_slice() else { panic!("{commands:?}") };

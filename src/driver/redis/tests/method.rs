@@ -42,7 +42,7 @@ async fn setting_selects_the_method(flavor: Flavor) {
 test_on!(documented_acl_permits_atomic_migration: redis8, valkey);
 async fn documented_acl_permits_atomic_migration(flavor: Flavor) {
     let cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &[]);
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/redis.md")).unwrap();
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/how-to/adopt.md")).unwrap();
     let acl = page.lines().map(str::trim).find(|line| line.starts_with("ACL SETUSER slotkeeper ")).unwrap();
     for server in &cluster.servers {
         server.call(&acl.split(' ').collect::<Vec<_>>());

@@ -67,7 +67,7 @@ pub struct Journal {
     /// can reappear if it is deleted before the migration resumes (`docs/internals/redis-protocol.md`).
     in_doubt: Mutex<BTreeSet<u16>>,
     /// Partially migrated slots that are being rolled back. Reads can miss keys there, and a write could create a
-    /// second copy (`docs/redis.md`).
+    /// second copy (`docs/guarantees.md`).
     rolling_back: RwLock<BTreeSet<u16>>,
     /// Whether a write counts as acknowledged only once it is replicated. Enabled in failover tests.
     pub require_replication: AtomicBool,
