@@ -17,7 +17,7 @@ async fn explain(member: &Member, plan: &str, kind: &str, subject: &str) -> Vec<
     let response = member.get(&path).await.expect(200);
     assert_eq!((response["plan"].as_str(), response[kind].to_string().trim_matches('"')), (Some(plan), subject));
     let cli_output = cli_json(member, &["plan", "show", plan, &format!("--{kind}"), subject]);
-    assert_eq!(cli_output["explanation"], response["messages"]);
+    assert_eq!(cli_output["explanation"], response["explanation"]);
     let text = member.cli_ok(&["plan", "show", plan, &format!("--{kind}"), subject, "-o", "wide"]);
     let lines: Vec<String> = serde_json::from_value(response["explanation"].clone()).unwrap();
     for sentence in &lines {

@@ -11,7 +11,8 @@ use crate::driver::redis::conn::reply::{command, fields, list, number};
 
 /// Commands per pipeline.
 const PIPELINE_SIZE: usize = 512;
-const SLOTS_PER_QUERY: u16 = 4096;
+/// Surveys share the connection and time out behind a large reply.
+const SLOTS_PER_QUERY: u16 = 512;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct SlotStats {
@@ -48,7 +49,7 @@ async fn query_slot_stats(server: &NodeClient<'_>, slots: &[Slot]) -> Result<BTr
     let mut first_slots: Vec<u16> = slots.iter().map(|slot| slot.get() / SLOTS_PER_QUERY * SLOTS_PER_QUERY).collect();
     first_slots.dedup();
     for first in first_slots {
-        // Not pipelined, because each reply is about 330 kB.
+        // Not pipelined, because each reply is about 40 kB.
         let replies = server.pipeline(vec![query(first)]).await?;
         let Some(Ok(reply)) = replies.first() else { break };
         stats.extend(list(reply).into_iter().flatten().filter_map(parse_entry));

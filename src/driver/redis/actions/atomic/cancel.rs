@@ -98,6 +98,10 @@ pub(super) async fn cancel_export(
     if !exports.iter().any(|task| is_active(Dialect::Valkey, task, slots)) {
         return Ok(());
     }
+    // The script checks this too, but the user may not be allowed to run scripts.
+    if Dialect::Valkey.hands_over(&exports) {
+        return Err(format!("{} is handing over slots", source.node));
+    }
     let result = cancel_all_exports(pool, job, source).await.map_err(|error| unknown(&error.to_string()))?;
     result.map(drop).map_err(|error_reply| unknown(&error_reply.to_string()))
 }
