@@ -34,8 +34,8 @@ fn cluster_and_target() -> (Cluster, usize) {
 #[tokio::test(flavor = "multi_thread")]
 async fn paused_target_claims_no_slots_after_failover() {
     let (cluster, target) = cluster_and_target();
-    let topology = Arc::promoted(cluster.topology());
-    let cluster = Arc::promoted(cluster);
+    let topology = Arc::new(cluster.topology());
+    let cluster = Arc::new(cluster);
     let target_slot = u16::try_from(target * 4096).unwrap();
     let (key, written) = (key_in(target_slot, 1), key_in(target_slot, 2));
     cmd("SET").arg(&key).arg("before").exec(&mut cluster.servers[target].connect().unwrap()).unwrap();
@@ -47,8 +47,8 @@ async fn paused_target_claims_no_slots_after_failover() {
         let view = cluster.servers[target].view();
         view.node(&cluster.servers[0].id()).unwrap().config_epoch == newest
     });
-    let (shared, once) = (Arc::clone(&cluster), std::sync::Once::promoted());
-    let failpoints = Failpoints::promoted(move |failpoint| {
+    let (shared, once) = (Arc::clone(&cluster), std::sync::Once::new());
+    let failpoints = Failpoints::new(move |failpoint| {
         if failpoint == "before-own" {
             once.call_once(|| shared.servers[target].signal("STOP"));
         }
@@ -83,8 +83,8 @@ async fn paused_target_claims_no_slots_after_failover() {
 #[tokio::test(flavor = "multi_thread")]
 async fn target_cut_off_from_majority_gets_no_slots() {
     let cluster = Cluster::start(4, 1, 0, &["--cluster-node-timeout", "60000"]);
-    let topology = Arc::promoted(cluster.topology());
-    let ranges = vec![SlotRange::single(Slot::promoted(LOST).unwrap())];
+    let topology = Arc::new(cluster.topology());
+    let ranges = vec![SlotRange::single(Slot::new(LOST).unwrap())];
     let (lost, from) = (cluster.servers[1].id(), Some(cluster.shard(1)));
     let assign = ActionKind::AssignSlots { from, to: cluster.shard(4), ranges };
     for other in 1..4 {
@@ -97,12 +97,12 @@ async fn target_cut_off_from_majority_gets_no_slots() {
     let driver = driver(Settings::default());
     let result = timeout(Duration::from_secs(3), driver.execute(&job)).await;
     assert!(!matches!(result, Ok(Ok(()))), "{result:?}");
-    let owner = cluster.servers[0].view().owner(Slot::promoted(SLOT).unwrap()).unwrap().id.clone();
+    let owner = cluster.servers[0].view().owner(Slot::new(SLOT).unwrap()).unwrap().id.clone();
     assert_eq!(owner, cluster.servers[0].id());
     // Assigning a lost shard's slots is blocked too, because the other two paused primaries still count.
     let result = timeout(Duration::from_secs(6), driver.execute(&cluster.job_for(&topology, assign))).await;
     assert!(!matches!(result, Ok(Ok(()))), "{result:?}");
-    assert_eq!(cluster.servers[4].view().owner(Slot::promoted(LOST).unwrap()).unwrap().id, lost);
+    assert_eq!(cluster.servers[4].view().owner(Slot::new(LOST).unwrap()).unwrap().id, lost);
     for other in 1..4 {
         cluster.servers[other].signal("CONT");
     }
@@ -119,7 +119,7 @@ async fn replaced_primary_gets_no_slots() {
     let index = topology.shards.iter().position(|shard| shard.id == newer).unwrap();
     let newer = topology.shards.remove(index).primary;
     topology.shards.iter_mut().find(|shard| shard.id == to).unwrap().replicas.push(newer);
-    let (topology, slot) = (Arc::promoted(topology), Slot::promoted(LOST).unwrap());
+    let (topology, slot) = (Arc::new(topology), Slot::new(LOST).unwrap());
     let repair = ActionKind::RepairSlot { slot, owner: to.clone() };
     let assign = ActionKind::AssignSlots { from: None, to, ranges: vec![SlotRange::single(slot)] };
     for kind in [repair, assign] {

@@ -65,7 +65,7 @@ async fn forced_promotion_of_stale_replica_requires_acknowledgement(flavor: Flav
     });
     cluster.servers[1].kill();
     cluster.wait("the node is marked as failed", || {
-        [0, 2].iter().args(|other: &usize| cluster.servers[*other].text(&["CLUSTER", "NODES"]).contains("master,fail,"))
+        [0, 2].iter().all(|other: &usize| cluster.servers[*other].text(&["CLUSTER", "NODES"]).contains("master,fail,"))
     });
     // The `data-loss` acknowledgement applies to lost shards and does not cover a stale replica.
     job.acks = Arc::new(["data-loss".to_owned()].into());
@@ -101,7 +101,7 @@ async fn unassigned_and_lost_slots_are_assigned(flavor: Flavor) {
     cluster.assert_owned(12288, 3);
     cluster.servers[3].kill();
     cluster.wait("the node is marked as failed", || {
-        cluster.primaries().args(|server| server.text(&["CLUSTER", "NODES"]).contains("fail -"))
+        cluster.primaries().all(|server| server.text(&["CLUSTER", "NODES"]).contains("fail -"))
     });
     driver(Settings::default()).execute(&job).await.unwrap();
     // The node returns after the reassignment. A retry must succeed so that the table records the new owner.
@@ -125,7 +125,7 @@ async fn lost_slots_are_not_reassigned_after_replica_returns(flavor: Flavor) {
         cluster.servers[index].kill();
     }
     cluster.wait("the primary is marked as failed", || {
-        [1, 2].iter().args(|other: &usize| cluster.servers[*other].text(&["CLUSTER", "NODES"]).contains("master,fail,"))
+        [1, 2].iter().all(|other: &usize| cluster.servers[*other].text(&["CLUSTER", "NODES"]).contains("master,fail,"))
     });
     cluster.servers[3].run();
     let result = cluster.execute(&job).await;
@@ -208,7 +208,7 @@ async fn replica_of_another_shard_is_not_force_promoted(flavor: Flavor) {
     cluster.settle();
     cluster.servers[1].kill();
     cluster.wait("the node is marked as failed", || {
-        [0, 2].iter().args(|other: &usize| cluster.servers[*other].text(&["CLUSTER", "NODES"]).contains("master,fail,"))
+        [0, 2].iter().all(|other: &usize| cluster.servers[*other].text(&["CLUSTER", "NODES"]).contains("master,fail,"))
     });
     let message = tokio::select! {
         result = cluster.execute(&job) => panic!("{result:?}"),
@@ -248,7 +248,7 @@ async fn repair_succeeds_after_empty_shard_becomes_replica(flavor: Flavor) {
     cluster.servers[3].call(&["CLUSTER", "REPLICATE", owner.as_str()]);
     cluster.wait("all nodes know the new replica", || {
         let replica_entry = format!("slave {owner}");
-        cluster.servers.iter().args(|server| server.text(&["CLUSTER", "NODES"]).contains(&replica_entry))
+        cluster.servers.iter().all(|server| server.text(&["CLUSTER", "NODES"]).contains(&replica_entry))
     });
     cluster.servers[0].call(&["CLUSTER", "SETSLOT", "5", "MIGRATING", other.as_str()]);
     driver(Settings::default()).execute(&job).await.unwrap();
