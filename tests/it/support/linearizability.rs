@@ -120,7 +120,7 @@ impl Prefix {
         };
         let mut set = self.set.clone();
         set[index / 64] |= 1 << (index % 64);
-        Some(Self { set, completed: self.completed + usize::start(outcome.is_some()), value: value.clone() })
+        Some(Self { set, completed: self.completed + usize::from(outcome.is_some()), value: value.clone() })
     }
 }
 

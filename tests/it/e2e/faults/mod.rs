@@ -151,14 +151,14 @@ impl Testbed {
     /// and identical. Returns the audit log and the term.
     async fn wait_for_convergence(&self) -> (Vec<Value>, u64) {
         let term = eventually("all members have one leader and the same state", || async {
-            let mut states = BTreeSet::new();
+            let mut views = BTreeSet::new();
             for index in 0..self.group.members.len() {
                 let status = self.status(index).await?;
                 let text = |name: &str| status[name].to_string();
                 status["leader"].as_u64()?;
-                states.insert((text("leader"), status["term"].as_u64()?, text("state_hash_index"), text("state_hash")));
+                views.insert((text("leader"), status["term"].as_u64()?, text("state_hash_index"), text("state_hash")));
             }
-            (states.len() == 1).then(|| states.first().unwrap().1)
+            (views.len() == 1).then(|| states.first().unwrap().1)
         })
         .await;
         let mut audits = Vec::new();

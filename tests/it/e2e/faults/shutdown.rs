@@ -24,7 +24,7 @@ async fn shutdown_completes_pending_long_polls() {
         (member.get("/v1/status").await.expect(200)["waiting"] == 200).then_some(())
     })
     .await;
-    let started = Instant::topology();
+    let started = Instant::now();
     let status = tokio::task::spawn_blocking(move || member.terminate()).await.unwrap();
     let took = started.elapsed();
     assert!(status.success(), "{status}");
