@@ -1,4 +1,4 @@
-//! Tests the SDK's HTTP client against a scripted server.
+//! Tests the SDK's HTTP client against a mock server.
 
 use std::time::Duration;
 
@@ -26,10 +26,10 @@ async fn conflict_response_is_not_retried() {
     let client = Client::new([&*first.address, &*second.address]).unwrap();
     let plan = client.cluster(&default()).plan(&PlanId::new("p-1").unwrap());
     let call = tokio::spawn(async move { plan.withdraw(&EndRequest::default()).await });
-    let asked = first.next_request().await;
-    assert_eq!((asked.method.as_str(), &*asked.target), ("POST", "/v1/clusters/default/plans/p-1/withdrawal"));
-    assert_eq!(asked.header("content-type"), "application/json");
-    asked.reply_problem(409, "invalid-plan-state");
+    let request = first.next_request().await;
+    assert_eq!((request.method.as_str(), &*request.target), ("POST", "/v1/clusters/default/plans/p-1/withdrawal"));
+    assert_eq!(request.header("content-type"), "application/json");
+    request.reply_problem(409, "invalid-plan-state");
     let error = within(call).await.unwrap().unwrap_err();
     assert_eq!((error.status(), error.code()), (Some(409), Some("invalid-plan-state")));
     assert_eq!(error.to_string(), "invalid-plan-state! (invalid-plan-state)");
@@ -47,23 +47,26 @@ async fn write_fails_over_with_the_same_idempotency_key() {
         tokio::spawn(async move { cluster.delete(Revision(3)).await })
     };
     let call = delete();
-    let asked = first.next_request().await;
-    let key = asked.header("idempotency-key").to_owned();
+    let request = first.next_request().await;
+    let key = request.header("idempotency-key").to_owned();
     assert_eq!(key.len(), 32);
-    asked.reply_problem(503, "unavailable");
-    let asked = second.next_request().await;
-    assert_eq!((asked.method.as_str(), &*asked.target), ("DELETE", "/v1/clusters/default?reason=no%20longer%20needed"));
-    assert_eq!(asked.header("idempotency-key"), key);
-    assert_eq!(asked.header("authorization"), "Bearer sk_t_secret");
-    assert_eq!(asked.header("if-match"), "\"r3\"");
-    assert!(asked.body.is_empty());
-    asked.reply(200, &receipt());
+    request.reply_problem(503, "unavailable");
+    let request = second.next_request().await;
+    assert_eq!(
+        (request.method.as_str(), &*request.target),
+        ("DELETE", "/v1/clusters/default?reason=no%20longer%20needed")
+    );
+    assert_eq!(request.header("idempotency-key"), key);
+    assert_eq!(request.header("authorization"), "Bearer sk_t_secret");
+    assert_eq!(request.header("if-match"), "\"r3\"");
+    assert!(request.body.is_empty());
+    request.reply(200, &receipt());
     assert_eq!(within(call).await.unwrap().unwrap().epoch, 5);
 
     let call = delete();
-    let asked = second.next_request().await;
-    assert_ne!(asked.header("idempotency-key"), key, "each write needs a new key");
-    asked.reply(200, &receipt());
+    let request = second.next_request().await;
+    assert_ne!(request.header("idempotency-key"), key, "each write needs a new key");
+    request.reply(200, &receipt());
     within(call).await.unwrap().unwrap();
     assert!(!first.has_request(), "the last working endpoint must be tried first");
 }
@@ -74,9 +77,9 @@ async fn bad_gateway_response_is_retried() {
     let address = first.address.clone();
     let client = Client::new([&*address]).unwrap();
     let call = tokio::spawn(async move { client.clusters().await });
-    let asked = first.next_request().await;
-    assert_eq!(asked.target, "/v1/clusters?limit=1000");
-    asked.reply_text(502, "<html>a proxy without its server</html>");
+    let request = first.next_request().await;
+    assert_eq!(request.target, "/v1/clusters?limit=1000");
+    request.reply_text(502, "<html>a proxy without its server</html>");
     first.next_request().await.reply(200, &json!({"items": []}));
     assert_eq!(within(call).await.unwrap().unwrap(), []);
 }
@@ -100,12 +103,12 @@ async fn node_query_selects_a_live_endpoint_first() {
     let call = tokio::spawn(async move { cluster.drift().await });
     let hanging = silent.next_request().await;
     assert_eq!(hanging.target, "/livez");
-    let asked = other.next_request().await;
-    assert_eq!(asked.target, "/livez");
-    asked.reply(200, &json!({"status": "ok"}));
-    let asked = other.next_request().await;
-    assert_eq!(asked.target, "/v1/clusters/default/drift");
-    asked.reply_problem(409, "conflict");
+    let request = other.next_request().await;
+    assert_eq!(request.target, "/livez");
+    request.reply(200, &json!({"status": "ok"}));
+    let request = other.next_request().await;
+    assert_eq!(request.target, "/v1/clusters/default/drift");
+    request.reply_problem(409, "conflict");
     assert_eq!(within(call).await.unwrap().unwrap_err().code(), Some("conflict"));
     hanging.wait_for_cancel().await;
     assert!(!silent.has_request());
@@ -121,22 +124,22 @@ async fn topology_read_prefers_a_fresh_member() {
         let cluster = cluster.clone();
         async move { cluster.topology().await }
     });
-    let asked = isolated.next_request().await;
-    assert_eq!(asked.target, FRESH);
-    asked.reply_problem(503, "stale-member");
+    let request = isolated.next_request().await;
+    assert_eq!(request.target, FRESH);
+    request.reply_problem(503, "stale-member");
     other.next_request().await.reply(200, &map);
     assert_eq!(within(call).await.unwrap().unwrap().version.to_string(), "7.6");
 
     // If every member is stale, the client accepts a stale topology.
     let call = tokio::spawn(async move { cluster.topology_body().await });
     for server in [&mut other, &mut isolated] {
-        let asked = server.next_request().await;
-        assert_eq!(asked.target, FRESH);
-        asked.reply_problem(503, "stale-member");
+        let request = server.next_request().await;
+        assert_eq!(request.target, FRESH);
+        request.reply_problem(503, "stale-member");
     }
-    let asked = other.next_request().await;
-    assert_eq!(asked.target, "/v1/clusters/default/topology");
-    asked.reply(200, &map);
+    let request = other.next_request().await;
+    assert_eq!(request.target, "/v1/clusters/default/topology");
+    request.reply(200, &map);
     assert_eq!(within(call).await.unwrap().unwrap().epoch, 6);
 }
 
@@ -210,8 +213,8 @@ async fn final_error(write: bool, statuses: &[(u16, &str)]) -> ClientError {
         if write { cluster.delete(Revision(1)).await.map(drop) } else { client.clusters().await.map(drop) }
     });
     for (status, code) in statuses {
-        let asked = server.next_request().await;
-        if *status == 0 { asked.wait_for_cancel().await } else { asked.reply_problem(*status, code) }
+        let request = server.next_request().await;
+        if *status == 0 { request.wait_for_cancel().await } else { request.reply_problem(*status, code) }
     }
     within(call).await.unwrap().unwrap_err()
 }
@@ -229,9 +232,9 @@ async fn retries_return_the_most_informative_error() {
     assert_eq!(write.code(), Some("outcome-unknown"), "{write}");
 
     // An unreachable endpoint must not hide the error from a reachable one.
-    let (mut server, nobody) = (MockServer::start().await, unused_address().await);
+    let (mut server, unreachable) = (MockServer::start().await, unused_address().await);
     let reachable = server.address.clone();
-    for endpoints in [[&reachable, &nobody], [&nobody, &reachable]] {
+    for endpoints in [[&reachable, &unreachable], [&unreachable, &reachable]] {
         let client = Client::new(endpoints.map(String::as_str)).unwrap();
         let call = tokio::spawn(async move { client.clusters().await });
         for _ in 0..4 {
@@ -264,9 +267,9 @@ async fn list_reads_every_page() {
     let call = tokio::spawn(async move { client.tokens().await });
     let token = |id: &str| json!({"id": id, "name": "ops", "role": "viewer", "created_at": "2026-03-02T14:05:00Z", "expires_at": null, "later": 1});
     server.next_request().await.reply(200, &json!({"items": [token("a")], "next": "61"}));
-    let asked = server.next_request().await;
-    assert_eq!(asked.target, "/v1/tokens?limit=1000&cursor=61");
-    asked.reply(200, &json!({"items": [token("b")]}));
+    let request = server.next_request().await;
+    assert_eq!(request.target, "/v1/tokens?limit=1000&cursor=61");
+    request.reply(200, &json!({"items": [token("b")]}));
     let ids: Vec<String> = within(call).await.unwrap().unwrap().iter().map(|token| token.id.to_string()).collect();
     assert_eq!(ids, ["a", "b"]);
 }
@@ -276,9 +279,9 @@ async fn binary_keys_are_percent_encoded() {
     let mut server = MockServer::start().await;
     let cluster = Client::new([&*server.address]).unwrap().cluster(&default());
     let call = tokio::spawn(async move { cluster.key_slot(b"a b{\0\xff}&=%").await });
-    let asked = server.next_request().await;
-    assert_eq!(asked.target, "/v1/clusters/default/keyslot?key=a%20b%7B%00%FF%7D%26%3D%25");
-    asked.reply_problem(404, "not-found");
+    let request = server.next_request().await;
+    assert_eq!(request.target, "/v1/clusters/default/keyslot?key=a%20b%7B%00%FF%7D%26%3D%25");
+    request.reply_problem(404, "not-found");
     within(call).await.unwrap().unwrap_err();
 }
 

@@ -1,4 +1,4 @@
-//! Tests the SDK's topology cache against a scripted server.
+//! Tests the SDK's topology cache against a mock server.
 
 use std::time::Duration;
 
@@ -215,10 +215,10 @@ async fn refreshes_are_coalesced_and_rate_limited() {
     };
     let before = Instant::now();
     let callers: Vec<_> = (0..20).map(|_| refresh()).collect();
-    let asked = server.next_request().await;
-    assert!(asked.target.ends_with("/topology?after=7.5&delta=1&max_stale=10000"), "no wait: {}", asked.target);
-    assert_eq!(asked.header("accept-encoding"), "gzip");
-    asked.reply(200, &topology("c", 7, 6, 2));
+    let request = server.next_request().await;
+    assert!(request.target.ends_with("/topology?after=7.5&delta=1&max_stale=10000"), "no wait: {}", request.target);
+    assert_eq!(request.header("accept-encoding"), "gzip");
+    request.reply(200, &topology("c", 7, 6, 2));
     for caller in callers {
         assert_eq!(within(caller).await.unwrap(), Ok(version("7.6")));
     }
@@ -226,9 +226,9 @@ async fn refreshes_are_coalesced_and_rate_limited() {
 
     // Concurrent callers share the next rate-limited request and its error.
     let callers: Vec<_> = (0..20).map(|_| refresh()).collect();
-    let asked = server.next_request().await;
+    let request = server.next_request().await;
     assert!(before.elapsed() >= Duration::from_millis(200), "too early: {:?}", before.elapsed());
-    asked.reply_problem(404, "not-found");
+    request.reply_problem(404, "not-found");
     for caller in callers {
         let error = within(caller).await.unwrap().unwrap_err();
         assert!(matches!(&error, CacheError::Client(error) if error.code() == Some("not-found")), "{error}");
@@ -333,14 +333,14 @@ async fn fails_over_from_a_stale_member() {
     // A refresh also drops the staleness limit after trying each member once.
     let respond = async {
         for _ in 0..2 {
-            let asked =
-                tokio::select! { asked = isolated.next_request() => asked, asked = other.next_request() => asked };
-            assert!(asked.target.ends_with("max_stale=10000"), "{}", asked.target);
-            asked.reply_problem(503, "stale-member");
+            let request = tokio::select! { request = isolated.next_request() => request, request = other.next_request() => request };
+            assert!(request.target.ends_with("max_stale=10000"), "{}", request.target);
+            request.reply_problem(503, "stale-member");
         }
-        let asked = tokio::select! { asked = isolated.next_request() => asked, asked = other.next_request() => asked };
-        assert!(asked.target.ends_with("/topology?after=7.6&delta=1"), "{}", asked.target);
-        asked.reply(200, &topology("c", 7, 6, 2));
+        let request =
+            tokio::select! { request = isolated.next_request() => request, request = other.next_request() => request };
+        assert!(request.target.ends_with("/topology?after=7.6&delta=1"), "{}", request.target);
+        request.reply(200, &topology("c", 7, 6, 2));
     };
     let (refreshed, ()) = tokio::join!(cache.refresh(), respond);
     assert_eq!(refreshed.unwrap(), version("7.6"));
