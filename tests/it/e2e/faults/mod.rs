@@ -158,7 +158,7 @@ impl Testbed {
                 status["leader"].as_u64()?;
                 views.insert((text("leader"), status["term"].as_u64()?, text("state_hash_index"), text("state_hash")));
             }
-            (views.len() == 1).then(|| states.first().unwrap().1)
+            (views.len() == 1).then(|| views.first().unwrap().1)
         })
         .await;
         let mut audits = Vec::new();
