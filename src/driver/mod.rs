@@ -82,7 +82,7 @@ impl Job {
     /// should still return `Ok` if its slots moved.
     pub fn report_data_loss(&self, slots: &SlotSet, message: &str) {
         error!(cluster = %self.cluster, action = %self.action.id, %slots, evidence = message, "data loss detected");
-        self.progress.report_data_loss(self.action.id, slots, message);
+        self.progress.report_data_loss(self.action.id, self.direction, slots, message);
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::{Notify, watch};
 
-use super::Reason;
+use super::{Direction, Reason};
 use crate::domain::{ActionId, SlotSet};
 
 /// The reports of one rollout's actions. Clones share state.
@@ -26,7 +26,7 @@ struct Reports {
     warnings: Vec<(ActionId, String)>,
     warnings_committed: usize,
     /// Data loss reports, oldest first.
-    data_loss: Vec<(ActionId, SlotSet, String)>,
+    data_loss: Vec<(Direction, (ActionId, SlotSet, String))>,
     data_loss_committed: usize,
 }
 
@@ -51,8 +51,8 @@ impl ProgressReporter {
     }
 
     /// Queues evidence of lost keys for the executor to commit. Duplicates are ignored.
-    pub fn report_data_loss(&self, action: ActionId, slots: &SlotSet, message: &str) {
-        let report = (action, slots.clone(), message.to_owned());
+    pub fn report_data_loss(&self, action: ActionId, direction: Direction, slots: &SlotSet, message: &str) {
+        let report = (direction, (action, slots.clone(), message.to_owned()));
         let mut state = self.reports();
         if !state.data_loss.contains(&report) {
             state.data_loss.push(report);
@@ -64,7 +64,7 @@ impl ProgressReporter {
     #[must_use]
     pub fn pending_data_loss(&self) -> Option<(ActionId, SlotSet, String)> {
         let state = self.reports();
-        state.data_loss.get(state.data_loss_committed).cloned()
+        state.data_loss.get(state.data_loss_committed).map(|(_, report)| report.clone())
     }
 
     /// Removes the oldest data loss report, after it was committed.

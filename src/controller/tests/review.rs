@@ -73,7 +73,7 @@ async fn checks_are_numbered_by_level_and_name_the_shards() {
     ];
     assert_eq!(codes, expected);
     assert!(find_check(&record, "single-node-shard").unwrap().text.ends_with("of b, c, d"));
-    assert!(find_check(&record, "zone-single").unwrap().text.contains("node of a stands"));
+    assert!(find_check(&record, "zone-single").unwrap().text.contains("all nodes of a are in one zone"));
 }
 
 #[tokio::test]

@@ -222,16 +222,20 @@ impl NodeProbe {
         self.view.myself().is_some_and(|me| me.ranges.iter().any(|range| range.contains(slot)))
     }
 
-    /// Returns the primary of `shard` that has replaced this node according to `view`.
+    /// Returns a primary of `shard` that has a higher config epoch than this node according to `view`.
     fn successor<'v>(&self, view: &'v View, shard: &TopologyShard) -> Option<&'v NodeEntry> {
-        let has_slots = view.node(&self.id).is_some_and(|entry| !entry.ranges.is_empty());
         view.nodes.iter().find(|node| {
             node.role == Role::Master
                 && node.id != self.id
-                // A former primary without slots can obtain a higher epoch through an epoch collision.
-                && (!node.ranges.is_empty(), node.config_epoch) > (has_slots, self.config_epoch())
+                && node.config_epoch > self.config_epoch()
                 && members(shard).any(|member| member.id == node.id)
         })
+    }
+
+    /// Returns whether this node knows that a successor has taken over most of the slots of `shard`.
+    fn is_former_primary(&self, shard: &TopologyShard) -> bool {
+        let slot_count = |node: &NodeEntry| node.ranges.iter().map(|range| range.count()).sum::<usize>();
+        self.successor(&self.view, shard).is_some_and(|node| slot_count(node) > self.owned().count())
     }
 
     /// Returns whether this node knows any node of `shard`.
@@ -306,7 +310,7 @@ impl NodeProbe {
     #[must_use]
     pub fn disputed_by(&self, other: &Self, shard: &TopologyShard) -> Option<String> {
         let entry = other.view.node(&self.id)?;
-        if let Some(newer) = self.successor(&other.view, shard).filter(|node| node.config_epoch > self.config_epoch()) {
+        if let Some(newer) = self.successor(&other.view, shard) {
             return Some(format!("{} reports that {} took over from {}", other.node, newer.id, self.node));
         }
         let fails_over = entry.health == Health::Failed && members(shard).count() > 1;
@@ -371,7 +375,7 @@ pub async fn probe_primary(
     };
     let mut candidates = Vec::new();
     match probe_and_record(preferred).await {
-        Ok(probe) if probe.is_primary && probe.successor(&probe.view, shard).is_none() => return Ok(probe),
+        Ok(probe) if probe.is_primary && !probe.is_former_primary(shard) => return Ok(probe),
         Ok(probe) if probe.is_primary => candidates.push(probe),
         result => record(preferred, &result),
     }

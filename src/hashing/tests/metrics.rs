@@ -187,7 +187,7 @@ fn invalid_input_is_named_in_the_error() {
     assert_eq!("families", bad(Options { families: vec![Family::Ring; 2], ..Options::default() }));
     assert_eq!("arity", bad(Options { arity: 1, ..Options::default() }));
     assert_eq!("views", bad(Options { views: 0, ..Options::default() }));
-    assert!("crc".parse::<Family>().unwrap_err().to_string().contains("there are modulo, ring, vnodes"));
+    assert!("crc".parse::<Family>().unwrap_err().to_string().contains("expected one of modulo, ring, vnodes"));
     assert!(Family::ALL.iter().all(|family| family.as_str().parse() == Ok(*family)));
 }
 

@@ -75,7 +75,7 @@ async fn open_and_uncovered_slots_are_reported_and_repaired() {
     assert!(
         shown.contains("\"repair 4 slots\"")
             && shown.contains("repair slot 866 at")
-            && shown.contains("close slots 16000-16002 at"),
+            && shown.contains("repair slots 16000-16002 at"),
         "{shown}"
     );
     let output = fixture.verify_plan(dir.path(), &plan).await;
