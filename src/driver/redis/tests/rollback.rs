@@ -181,6 +181,8 @@ async fn keys_on_unreachable_target_are_reported_and_repaired() {
     assert!(matches!(result, Err(DriverError::Failed(_))), "{result:?}");
     let expected =
         format!("action a-1: slot 700: 127.0.0.1:{} is unreachable and may hold keys", cluster.servers[2].port);
+    assert!(job.progress.warning().unwrap().contains("read as missing"));
+    job.progress.pop_warning();
     let warning = job.progress.warning().expect("a warning is reported");
     assert!(warning.starts_with(&expected) && warning.contains("plan create --repair"), "{warning}");
 
