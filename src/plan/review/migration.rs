@@ -9,7 +9,8 @@ use crate::domain::{MethodChoice, MigrationMethod, PlanBody, Route, ServerVersio
 /// The name of the check that marks a plan whose moves cannot be rolled back.
 pub const NO_ROLLBACK_CHECK: &str = "no-rollback";
 
-const METHOD_CHECK: &str = "migration-method";
+/// The name of the check that reports the migration method.
+pub const METHOD_CHECK: &str = "migration-method";
 /// The maximum number of reasons in the text of one check.
 const REASONS_MAX: usize = 3;
 

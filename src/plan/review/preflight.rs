@@ -160,7 +160,7 @@ fn stale_replicas(body: &PlanBody, facts: &Facts) -> Option<Finding> {
             seconds => format!("it missed the last {seconds} s of writes"),
         };
         let text = format!(
-            "{} takes over from {}, and {age}; restart {} if its data is intact",
+            "{} takes over from {}, and {age}: restart {} if its data is intact",
             to.address, from.address, from.address
         );
         Some((std::cmp::Reverse(missed_s), text))

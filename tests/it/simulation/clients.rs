@@ -241,7 +241,7 @@ impl Client {
             }
             Some((412, _)) => self.shared.with_oracle(|oracle| oracle.record_rejection(register, &value)),
             Some((_, response)) => {
-                self.shared.with_oracle(|oracle| oracle.violation(format!("write failed: {response:?}")))
+                self.shared.with_oracle(|oracle| oracle.violation(format!("write failed: {response:?}")));
             }
             None => self.shared.with_oracle(|oracle| oracle.counts.unknown += 1),
         }

@@ -155,7 +155,7 @@ async fn join(machine: &Machine) {
         attempt += 1;
         match request(&host(1 + attempt % 3), Method::POST, "/v1/join", &authorization, "").await {
             Some(response) if response.status == 200 => {
-                *machine.join.lock().unwrap() = Some(parse_join(&response.json))
+                *machine.join.lock().unwrap() = Some(parse_join(&response.json));
             }
             _ => sleep(Duration::from_millis(50)).await,
         }

@@ -141,8 +141,8 @@ impl LossCheck {
         // Valkey fails an import in which a write is rejected, and the next attempt may succeed.
         if rejected > 0 && (total > 0 || !owner.is_valkey) {
             let message = format!(
-                "{} rejected {rejected} imported writes (unexpected_error_replies), and the slots hold {total} fewer \
-                 keys than before",
+                "{} rejected {rejected} imported writes (unexpected_error_replies) of this or a concurrent action; \
+                 these slots hold {total} fewer keys than before",
                 owner.node
             );
             job.report_data_loss(&slots.into_iter().collect(), &message);

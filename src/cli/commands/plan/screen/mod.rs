@@ -13,6 +13,7 @@ pub use sections::next;
 use crate::cli::term::output::{Output, Style, WIDTH, escape, wrap};
 use crate::cli::term::short_ids::ShortIds;
 use crate::domain::{CheckLevel, Instant, PlanState};
+use crate::plan::METHOD_CHECK;
 use crate::wire::plan::PlanView;
 
 #[derive(Clone, Copy, Debug)]
@@ -135,8 +136,12 @@ impl Screen<'_> {
             self.output.paint(warn_style, &format!("WARN {warn}")),
             self.output.paint(fail_style, &format!("FAIL {fail}"))
         );
-        let shown: Vec<_> =
-            self.plan.checks.iter().filter(|check| self.full || self.wide || check.level != CheckLevel::Ok).collect();
+        let shown: Vec<_> = self
+            .plan
+            .checks
+            .iter()
+            .filter(|check| self.full || self.wide || check.level != CheckLevel::Ok || check.name == METHOD_CHECK)
+            .collect();
         let width = shown.iter().map(|check| check.name.chars().count()).max().unwrap_or(0);
         let messages = self.plan.checks.iter().map(|check| check.message.as_str());
         let ids = self.plan.shards.iter().map(|shard| shard.id.as_str());

@@ -31,6 +31,7 @@ use crate::driver::redis::deadline::{self, deadline_ms};
 use crate::driver::redis::hints::{self, REPORT_AFTER};
 use crate::driver::redis::keys::listing::list_keys;
 use crate::driver::redis::method;
+use crate::driver::redis::ownership::authorize_claim;
 use crate::driver::redis::probe::{NodeError, NodeProbe, has_absorbed, member_ids, probe_primary};
 use crate::driver::redis::setslot::{SetSlot, set_slot};
 use crate::driver::redis::throttle::ByteRateLimiter;
@@ -414,6 +415,11 @@ impl AtomicMigration<'_> {
             if let Some(other) =
                 on_target.iter().chain(&on_source).find(|owner| ![&source.id, &target.id].contains(owner))
             {
+                if member_ids(self.to).contains(other) {
+                    // The ownership check explains what to do about a former primary.
+                    let contested: Vec<Slot> = slots.iter().filter(|slot| !source.owns(*slot)).collect();
+                    authorize_claim(self.pool, self.job, &target, &[&source], &contested).await?;
+                }
                 // After a failover, gossip resolves this. A change by another tool runs into the timeout.
                 return Err(NodeError::Transient(
                     format!("slot {slot} is owned by node {other}, not by the source or target").into(),
