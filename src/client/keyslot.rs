@@ -1,8 +1,7 @@
-//! Key → slot on the hot path: the same function as [`Slot::of_key`], faster.
+//! A faster equivalent of [`Slot::of_key`] for request routing.
 //!
-//! CRC16/XMODEM sixteen, eight and four bytes at a time (slicing, Kounavis and Berry 2005) with the tables of the
-//! `crc` crate: the look-ups of one step do not wait for each other. The hash tag is looked for eight bytes at a time
-//! in short keys, where a call of `memchr` costs more than the search, and by `memchr` in long ones.
+//! Computes CRC16/XMODEM in blocks of 16, 8 and 4 bytes (slicing; Kounavis and Berry 2005). Short keys are scanned
+//! for a hash tag one word at a time, because calling `memchr` would cost more than the search.
 
 use crate::domain::Slot;
 
@@ -11,7 +10,7 @@ static TABLES: crc::Crc<u16, crc::Table<16>> = crc::Crc::<u16, crc::Table<16>>::
 /// Keys up to this length are searched without `memchr`.
 const SHORT_BYTES: usize = 32;
 
-/// The slot of a key, as Redis Cluster computes it.
+/// Returns the Redis Cluster hash slot of `key`.
 ///
 /// ```
 /// # use slotkeeper::{client::slot_of_key, domain::Slot};
@@ -26,7 +25,7 @@ pub fn slot_of_key(key: &[u8]) -> Slot {
     Slot::at(usize::from(crc16(hashed) & 0x3fff))
 }
 
-/// The hash tag of a key that has an opening brace.
+/// Returns the part to hash of a key that contains an opening brace.
 #[cold]
 fn tag(key: &[u8]) -> &[u8] {
     let open = memchr::memchr(b'{', key).expect("the caller saw the brace");
@@ -37,7 +36,7 @@ fn tag(key: &[u8]) -> &[u8] {
     }
 }
 
-/// Whether there is a `{`; eight bytes at a time, the last eight overlapping those before.
+/// Returns whether `key` contains `{`. The last word may overlap the previous one.
 #[inline]
 fn short_has_brace(key: &[u8]) -> bool {
     let Some(last) = key.last_chunk::<8>() else { return key.contains(&b'{') };
@@ -45,7 +44,7 @@ fn short_has_brace(key: &[u8]) -> bool {
     chunks.iter().fold(word_has_brace(*last), |seen, &chunk| seen | word_has_brace(chunk))
 }
 
-/// The test for a zero byte of Mycroft (1987), on the bytes' differences from `{`.
+/// Applies Mycroft's zero-byte test (1987) after XOR with `{`.
 #[inline]
 const fn word_has_brace(bytes: [u8; 8]) -> bool {
     const ONES: u64 = u64::MAX / 255;
@@ -64,7 +63,7 @@ fn crc16(bytes: &[u8]) -> u16 {
     rest.iter().fold(crc, |crc, &byte| TABLES.table()[0][usize::from((crc >> 8) as u8 ^ byte)] ^ (crc << 8))
 }
 
-/// Takes in `N` bytes: the table of a byte is how many bytes follow it.
+/// Adds `N` bytes to the checksum. The number of following bytes selects each byte's table.
 #[inline]
 fn step<const N: usize>(crc: u16, block: &[u8; N]) -> u16 {
     let tables = TABLES.table();
@@ -84,17 +83,17 @@ mod tests {
 
     proptest! {
         #[test]
-        fn agrees_with_the_shipped_implementation(key in proptest::collection::vec(any::<u8>(), 0..300)) {
+        fn matches_slot_of_key(key in proptest::collection::vec(any::<u8>(), 0..300)) {
             prop_assert_eq!(slot_of_key(&key), Slot::of_key(&key));
         }
 
         #[test]
-        fn agrees_where_braces_abound(key in "[{}a\u{7b}-\u{7f}]{0,70}") {
+        fn matches_with_many_braces(key in "[{}a\u{7b}-\u{7f}]{0,70}") {
             prop_assert_eq!(slot_of_key(key.as_bytes()), Slot::of_key(key.as_bytes()));
         }
 
         #[test]
-        fn agrees_with_one_tag_anywhere(
+        fn matches_with_a_tag_at_any_position(
             before in proptest::collection::vec(any::<u8>(), 0..40),
             tag in proptest::collection::vec(any::<u8>(), 0..40),
             after in proptest::collection::vec(any::<u8>(), 0..40),
@@ -105,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn every_byte_at_every_place_is_told_from_a_brace() {
+    fn only_braces_are_detected_at_every_position() {
         for length in 1..=SHORT_BYTES {
             for place in 0..length {
                 for byte in 0..=u8::MAX {
