@@ -6,7 +6,7 @@ use axum::http::HeaderValue;
 use tokio::sync::watch;
 
 use crate::controller::Bearer;
-use crate::domain::Principal;
+use crate::domain::{ClusterScope, Principal};
 use crate::server::conn::framing::FramingMonitor;
 use crate::server::routes::Route;
 
@@ -17,6 +17,8 @@ pub struct Context {
     pub connection: Option<Arc<Connection>>,
     /// Set after authentication.
     pub principal: Option<Principal>,
+    /// The clusters that the principal may access. Set after authentication.
+    pub scope: ClusterScope,
     /// Set after authorization.
     pub route: Option<&'static Route>,
 }

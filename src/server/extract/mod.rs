@@ -3,4 +3,5 @@
 mod json;
 pub mod pagination;
 pub mod query;
+mod scope;
 pub mod write;

@@ -1,0 +1,19 @@
+//! The extractor for the caller's cluster scope. Handlers that return data of several clusters filter with it.
+
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+
+use crate::domain::ClusterScope;
+use crate::server::Shared;
+use crate::server::conn::context::Context;
+use crate::server::error::ApiError;
+
+impl FromRequestParts<Shared> for ClusterScope {
+    type Rejection = ApiError;
+
+    fn from_request_parts(parts: &mut Parts, _: &Shared) -> impl Future<Output = Result<Self, ApiError>> + Send {
+        let context = parts.extensions.get::<Context>().filter(|context| context.principal.is_some());
+        let scope = context.map(|context| context.scope.clone());
+        std::future::ready(scope.ok_or_else(|| ApiError::internal("request has no principal")))
+    }
+}
