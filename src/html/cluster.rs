@@ -1,0 +1,189 @@
+//! The overview and the cluster page.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use askama::Template;
+
+use super::form::{Button, Buttons};
+use super::slot_map::SlotMap;
+use super::text::{Markup, Number, ToHtml, Words};
+use super::{Form, Shards, review_path};
+use crate::domain::{
+    Node, NodeState, Permission, PlanState, RolloutState, ShardState, Slot, SlotRange, Topology, TopologyShard,
+};
+use crate::wire::{ClusterView, DriftItem, KeySlotView, MemberRole, MemberView, NodeView, PlanItem, WhoAmI};
+
+const PLANS_SHOWN: usize = 4;
+
+/// The result of querying a cluster's nodes.
+#[derive(Clone)]
+pub enum Health {
+    /// The driver does not query nodes, or the cluster has none.
+    Unmonitored,
+    /// The query has not finished, or has failed for this reason.
+    Unknown(String),
+    Checked(Arc<[DriftItem]>),
+}
+
+impl Health {
+    fn drift(&self) -> &[DriftItem] {
+        if let Self::Checked(drift) = self { drift } else { &[] }
+    }
+
+    fn state(&self) -> &'static str {
+        match self {
+            Self::Unmonitored => "not monitored",
+            Self::Unknown(_) => "unknown",
+            Self::Checked(drift) if drift.is_empty() => "healthy",
+            Self::Checked(_) => "drift",
+        }
+    }
+}
+
+pub struct ClusterSummary {
+    pub cluster: ClusterView,
+    /// Newest first.
+    pub plans: Vec<PlanItem>,
+    pub health: Health,
+}
+
+/// An entry in a list of plans or problems.
+struct Item {
+    state: &'static str,
+    title: String,
+    detail: String,
+    href: String,
+}
+
+impl ClusterSummary {
+    /// Returns the state and the page of the active rollout.
+    fn rollout(&self) -> Option<(&'static str, String)> {
+        let path = review_path(&self.cluster.name, self.cluster.active_plan.as_ref()?);
+        Some((self.cluster.rollout.as_ref()?.state.as_str(), path + "/rollout"))
+    }
+
+    fn item(&self, plan: &PlanItem) -> Item {
+        let page = if plan.state == PlanState::Running { "/rollout" } else { "" };
+        Item {
+            state: plan.rollout_state.map_or(plan.state.as_str(), RolloutState::as_str),
+            title: if plan.reason.trim().is_empty() { format!("Plan {}", plan.id) } else { plan.reason.clone() },
+            detail: format!("{} · {} · {} · by {}", self.cluster.name, plan.id, plan.slots.counted("slot"), plan.author),
+            href: review_path(&self.cluster.name, &plan.id) + page,
+        }
+    }
+}
+
+#[derive(Template)]
+#[template(path = "overview.html")]
+pub struct Overview {
+    pub clusters: Vec<ClusterSummary>,
+    pub members: Vec<MemberView>,
+}
+
+impl Overview {
+    /// Lists what waits for a user, most urgent first.
+    fn attention(&self) -> Vec<Item> {
+        let mut items = Vec::new();
+        for summary in &self.clusters {
+            let name = &summary.cluster.name;
+            let cause = summary.cluster.rollout.as_ref().and_then(|rollout| rollout.cause.as_ref());
+            for plan in summary.plans.iter().filter(|plan| !plan.state.is_final()) {
+                if let Some(cause) = cause {
+                    items.push(Item { detail: format!("{name} · {cause}"), ..summary.item(plan) });
+                } else if plan.rollout_state.is_none_or(|state| state == RolloutState::Paused) {
+                    items.push(summary.item(plan));
+                }
+            }
+            let (title, detail) = match (&summary.health, summary.health.drift().first()) {
+                (Health::Unknown(reason), _) => (format!("The node health of {name} is unknown"), reason.sentence()),
+                (_, Some(drift)) => (format!("Topology drift in {name}"), drift.message.sentence()),
+                _ => continue,
+            };
+            items.push(Item { state: summary.health.state(), title, detail, href: format!("/ui/clusters/{name}") });
+        }
+        items.sort_by_key(|item| !matches!(item.state, "blocked" | "drift"));
+        items
+    }
+}
+
+#[derive(Template)]
+#[template(path = "cluster.html")]
+pub struct ClusterPage<'a> {
+    pub summary: ClusterSummary,
+    pub topology: &'a Topology,
+    /// The nodes that are draining or lost. The topology has no node states.
+    pub inactive: Vec<NodeView>,
+    pub shards: Shards<'a>,
+    pub lookup: Option<KeySlotView>,
+    pub user: &'a WhoAmI,
+    pub form: &'a Form,
+}
+
+struct Row<'a> {
+    shard: &'a TopologyShard,
+    /// Each node with its badges, primary first.
+    nodes: Vec<(&'a Node, Vec<&'static str>)>,
+    slots: u32,
+    target: u32,
+    ranges: Vec<SlotRange>,
+    bar: Markup,
+}
+
+impl<'a> ClusterPage<'a> {
+    const fn can_operate(&self) -> bool {
+        self.user.role.may(Permission::Operate)
+    }
+
+    fn buttons(&self) -> Buttons {
+        let button = Button::new("new-plan", "Add or drain nodes", "primary").require(self.user, Permission::Operate);
+        Buttons { buttons: vec![button.page_of(&format!("/ui/clusters/{}", self.summary.cluster.name))] }
+    }
+
+    fn plans(&self) -> Vec<Item> {
+        let limit = if self.form.text("all").is_some() { usize::MAX } else { PLANS_SHOWN };
+        self.summary.plans.iter().take(limit).map(|plan| self.summary.item(plan)).collect()
+    }
+
+    fn map(&self) -> SlotMap {
+        let cells: Vec<_> = Slot::all().map(|slot| Some((self.topology.table.owner(slot)?, false))).collect();
+        SlotMap::new("Slot owners", &cells, &self.shards)
+    }
+
+    fn nodes(&self, shard: &'a TopologyShard) -> Vec<(&'a Node, Vec<&'static str>)> {
+        let health = &self.summary.health;
+        let badges = |node: &Node| {
+            let observed = match health.drift().iter().find(|item| item.node.as_ref() == Some(&node.id)) {
+                Some(item) if matches!(item.kind.as_str(), "unreachable" | "marked-failed") => Some("unreachable"),
+                Some(_) => Some("drift"),
+                None => matches!(health, Health::Checked(_)).then_some("healthy"),
+            };
+            match self.inactive.iter().find(|other| other.id == node.id).map(|node| node.state) {
+                Some(NodeState::Lost) => vec!["lost"],
+                Some(_) if shard.state == ShardState::Active => observed.into_iter().chain(["draining"]).collect(),
+                _ => observed.into_iter().collect(),
+            }
+        };
+        std::iter::once(&shard.primary).chain(&shard.replicas).map(|node| (node, badges(node))).collect()
+    }
+
+    fn rows(&self) -> Vec<Row<'a>> {
+        let Topology { shards, table, .. } = self.topology;
+        let weight = |shard: &TopologyShard| if shard.state == ShardState::Active { shard.weight.get() } else { 0 };
+        let total = shards.iter().map(weight).sum::<u32>().max(1);
+        let target = |shard: &TopologyShard| (16_384 * weight(shard) + total / 2) / total;
+        let counts: BTreeMap<_, _> = table.shards().iter().zip(table.counts()).collect();
+        let max = shards.iter().map(target).chain(counts.values().copied()).max().unwrap_or(0);
+        let mut sorted: Vec<_> = shards.iter().collect();
+        sorted.sort_by_cached_key(|&shard| {
+            let is_healthy = self.nodes(shard).iter().flat_map(|(_, badges)| badges).all(|badge| *badge == "healthy");
+            (!self.shards.is_selected(&shard.id), is_healthy, self.shards.order(&shard.id))
+        });
+        let row = |shard: &'a TopologyShard| {
+            let (slots, target) = (counts.get(&shard.id).copied().unwrap_or(0), target(shard));
+            let bar = self.shards.bar(&shard.id, None, slots, target, max);
+            Row { shard, nodes: self.nodes(shard), slots, target, ranges: table.ranges_of(&shard.id), bar }
+        };
+        sorted.into_iter().take(self.form.row_limit()).map(row).collect()
+    }
+}

@@ -1,0 +1,164 @@
+//! The page frame, and the pages that need little besides their template.
+
+use askama::Template;
+
+use super::form::{Button, Buttons};
+use super::text::{Number, ToHtml, Words};
+use super::{Form, Review, Shards};
+use crate::domain::{Family, Permission};
+use crate::wire::{
+    AuditView, ComparisonView, FamilyView, MemberRole, MemberView, PlanDiff, Problem, Timestamp, TokenCreated,
+    TokenView, WhoAmI,
+};
+
+/// The rendered content of a page.
+pub struct Page {
+    title: String,
+    body: String,
+    /// The label and path of each breadcrumb.
+    parents: Vec<(String, String)>,
+    live: bool,
+}
+
+impl Page {
+    pub fn new(title: &str, body: &impl Template) -> Self {
+        Self { title: title.to_owned(), body: body.to_string(), parents: Vec::new(), live: false }
+    }
+
+    /// Makes the browser keep the page up to date.
+    pub fn live(self) -> Self {
+        Self { live: true, ..self }
+    }
+
+    /// Sets the breadcrumbs: the overview, followed by a cluster and a plan if `names` has them.
+    pub fn under(mut self, names: &[&str]) -> Self {
+        let mut path = "/ui".to_owned();
+        self.parents.push(("Overview".to_owned(), path.clone()));
+        for (collection, name) in ["/clusters/", "/plans/"].into_iter().zip(names) {
+            path.extend([collection, name]);
+            self.parents.push(((*name).to_owned(), path.clone()));
+        }
+        self
+    }
+}
+
+#[derive(Template)]
+#[template(path = "layout.html")]
+pub struct Layout<'a> {
+    pub page: Page,
+    pub path: &'a str,
+    pub user: Option<&'a WhoAmI>,
+    pub form: &'a Form,
+    pub has_leader: bool,
+    pub now: Timestamp,
+}
+
+impl Layout<'_> {
+    /// Returns the label and path of each section, and whether it contains this page.
+    fn sections(&self) -> Vec<(&'static str, &'static str, bool)> {
+        let mut sections = vec![("Overview", "/ui"), ("Audit", "/ui/audit"), ("Compare", "/ui/compare")];
+        if self.user.is_some_and(|user| user.role.may(Permission::Administer) && user.clusters.is_all()) {
+            sections.push(("Admin", "/ui/admin"));
+        }
+        let current = sections.iter().rposition(|(_, path)| self.path.starts_with(path));
+        sections.into_iter().enumerate().map(|(index, (label, path))| (label, path, Some(index) == current)).collect()
+    }
+}
+
+/// The review page as a self-contained file.
+#[derive(Template)]
+#[template(path = "export.html")]
+pub struct Export<'a> {
+    pub review: Review<'a>,
+    pub cluster: &'a str,
+    pub now: Timestamp,
+}
+
+#[derive(Template)]
+#[template(path = "new_plan.html")]
+pub struct NewPlan<'a> {
+    pub user: &'a WhoAmI,
+    pub form: &'a Form,
+    pub preview: Option<Review<'a>>,
+    pub no_plan_reason: Option<&'a str>,
+}
+
+impl NewPlan<'_> {
+    fn has_options(&self) -> bool {
+        ["replica_of", "drain", "tolerance", "slots_per_second"].iter().any(|name| self.form.text(name).is_some())
+    }
+
+    fn buttons(&self) -> Buttons {
+        let (first, second) = if self.preview.is_some() { ("", "primary") } else { ("primary", "") };
+        let buttons = [Button::new("preview", "Preview", first), Button::new("propose", "Propose plan", second)];
+        Buttons { buttons: buttons.map(|button| button.require(self.user, Permission::Operate)).into() }
+    }
+}
+
+#[derive(Template)]
+#[template(path = "diff.html")]
+pub struct Diff<'a> {
+    pub diff: PlanDiff,
+    pub shards: Shards<'a>,
+}
+
+#[derive(Template)]
+#[template(path = "audit.html")]
+pub struct Audit<'a> {
+    pub form: &'a Form,
+    pub records: Vec<AuditView>,
+    /// The `before` parameter of the next page.
+    pub older: Option<u64>,
+}
+
+#[derive(Template)]
+#[template(path = "compare.html")]
+pub struct Compare<'a> {
+    pub form: &'a Form,
+    /// The comparison and its SVG chart, which is inserted without escaping.
+    pub result: Option<(ComparisonView, String)>,
+}
+
+impl Compare<'_> {
+    fn family_name(family: &FamilyView) -> &'static str {
+        Family::from(family.family).as_str()
+    }
+}
+
+#[derive(Template)]
+#[template(path = "admin.html")]
+pub struct Admin<'a> {
+    pub form: &'a Form,
+    pub members: Vec<MemberView>,
+    pub tokens: Vec<TokenView>,
+    pub created: Option<TokenCreated>,
+}
+
+/// States the effect of an action and asks for confirmation.
+#[derive(Template)]
+#[template(path = "confirm.html")]
+pub struct Confirm<'a> {
+    pub form: &'a Form,
+    pub action: &'a str,
+    pub subject: String,
+    pub effect: &'a str,
+    pub destructive: bool,
+    /// The name and label of each required acknowledgement.
+    pub acks: Vec<(String, String)>,
+    /// The hint of a blocked rollout.
+    pub hint: Option<&'a str>,
+    /// The path that Cancel leads to.
+    pub back: &'a str,
+}
+
+#[derive(Template)]
+#[template(path = "sign_in.html")]
+pub struct SignIn<'a> {
+    pub form: &'a Form,
+}
+
+#[derive(Template)]
+#[template(path = "error.html")]
+pub struct ErrorPage<'a> {
+    pub problem: &'a Problem,
+}

@@ -1,0 +1,174 @@
+//! The names and colours of shards, shared by all pictures and tables of a page.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::text::{Markup, Number, Words, escape};
+use crate::domain::{ShardId, ShardState, Topology};
+use crate::wire::PlanView;
+use crate::wire::plan::{ActionKindView, ActionView};
+
+/// CSS classes of the palette. A page with more shards colours them by role.
+const PALETTE: [&str; 8] = ["s0", "s1", "s2", "s3", "s4", "s5", "s6", "s7"];
+/// The length of a Redis node ID.
+const REDIS_ID_BYTES: usize = 40;
+
+#[derive(Default)]
+pub struct Shards<'a> {
+    /// The address of each shard's primary, by shard ID.
+    primaries: BTreeMap<&'a str, String>,
+    /// The address of each node, by node ID.
+    nodes: BTreeMap<&'a str, String>,
+    classes: BTreeMap<&'a str, &'static str>,
+    /// The legend's label for each role class.
+    roles: &'static [(&'static str, &'static str)],
+    /// The highlighted shard, which may be empty. `None` if the page does not support selection.
+    selected: Option<&'a str>,
+}
+
+impl<'a> Shards<'a> {
+    pub fn of_plan(plan: &'a PlanView, selected: Option<&'a str>) -> Self {
+        let roles = &[("source", "Source"), ("target", "Target"), ("both", "Source and target"), ("odd", "Unchanged")];
+        let mut shards = Self { roles, selected, ..Self::default() };
+        let sources: BTreeSet<_> = plan.moves.iter().filter_map(|entry| entry.from.as_ref()).collect();
+        let targets: BTreeSet<_> = plan.moves.iter().map(|entry| &entry.to).collect();
+        for shard in &plan.shards {
+            let class = match (sources.contains(&shard.id), targets.contains(&shard.id)) {
+                (true, true) => "both",
+                (true, false) => "source",
+                (false, true) => "target",
+                (false, false) => "odd",
+            };
+            let nodes = shard.nodes.iter().zip(&shard.addresses);
+            shards.insert(&shard.id, class, nodes.map(|(id, address)| (id.as_str(), address.to_string())).collect());
+        }
+        shards.with_palette()
+    }
+
+    pub fn of_topology(topology: &'a Topology, selected: Option<&'a str>) -> Self {
+        let roles = &[("even", "Active shards, in alternating shades"), ("source", "Draining")];
+        let mut shards = Self { roles, selected, ..Self::default() };
+        let mut shades = BTreeMap::new();
+        for (index, (_, owner)) in topology.table.runs().enumerate() {
+            shades.entry(owner).or_insert(["even", "odd"][index % 2]);
+        }
+        for shard in &topology.shards {
+            let shade = shades.get(&Some(&shard.id)).copied().unwrap_or("even");
+            let class = if shard.state == ShardState::Draining { "source" } else { shade };
+            let nodes = std::iter::once(&shard.primary).chain(&shard.replicas);
+            shards.insert(&shard.id, class, nodes.map(|node| (node.id.as_str(), node.to_string())).collect());
+        }
+        shards.with_palette()
+    }
+
+    fn insert(&mut self, id: &'a ShardId, class: &'static str, nodes: Vec<(&'a str, String)>) {
+        self.classes.insert(id.as_str(), class);
+        self.primaries.extend(nodes.first().map(|(_, address)| (id.as_str(), address.clone())));
+        self.nodes.extend(nodes);
+    }
+
+    fn with_palette(mut self) -> Self {
+        if self.classes.len() <= PALETTE.len() {
+            let mut ids: Vec<_> = self.classes.keys().copied().collect();
+            ids.sort_by_key(|id| (!self.primaries.contains_key(id), self.primaries.get(id)));
+            self.classes = ids.into_iter().zip(PALETTE).collect();
+            self.roles = &[];
+        }
+        self
+    }
+
+    /// Returns the primary's `host:port`, or the shard ID if the address is unknown.
+    pub(super) fn name<'b>(&'b self, id: &'b ShardId) -> &'b str {
+        address(&self.primaries, id.as_str())
+    }
+
+    /// Returns a sort key that puts `10.0.0.9` before `10.0.0.10`.
+    pub(super) fn order<'b>(&'b self, id: &'b ShardId) -> (usize, &'b str) {
+        let name = self.name(id);
+        (name.len(), name)
+    }
+
+    pub(super) fn is_selected(&self, id: &ShardId) -> bool {
+        self.selected == Some(id.as_str())
+    }
+
+    pub(super) fn class(&self, id: &ShardId) -> &'static str {
+        if self.is_selected(id) { "selected" } else { self.classes.get(id.as_str()).copied().unwrap_or("odd") }
+    }
+
+    /// Renders the shard's colour and name, as a link that toggles its selection if the page supports that.
+    pub(super) fn chip(&self, id: &ShardId) -> Markup {
+        let (class, name, title) = (self.class(id), escape(self.name(id)), escape(id));
+        let content = format!(r#"class="chip" title="{title}"><i class="swatch {class}"></i>{name}"#);
+        Markup(match self.selected {
+            None => format!("<span {content}</span>"),
+            Some(_) if self.is_selected(id) => format!(r#"<a href="?#map" {content}</a>"#),
+            Some(_) => format!(r#"<a href="?shard={title}#map" {content}</a>"#),
+        })
+    }
+
+    /// Returns the class and label of each colour in use.
+    pub(super) fn legend(&self) -> Vec<(&'static str, &str)> {
+        let mut legend: Vec<(&'static str, &str)> = self.roles.to_vec();
+        legend.retain(|(role, _)| self.classes.values().any(|class| class == role));
+        for (&id, &class) in &self.classes {
+            if self.selected == Some(id) {
+                legend.push(("selected", address(&self.primaries, id)));
+            } else if self.roles.is_empty() {
+                legend.push((class, address(&self.primaries, id)));
+            }
+        }
+        legend.sort_by_key(|(_, label)| *label);
+        legend
+    }
+
+    /// Renders slot counts as bars on a scale of `max`, with a tick at `target`.
+    pub(super) fn bar(&self, id: &ShardId, before: Option<u32>, slots: u32, target: u32, max: u32) -> Markup {
+        let x = |count: u32| u64::from(count) * 148 / u64::from(max.max(1));
+        let y = if before.is_some() { 8 } else { 5 };
+        Markup(format!(
+            "<svg class=\"bar {}\" aria-hidden=\"true\"><rect class=\"before\" y=\"2\" width=\"{}\" height=\"5\"/>\
+             <rect y=\"{y}\" width=\"{}\" height=\"8\"/><rect class=\"tick\" x=\"{}\" width=\"2\" height=\"18\"/></svg>",
+            self.class(id),
+            x(before.unwrap_or(0)),
+            x(slots),
+            x(target),
+        ))
+    }
+
+    /// Replaces the Redis IDs in a message with addresses.
+    pub(super) fn describe(&self, message: &str) -> String {
+        let is_separator = |c: char| !c.is_ascii_alphanumeric();
+        let mut text = String::new();
+        for part in message.split_inclusive(is_separator) {
+            let word = part.trim_end_matches(is_separator);
+            // After a failover, an ID names both a shard and its replica, so an address would be ambiguous.
+            let name = match (self.primaries.get(word), self.nodes.get(word)) {
+                (Some(primary), Some(node)) if primary != node => None,
+                (primary, node) => primary.or(node),
+            };
+            text += name.filter(|_| word.len() == REDIS_ID_BYTES).map_or(word, String::as_str);
+            text += &part[word.len()..];
+        }
+        text.sentence()
+    }
+
+    pub(super) fn action(&self, action: &ActionView) -> String {
+        let node = |id: &crate::domain::NodeId| address(&self.nodes, id.as_str()).to_owned();
+        match &action.kind {
+            ActionKindView::MoveSlots { from, to, ranges } => {
+                let slots: usize = ranges.iter().map(|range| range.count()).sum();
+                format!("Move {} from {} to {}", slots.counted("slot"), self.name(from), self.name(to))
+            }
+            ActionKindView::AssignSlots { to, .. } => format!("Assign slots to {} without their keys", self.name(to)),
+            ActionKindView::Promote { from, to, .. } => format!("Promote {} in place of {}", node(to), node(from)),
+            ActionKindView::SetReplicaOf { node: id, shard } => {
+                format!("Make {} a replica of {}", node(id), self.name(shard))
+            }
+            ActionKindView::RepairSlot { slot, owner } => format!("Repair slot {slot} at {}", self.name(owner)),
+        }
+    }
+}
+
+fn address<'a>(addresses: &'a BTreeMap<&str, String>, id: &'a str) -> &'a str {
+    addresses.get(id).map_or(if id.len() == REDIS_ID_BYTES { &id[..8] } else { id }, String::as_str)
+}

@@ -1,0 +1,54 @@
+//! Draws the 16,384 slots as a 128 × 128 grid, with one SVG path per shard.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use askama::Template;
+
+use super::Shards;
+use super::text::Number;
+use crate::domain::ShardId;
+
+const SIDE: usize = 128;
+
+/// A slot's owner, and whether the slot is dimmed. `None` is left blank.
+pub type Cell<'a> = Option<(&'a ShardId, bool)>;
+
+#[derive(Template)]
+#[template(path = "slot_map.html")]
+pub struct SlotMap {
+    label: &'static str,
+    paths: Vec<ShardPath>,
+}
+
+struct ShardPath {
+    shard: ShardId,
+    class: String,
+    title: String,
+    outline: String,
+}
+
+impl SlotMap {
+    /// `cells` is indexed by slot.
+    pub fn new(label: &'static str, cells: &[Cell<'_>], shards: &Shards<'_>) -> Self {
+        let mut outlines = BTreeMap::<_, (String, usize)>::new();
+        for (y, row) in cells.chunks(SIDE).enumerate() {
+            let mut x = 0;
+            for run in row.chunk_by(PartialEq::eq) {
+                if let Some(cell) = run[0] {
+                    let (outline, slots) = outlines.entry(cell).or_default();
+                    let _ = write!(outline, "M{x} {y}h{}v1H{x}z", run.len());
+                    *slots += run.len();
+                }
+                x += run.len();
+            }
+        }
+        let paths = outlines.into_iter().map(|((shard, dimmed), (outline, slots))| ShardPath {
+            shard: shard.clone(),
+            class: format!("{}{}", shards.class(shard), if dimmed { " unmoved" } else { "" }),
+            title: format!("{}: {}", shards.name(shard), slots.counted("slot")),
+            outline,
+        });
+        Self { label, paths: paths.collect() }
+    }
+}

@@ -1,0 +1,73 @@
+//! The pages for members and tokens.
+
+use axum::http::Method;
+use serde_json::json;
+
+use super::{PageRequest, Reply, Result, encode, invalid, not_found};
+use crate::domain::parse_duration;
+use crate::html::{Admin, Confirm, Page};
+use crate::wire::{self, Timestamp, TokenCreated, TokenView};
+
+const PATH: &str = "/ui/admin";
+
+pub async fn show(request: &mut PageRequest<'_>) -> Result<Reply> {
+    let mut created = None;
+    if request.is_post {
+        let result = create_token(request).await;
+        created = request.keep_error(result);
+    }
+    if created.is_some() {
+        request.form.values.clear();
+    }
+    let mut tokens: Vec<TokenView> = request.rest.list("/v1/tokens").await?;
+    tokens.sort_by(|a, b| a.name.cmp(&b.name));
+    let members = request.rest.get::<wire::Page<_>>("/v1/members").await?.items;
+    Ok(Reply::Page(Page::new("Admin", &Admin { form: &request.form, members, tokens, created })))
+}
+
+async fn create_token(request: &PageRequest<'_>) -> Result<TokenCreated> {
+    let form = &request.form;
+    let mut body = json!({"name": form.get("name").trim(), "role": form.get("role")});
+    if form.text("clusters").is_some() {
+        body["clusters"] = form.list("clusters").into();
+    }
+    if let Some(text) = form.text("lifetime") {
+        let ms = parse_duration(text).ok().and_then(|lifetime| u64::try_from(lifetime.as_millis()).ok());
+        let ms = ms.ok_or_else(|| invalid("lifetime", text, "a duration such as 12h or 30d"))?;
+        body["expires_at"] = json!(Timestamp(request.console.app.controller.now().plus_ms(ms)));
+    }
+    request.rest.post("/v1/tokens", body).await
+}
+
+pub async fn confirm(request: &mut PageRequest<'_>, collection: &str, id: &str, op: &str) -> Result<Reply> {
+    let (action, effect) = match (collection, op) {
+        ("tokens", "revoke") => ("Revoke token", "Its clients and console sessions lose access at once and permanently."),
+        ("members", "remove") => ("Remove member", "The member stops and cannot rejoin with its data directory."),
+        ("members", "promote") => ("Promote member", "The learner becomes a voter and counts towards the quorum."),
+        ("members", "transfer-leadership") => ("Make leader", "Writes pause briefly while the leader changes."),
+        _ => return Err(not_found()),
+    };
+    let destructive = matches!(op, "revoke" | "remove");
+    if request.is_post {
+        let (path, reason) = (format!("/v1/{collection}/{id}"), request.form.text("reason"));
+        let result = if destructive {
+            let query = reason.map(|reason| encode("reason", reason)).unwrap_or_default();
+            request.rest.send(Method::DELETE, &format!("{path}?{query}"), None).await
+        } else {
+            request.rest.send(Method::POST, &format!("{path}/{op}"), Some(json!({"reason": reason}))).await
+        };
+        if request.keep_error(result).is_some() {
+            return Ok(Reply::Redirect(PATH.to_owned()));
+        }
+    }
+    let subject = if collection == "tokens" {
+        let tokens: Vec<TokenView> = request.rest.list("/v1/tokens").await?;
+        let token = tokens.iter().find(|token| token.id.as_str() == id).ok_or_else(not_found)?;
+        format!("The {} token of {} ({id})", token.role, token.name)
+    } else {
+        format!("Member {}", id.parse::<u64>().map_err(|_| not_found())?)
+    };
+    let form = &request.form;
+    let page = Confirm { form, action, subject, effect, destructive, acks: Vec::new(), hint: None, back: PATH };
+    Ok(Reply::Page(Page::new(action, &page)))
+}

@@ -1,0 +1,37 @@
+//! The overview and the cluster page.
+
+use futures::future::try_join_all;
+
+use super::{PageRequest, Reply, Result, encode};
+use crate::domain::NodeState;
+use crate::html::{ClusterPage, ClusterSummary, Overview, Page, Shards};
+use crate::wire::{self, ClusterView, NodeView};
+
+async fn summarize(request: &PageRequest<'_>, cluster: ClusterView) -> Result<ClusterSummary> {
+    let plans = request.rest.list(&format!("/v1/clusters/{}/plans", cluster.name)).await?;
+    let health = request.console.health.get(&request.rest, &cluster).await;
+    Ok(ClusterSummary { cluster, plans, health })
+}
+
+pub async fn overview(request: &PageRequest<'_>) -> Result<Reply> {
+    let clusters: Vec<ClusterView> = request.rest.list("/v1/clusters").await?;
+    let clusters = try_join_all(clusters.into_iter().map(|cluster| summarize(request, cluster))).await?;
+    let members = request.rest.get::<wire::Page<_>>("/v1/members").await?.items;
+    Ok(Reply::Page(Page::new("Overview", &Overview { clusters, members }).live()))
+}
+
+pub async fn show(request: &PageRequest<'_>, name: &str) -> Result<Reply> {
+    let PageRequest { rest, user, form, .. } = request;
+    let path = format!("/v1/clusters/{name}");
+    let summary = summarize(request, rest.read(&path).await?).await?;
+    let topology = &rest.topology(name).await?;
+    let mut inactive: Vec<NodeView> = rest.list(&format!("{path}/nodes")).await?;
+    inactive.retain(|node| node.state != NodeState::Active);
+    let lookup = match form.get("key") {
+        "" => None,
+        key => Some(rest.read(&format!("{path}/keyslot?{}", encode("key", key).replace('+', "%20"))).await?),
+    };
+    let shards = Shards::of_topology(topology, Some(form.get("shard")));
+    let page = ClusterPage { summary, topology, inactive, shards, lookup, user, form };
+    Ok(Reply::Page(Page::new(name, &page).under(&[]).live()))
+}

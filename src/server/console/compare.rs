@@ -1,0 +1,34 @@
+//! The page that compares hash families.
+
+use std::sync::Arc;
+
+use axum::http::Method;
+use serde_json::json;
+
+use super::{PageRequest, Reply, Result};
+use crate::domain::Comparison;
+use crate::hashing::{CHART_STYLE, chart};
+use crate::html::{Compare, Page};
+use crate::server::error::ApiError;
+use crate::wire::ComparisonView;
+
+const DEFAULTS: [(&str, &str); 3] = [("count", "10"), ("to", "11"), ("sample", "10000")];
+
+pub async fn show(request: &mut PageRequest<'_>) -> Reply {
+    request.form.values.extend(DEFAULTS.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    let result = compare(request).await;
+    let result = request.keep_error(result);
+    Reply::Page(Page::new("Compare", &Compare { form: &request.form, result }))
+}
+
+async fn compare(request: &PageRequest<'_>) -> Result<(ComparisonView, String)> {
+    let mut body = json!({});
+    for (name, _) in DEFAULTS {
+        body[name] = request.parse::<u32>(name, "a positive integer")?.into();
+    }
+    let response = request.rest.send(Method::POST, "/v1/comparisons", Some(body)).await?;
+    let comparison = response.extensions().get::<Arc<Comparison>>();
+    let comparison: &Comparison = comparison.ok_or_else(|| ApiError::internal("the response has no comparison"))?;
+    // The Content Security Policy forbids inline styles, so the stylesheet includes them instead.
+    Ok((comparison.into(), chart(comparison).replace(&format!("<style>{CHART_STYLE}</style>"), "")))
+}

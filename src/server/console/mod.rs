@@ -1,0 +1,230 @@
+//! The web console under `/ui`.
+//!
+//! Pages call the REST router in-process with the token from the session cookie, so authorization and validation exist
+//! only once. A form posts to the page that shows it: success redirects, and failure renders the page again.
+
+mod admin;
+mod audit;
+mod clusters;
+mod compare;
+mod health;
+mod new_plan;
+mod plans;
+mod rest;
+mod session;
+
+use std::io::Write as _;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
+use axum::response::{Html, IntoResponse, Redirect, Response};
+use axum::routing::get;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+
+use self::health::HealthCache;
+use self::rest::Rest;
+use super::Shared;
+use super::error::ApiError;
+use super::extract::write;
+use super::middleware::validate;
+use crate::hashing::CHART_STYLE;
+use crate::html::{self, ErrorPage, Form, Layout, Page};
+use crate::wire::{Problem, WhoAmI};
+
+const FORM_MAX_BYTES: usize = 64 * 1024;
+
+const HEADERS: [(&str, &str); 4] = [
+    (
+        "content-security-policy",
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+         form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
+    ),
+    ("cache-control", "no-store"),
+    // With `no-referrer`, browsers would send `Origin: null` with forms.
+    ("referrer-policy", "same-origin"),
+    ("x-content-type-options", "nosniff"),
+];
+
+type Result<T> = std::result::Result<T, Box<Problem>>;
+
+impl From<ApiError> for Box<Problem> {
+    fn from(error: ApiError) -> Self {
+        error.into_pending().0
+    }
+}
+
+struct Console {
+    app: Shared,
+    api: Router,
+    health: HealthCache,
+}
+
+/// The request of a signed-in user.
+struct PageRequest<'a> {
+    console: &'a Console,
+    rest: Rest,
+    user: WhoAmI,
+    form: Form,
+    is_post: bool,
+}
+
+enum Reply {
+    Page(Page),
+    Redirect(String),
+}
+
+impl PageRequest<'_> {
+    /// Stores an error in the form, so that the page shows it along with the user's input.
+    fn keep_error<T>(&mut self, result: Result<T>) -> Option<T> {
+        result.map_err(|problem| self.form.error = Some(problem)).ok()
+    }
+
+    /// Parses an optional field.
+    fn parse<T: std::str::FromStr>(&self, name: &str, expected: &str) -> Result<Option<T>> {
+        let Some(text) = self.form.text(name) else { return Ok(None) };
+        text.parse().map(Some).map_err(|_| invalid(name, text, expected))
+    }
+}
+
+fn invalid(field: &str, value: &str, expected: &str) -> Box<Problem> {
+    ApiError::invalid(field, &format!("invalid value {value:?}: expected {expected}")).into()
+}
+
+fn not_found() -> Box<Problem> {
+    ApiError::new(StatusCode::NOT_FOUND, "not-found", "the console has no such page").into()
+}
+
+/// Adds the console's routes to `api`.
+pub fn mount(api: Router, app: Shared) -> Router {
+    let console = Arc::new(Console { app, api: api.clone(), health: HealthCache::default() });
+    let handler = get(handle).post(handle).with_state(console);
+    api.route("/ui", handler.clone()).route("/ui/", handler.clone()).route("/ui/{*path}", handler)
+}
+
+/// Sends browsers from `/` to the console. Other clients get the API index.
+pub fn redirect_root(request: &Request) -> Option<Response> {
+    let is_root = request.uri().path() == "/" && request.method() == Method::GET;
+    (is_root && header(request.headers(), "accept").contains("text/html")).then(|| Redirect::to("/ui").into_response())
+}
+
+fn header<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
+    headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+}
+
+async fn handle(State(console): State<Arc<Console>>, request: Request) -> Response {
+    let checked = validate::check_request(&console.app, &request);
+    let (parts, body) = request.into_parts();
+    let mut response = match checked {
+        // The framing may be ambiguous, so the connection must not be reused.
+        Err(error) => ([("connection", "close")], console.error_page(&parts, None, &error.into_pending().0)).into_response(),
+        Ok(()) => console.respond(&parts, body).await.unwrap_or_else(|error| console.error_page(&parts, None, &error)),
+    };
+    for (name, value) in HEADERS {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    response
+}
+
+impl Console {
+    async fn respond(&self, parts: &Parts, body: Body) -> Result<Response> {
+        let is_post = parts.method == Method::POST;
+        let mut form = Form::default();
+        if is_post {
+            let bytes = write::read(body, FORM_MAX_BYTES).await?;
+            session::check_origin(&parts.headers, self.app.config.public_url.as_deref())?;
+            form.values = decode(&bytes)?;
+        }
+        form.values.extend(decode(parts.uri.query().unwrap_or_default().as_bytes())?);
+        let rest = Rest::new(self.api.clone(), parts, session::token(&parts.headers));
+        let asset = |media: &'static str, text: String| ([("content-type", media)], text).into_response();
+        let path: Vec<&str> = parts.uri.path().split('/').skip(2).collect();
+        Ok(match path.as_slice() {
+            ["console.css"] => {
+                asset("text/css; charset=utf-8", format!("{}.chart {{{CHART_STYLE}}}", html::STYLESHEET))
+            }
+            ["console.js"] => asset("text/javascript; charset=utf-8", html::SCRIPT.to_owned()),
+            ["icon.svg"] => asset("image/svg+xml", html::ICON.to_owned()),
+            ["sign-in"] => session::sign_in(self, parts, form).await,
+            ["sign-out"] if is_post => session::sign_out(),
+            ["events"] => rest.send(Method::GET, "/v1/events", None).await?,
+            path => self.page(parts, path, rest, form).await?,
+        })
+    }
+
+    async fn page(&self, parts: &Parts, path: &[&str], rest: Rest, form: Form) -> Result<Response> {
+        let user = match rest.get("/v1/whoami").await {
+            Err(problem) if problem.status == 401 => return Ok(session::require_sign_in(parts)),
+            user => user?,
+        };
+        // Catch up once and then read locally, so that a member without a leader can still show its state.
+        let controller = &self.app.controller;
+        let has_leader = controller.standing().leader.is_some() && controller.linearize().await.is_ok();
+        let mut request = PageRequest { console: self, rest, user, form, is_post: parts.method == Method::POST };
+        let reply = Box::pin(route(&mut request, path)).await;
+        let PageRequest { user, form, .. } = &request;
+        Ok(match reply {
+            Ok(Reply::Page(page)) => render(parts, &Layout { has_leader, ..self.layout(parts, page, Some(user), form) }),
+            Ok(Reply::Redirect(path)) => Redirect::to(&path).into_response(),
+            Err(problem) if problem.status == 401 => session::require_sign_in(parts),
+            Err(problem) => self.error_page(parts, Some(user), &problem),
+        })
+    }
+
+    fn layout<'a>(&self, parts: &'a Parts, page: Page, user: Option<&'a WhoAmI>, form: &'a Form) -> Layout<'a> {
+        Layout { page, path: parts.uri.path(), user, form, has_leader: true, now: self.app.controller.now().into() }
+    }
+
+    fn error_page(&self, parts: &Parts, user: Option<&WhoAmI>, problem: &Problem) -> Response {
+        let page = Page::new(&problem.title, &ErrorPage { problem });
+        (status(problem), render(parts, &self.layout(parts, page, user, &Form::default()))).into_response()
+    }
+}
+
+/// Path segments are still percent-encoded, so they cannot change the structure of an API path.
+async fn route(request: &mut PageRequest<'_>, path: &[&str]) -> Result<Reply> {
+    match *path {
+        [] | [""] => clusters::overview(request).await,
+        ["clusters", cluster] => clusters::show(request, cluster).await,
+        ["clusters", cluster, "new-plan"] => new_plan::show(request, cluster).await,
+        ["clusters", cluster, "plans", plan, "diff", other] => plans::diff(request, cluster, plan, other).await,
+        ["clusters", cluster, "plans", plan] => plans::show(request, cluster, plan, None).await,
+        ["clusters", cluster, "plans", plan, page] => plans::show(request, cluster, plan, Some(page)).await,
+        ["audit"] => audit::show(request).await,
+        ["compare"] => Ok(compare::show(request).await),
+        ["admin"] => admin::show(request).await,
+        ["admin", collection, id, op] => admin::confirm(request, collection, id, op).await,
+        _ => Err(not_found()),
+    }
+}
+
+fn decode(bytes: &[u8]) -> Result<Vec<(String, String)>> {
+    let pairs: Vec<(String, String)> =
+        serde_urlencoded::from_bytes(bytes).map_err(|error| ApiError::malformed(format!("invalid form: {error}")))?;
+    // Browsers send line breaks as CRLF, and the API rejects carriage returns.
+    Ok(pairs.into_iter().map(|(name, value)| (name, value.replace("\r\n", "\n"))).collect())
+}
+
+fn encode(name: &str, value: &str) -> String {
+    serde_urlencoded::to_string([(name, value)]).expect("a pair of strings is a valid query")
+}
+
+fn status(problem: &Problem) -> StatusCode {
+    StatusCode::from_u16(problem.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
+}
+
+fn render(parts: &Parts, layout: &Layout<'_>) -> Response {
+    let status = layout.form.error.as_deref().map_or(StatusCode::OK, status);
+    let page = layout.to_string();
+    // The response to a POST can contain a new token, which compression could leak through its length.
+    if parts.method == Method::POST || !header(&parts.headers, "accept-encoding").contains("gzip") {
+        return (status, Html(page)).into_response();
+    }
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    let bytes = encoder.write_all(page.as_bytes()).and_then(|()| encoder.finish()).expect("writing to memory succeeds");
+    (status, [("content-encoding", "gzip")], Html(bytes)).into_response()
+}

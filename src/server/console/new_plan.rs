@@ -1,0 +1,79 @@
+//! The form that previews and proposes a plan.
+
+use serde_json::{Map, Value, json};
+
+use super::{PageRequest, Reply, Result, invalid};
+use crate::domain::{Address, ShardId, Tolerance, Topology, TopologyShard};
+use crate::html::{Mode, NewPlan, Page, Review};
+use crate::wire::PlanResponse;
+
+pub async fn show(request: &mut PageRequest<'_>, cluster: &str) -> Result<Reply> {
+    let topology = request.rest.topology(cluster).await?;
+    let dry_run = request.form.get("op") != "propose";
+    let mut response = None;
+    if request.is_post {
+        let result = propose(request, cluster, &topology, dry_run).await;
+        response = request.keep_error(result);
+    }
+    let response = response.as_ref();
+    if let Some(plan) = response.and_then(|response| response.plan.as_ref()).filter(|_| !dry_run) {
+        return Ok(Reply::Redirect(format!("/ui/clusters/{cluster}/plans/{}", plan.id)));
+    }
+    let document = response.and_then(|response| response.document.as_ref());
+    let page = NewPlan {
+        user: &request.user,
+        form: &request.form,
+        preview: document.map(|plan| Review::new(plan, Some(&topology.table), Mode::Preview)),
+        no_plan_reason: response.and_then(|response| response.no_plan_reason.as_deref()),
+    };
+    Ok(Reply::Page(Page::new("New plan", &page).under(&[cluster])))
+}
+
+async fn propose(request: &PageRequest<'_>, cluster: &str, topology: &Topology, dry_run: bool) -> Result<PlanResponse> {
+    let path = format!("/v1/clusters/{cluster}/plans?dry_run={dry_run}");
+    request.rest.post(&path, body(request, topology)?).await.map_err(|mut problem| {
+        // The most specific part of a path such as `add[0].zone` that the user filled in is the form's field.
+        let path = problem.field.take().unwrap_or_default();
+        problem.field = path.rsplit(['.', '[']).find(|part| request.form.text(part).is_some()).map(str::to_owned);
+        problem
+    })
+}
+
+/// Converts the form to a `PlanRequest`.
+fn body(request: &PageRequest<'_>, topology: &Topology) -> Result<Value> {
+    let form = &request.form;
+    let weight: Option<u32> = request.parse("weight", "an integer")?;
+    let replica_of = form.text("replica_of").map(|text| find_shard(topology, "replica_of", text)).transpose()?;
+    let mut add = Vec::new();
+    for text in form.list("add") {
+        let Address { host, port } = text.parse().map_err(|_| invalid("add", text, "host:port"))?;
+        add.push(json!({
+            "host": host, "port": port, "zone": form.text("zone"), "weight": weight, "replica_of": replica_of,
+        }));
+    }
+    let mut reweight = Map::new();
+    for text in form.list("reweight") {
+        let pair = text.split_once('=').and_then(|(shard, weight)| Some((shard, weight.parse::<u32>().ok()?)));
+        let (shard, weight) = pair.ok_or_else(|| invalid("reweight", text, "shard=weight"))?;
+        reweight.insert(find_shard(topology, "reweight", shard)?.to_string(), weight.into());
+    }
+    let drain_shards = form.list("drain_shards").into_iter().map(|text| find_shard(topology, "drain_shards", text));
+    let percent = form.text("tolerance").unwrap_or("0");
+    let tolerance = Tolerance::from_percent(percent).map_err(|_| invalid("tolerance", percent, "a percentage"))?;
+    let rate: Option<u32> = request.parse("slots_per_second", "a positive integer")?;
+    Ok(json!({
+        "add": add,
+        "drain": form.list("drain"),
+        "drain_shards": drain_shards.collect::<Result<Vec<_>>>()?,
+        "reweight": reweight,
+        "goal": {"kind": "balance", "tolerance_ppm": tolerance.0},
+        "limits": rate.map(|rate| json!({"slots_per_second": rate})),
+        "reason": form.text("reason"),
+    }))
+}
+
+fn find_shard<'a>(topology: &'a Topology, field: &str, text: &str) -> Result<&'a ShardId> {
+    let matches = |shard: &&TopologyShard| shard.id.as_str() == text || shard.primary.to_string() == text;
+    let shard = topology.shards.iter().find(matches).map(|shard| &shard.id);
+    shard.ok_or_else(|| invalid(field, text, "a shard ID or the address of a primary in this cluster"))
+}

@@ -1,0 +1,108 @@
+//! The pages of a plan: review, rollout, diff and confirmations.
+
+use serde_json::{Value, json};
+
+use super::{PageRequest, Reply, Result, not_found};
+use crate::html::{Confirm, Diff, Mode, Page, Review, Reviewer, RolloutPage, Shards};
+use crate::wire::{PlanView, Problem, RolloutView};
+
+/// Shows the review page or one of its subpages.
+pub async fn show(request: &mut PageRequest<'_>, cluster: &str, id: &str, subpage: Option<&str>) -> Result<Reply> {
+    // The same path is valid under `/v1` and `/ui`.
+    let path = format!("/clusters/{cluster}/plans/{id}");
+    if request.is_post {
+        let op = subpage.filter(|page| *page != "rollout").unwrap_or(request.form.get("op"));
+        let result = submit(request, &path, op).await;
+        if let Some(next) = request.keep_error(result) {
+            return Ok(Reply::Redirect(format!("/ui{path}{next}")));
+        }
+    }
+    let PageRequest { rest, user, form, .. } = &*request;
+    let view = rest.read(&format!("/v1/clusters/{cluster}")).await?;
+    let plan: PlanView = rest.read(&format!("/v1{path}")).await?;
+    let rollout: Option<RolloutView> = match subpage {
+        Some("rollout" | "resume" | "abort" | "rollback") => Some(rest.read(&format!("/v1{path}/rollout")).await?),
+        _ => None,
+    };
+    let table = &rest.topology(cluster).await?.table;
+    let reviewer = Reviewer { user, cluster: &view, form };
+    let review = Review::new(&plan, Some(table), Mode::Interactive(reviewer));
+    Ok(Reply::Page(match (subpage, &rollout) {
+        (None, _) => Page::new(id, &review).under(&[cluster]).live(),
+        (Some("rollout"), Some(rollout)) => {
+            let now = request.console.app.controller.now();
+            Page::new("Rollout", &RolloutPage { review, reviewer, rollout, table, now }).under(&[cluster, id]).live()
+        }
+        (Some(op), _) => {
+            let subject = format!("{} (cluster {cluster})", review.title());
+            confirm(reviewer, op, subject, &path, rollout.as_ref())?.under(&[cluster, id])
+        }
+    }))
+}
+
+/// Executes a form. Returns the page to show next, relative to the review page.
+async fn submit(request: &PageRequest<'_>, path: &str, op: &str) -> Result<String> {
+    let form = &request.form;
+    let acks = [form.all("acks"), form.list("ack")].concat();
+    let (endpoint, mut body) = match op {
+        "approve" => ("approvals".to_owned(), json!({"digest": form.get("digest"), "acks": acks})),
+        "reject" => ("rejection".to_owned(), json!({})),
+        "withdraw" => ("withdrawal".to_owned(), json!({})),
+        "refresh" => ("refresh".to_owned(), json!({})),
+        "start" => ("rollout".to_owned(), json!({})),
+        "pause" | "resume" | "abort" | "rollback" => (format!("rollout/{op}"), json!({"acks": acks})),
+        "throttle" => {
+            let rate: Option<u32> = request.parse("slots_per_second", "a positive integer")?;
+            ("rollout/throttle".to_owned(), json!({"slots_per_second": rate}))
+        }
+        _ => return Err(not_found()),
+    };
+    body["reason"] = form.text("reason").into();
+    let response: Value = request.rest.post(&format!("/v1{path}/{endpoint}"), body).await?;
+    if op != "refresh" {
+        return Ok(if endpoint.starts_with("rollout") { "/rollout" } else { "" }.to_owned());
+    }
+    response["plan"]["id"].as_str().map(|id| format!("/diff/{id}")).ok_or_else(|| {
+        let detail = response["no_plan_reason"].as_str().unwrap_or_default().to_owned();
+        Box::new(Problem { status: 200, title: "No new plan is needed".to_owned(), detail, ..Problem::default() })
+    })
+}
+
+fn confirm(reviewer: Reviewer<'_>, op: &str, subject: String, path: &str, rollout: Option<&RolloutView>) -> Result<Page> {
+    const CLOSES: &str = "The plan is closed permanently and its changes are discarded. Nodes that were added for it \
+                          leave the cluster. No slot moves.";
+    let (action, effect) = match op {
+        "reject" => ("Reject plan", CLOSES),
+        "withdraw" => ("Withdraw plan", CLOSES),
+        "start" => ("Start rollout", "Slots begin to move. You can pause, throttle or abort the rollout at any time."),
+        "resume" => ("Resume rollout", "Failed actions are retried, and the rollout continues."),
+        "abort" => (
+            "Abort rollout",
+            "The rollout ends once no action is in flight. Moved slots stay with their new owners. An aborted rollout \
+             cannot be resumed.",
+        ),
+        "rollback" => (
+            "Roll back",
+            "Moved slots return to their previous owners, and the plan's changes are discarded. Assigned and repaired \
+             slots do not return.",
+        ),
+        _ => return Err(not_found()),
+    };
+    let mut acks = Vec::new();
+    if op == "rollback" && !reviewer.cluster.driver.capabilities().moves_data {
+        acks.push(("stale-cache".to_owned(), "I acknowledge that the previous owners may serve stale values".to_owned()));
+    }
+    if let Some(name) = rollout.and_then(|rollout| rollout.required_ack.clone()).filter(|_| op != "abort") {
+        acks.push((name, "I acknowledge the reported data loss".to_owned()));
+    }
+    let back = &format!("/ui{path}{}", if rollout.is_some() { "/rollout" } else { "" });
+    let (destructive, hint) = (!matches!(op, "start" | "resume"), rollout.and_then(RolloutView::hint));
+    Ok(Page::new(action, &Confirm { form: reviewer.form, action, subject, effect, destructive, acks, hint, back }))
+}
+
+pub async fn diff(request: &PageRequest<'_>, cluster: &str, first: &str, second: &str) -> Result<Reply> {
+    let diff = request.rest.read(&format!("/v1/clusters/{cluster}/plans/{first}/diff/{second}")).await?;
+    let topology = request.rest.topology(cluster).await?;
+    let page = Diff { diff, shards: Shards::of_topology(&topology, None) };
+    Ok(Reply::Page(Page::new("Diff", &page).under(&[cluster, first])))
+}

@@ -1,0 +1,78 @@
+//! An in-process client of the REST API.
+
+use axum::Router;
+use axum::body::Body;
+use axum::http::request::Parts;
+use axum::http::{Method, Request};
+use axum::response::Response;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tower::ServiceExt;
+
+use super::Result;
+use crate::domain::Topology;
+use crate::server::conn::context::Context;
+use crate::server::error::ApiError;
+use crate::wire::{Page, TopologyBody};
+
+#[derive(Clone)]
+pub struct Rest {
+    api: Router,
+    /// The context of the browser's request, through which event streams learn of a shutdown.
+    context: Context,
+    token: Option<String>,
+}
+
+impl Rest {
+    pub fn new(api: Router, parts: &Parts, token: Option<String>) -> Self {
+        Self { api, context: parts.extensions.get().cloned().unwrap_or_default(), token }
+    }
+
+    /// Sends a request. Returns the problem document as the error unless the status is 2xx.
+    pub async fn send(&self, method: Method, path: &str, body: Option<Value>) -> Result<Response> {
+        let mut request = Request::builder().method(method).uri(path).extension(self.context.clone());
+        request = request.header("host", "localhost").header("content-type", "application/json");
+        if let Some(token) = &self.token {
+            request = request.header("authorization", format!("Bearer {token}"));
+        }
+        let request = request.body(body.map_or_else(Body::empty, |body| body.to_string().into()));
+        let request = request.map_err(|_| ApiError::malformed("the path or the token contains invalid characters"))?;
+        let Ok(response) = self.api.clone().oneshot(request).await;
+        if response.status().is_success() { Ok(response) } else { Err(parse(response).await?) }
+    }
+
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+        parse(self.send(Method::GET, path, None).await?).await
+    }
+
+    pub async fn post<T: DeserializeOwned>(&self, path: &str, body: Value) -> Result<T> {
+        parse(self.send(Method::POST, path, Some(body)).await?).await
+    }
+
+    /// Reads a resource from this member's state.
+    pub async fn read<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+        self.get(&format!("{path}{}consistency=local", if path.contains('?') { '&' } else { '?' })).await
+    }
+
+    /// Reads all pages of a list from this member's state.
+    pub async fn list<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>> {
+        let (mut items, mut cursor) = (Vec::new(), String::new());
+        loop {
+            let page: Page<T> = self.read(&format!("{path}?limit=1000{cursor}")).await?;
+            items.extend(page.items);
+            let Some(next) = page.next else { return Ok(items) };
+            cursor = format!("&cursor={next}");
+        }
+    }
+
+    pub async fn topology(&self, cluster: &str) -> Result<Topology> {
+        let body: TopologyBody = self.read(&format!("/v1/clusters/{cluster}/topology")).await?;
+        Ok(Topology::try_from(body).map_err(|error| ApiError::internal(format!("invalid topology: {error}")))?)
+    }
+}
+
+async fn parse<T: DeserializeOwned>(response: Response) -> Result<T> {
+    let invalid = |error: String| ApiError::internal(format!("invalid API response: {error}"));
+    let bytes = axum::body::to_bytes(response.into_body(), usize::MAX).await.map_err(|error| invalid(error.to_string()))?;
+    Ok(serde_json::from_slice(&bytes).map_err(|error| invalid(error.to_string()))?)
+}

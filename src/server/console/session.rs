@@ -1,0 +1,79 @@
+//! Sign-in and cross-site request protection.
+//!
+//! The cookie holds the bearer token itself. It therefore works on every member and stops working with the token.
+
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, Method, StatusCode};
+use axum::response::{IntoResponse, Redirect, Response};
+use cookie::{Cookie, CookieBuilder, SameSite};
+
+use super::{Console, Rest, Result, encode, header, render};
+use crate::html::{Form, Page, SignIn};
+use crate::server::error::ApiError;
+
+const COOKIE: &str = "slotkeeper_session";
+
+pub fn token(headers: &HeaderMap) -> Option<String> {
+    // Another application on the same host may have set a cookie that is not ASCII.
+    let cookies = headers.get_all("cookie").iter().map(|value| String::from_utf8_lossy(value.as_bytes()));
+    let cookie = cookies.flat_map(Cookie::split_parse).flatten().find(|cookie| cookie.name() == COOKIE)?;
+    Some(cookie.value().to_owned())
+}
+
+/// Requires `Origin` to match `Host` or the public URL. `SameSite` alone would admit other ports and subdomains.
+pub fn check_origin(headers: &HeaderMap, public_url: Option<&str>) -> Result<()> {
+    let origin = header(headers, "origin");
+    let matches_host = origin.split_once("://").is_some_and(|(_, host)| host == header(headers, "host"));
+    // `Host` has no scheme, so only this header reveals a request from http:// to https://.
+    let is_foreign = matches!(header(headers, "sec-fetch-site"), "cross-site" | "same-site");
+    if (matches_host || Some(origin) == public_url) && !is_foreign {
+        return Ok(());
+    }
+    let detail = format!("the form came from origin {origin:?}, not from the console; behind a proxy, set --public-url");
+    Err(ApiError::new(StatusCode::FORBIDDEN, "forbidden", detail).into())
+}
+
+fn cookie(token: &str) -> CookieBuilder<'_> {
+    Cookie::build((COOKIE, token)).path("/ui").http_only(true).same_site(SameSite::Strict)
+}
+
+fn redirect(path: &str, cookie: &CookieBuilder<'_>) -> Response {
+    ([("set-cookie", cookie.to_string())], Redirect::to(path)).into_response()
+}
+
+pub fn require_sign_in(parts: &Parts) -> Response {
+    let next = parts.uri.path_and_query().map_or("/ui", |path| path.as_str());
+    let path = format!("/ui/sign-in?{}", encode("next", next));
+    // A request from another site has no cookie, and must not end the session.
+    if token(&parts.headers).is_some() { redirect(&path, &cookie("").removal()) } else { Redirect::to(&path).into_response() }
+}
+
+pub async fn sign_in(console: &Console, parts: &Parts, submitted: Form) -> Response {
+    let is_local = |path: &&str| path.starts_with("/ui/") && path.bytes().all(|byte| byte.is_ascii_graphic());
+    let next = submitted.text("next").filter(is_local).unwrap_or("/ui");
+    // The page never repeats the token.
+    let mut form = Form::default();
+    if parts.method == Method::POST {
+        let token = submitted.get("token").trim();
+        let rest = Rest::new(console.api.clone(), parts, Some(token.to_owned()));
+        // Unlike `whoami`, this request also rejects roles that could not read any page.
+        let Err(mut problem) = rest.send(Method::GET, "/v1/clusters?limit=1&consistency=local", None).await else {
+            // The origin has the browser's scheme, even if a proxy terminates TLS.
+            return redirect(next, &cookie(token).secure(header(&parts.headers, "origin").starts_with("https:")));
+        };
+        problem.field = Some("token".to_owned());
+        form.error = Some(problem);
+    } else if console.app.config.insecure_dev {
+        return Redirect::to(next).into_response();
+    }
+    let response = render(parts, &console.layout(parts, Page::new("Sign in", &SignIn { form: &form }), None, &form));
+    if header(&parts.headers, "sec-fetch-site") == "cross-site" {
+        // Browsers withhold the cookie when a link on another site is followed, but send it after a refresh.
+        return ([("refresh", format!("0; url={next}"))], response).into_response();
+    }
+    response
+}
+
+pub fn sign_out() -> Response {
+    redirect("/ui/sign-in", &cookie("").removal())
+}
