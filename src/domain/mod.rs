@@ -9,6 +9,7 @@ mod data_loss;
 mod digest;
 mod driver_kind;
 pub(crate) mod double_option;
+mod duration;
 mod epoch;
 mod goal;
 mod ids;
@@ -54,6 +55,7 @@ pub use comparison::{
 pub use data_loss::{DataLoss, DataLossReport};
 pub use digest::{Digest, Fingerprint, hex};
 pub use driver_kind::{Capabilities, DriverKind};
+pub use duration::{format_millis, parse_duration};
 pub use epoch::{Epoch, Generation, Version};
 pub use goal::{Goal, Intent, LoadMetric, Tolerance};
 pub use ids::{

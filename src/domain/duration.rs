@@ -1,0 +1,41 @@
+//! The duration syntax of flags, configuration files, query parameters and JSON bodies.
+
+use std::time::Duration;
+
+use super::{Invalid, is_plain_number};
+
+/// About 100 years, so that adding a duration to the current time cannot overflow.
+const DURATION_MAX: Duration = Duration::from_secs(36_500 * 86_400);
+const TEXT_MAX_BYTES: usize = 24;
+
+/// Parses a duration such as `500ms`, `5s`, `1h30m` or `30d`. A number without a unit means seconds.
+///
+/// # Errors
+/// Returns [`Invalid`] for any other syntax and for durations above 100 years.
+pub fn parse_duration(text: &str) -> Result<Duration, Invalid> {
+    let integer = text.split(|c: char| !c.is_ascii_digit()).next().unwrap_or_default();
+    // Uppercase units are excluded because humantime reads `5M` as five months.
+    let is_well_formed = text.len() <= TEXT_MAX_BYTES
+        && is_plain_number(integer)
+        && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'z' | b'.'));
+    let unit = if text.bytes().any(|byte| byte.is_ascii_lowercase()) { "" } else { "s" };
+    let parsed = is_well_formed.then(|| humantime::parse_duration(&format!("{text}{unit}")));
+    let expected = match parsed {
+        Some(Ok(duration)) if duration <= DURATION_MAX => return Ok(duration),
+        Some(Ok(_)) => "of at most 36500d",
+        _ => "such as 500ms, 5s, 2m, 12h or 30d",
+    };
+    let excerpt: String = text.chars().take(40).collect();
+    Err(Invalid::new("duration", format!("expected a duration {expected}, got {excerpt:?}")))
+}
+
+/// Formats milliseconds in the largest unit that divides them exactly, such as `90s` or `30d`.
+#[must_use]
+pub fn format_millis(ms: u64) -> String {
+    if ms == 0 {
+        return "0s".to_owned();
+    }
+    let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
+    let (size, unit) = units.into_iter().find(|(size, _)| ms.is_multiple_of(*size)).unwrap_or((1, "ms"));
+    format!("{}{unit}", ms / size)
+}
