@@ -40,6 +40,8 @@ pub mod executor;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod server;
+#[cfg(feature = "server")]
+mod html;
 pub mod client;
 #[cfg(feature = "server")]
 #[doc(hidden)]

@@ -236,6 +236,12 @@ impl Controller {
         Ok(self.inner.group.audit(after, limit).await?)
     }
 
+    /// Returns the sequence number of the newest locally applied audit record, or 0 if there is none.
+    #[must_use]
+    pub fn last_audit_seq(&self) -> u64 {
+        self.read(|state| state.audit_head.seq)
+    }
+
     /// Returns this member's status. A leader is omitted after [`LEADER_SILENCE_MAX_MS`] without contact.
     #[must_use]
     pub fn status(&self) -> Status {

@@ -19,7 +19,7 @@ mod recommendation;
 mod evaluate;
 mod chart;
 
-pub use chart::chart;
+pub use chart::{CHART_STYLE, chart};
 pub use error::HashingError;
 pub use evaluate::{evaluate, summarize};
 pub use event::{Event, numbered, resized};

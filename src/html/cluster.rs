@@ -68,7 +68,13 @@ impl ClusterSummary {
         Item {
             state: plan.rollout_state.map_or(plan.state.as_str(), RolloutState::as_str),
             title: if plan.reason.trim().is_empty() { format!("Plan {}", plan.id) } else { plan.reason.clone() },
-            detail: format!("{} · {} · {} · by {}", self.cluster.name, plan.id, plan.slots.counted("slot"), plan.author),
+            detail: format!(
+                "{} · {} · {} · by {}",
+                self.cluster.name,
+                plan.id,
+                plan.slots.counted("slot"),
+                plan.author
+            ),
             href: review_path(&self.cluster.name, &plan.id) + page,
         }
     }

@@ -155,7 +155,8 @@ impl<'a> Review<'a> {
 
     /// Describes the actions that the slot map cannot show.
     fn steps(&self) -> BTreeSet<String> {
-        let actions = self.plan.actions.iter().filter(|action| !matches!(action.kind, ActionKindView::MoveSlots { .. }));
+        let actions =
+            self.plan.actions.iter().filter(|action| !matches!(action.kind, ActionKindView::MoveSlots { .. }));
         actions.map(|action| self.shards.action(action)).collect()
     }
 
@@ -186,7 +187,8 @@ impl<'a> Review<'a> {
     /// Returns whether a rollback is possible, and why.
     fn rollback(&self) -> (&'static str, &'static str) {
         let has = |name: &str| self.plan.checks.iter().any(|check| check.name == name);
-        let is_final = |kind: &_| matches!(kind, ActionKindView::AssignSlots { .. } | ActionKindView::RepairSlot { .. });
+        let is_final =
+            |kind: &_| matches!(kind, ActionKindView::AssignSlots { .. } | ActionKindView::RepairSlot { .. });
         if self.plan.state.is_final() {
             ("Closed", "The plan has ended")
         } else if self.findings().iter().any(|check| check.name == "no-rollback") {

@@ -9,6 +9,7 @@
 
 mod api;
 mod conn;
+mod console;
 mod error;
 mod extract;
 mod metrics;
@@ -37,13 +38,15 @@ use crate::controller::Controller;
 pub struct ServerConfig {
     /// Treat requests without a token as the admin `dev`. The caller must bind only to loopback.
     pub insecure_dev: bool,
+    /// The origin at which users open the console, such as `https://slots.example.org`.
+    pub public_url: Option<String>,
     /// Maximum number of concurrent topology long polls.
     pub waiters_max: usize,
 }
 
 impl Default for ServerConfig {
     fn default() -> Self {
-        Self { insecure_dev: false, waiters_max: 10_000 }
+        Self { insecure_dev: false, public_url: None, waiters_max: 10_000 }
     }
 }
 
@@ -71,9 +74,10 @@ type Shared = Arc<App>;
 /// Built once per process, because building the routes also generates the `OpenAPI` document, which is slow.
 static ROUTES: LazyLock<Router<Shared>> = LazyLock::new(|| api::routes().split_for_parts().0.merge(openapi::ui()));
 
-/// Builds the HTTP API for `controller`.
+/// Builds the HTTP API and the web console for `controller`.
 pub fn router(controller: Controller, config: ServerConfig) -> Router {
-    with_middleware(ROUTES.clone(), Arc::new(App::new(controller, config)))
+    let app = Arc::new(App::new(controller, config));
+    console::mount(with_middleware(ROUTES.clone(), Arc::clone(&app)), app)
 }
 
 /// Wraps every route in the middleware.

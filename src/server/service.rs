@@ -46,6 +46,9 @@ impl RouteService {
         if let Err(error) = validate::check_request(&self.app, &request) {
             return Dispatch::Ready(error.into_response());
         }
+        if let Some(redirect) = super::console::redirect_root(&request) {
+            return Dispatch::Ready(redirect);
+        }
         match auth::authorize(&self.app, &mut request) {
             Err(_) if auth::has_unknown_token(&self.app, &request) => {
                 Dispatch::Deferred(Box::pin(self.clone().admit_after_catch_up(request)))

@@ -15,7 +15,8 @@ const TOP: i64 = 132;
 const LEFT: (i64, i64) = (126, 508);
 const RIGHT: (i64, i64) = (600, 960);
 
-const STYLE: &str = "
+/// The stylesheet that [`chart()`] embeds.
+pub const CHART_STYLE: &str = "
 text{font:13px system-ui,sans-serif;fill:#1b1b1b}
 .title{font-size:20px;font-weight:600}.head{font-size:15px;font-weight:600}.dim{fill:#555}
 .requests{fill:#8e5a9b}
@@ -43,7 +44,7 @@ pub fn chart(comparison: &Comparison) -> String {
     let height = curves_top + curves::TOTAL_HEIGHT;
     let title = format!("Cost of a scaling event: {}", comparison.event);
     let description = comparison.advice.last().map_or("", String::as_str);
-    let mut svg = Svg::new(WIDTH, height, STYLE, &title, description);
+    let mut svg = Svg::new(WIDTH, height, CHART_STYLE, &title, description);
     svg.text("title", Anchor::Start, (20, 34), "Cost of one scaling event by hash family");
     let subtitle = format!(
         "{}  ·  {} keys, {} requests at {}/s",

@@ -1,11 +1,12 @@
 //! The hash family comparison handler. Comparisons are CPU-bound, so their size and concurrency are limited.
 
-use axum::Json;
+use axum::{Extension, Json};
+use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::Semaphore;
 
 use super::WriteHeaders;
-use crate::domain::{Family, Invalid, Millionths, PlacedNode};
+use crate::domain::{Comparison, Family, Invalid, Millionths, PlacedNode};
 use crate::hashing::{self, Event, Key, Options, Sample, Scenario, Tuning};
 use crate::server::error::ApiError;
 use crate::server::extract::write::{Json as Body, WriteRequest};
@@ -28,7 +29,9 @@ const EPSILON_PPM: std::ops::RangeInclusive<u32> = 1000..=1_000_000;
 #[utoipa::path(post, path = "/v1/comparisons", tag = "comparisons", params(WriteHeaders),
     request_body = ComparisonRequest,
     responses((status = 200, description = "Metrics for each family and a recommendation.", body = ComparisonView)))]
-pub async fn compare_families(input: WriteRequest<Body<ComparisonRequest>>) -> Result<Json<ComparisonView>, ApiError> {
+pub async fn compare_families(
+    input: WriteRequest<Body<ComparisonRequest>>,
+) -> Result<(Extension<Arc<Comparison>>, Json<ComparisonView>), ApiError> {
     let request = input.body.0;
     let scenario = build_scenario(&request)?;
     let keys = key_count(&request, &scenario)?;
@@ -38,10 +41,13 @@ pub async fn compare_families(input: WriteRequest<Body<ComparisonRequest>>) -> R
         let _permit = permit;
         compare(&request, &scenario, keys)
     });
-    task.await.map_err(|_| ApiError::internal("the comparison task failed"))?.map(Json)
+    let comparison = task.await.map_err(|_| ApiError::internal("the comparison task failed"))??;
+    let view = ComparisonView::from(&comparison);
+    // The console draws its charts from the exact values.
+    Ok((Extension(Arc::new(comparison)), Json(view)))
 }
 
-fn compare(request: &ComparisonRequest, scenario: &Scenario, keys: usize) -> Result<ComparisonView, ApiError> {
+fn compare(request: &ComparisonRequest, scenario: &Scenario, keys: usize) -> Result<Comparison, ApiError> {
     let sample = if request.keys.is_empty() {
         let generated = hashing::generate(request.seed.unwrap_or(1), 0..keys as u64);
         Sample::of_generated(generated, request.zipf)
@@ -53,7 +59,7 @@ fn compare(request: &ComparisonRequest, scenario: &Scenario, keys: usize) -> Res
     let clock = || u64::try_from(started.elapsed().as_nanos()).unwrap_or(u64::MAX);
     let evaluate = |&family: &Family| hashing::evaluate(scenario, &sample, family, &clock);
     let outcomes = scenario.families().iter().map(evaluate).collect();
-    Ok(ComparisonView::from(&hashing::summarize(scenario, &sample, outcomes)))
+    Ok(hashing::summarize(scenario, &sample, outcomes))
 }
 
 /// Validates and returns the number of keys to simulate.
@@ -226,7 +232,7 @@ mod tests {
         let request: ComparisonRequest =
             serde_json::from_str(r#"{"count":2,"to":3,"keys":["a","b","a"],"families":["ring","slots"]}"#).unwrap();
         let scenario = build_scenario(&request).unwrap();
-        let response = compare(&request, &scenario, 3).unwrap();
+        let response = ComparisonView::from(&compare(&request, &scenario, 3).unwrap());
         assert_eq!((2, 3, 2), (response.keys, response.requests, response.families.len()));
         assert!(response.families.iter().all(|family| family.metrics.is_some()));
     }

@@ -41,7 +41,9 @@ async fn create_token(request: &PageRequest<'_>) -> Result<TokenCreated> {
 
 pub async fn confirm(request: &mut PageRequest<'_>, collection: &str, id: &str, op: &str) -> Result<Reply> {
     let (action, effect) = match (collection, op) {
-        ("tokens", "revoke") => ("Revoke token", "Its clients and console sessions lose access at once and permanently."),
+        ("tokens", "revoke") => {
+            ("Revoke token", "Its clients and console sessions lose access at once and permanently.")
+        }
         ("members", "remove") => ("Remove member", "The member stops and cannot rejoin with its data directory."),
         ("members", "promote") => ("Promote member", "The learner becomes a voter and counts towards the quorum."),
         ("members", "transfer-leadership") => ("Make leader", "Writes pause briefly while the leader changes."),

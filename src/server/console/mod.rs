@@ -121,7 +121,9 @@ async fn handle(State(console): State<Arc<Console>>, request: Request) -> Respon
     let (parts, body) = request.into_parts();
     let mut response = match checked {
         // The framing may be ambiguous, so the connection must not be reused.
-        Err(error) => ([("connection", "close")], console.error_page(&parts, None, &error.into_pending().0)).into_response(),
+        Err(error) => {
+            ([("connection", "close")], console.error_page(&parts, None, &error.into_pending().0)).into_response()
+        }
         Ok(()) => console.respond(&parts, body).await.unwrap_or_else(|error| console.error_page(&parts, None, &error)),
     };
     for (name, value) in HEADERS {
@@ -168,7 +170,9 @@ impl Console {
         let reply = Box::pin(route(&mut request, path)).await;
         let PageRequest { user, form, .. } = &request;
         Ok(match reply {
-            Ok(Reply::Page(page)) => render(parts, &Layout { has_leader, ..self.layout(parts, page, Some(user), form) }),
+            Ok(Reply::Page(page)) => {
+                render(parts, &Layout { has_leader, ..self.layout(parts, page, Some(user), form) })
+            }
             Ok(Reply::Redirect(path)) => Redirect::to(&path).into_response(),
             Err(problem) if problem.status == 401 => session::require_sign_in(parts),
             Err(problem) => self.error_page(parts, Some(user), &problem),

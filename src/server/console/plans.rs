@@ -68,7 +68,13 @@ async fn submit(request: &PageRequest<'_>, path: &str, op: &str) -> Result<Strin
     })
 }
 
-fn confirm(reviewer: Reviewer<'_>, op: &str, subject: String, path: &str, rollout: Option<&RolloutView>) -> Result<Page> {
+fn confirm(
+    reviewer: Reviewer<'_>,
+    op: &str,
+    subject: String,
+    path: &str,
+    rollout: Option<&RolloutView>,
+) -> Result<Page> {
     const CLOSES: &str = "The plan is closed permanently and its changes are discarded. Nodes that were added for it \
                           leave the cluster. No slot moves.";
     let (action, effect) = match op {
@@ -90,7 +96,10 @@ fn confirm(reviewer: Reviewer<'_>, op: &str, subject: String, path: &str, rollou
     };
     let mut acks = Vec::new();
     if op == "rollback" && !reviewer.cluster.driver.capabilities().moves_data {
-        acks.push(("stale-cache".to_owned(), "I acknowledge that the previous owners may serve stale values".to_owned()));
+        acks.push((
+            "stale-cache".to_owned(),
+            "I acknowledge that the previous owners may serve stale values".to_owned(),
+        ));
     }
     if let Some(name) = rollout.and_then(|rollout| rollout.required_ack.clone()).filter(|_| op != "abort") {
         acks.push((name, "I acknowledge the reported data loss".to_owned()));

@@ -73,6 +73,7 @@ impl Rest {
 
 async fn parse<T: DeserializeOwned>(response: Response) -> Result<T> {
     let invalid = |error: String| ApiError::internal(format!("invalid API response: {error}"));
-    let bytes = axum::body::to_bytes(response.into_body(), usize::MAX).await.map_err(|error| invalid(error.to_string()))?;
+    let bytes =
+        axum::body::to_bytes(response.into_body(), usize::MAX).await.map_err(|error| invalid(error.to_string()))?;
     Ok(serde_json::from_slice(&bytes).map_err(|error| invalid(error.to_string()))?)
 }

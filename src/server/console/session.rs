@@ -29,7 +29,8 @@ pub fn check_origin(headers: &HeaderMap, public_url: Option<&str>) -> Result<()>
     if (matches_host || Some(origin) == public_url) && !is_foreign {
         return Ok(());
     }
-    let detail = format!("the form came from origin {origin:?}, not from the console; behind a proxy, set --public-url");
+    let detail =
+        format!("the form came from origin {origin:?}, not from the console; behind a proxy, set --public-url");
     Err(ApiError::new(StatusCode::FORBIDDEN, "forbidden", detail).into())
 }
 
@@ -45,7 +46,11 @@ pub fn require_sign_in(parts: &Parts) -> Response {
     let next = parts.uri.path_and_query().map_or("/ui", |path| path.as_str());
     let path = format!("/ui/sign-in?{}", encode("next", next));
     // A request from another site has no cookie, and must not end the session.
-    if token(&parts.headers).is_some() { redirect(&path, &cookie("").removal()) } else { Redirect::to(&path).into_response() }
+    if token(&parts.headers).is_some() {
+        redirect(&path, &cookie("").removal())
+    } else {
+        Redirect::to(&path).into_response()
+    }
 }
 
 pub async fn sign_in(console: &Console, parts: &Parts, submitted: Form) -> Response {

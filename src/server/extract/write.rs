@@ -128,7 +128,8 @@ impl<P: Payload, Q: DeserializeOwned + Send, const CONDITIONAL: bool> FromReques
     }
 }
 
-async fn read(body: Body, max_bytes: usize) -> Result<Bytes, ApiError> {
+/// Reads a body within the size and time limits.
+pub async fn read(body: Body, max_bytes: usize) -> Result<Bytes, ApiError> {
     let too_large = || {
         let detail = format!("request body too large (limit {max_bytes} bytes)");
         ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "too-large", detail)
