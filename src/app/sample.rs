@@ -1,0 +1,40 @@
+//! `dev --sample`: a fictitious cache fleet with a plan awaiting review. The `flip` driver never contacts its nodes.
+
+use std::fmt::Write as _;
+use std::net::SocketAddr;
+
+use serde_json::{from_value, json};
+
+use crate::client::Client;
+use crate::domain::{ClusterName, Instant, SLOT_COUNT};
+use crate::wire::Timestamp;
+
+const SHARDS: usize = 4;
+
+/// Creates the sample in the `default` cluster through the API at `address`, unless the cluster already has nodes.
+pub async fn create(address: SocketAddr, now: Instant) -> anyhow::Result<()> {
+    let cluster = Client::builder(vec![format!("http://{address}")]).build()?.cluster(&ClusterName::new("default")?);
+    if cluster.show().await?.nodes > 0 {
+        return Ok(());
+    }
+    let (mut nodes, mut zones) = (String::new(), json!({}));
+    for n in 1..=SHARDS {
+        let (primary, replica) = (format!("a{n}").repeat(20), format!("b{n}").repeat(20));
+        let (first, last) = (SLOT_COUNT * (n - 1) / SHARDS, SLOT_COUNT * n / SHARDS - 1);
+        let flags = if n == 1 { "myself,master" } else { "master" };
+        writeln!(nodes, "{primary} 10.0.1.{n}:6379@16379 {flags} - 0 0 {n} connected {first}-{last}")?;
+        writeln!(nodes, "{replica} 10.0.2.{n}:6379@16379 slave {primary} 0 0 {n} connected")?;
+        zones[primary] = "zone-a".into();
+        zones[replica] = "zone-b".into();
+    }
+    cluster.import(&from_value(json!({"nodes_text": nodes, "zones": zones}))?).await?;
+    let slots: Vec<_> = (0..SLOT_COUNT).map(|slot| json!({"slot": slot, "keys": 750, "bytes": 900_000})).collect();
+    let plan = json!({
+        "add": [{"name": "cache-5", "host": "10.0.1.5", "port": 6379, "zone": "zone-a"}],
+        "statistics": {"taken_at": Timestamp(now), "slots": slots},
+        "limits": {"slots_per_second": 64},
+        "reason": "Memory use is at 80%. Add a fifth shard before the spring sale.",
+    });
+    cluster.propose(&from_value(plan)?, false).await?;
+    Ok(())
+}

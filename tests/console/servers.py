@@ -1,0 +1,174 @@
+"""Starts controllers and Redis servers on loopback, and calls the REST API. Needs only the standard library."""
+
+import hashlib
+import http.client
+import json
+import os
+import random
+import socket
+import ssl
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+from urllib.parse import urlsplit
+
+ROOT = Path(__file__).resolve().parents[2]
+BINARY = os.environ.get("SLOTKEEPER") or ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "debug/slotkeeper"
+# Below the ephemeral range, so that outgoing connections cannot take a port before its server binds it.
+PORTS = iter(random.sample(range(10000, 20000), 10000))
+
+
+def wait_for(description, condition, seconds=120):
+    """Polls until `condition` returns a true value, and returns that value."""
+    deadline = time.monotonic() + seconds
+    while not (value := condition()):
+        assert time.monotonic() < deadline, f"timed out waiting for {description}"
+        time.sleep(0.1)
+    return value
+
+
+def free_port():
+    for port in PORTS:
+        with socket.socket() as probe:
+            if probe.connect_ex(("127.0.0.1", port)):
+                return port
+
+
+def send(url, method="GET", body=None, headers=None, ca=None):
+    """Returns the response with its body in `data`. Follows no redirects."""
+    parts = urlsplit(url)
+    if ca:
+        connection = http.client.HTTPSConnection(parts.netloc, timeout=60, context=ssl.create_default_context(cafile=ca))
+    else:
+        connection = http.client.HTTPConnection(parts.netloc, timeout=60)
+    try:
+        connection.request(method, url.split(parts.netloc, 1)[1], body, headers or {})
+        response = connection.getresponse()
+        response.data = response.read()
+        return response
+    finally:
+        connection.close()
+
+
+def redis_cli(port, *command, stdin=""):
+    command = ["redis-cli", "-c", "-p", str(port), *map(str, command)]
+    return subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=120).stdout.strip()
+
+
+class Servers:
+    """A context manager that owns processes and their temporary directory."""
+
+    def __init__(self, binary=BINARY):
+        self.binary, self.temporary = binary, tempfile.TemporaryDirectory()
+        self.dir = Path(self.temporary.name)
+        self.processes, self.urls, self.admin, self.ca = {}, {}, None, None
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        for name in self.processes:
+            self.kill(name)
+        self.temporary.cleanup()
+
+    def spawn(self, name, *command):
+        with open(self.dir / f"{name}.log", "w") as log:
+            self.processes[name] = subprocess.Popen(list(map(str, command)), stdout=log, stderr=log, cwd=self.dir)
+
+    def kill(self, name):
+        self.processes[name].kill()
+        self.processes[name].wait()
+
+    def wait_for_output(self, name, text):
+        def output():
+            log = (self.dir / f"{name}.log").read_text()
+            assert self.processes[name].poll() is None, log
+            return text in log and log
+
+        return wait_for(f"{text!r} from {name}", output)
+
+    def start_sample(self):
+        """Starts `dev --sample` and returns its banner."""
+        self.url = f"http://127.0.0.1:{free_port()}"
+        self.spawn("dev", self.binary, "dev", "--sample", "--listen", urlsplit(self.url).netloc)
+        return self.wait_for_output("dev", "Ctrl-C")
+
+    def start_group(self, size, config=""):
+        (self.dir / "config.toml").write_text(config)
+        (self.dir / "secret").touch(0o600)
+        (self.dir / "secret").write_text(os.urandom(16).hex())
+        peers = {member: f"127.0.0.1:{free_port()}" for member in range(1, size + 1)}
+        for member, peer in peers.items():
+            listen = f"127.0.0.1:{free_port()}"
+            self.url = self.urls[member] = f"{'https' if self.ca else 'http'}://{listen}"
+            self.spawn(member, self.binary, "serve", "--config", "config.toml", "--data-dir", f"member-{member}",
+                       "--listen", listen, "--peer-listen", peer, "--member-id", member, "--peer-secret-file", "secret",
+                       "--initial-members", ",".join(f"{n}={address}" for n, address in peers.items()),
+                       "--admin-token-file", self.dir / "admin.token")
+        for member in peers:
+            self.wait_for_output(member, "serving")
+        wait_for("the admin token", (self.dir / "admin.token").exists)
+        self.admin = (self.dir / "admin.token").read_text().strip()
+        wait_for("the default cluster", lambda: self.api("/clusters")["items"])
+
+    def start_redis(self):
+        port, bus = free_port(), free_port()
+        (self.dir / str(port)).mkdir()
+        self.spawn(port, os.environ.get("REDIS_SERVER", "redis-server"), "--port", port, "--cluster-port", bus,
+                   "--bind", "127.0.0.1", "--cluster-enabled", "yes", "--dir", port, "--save", "")
+        self.wait_for_output(port, "Ready to accept")
+        return port, bus
+
+    def redis_cluster(self, name):
+        """Forms a cluster of two Redis servers, imports it and returns the ports."""
+        (first, bus), (second, _) = self.start_redis(), self.start_redis()
+        for index, port in enumerate([first, second]):
+            redis_cli(port, "cluster", "set-config-epoch", index + 1)
+            redis_cli(port, "cluster", "addslotsrange", 8192 * index, 8192 * index + 8191)
+        redis_cli(second, "cluster", "meet", "127.0.0.1", first, bus)
+        for port in first, second:
+            wait_for("the Redis cluster", lambda: "cluster_state:ok" in redis_cli(port, "cluster", "info"))
+        self.api("/clusters", {"name": name, "driver": "redis"})
+        self.api(f"/clusters/{name}/import", {"seed": f"127.0.0.1:{first}"})
+        return first, second
+
+    def api(self, path, body=None, method=None):
+        """Calls the API as the admin. Retries while there is no leader."""
+        method = method or ("GET" if body is None else "POST")
+        headers = {"Content-Type": "application/json", "Idempotency-Key": os.urandom(8).hex()}
+        if self.admin:
+            headers["Authorization"] = f"Bearer {self.admin}"
+
+        def attempt():
+            response = send(f"{self.url}/v1{path}", method, None if body is None else json.dumps(body), headers, self.ca)
+            return response.status not in (503, 504) and response
+
+        response = wait_for(f"{method} {path}", attempt)
+        assert response.status < 300, f"{method} {path}: {response.data}"
+        return json.loads(response.data)
+
+    def token(self, name, role, **fields):
+        return self.api("/tokens", {"name": name, "role": role, **fields})["secret"]
+
+    def plan(self, cluster, shards=3, add=1, reason="Add capacity", driver="manual", **fields):
+        """Imports fictitious nodes and proposes a scale-out. Returns the plan's path below /v1 and /ui."""
+        hosts = [f"10.0.{n // 250}.{n % 250 + 1}" for n in range(shards + add)]
+        lines = [f"{hashlib.sha1(host.encode()).hexdigest()} {host}:6379@16379 {'' if n else 'myself,'}master - 0 0 "
+                 f"{n + 1} connected {16384 * n // shards}-{16384 * (n + 1) // shards - 1}\n"
+                 for n, host in enumerate(hosts[:shards])]
+        zones = {host: f"zone-{'abc'[n % 3]}" for n, host in enumerate(hosts[:shards])}
+        self.api("/clusters", {"name": cluster, "driver": driver, "policy": {"author_may_approve": True}})
+        self.api(f"/clusters/{cluster}/import", {"nodes_text": "".join(lines), "zones": zones})
+        body = {"add": [{"host": host, "port": 6379} for host in hosts[shards:]], "reason": reason, **fields}
+        return self.api(f"/clusters/{cluster}/plans", body)["plan"]["href"].removeprefix("/v1")
+
+    def start_rollout(self, plan):
+        self.api(f"{plan}/approvals", {"digest": self.api(plan)["digest"]})
+        self.api(f"{plan}/rollout", {})
+
+    def run_action(self, plan, action, error=None):
+        """Acts as the mover of the manual driver."""
+        path = f"{plan}/rollout/actions/{action}"
+        self.api(f"{path}/begin", {})
+        return self.api(f"{path}/failed", {"error": error}) if error else self.api(f"{path}/done", {})

@@ -1,0 +1,361 @@
+"""Tests the web console in Chromium against real processes. Run with `make test-console`."""
+
+import json
+import re
+import subprocess
+import unittest
+from urllib.parse import urlencode
+
+from browser import Browser
+from screenshots import tour
+from servers import BINARY, ROOT, Servers, redis_cli, send, wait_for
+
+MARKUP = "</textarea>\"><img id=injected src=x onerror=alert(1)><script>alert(2)</script>"
+
+
+def setUpModule():
+    global browser
+    browser = unittest.enterModuleContext(Browser())
+
+
+def cli(*arguments, check=True):
+    return subprocess.run([BINARY, *arguments], capture_output=True, text=True, check=check, timeout=120)
+
+
+class Case(unittest.TestCase):
+    maxDiff = None
+
+    def setUp(self):
+        self.servers = self.enterContext(Servers())
+        self.api = self.servers.api
+
+    def tearDown(self):
+        browser.get("about:blank")
+        browser.resize(1280, 800)
+        self.assertEqual(browser.errors(), [])
+
+    def url(self, path=""):
+        return f"{self.servers.url}/ui{path}"
+
+    def post(self, path, session, headers=None, **fields):
+        headers = {"Origin": self.servers.url} if headers is None else headers
+        headers = {"Cookie": f"slotkeeper_session={session}", **headers}
+        return send(self.url(path), "POST", urlencode(fields), headers, self.servers.ca)
+
+
+class ThreeMembers(Case):
+    def write(self, selector, **fields):
+        """Submits a form, and again if an election made it fail."""
+
+        def attempt():
+            browser.submit(selector, **fields)
+            status = browser.execute_script("return performance.getEntriesByType('navigation')[0].responseStatus")
+            return status not in (503, 504) or not browser.count(selector)
+
+        wait_for("a leader", attempt)
+
+    def test_scale_out_is_reviewed_and_survives_the_leader(self):
+        servers = self.servers
+        servers.start_group(3, "[redis]\nbig_key_bytes = 1048576\n")
+        old, (new, _) = servers.redis_cluster("shop"), servers.start_redis()
+        for shard in self.api("/clusters/shop/shards")["items"]:
+            self.api(f"/clusters/shop/shards/{shard['id']}", {"weight": 63, "propose": False}, "PATCH")
+        redis_cli(old[0], stdin="".join(f"set key:{n} {n}\n" for n in range(1000)))
+        # A large key in a slot that will move causes a warning that needs an acknowledgement.
+        add = {"add": [{"host": "127.0.0.1", "port": new, "weight": 2}]}
+        first, last = self.api("/clusters/shop/plans?dry_run=true", add)["document"]["moves"][0]["ranges"][0]
+        slots = redis_cli(old[0], stdin="".join(f"cluster keyslot key:{n}\n" for n in range(1000))).split()
+        big = next(f"key:{n}" for n, slot in enumerate(slots) if first <= int(slot) <= last)
+        redis_cli(old[0], "setrange", big, 2_000_000, "x")
+        self.api("/clusters/shop", {"policy": {"limits": {"slots_per_move": 1}}}, "PATCH")
+        alice, bob = servers.token("alice", "admin"), servers.token("bob", "approver")
+
+        browser.sign_in(self.url("/clusters/shop"), alice)
+        browser.expect("#state", "Healthy")
+        browser.submit("#new-plan")
+        browser.find("summary").click()
+        self.write("#preview", add=f"127.0.0.1:{new}", weight="2", slots_per_second="4", reason="Holiday traffic")
+        # 2 / (63 + 63 + 2) of 16,384 slots.
+        browser.expect("#summary", "The lower bound is 256.")
+        self.assertEqual(self.api("/clusters/shop/plans")["items"], [])
+        self.write("#propose")
+        plan = browser.current_url.removeprefix(self.url())
+        self.assertFalse(browser.find("#approve").is_enabled())
+        self.assertIn("You are an author", browser.text("#disabled"))
+        digest = self.api(plan)["digest"]
+        self.assertIn(b'id="error"', self.post(plan, alice, op="approve", digest=digest, acks="big-key").data)
+        self.assertIn(b'id="error"', self.post(plan, bob, op="approve", digest=digest).data)
+        self.assertEqual(self.api(plan)["approvals"], [])
+
+        browser.sign_in(self.url(), bob)
+        browser.submit("#attention a[href*=plans]")
+        for selector in "h1", ".reason", "#summary", "#checks", "#approve", "#reject":
+            box = browser.find(selector).rect
+            self.assertLess(box["y"] + box["height"], 800, selector)
+        self.assertEqual(browser.accessibility_findings(), [])
+        self.assertIn("big-key", browser.text(".ack"))
+        browser.find(".ack input").send_keys(" ")
+        self.write("#approve")
+        browser.expect("#state", "Approved")
+        self.assertFalse(browser.find("#start").is_enabled())
+
+        browser.sign_in(self.url(plan), alice)
+        browser.submit("#start")
+        self.write("#confirm")
+        self.write("#throttle", slots_per_second="1")
+        wait_for("live progress", lambda: int(browser.text("#slots-done")) > 0)
+        self.write("#pause")
+        browser.expect("#state", "Paused")
+        leader = wait_for("a leader", lambda: self.api("/status")["leader"])
+        survivor, other = sorted(servers.urls.keys() - {leader})
+        # The session works on every member.
+        for member in other, survivor:
+            servers.url = servers.urls[member]
+            browser.get(self.url(f"{plan}/rollout"))
+            browser.expect("#state", "Paused")
+        self.write("#resume")
+        if browser.count("#confirm"):
+            self.write("#confirm")
+        self.write("#throttle", slots_per_second="")
+        browser.expect("#state", "Running")
+        browser.execute_script("window.notReloaded = true")
+        servers.kill(leader)
+        self.assertLess(int(browser.text("#slots-done")), 256)
+        browser.expect("#state", "Succeeded", seconds=600)
+        self.assertEqual(browser.text("#slots-done"), "256")
+        self.assertTrue(browser.execute_script("return window.notReloaded"))
+        self.assertEqual(sum(int(redis_cli(port, "dbsize")) for port in (*old, new)), 1000)
+        self.assertIn(big, redis_cli(new, "keys", "*").split())
+
+        browser.get(self.url())
+        servers.kill(new)
+        browser.expect("#attention", "Topology drift in shop")
+        browser.get(self.url("/clusters/shop"))
+        browser.expect("#shards", "Unreachable")
+        servers.kill(other)
+        browser.expect("#no-leader", "may be outdated")
+        servers.kill(survivor)
+        browser.expect("#offline:not([hidden])", "Connection lost")
+
+
+class OneMember(Case):
+    def setUp(self):
+        super().setUp()
+        self.servers.start_group(1, 'public_url = "https://slots.example.org/"')
+        self.admin = self.servers.admin
+        self.plan = self.servers.plan("shop")
+        self.approval = {"op": "approve", "digest": self.api(self.plan)["digest"]}
+
+    def test_every_page_is_accessible_and_fits_a_phone(self):
+        for name in tour(self.servers, browser, [9]):
+            with self.subTest(name):
+                self.assertEqual(browser.errors(), [])
+                self.assertEqual(browser.accessibility_findings(), [])
+                browser.resize(360, 740)
+                self.assertEqual(browser.execute_script("return document.documentElement.scrollWidth"), 360)
+            browser.resize(1280, 800)
+
+    def test_checkers_detect_violations(self):
+        browser.get(self.url())
+        browser.execute_script("document.body.insertAdjacentHTML('beforeend', '<input style=\"color: red\">')")
+        self.assertIn("Content Security Policy", wait_for("a violation", browser.errors)[0])
+        self.assertIn("label", [finding[1] for finding in browser.accessibility_findings()])
+        browser.errors()
+
+    def test_pictures_match_the_plan(self):
+        browser.sign_in(self.url(self.plan), self.admin)
+        before, after = browser.execute_script("""
+            return [...document.querySelectorAll(".map")].map((map) => {
+              const paths = [...map.querySelectorAll("path:not(.unmoved)")];
+              return Array.from({length: 16384}, (_, slot) => paths.find((path) =>
+                path.isPointInFill(new DOMPoint(slot % 128 + .5, (slot >> 7) + .5)))?.textContent.trim());
+            });""")
+        self.assertTrue(before == ["10.0.0.1:6379: 5,461 slots"] * 5461 + ["10.0.0.2:6379: 5,461 slots"] * 5461
+                        + ["10.0.0.3:6379: 5,462 slots"] * 5462)
+        ranges = [pair for move in self.api(self.plan)["moves"] for pair in move["ranges"]]
+        moved = {slot for first, last in ranges for slot in range(first, last + 1)}
+        self.assertTrue(after == ["10.0.0.4:6379: 4,096 slots" if slot in moved else None for slot in range(16384)])
+        browser.submit("#shards .chip")
+        self.assertIn("10.0.0.4:6379", browser.find(".map .selected").get_attribute("textContent"))
+
+    def test_open_page_notices_a_stale_plan(self):
+        browser.sign_in(self.url(self.plan), self.admin)
+        self.assertTrue(browser.find("#approve").is_enabled())
+        self.api("/clusters/shop/nodes", {"name": "late", "host": "10.0.0.9", "port": 6379, "propose": False})
+        browser.expect("#stale", "late")
+        self.assertFalse(browser.find("#approve").is_enabled())
+        self.assertEqual(self.post(self.plan, self.admin, **self.approval).status, 409)
+        browser.submit("#refresh")
+        self.assertIn("10.0.0.9:6379", browser.text())
+        browser.submit("#review")
+        refreshed = browser.current_url.removeprefix(self.url())
+        self.assertIn(b'id="error"', self.post(refreshed, self.admin, **self.approval).data)
+        browser.submit("#approve")
+        browser.expect("#state", "Approved")
+
+    def test_viewer_cannot_write(self):
+        viewer = self.servers.token("vera", "viewer")
+        browser.sign_in(self.url(self.plan), viewer)
+        self.assertIn("viewer role cannot", browser.text("#disabled"))
+        audit = self.api("/audit")
+        for page in "", "/reject", "/withdraw", "/start":
+            self.assertEqual(self.post(self.plan + page, viewer, **self.approval).status, 403, page)
+        self.assertEqual(self.post("/clusters/shop/new-plan", viewer, op="propose").status, 403)
+        self.assertEqual(self.post("/admin", viewer, name="vera", role="admin").status, 403)
+        self.assertEqual(self.api("/audit"), audit)
+
+    def test_scoped_token_sees_only_its_cluster(self):
+        hidden = self.servers.plan("payroll")
+        token = self.servers.token("sam", "admin", clusters=["shop"])
+        browser.sign_in(self.url(), token)
+        for page in "", "/audit":
+            browser.get(self.url(page))
+            self.assertIn("shop", browser.text())
+            self.assertNotIn("payroll", browser.page_source)
+        for page in hidden, "/clusters/payroll", "/clusters/%70ayroll", "/admin":
+            self.assertEqual(send(self.url(page), headers={"Cookie": f"slotkeeper_session={token}"}).status, 403, page)
+        self.assertEqual(self.post(f"{hidden}/reject", token).status, 403)
+        self.assertEqual(self.post(f"{self.plan}/reject", token).status, 303)
+
+    def test_cross_origin_post_is_refused(self):
+        for headers in {}, {"Origin": "null"}, {"Origin": "http://evil.example"}, {"Origin": "http://127.0.0.1:1"}:
+            for page in self.plan, "/sign-in", "/sign-out":
+                self.assertEqual(self.post(page, self.admin, headers, token=self.admin, **self.approval).status, 403)
+        cookie = {"Cookie": f"slotkeeper_session={self.admin}"}
+        self.assertEqual(send(self.url(f"{self.plan}?{urlencode(self.approval)}"), headers=cookie).status, 200)
+        self.assertEqual(send(f"{self.servers.url}/v1{self.plan}/rejection", "POST", headers=cookie).status, 401)
+        self.assertEqual(self.api(self.plan)["state"], "proposed")
+        proxied = {"Origin": "https://slots.example.org"}
+        self.assertEqual(self.post(self.plan, self.admin, proxied, **self.approval).status, 303)
+        response = self.api(f"{self.plan}/withdrawal", {})
+        self.assertEqual(response["plan"]["review_url"], f"https://slots.example.org/ui{self.plan}")
+
+    def test_link_from_another_site_keeps_the_session(self):
+        browser.sign_in(self.url(), self.admin)
+        browser.get(f"data:text/html,<a href='{self.url(self.plan)}'>plan</a>")
+        browser.submit("a")
+        browser.expect("h1", "Add 10.0.0.4:6379")
+        browser.submit("header button")
+        browser.get(self.url(self.plan))
+        self.assertEqual(browser.text("h1"), "Sign in")
+
+    def test_revoked_token_ends_the_open_session(self):
+        browser.sign_in(self.url("/admin"), self.admin)
+        browser.find("#field-role").send_keys("approver")
+        browser.submit("#create", name="rita", lifetime="30d", clusters="shop")
+        secret = browser.text("#secret")
+        browser.sign_in(self.url(self.plan), secret)
+        self.assertTrue(browser.find("#approve").is_enabled())
+        token = next(token for token in self.api("/tokens")["items"] if token["name"] == "rita")
+        self.assertEqual(self.post(f"/admin/tokens/{token['id']}/revoke", self.admin, reason="left us").status, 303)
+        browser.expect("h1", "Sign in")
+        self.assertIn("/ui/sign-in", self.post(self.plan, secret, **self.approval).headers["Location"])
+        self.assertEqual(self.api(self.plan)["approvals"], [])
+
+    def test_markup_is_shown_as_text(self):
+        plan = self.servers.plan("markup", reason=MARKUP)
+        self.servers.start_rollout(plan)
+        self.servers.run_action(plan, "a-1", error=MARKUP)
+        browser.sign_in(self.url(), self.admin)
+        for page in plan, f"{plan}/rollout", "", "/audit", f"/clusters/shop?{urlencode({'key': MARKUP})}":
+            browser.get(self.url(page))
+            browser.expect("main", MARKUP)
+            self.assertEqual(browser.count("#injected, main script"), 0, page)
+
+    def test_failed_form_keeps_its_input(self):
+        browser.sign_in(self.url("/clusters/shop/new-plan"), self.admin)
+        for field, value in ("add", MARKUP), ("zone", "<b>"), ("weight", "10001"), ("reweight", "nowhere:1=2"):
+            browser.submit("#propose", **{"add": "10.0.0.8:6379", "zone": "", "weight": "", "reason": "a\nb", field: value})
+            self.assertTrue(browser.text(f"#group-{field} .error"), browser.text("#error"))
+            self.assertEqual(browser.find(f"#field-{field}").get_attribute("value"), value)
+            self.assertEqual(browser.find("#field-reason").get_attribute("value"), "a\nb")
+        self.assertEqual(len(self.api("/clusters/shop/plans")["items"]), 1)
+
+    def test_live_update_keeps_input_focus_and_errors(self):
+        self.servers.start_rollout(self.plan)
+        browser.sign_in(self.url(f"{self.plan}/rollout"), self.admin)
+        browser.submit("#throttle", slots_per_second="0")
+        browser.find("#field-slots_per_second").send_keys("0")
+        self.servers.run_action(self.plan, "a-1", error="disk full")
+        browser.expect("#cause", "disk full")
+        self.assertEqual(browser.switch_to.active_element.get_attribute("value"), "00")
+        self.assertEqual(browser.count("#error, .field .error"), 2)
+        browser.submit("#abort")
+        self.assertEqual(self.api(f"{self.plan}/rollout")["state"], "blocked")
+        browser.submit("#confirm")
+        browser.expect("#state", "Aborted")
+
+    def test_forms_work_without_javascript(self):
+        plan = self.servers.plan("cache", driver="flip", limits={"slots_per_second": 5, "slots_per_move": 5})
+        with Browser(javascript=False) as plain:
+            plain.sign_in(self.url(plan), self.admin)
+            for button in "#approve", "#start", "#confirm", "#pause", "#rollback":
+                plain.submit(button)
+            plain.find(".ack input").click()
+            plain.submit("#confirm")
+            self.assertIn("As of", plain.text("#connection"))
+        wait_for("the rollback", lambda: self.api(plan)["state"] == "rolled_back")
+
+    def test_audit_filters_and_pages(self):
+        for n in range(55):
+            self.servers.token(f"user-{n}", "viewer")
+        self.post(self.plan, self.servers.token("bob", "approver"), reason="Looks right", **self.approval)
+        browser.sign_in(self.url("/audit"), self.admin)
+        shown = browser.text()
+        browser.submit("#older")
+        numbers = [int(number) for number in re.findall(r"#(\d+)", shown + browser.text())]
+        self.assertEqual(numbers, [record["seq"] for record in reversed(self.api("/audit")["items"])])
+        for fields, rows in ({"plan": self.plan.split("/")[-1]}, 2), ({"actor": "bob"}, 1), ({"cluster": "default"}, 0):
+            browser.submit("#filter", **fields)
+            self.assertEqual(browser.count("tbody time"), rows, fields)
+
+
+class OtherSetups(Case):
+    def test_cookie_is_secure_under_tls(self):
+        cli("cert", "generate", "--dir", self.servers.dir / "tls", "--host", "localhost")
+        self.servers.ca = self.servers.dir / "tls/ca.pem"
+        self.servers.start_group(1, 'tls_cert_file = "tls/server.pem"\ntls_key_file = "tls/server.key"')
+        headers = self.post("/sign-in", "", token=self.servers.admin, next="//evil.example/ui/").headers
+        self.assertEqual(set(headers["Set-Cookie"].split("; ")[1:]), {"HttpOnly", "SameSite=Strict", "Secure", "Path=/ui"})
+        self.assertEqual(headers["Location"], "/ui")
+
+    def test_sample_needs_no_sign_in_and_checks_the_host(self):
+        link = re.search(r"http\S+/plans/\S+", self.servers.start_sample())[0]
+        browser.get(self.servers.url)
+        browser.submit("#attention a")
+        self.assertEqual(browser.current_url, link)
+        self.assertEqual(send(link, headers={"Host": "evil.example"}).status, 403)
+        self.assertEqual(send(f"{link}/reject", "POST", headers={"Origin": "http://localhost:1"}).status, 403)
+        browser.submit("#approve")
+        self.servers.kill("dev")
+        self.assertIn(link.split("/")[-1], self.servers.start_sample())
+        self.assertEqual([plan["state"] for plan in self.api("/clusters/default/plans")["items"]], ["approved"])
+
+    def test_commands_print_the_review_link(self):
+        self.servers.start_group(1)
+        self.servers.plan("shop")
+        flags = "--endpoint", self.servers.url, "--cluster", "shop", "--token-file", self.servers.dir / "admin.token"
+        for command in "node add 10.0.0.7:6379", "node drain 10.0.0.1:6379", "plan create --add 10.0.0.8:6379":
+            output = cli(*command.split(), "--yes", *flags).stdout
+            plan = self.api("/clusters/shop/plans")["items"][0]["id"]
+            self.assertIn(self.url(f"/clusters/shop/plans/{plan}"), output)
+        self.check_export(cli("plan", "show", plan, "-o", "html", *flags).stdout)
+        self.assertEqual(cli("plan", "withdraw", plan, "-o", "html", *flags, check=False).returncode, 2)
+        self.assertEqual(self.api(f"/clusters/shop/plans/{plan}")["state"], "proposed")
+
+    def test_offline_plan_exports_one_read_only_file(self):
+        create = "plan", "create", "--offline", ROOT / "docs/examples/three.nodes.txt", "--add", "1", "--reason", MARKUP
+        self.check_export(cli(*create, "-o", "html").stdout)
+        self.assertIn(MARKUP, browser.text())
+        self.assertEqual(browser.accessibility_findings(), [])
+        file = self.servers.dir / "plan.json"
+        file.write_text(cli(*create, "-o", "json").stdout)
+        self.assertIn(json.loads(file.read_text())["digest"], cli("plan", "show", file, "-o", "html").stdout)
+
+    def check_export(self, page):
+        file = self.servers.dir / "plan.html"
+        file.write_text(page)
+        browser.get(file.as_uri())
+        self.assertIn("10.0.0.1:6379", browser.text("#shards"))
+        self.assertEqual(browser.count("form, button, script, [src], [href]"), 0)
+        self.assertEqual(browser.find(".map .unmoved").value_of_css_property("opacity"), "0.2")
