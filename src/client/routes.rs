@@ -94,7 +94,9 @@ impl Routes {
     }
 
     /// Returns the previous primary of a slot that was just flipped and is still listed as moving. After a cache miss,
-    /// try this node before the origin.
+    /// try this node before the origin. Before a write or a delete, delete the key on this node.
+    ///
+    /// `docs/reference/client-protocol.md` lists the cases in which a read can still return a stale value.
     #[must_use]
     pub fn previous_node(&self, slot: Slot) -> Option<&Arc<Node>> {
         let moving = &self.topology.moving;

@@ -1,17 +1,19 @@
 //! `slotkeeper topology`: shows the topology that is published to clients.
 
 use std::fmt::Write as _;
+use std::path::PathBuf;
+use std::process::Stdio;
 use std::time::Duration;
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 
 use crate::cli::api::Api;
 use crate::cli::error::CliError;
 use crate::cli::settings::Settings;
-use crate::cli::term::output::Format;
+use crate::cli::term::output::{Format, warn_line};
 use crate::cli::term::short_ids::ShortIds;
 use crate::cli::term::table::{left, render, right};
-use crate::client::{CacheError, CacheOptions, TopologyCache};
+use crate::client::{CacheError, CacheOptions, TopologyCache, read_topology_file, write_topology_file};
 use crate::domain::{ShardState, Topology};
 use crate::wire::TopologyBody;
 
@@ -21,7 +23,58 @@ pub enum TopologyCommand {
     #[command(visible_alias = "show")]
     Get,
     /// Print each new epoch until Ctrl-C
-    Watch,
+    Watch(WatchArgs),
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct WatchArgs {
+    /// Replace this file atomically with each version, as JSON
+    #[arg(long, value_name = "FILE")]
+    output_file: Option<PathBuf>,
+    #[arg(
+        long,
+        value_name = "COMMAND",
+        requires = "output_file",
+        help = "Run this shell command after each write, and retry it if it fails. It receives \
+                SLOTKEEPER_TOPOLOGY_FILE and SLOTKEEPER_TOPOLOGY_VERSION"
+    )]
+    exec: Option<String>,
+}
+
+impl WatchArgs {
+    /// Returns whether an earlier run wrote a newer version, which happens if the responding member lags.
+    fn has_newer_file(&self, topology: &Topology) -> bool {
+        let saved = self.output_file.as_deref().and_then(|path| read_topology_file(path).ok());
+        saved.is_some_and(|saved| saved.cluster_id == topology.cluster_id && saved.version > topology.version)
+    }
+
+    fn write_file(&self, topology: &Topology) -> Result<(), CliError> {
+        let Some(path) = &self.output_file else { return Ok(()) };
+        write_topology_file(path, topology)
+            .map_err(|error| CliError::error(format!("cannot write {}: {error}", path.display())))
+    }
+
+    /// Runs the `--exec` command, if any, to completion. Returns `false` if it failed.
+    async fn run_command(&self, topology: &Topology) -> bool {
+        let (Some(command), Some(path)) = (&self.exec, &self.output_file) else { return true };
+        let status = tokio::process::Command::new("sh")
+            .arg("-c")
+            .arg(command)
+            .env("SLOTKEEPER_TOPOLOGY_FILE", path)
+            .env("SLOTKEEPER_TOPOLOGY_VERSION", topology.version.to_string())
+            .stdin(Stdio::null())
+            // Stdout may be a JSON stream.
+            .stdout(std::io::stderr())
+            .status()
+            .await;
+        let reason = match status {
+            Ok(status) if status.success() => return true,
+            Ok(status) => status.to_string(),
+            Err(error) => error.to_string(),
+        };
+        warn_line(&format!("warning: the --exec command failed for version {} ({reason}); retrying", topology.version));
+        false
+    }
 }
 
 pub fn run(command: &TopologyCommand, settings: &Settings) -> Result<(), CliError> {
@@ -35,14 +88,14 @@ pub fn run(command: &TopologyCommand, settings: &Settings) -> Result<(), CliErro
                 settings.output.json(&api.call(api.cluster.topology_body())?)
             }
         }
-        TopologyCommand::Watch => watch(&api, settings),
+        TopologyCommand::Watch(args) => watch(&api, args, settings),
     }
 }
 
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Follows the topology through the SDK cache, so that versions only increase across leader changes and restarts.
-fn watch(api: &Api, settings: &Settings) -> Result<(), CliError> {
+fn watch(api: &Api, args: &WatchArgs, settings: &Settings) -> Result<(), CliError> {
     api.wait(async {
         let cache = TopologyCache::start(&api.client, api.cluster.name(), CacheOptions::default());
         let mut versions = cache.watch();
@@ -52,7 +105,15 @@ fn watch(api: &Api, settings: &Settings) -> Result<(), CliError> {
             // Mark before reading, so that a version that arrives in between still wakes the loop below.
             versions.mark_unchanged();
             let routes = cache.routes().ok_or_else(|| CliError::error("the topology cache is empty"))?;
-            print(routes.topology(), settings)?;
+            let topology = routes.topology();
+            let mut needs_retry = false;
+            if args.has_newer_file(topology) {
+                settings.output.note(&format!("skipping version {}: the output file is newer", topology.version));
+            } else {
+                args.write_file(topology)?;
+                print(topology, settings)?;
+                needs_retry = !args.run_command(topology).await;
+            }
             loop {
                 tokio::select! {
                     changed = versions.changed() => {
@@ -65,6 +126,7 @@ fn watch(api: &Api, settings: &Settings) -> Result<(), CliError> {
                             settings.output.note(&format!("topology refresh failed, retrying: {error}"));
                         }
                         is_healthy = error.is_none();
+                        needs_retry = needs_retry && !args.run_command(topology).await;
                     }
                 }
             }

@@ -14,6 +14,8 @@ pub(super) struct CurrentTopology {
     routes: ArcSwapOption<Routes>,
     /// A different cluster ID that may replace the cached one.
     accepted: Mutex<Option<ClusterId>>,
+    /// The topology from disk. It may be old, so it is held back until the controllers had a chance to respond.
+    saved: Mutex<Option<Topology>>,
     versions: watch::Sender<Option<Version>>,
 }
 
@@ -62,13 +64,16 @@ impl OfferOutcome {
     }
 }
 
-impl Default for CurrentTopology {
-    fn default() -> Self {
-        Self { routes: ArcSwapOption::empty(), accepted: Mutex::new(None), versions: watch::Sender::new(None) }
-    }
-}
-
 impl CurrentTopology {
+    pub(super) fn new(saved: Option<Topology>) -> Self {
+        Self {
+            routes: ArcSwapOption::empty(),
+            accepted: Mutex::new(None),
+            saved: Mutex::new(saved),
+            versions: watch::Sender::new(None),
+        }
+    }
+
     pub(super) fn routes(&self) -> Option<Arc<Routes>> {
         self.routes.load_full()
     }
@@ -100,9 +105,29 @@ impl CurrentTopology {
                 return Ok(OfferOutcome::Ignored(cached.version()));
             }
         }
+        let newer_saved = self
+            .take_saved()
+            .filter(|saved| saved.cluster_id == topology.cluster_id && saved.version > topology.version);
+        Ok(OfferOutcome::Stored(self.store(newer_saved.unwrap_or(topology))))
+    }
+
+    /// Stores the topology from disk, unless a controller has already supplied one.
+    pub(super) fn fall_back_to_saved(&self) {
+        let _update = self.accepted.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(saved) = self.take_saved() {
+            tracing::warn!(version = %saved.version, "no controller supplied a topology; using the topology file");
+            self.store(saved);
+        }
+    }
+
+    fn take_saved(&self) -> Option<Topology> {
+        self.saved.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+
+    fn store(&self, topology: Topology) -> Version {
         let version = topology.version;
         self.routes.store(Some(Arc::new(Routes::new(topology))));
         self.versions.send_replace(Some(version));
-        Ok(OfferOutcome::Stored(version))
+        version
     }
 }

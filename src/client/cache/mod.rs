@@ -5,7 +5,9 @@
 
 mod poller;
 mod current;
+mod disk;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,14 +31,19 @@ pub struct TopologyCache {
     _task: Arc<AbortOnDrop>,
 }
 
-/// Polling options of a [`TopologyCache`].
-#[derive(Clone, Copy, Debug)]
+/// Options of a [`TopologyCache`].
+#[derive(Clone, Debug)]
 pub struct CacheOptions {
     /// Long poll duration, at most 55 s. Any proxy in between needs a longer timeout.
     pub wait: Duration,
     /// Whether to shuffle the endpoints periodically, which spreads clients across members. If `false`, endpoints are
     /// tried in the configured order.
     pub spread: bool,
+    /// Where to keep a copy of the topology. Use one file per cluster, in an existing directory.
+    ///
+    /// The cache starts from the copy if every endpoint fails, if [`TopologyCache::ready`] times out, or if the first
+    /// response is older than the copy. It ignores a damaged copy with a `tracing` warning.
+    pub file: Option<PathBuf>,
 }
 
 /// The health of a [`TopologyCache`].
@@ -82,7 +89,7 @@ impl Drop for AbortOnDrop {
 
 impl Default for CacheOptions {
     fn default() -> Self {
-        Self { wait: Duration::from_secs(30), spread: true }
+        Self { wait: Duration::from_secs(30), spread: true, file: None }
     }
 }
 
@@ -96,11 +103,12 @@ impl TopologyCache {
         let shared = Arc::new(Shared {
             cluster: client.cluster(cluster),
             endpoints: client.endpoints().to_vec(),
-            current: CurrentTopology::default(),
+            current: CurrentTopology::new(options.file.as_deref().and_then(disk::load)),
             status: std::sync::Mutex::default(),
             refresh: Mutex::default(),
         });
-        let task = tokio::spawn(poller::run(Arc::clone(&shared), options));
+        let save = disk::save_updates(Arc::clone(&shared), options.file.clone());
+        let task = tokio::spawn(futures::future::join(poller::run(Arc::clone(&shared), options), save));
         Self { shared, _task: Arc::new(AbortOnDrop(task.abort_handle())) }
     }
 
@@ -136,16 +144,18 @@ impl TopologyCache {
         self.shared.current.watch()
     }
 
-    /// Waits up to `limit` for the first topology.
+    /// Waits up to `limit` for the first topology, then falls back to [`CacheOptions::file`].
     ///
     /// # Errors
     /// Returns the last poll error, or a timeout if there was none.
     pub async fn ready(&self, limit: Duration) -> Result<Arc<Routes>, CacheError> {
         let mut versions = self.watch();
-        let result = tokio::time::timeout(limit, versions.wait_for(Option::is_some)).await;
-        match (result, self.routes()) {
-            (Ok(Ok(_)), Some(routes)) => Ok(routes),
-            _ => Err(self.status().error.unwrap_or_else(|| {
+        if tokio::time::timeout(limit, versions.wait_for(Option::is_some)).await.is_err() {
+            self.shared.current.fall_back_to_saved();
+        }
+        match self.routes() {
+            Some(routes) => Ok(routes),
+            None => Err(self.status().error.unwrap_or_else(|| {
                 let endpoint = self.shared.endpoints.join(", ");
                 CacheError::Client(ClientError::Timeout { endpoint, after: limit, last_problem: None })
             })),

@@ -37,6 +37,9 @@ pub(super) async fn run(shared: Arc<Shared>, options: CacheOptions) {
         let elapsed = if has_topology { started.elapsed() } else { Duration::ZERO };
         let delay = rotation.next(&outcome, elapsed, retry_after);
         shared.record_poll(&shared.endpoints[endpoint], outcome.map(drop));
+        if !rotation.requires_fresh() {
+            shared.current.fall_back_to_saved();
+        }
         // Stop backing off if a concurrent refresh reaches a controller.
         let _ = tokio::time::timeout(delay, versions.changed()).await;
     }

@@ -3,6 +3,7 @@
 mod administration;
 mod backup;
 mod cli;
+mod clients;
 mod comparisons;
 mod crash;
 mod data_dir;

@@ -1,0 +1,35 @@
+//! The cache's copy on disk. Routing does not depend on the copy, so failures are only logged.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use super::Shared;
+use crate::client::{read_topology_file, write_topology_file};
+use crate::domain::Topology;
+
+pub(super) fn load(path: &Path) -> Option<Topology> {
+    match read_topology_file(path) {
+        Ok(topology) => Some(topology),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        Err(error) => {
+            tracing::warn!(path = %path.display(), %error, "ignoring the topology file");
+            None
+        }
+    }
+}
+
+/// Saves new versions until the task is aborted. A slow disk skips versions instead of delaying the poller.
+pub(super) async fn save_updates(shared: Arc<Shared>, path: Option<PathBuf>) {
+    let Some(path) = path else { return };
+    let mut versions = shared.current.watch();
+    versions.mark_changed();
+    while versions.changed().await.is_ok() {
+        let Some(routes) = shared.current.routes() else { continue };
+        let target = path.clone();
+        let write = tokio::task::spawn_blocking(move || write_topology_file(&target, routes.topology()));
+        if let Ok(Err(error)) = write.await {
+            tracing::warn!(path = %path.display(), %error, "cannot write the topology file");
+        }
+    }
+}

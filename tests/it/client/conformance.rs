@@ -1,0 +1,60 @@
+//! Runs the conformance vectors of `docs/reference/client-protocol.md`. `keyslot.rs` runs the key hash vectors.
+
+use std::future::ready;
+
+use serde_json::{Value, json};
+use slotkeeper::client::{CacheOptions, Client, TopologyCache, read_topology_file};
+use slotkeeper::domain::{ClusterName, Slot};
+
+use crate::support::harness::eventually;
+use crate::support::mock_server::MockServer;
+
+fn vectors() -> Value {
+    serde_json::from_str(include_str!("../../../clients/conformance/topology.json")).unwrap()
+}
+
+async fn check_update(base: &Value, case: &Value, expected: &Value) {
+    let mut server = MockServer::start().await;
+    let client = Client::new([&server.address]).unwrap();
+    let cache = TopologyCache::start(&client, &ClusterName::new("default").unwrap(), CacheOptions::default());
+    server.next_request().await.reply(200, &base["response"]);
+    server.next_request().await.reply(200, &case["response"]);
+    eventually("the response is processed", || {
+        ready((server.has_request() || cache.status().failures > 0).then_some(()))
+    })
+    .await;
+    let routes = cache.routes().unwrap();
+    assert_eq!(expected["version"], routes.version().to_string(), "{}", case["name"]);
+    for route in expected["routes"].as_array().unwrap() {
+        let slot = Slot::at(usize::try_from(route[0].as_u64().unwrap()).unwrap());
+        let [owner, previous] =
+            [routes.node(slot), routes.previous_node(slot)].map(|node| node.map(ToString::to_string));
+        assert_eq!(*route, json!([slot.get(), owner, previous]), "{}", case["name"]);
+    }
+}
+
+#[tokio::test]
+async fn accepted_responses_change_the_routes() {
+    let vectors = vectors();
+    for case in vectors["accepted"].as_array().unwrap() {
+        check_update(&vectors["base"], case, &case["expect"]).await;
+    }
+}
+
+#[tokio::test]
+async fn rejected_responses_change_nothing() {
+    let vectors = vectors();
+    for case in vectors["rejected"].as_array().unwrap() {
+        check_update(&vectors["base"], case, &vectors["base"]["expect"]).await;
+    }
+}
+
+#[test]
+fn only_intact_files_are_read() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for case in vectors()["files"].as_array().unwrap() {
+        std::fs::write(file.path(), case["text"].as_str().unwrap()).unwrap();
+        let version = read_topology_file(file.path()).ok().map(|topology| topology.version.to_string());
+        assert_eq!(case["version"].as_str(), version.as_deref(), "{}", case["name"]);
+    }
+}
