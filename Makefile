@@ -9,6 +9,7 @@ CARGO_FLAGS := --locked
 # Test tools that Debian does not package; see scripts/install-tools.
 TOOLS := target/tools
 DENY := $(TOOLS)/cargo-deny/bin/cargo-deny
+PYTHON_CLIENT := $(TOOLS)/python-client/bin
 
 .PHONY: help
 help: ## List the targets
@@ -21,6 +22,11 @@ build: ## Build the binary (debug)
 .PHONY: demo
 demo: build ## Show a plan, a rollout and a leader failure on three controllers
 	@demo/run
+
+.PHONY: demo-cache
+demo-cache: python-client build ## Plot origin load while a memcached fleet grows and loses a node (90 s)
+	@scripts/install-tools $(TOOLS) matplotlib
+	@PYTHONPATH=clients/python/tests $(PYTHON_CLIENT)/python demo/cache.py target/demo-cache.svg
 
 .PHONY: deps
 deps: ## Install missing Debian packages
@@ -48,6 +54,23 @@ test-remaining: servers ## The rest of the suite: all other Redis and Valkey tes
 
 .PHONY: test-full
 test-full: test test-remaining ## The entire suite
+
+.PHONY: python-client
+python-client: deps
+	@scripts/install-tools $(TOOLS) python-client
+
+.PHONY: test-python
+test-remaining: test-python
+test-python: RUFF_ARGS := --no-cache --config clients/python/pyproject.toml clients demo benches/python_routing.py
+test-python: python-client build ## Lint the Python client and test it on real controllers, memcached and Redis
+	$(PYTHON_CLIENT)/ruff format --check $(RUFF_ARGS)
+	$(PYTHON_CLIENT)/ruff check $(RUFF_ARGS)
+	$(PYTHON_CLIENT)/mypy --config-file clients/python/pyproject.toml --cache-dir target/mypy clients/python/src
+	$(PYTHON_CLIENT)/pytest -q clients/python
+
+.PHONY: bench-python
+bench-python: python-client ## Compare key routing in the Python client with pymemcache's hasher
+	$(PYTHON_CLIENT)/python benches/python_routing.py
 
 .PHONY: soak
 soak: SEEDS ?= 10000

@@ -1,0 +1,153 @@
+"""Runs the conformance vectors and the polling rules against a scripted controller."""
+
+import json
+import queue
+import socket
+import threading
+from contextlib import ExitStack, suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import parse_qsl, urlsplit
+
+import pytest
+
+from fleet import ROOT, TIMEOUT
+from slotkeeper import NoRouteError, TopologyCache, read_topology_file, slot_of_key
+
+VECTORS = json.loads((ROOT / "clients/conformance/topology.json").read_text())
+BASE = VECTORS["base"]["response"]
+
+
+class Handler(BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.server.queries.put(dict(parse_qsl(urlsplit(self.path).query)))
+        status, body = self.server.responses.get()
+        with suppress(OSError):
+            self.send_response(status)
+            self.end_headers()
+            self.wfile.write(b"" if body is None else json.dumps(body).encode())
+
+    def log_message(self, *_):
+        pass
+
+
+class Controller(ThreadingHTTPServer):
+    def __init__(self, cleanup):
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.url = f"http://127.0.0.1:{self.server_port}"
+        self.queries, self.responses, self.cleanup = queue.Queue(), queue.Queue(), cleanup
+
+    def cache(self, **options):
+        cache = self.cleanup.enter_context(TopologyCache(self.url, timeout=TIMEOUT, **options))
+        assert self.queries.get(timeout=TIMEOUT) == {"max_stale": "10s"}
+        return cache
+
+    def reply(self, body, status=200):
+        """Responds to the pending request and returns the query of the next one."""
+        self.responses.put((status, body))
+        return self.queries.get(timeout=TIMEOUT)
+
+
+@pytest.fixture
+def controller():
+    with ExitStack() as cleanup:
+        server = cleanup.enter_context(Controller(cleanup))
+        threading.Thread(target=server.serve_forever, args=[0.02]).start()
+        cleanup.callback(server.shutdown)
+        cleanup.callback(server.responses.put, (204, None))
+        yield server
+
+
+def test_key_slots_match_redis():
+    vectors = json.loads((ROOT / "tests/fixtures/keyslot.json").read_text())["vectors"]
+    assert len(vectors) > 300
+    for vector in vectors:
+        assert slot_of_key(bytes.fromhex(vector["key_hex"])) == vector["slot"], vector
+    assert slot_of_key("é") == slot_of_key(b"\xc3\xa9")
+
+
+@pytest.mark.parametrize("case", VECTORS["accepted"] + VECTORS["rejected"], ids=lambda case: case["name"])
+def test_response_vector(controller, case):
+    cache = controller.cache()
+    controller.reply(BASE)
+    controller.reply(case["response"])
+    expected, topology = case.get("expect", VECTORS["base"]["expect"]), cache.topology
+    assert str(topology.version) == expected["version"]
+    for slot, *nodes in expected["routes"]:
+        assert [node and str(node) for node in (topology.node(slot), topology.previous_node(slot))] == nodes, slot
+
+
+@pytest.mark.parametrize("case", VECTORS["files"], ids=lambda case: case["name"])
+def test_file_vector(controller, tmp_path, caplog, case):
+    file = tmp_path / "topology.json"
+    file.write_text(case["text"])
+    cache = controller.cache(file=file)
+    assert controller.reply(None, 503).get("after") == case["version"]
+    assert ("ignoring the topology file" in caplog.text) == (case["version"] is None)
+    controller.reply(BASE | {"epoch": 11})
+    assert read_topology_file(file).version == cache.topology.version == (7, 11)
+
+
+@pytest.mark.parametrize("change, epoch", [({"epoch": 11}, 11), ({}, 10), ({"cluster_id": "recreated"}, 9)])
+def test_first_response_wins_unless_the_file_is_newer(controller, tmp_path, change, epoch):
+    (tmp_path / "file").write_text(VECTORS["files"][0]["text"])
+    cache = controller.cache(file=tmp_path / "file")
+    controller.reply(BASE | change)
+    assert cache.topology.version.epoch == epoch
+
+
+def test_ready_uses_the_file_if_the_controller_hangs(controller, tmp_path):
+    (tmp_path / "file").write_text(VECTORS["files"][0]["text"])
+    assert controller.cache(file=tmp_path / "file").ready(0.01).version == (7, 10)
+
+
+def test_unwritable_file_only_causes_a_warning(controller, tmp_path, caplog):
+    cache = controller.cache(file=tmp_path / "missing/file")
+    controller.reply(BASE)
+    assert (cache.topology.version, cache.error) == ((7, 9), None)
+    assert "cannot write the topology file" in caplog.text
+
+
+def test_polls_fall_back_to_full_topologies_and_stale_members(controller):
+    cache = controller.cache()
+    poll = {"after": "7.9", "wait": "30000ms", "delta": "true", "max_stale": "10s"}
+    assert controller.reply(BASE) == poll
+    assert controller.reply({"kind": "delta"}) == poll | {"delta": "false"}
+    assert controller.reply({"detail": "no leader"}, 503) == {"after": "7.9", "wait": "2000ms", "delta": "true"}
+    assert "no leader" in cache.error
+    assert controller.reply(None, 204) == poll
+    assert cache.error is None
+
+
+def test_hung_endpoint_is_skipped(controller):
+    with socket.create_server(("127.0.0.1", 0)) as hung:
+        for _ in range(1000):
+            controller.responses.put((200, BASE))
+        urls = [f"http://127.0.0.1:{hung.getsockname()[1]}", controller.url]
+        with TopologyCache(urls, timeout=0.5, spread=False) as cache:
+            assert cache.ready(TIMEOUT).version == (7, 9)
+
+
+def test_route_reports_why_there_is_no_node(controller):
+    cache = controller.cache()
+    with pytest.raises(NoRouteError, match="no topology"):
+        cache.route("123456789")
+    controller.reply(BASE | {"shards": [], "unassigned": [[0, 16383]], "moving": []})
+    with pytest.raises(NoRouteError, match="slot 12739 is unassigned"):
+        cache.route("123456789")
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"endpoints": []},
+        {"endpoints": "ftp://a"},
+        {"endpoints": "http://a:secret@b"},
+        {"token": "secret\nb"},
+        {"wait": 0},
+        {"timeout": 0},
+    ],
+)
+def test_invalid_options_are_rejected_without_showing_secrets(options):
+    with pytest.raises(ValueError, match="endpoint|token|wait|timeout") as error:
+        TopologyCache(**{"endpoints": "http://127.0.0.1:1"} | options)
+    assert "secret" not in str(error.value)
