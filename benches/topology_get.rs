@@ -45,7 +45,10 @@ async fn start(shards: usize) -> ([(SocketAddr, String); 3], usize) {
     // Keep the background tasks running until the process exits.
     std::mem::forget(background);
     let policy = Policy::default_for(DriverKind::Flip);
-    controller.bootstrap(&BootstrapConfig { driver: DriverKind::Flip, policy }, |_| {}).await.expect("bootstrap");
+    controller
+        .bootstrap(&BootstrapConfig { driver: DriverKind::Flip, admin_token: None, policy }, |_| {})
+        .await
+        .expect("bootstrap");
     let (caller, cluster) = (Caller::system("bench"), ClusterName::new("default").expect("valid"));
     let name = PrincipalName::new("bench").expect("valid");
     let (_, token) = controller.create_token(&caller, name, Role::Client, None).await.expect("a token");

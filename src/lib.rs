@@ -30,6 +30,9 @@ pub mod publish;
 pub mod driver;
 #[cfg(feature = "server")]
 #[doc(hidden)]
+pub mod tls;
+#[cfg(feature = "server")]
+#[doc(hidden)]
 pub mod raft;
 #[cfg(feature = "server")]
 #[doc(hidden)]

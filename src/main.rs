@@ -3,7 +3,9 @@
 use std::path::Path;
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::error::ErrorKind;
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use slotkeeper::raft::{OpenError, RestoreReport};
 use slotkeeper::wire::SnapshotSummary;
 use slotkeeper::{app, cli};
@@ -25,7 +27,7 @@ struct Arguments {
 #[derive(Subcommand)]
 enum Command {
     /// Run a controller, standalone or as a member of a Raft group
-    Serve(app::ServeArgs),
+    Serve(Box<app::ServeArgs>),
     /// Run a development controller on loopback, without authentication
     Dev(app::DevArgs),
     /// Back up and restore controller state
@@ -49,17 +51,42 @@ enum Snapshot {
     Restore(app::RestoreArgs),
 }
 
+/// Returns the command line interface, without the client options in the help of `serve` and `dev`.
+fn program() -> clap::Command {
+    let program = Arguments::command();
+    // clap does not propagate a global option to a subcommand that has one with the same ID.
+    let hide = |arg: &Arg| arg.clone().hide(true).help_heading(None).env(None);
+    let hidden: Vec<Arg> = program.get_arguments().map(hide).collect();
+    program.mut_subcommands(|command| match command.get_name() {
+        "serve" | "dev" => command.args(&hidden),
+        _ => command,
+    })
+}
+
+/// Exits on a client option, because ignoring `serve --cert FILE` would leave the API without TLS.
+fn reject_client_options(matches: &ArgMatches) {
+    let is_given = |arg: &&Arg| matches.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine);
+    if let Some(flag) = Arguments::command().get_arguments().find(is_given).and_then(Arg::get_long) {
+        let message = format!("--{flag} is a client option; see `slotkeeper serve --help`\n");
+        clap::Error::raw(ErrorKind::UnknownArgument, message).exit();
+    }
+}
+
 fn main() -> ExitCode {
-    let Arguments { global, command } = Arguments::parse();
+    let matches = program().get_matches();
+    let Arguments { global, command } = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     match command {
-        Command::Serve(args) => app::serve(args),
+        Command::Serve(_) => {
+            reject_client_options(&matches);
+            app::serve(matches.subcommand_matches("serve").expect("the subcommand is `serve`"))
+        }
         Command::Dev(args) => app::dev(args),
         Command::Snapshot(Snapshot::Save(args)) => cli::save_snapshot(&global, &args, inspect),
         Command::Snapshot(Snapshot::Status(args)) => cli::snapshot_status(&global, &args, inspect),
         Command::Snapshot(Snapshot::Restore(args)) => cli::create_group(&global, || format_restore(app::restore(args))),
         Command::Tether(args) => app::tether(&args),
         Command::ForceNewGroup(args) => cli::create_group(&global, || format_restore(app::force_new_group(args))),
-        Command::Other(command) => cli::run(&global, command, Arguments::command()),
+        Command::Other(command) => cli::run(&global, command, program()),
     }
 }
 

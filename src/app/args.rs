@@ -3,43 +3,73 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use clap::Args;
+use clap::builder::BoolishValueParser;
+use clap::{Arg, ArgAction, Args};
 
-use crate::domain::MemberId;
+use super::redis::RedisTable;
+use crate::domain::{MemberId, is_plain_number};
 
 /// Runs a controller, either standalone or as a member of a Raft group.
+// Each field is a flag, an environment variable and a key of the configuration file. Relations between options are
+// checked in `config`, because clap does not see the file.
 #[derive(Args, Clone, Debug, Default)]
+#[command(mut_args = add_variable, after_help = "Each option --foo-bar is also the key foo_bar of the --config file.")]
+#[expect(clippy::struct_excessive_bools, reason = "each is an independent switch")]
 pub struct ServeArgs {
     /// TOML configuration file; flags and SLOTKEEPER_* variables take precedence
-    #[arg(long, env = "SLOTKEEPER_CONFIG", value_name = "FILE")]
+    #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
+    /// Print the options that are set by flags, variables and the file, then exit
+    #[arg(long)]
+    pub print_config: bool,
     /// Directory for this member's Raft log, snapshots and audit log
-    #[arg(long, env = "SLOTKEEPER_DATA_DIR", value_name = "DIR")]
+    #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Listen address of the HTTP API
-    #[arg(long, env = "SLOTKEEPER_LISTEN", value_name = "HOST:PORT")]
-    pub listen: Option<SocketAddr>,
+    /// Listen address of the HTTP API [default: 127.0.0.1:7373]
+    #[arg(long, value_name = "HOST:PORT")]
+    pub listen: Option<String>,
+    /// Certificate chain (PEM) for serving the API over TLS; reloaded when it changes
+    #[arg(long, value_name = "FILE")]
+    pub tls_cert_file: Option<PathBuf>,
+    /// Private key (PEM) for --tls-cert-file
+    #[arg(long, value_name = "FILE")]
+    pub tls_key_file: Option<PathBuf>,
     /// Listen address for peer traffic; required with --initial-members and --join
-    #[arg(long, env = "SLOTKEEPER_PEER_LISTEN", value_name = "HOST:PORT")]
-    pub peer_listen: Option<SocketAddr>,
-    /// This member's ID in --initial-members
-    #[arg(long, env = "SLOTKEEPER_MEMBER_ID", value_name = "N")]
+    #[arg(long, value_name = "HOST:PORT")]
+    pub peer_listen: Option<String>,
+    /// Certificate chain (PEM) for mutual TLS between members; reloaded when it changes
+    #[arg(long, value_name = "FILE")]
+    pub peer_tls_cert_file: Option<PathBuf>,
+    /// Private key (PEM) for --peer-tls-cert-file
+    #[arg(long, value_name = "FILE")]
+    pub peer_tls_key_file: Option<PathBuf>,
+    /// CA certificates (PEM) for verifying other members
+    #[arg(long, value_name = "FILE")]
+    pub peer_tls_ca_file: Option<PathBuf>,
+    /// Accept only peers whose certificate is valid for one of these hosts; set this if other services share the CA
+    #[arg(long, value_name = "HOST,…", value_delimiter = ',')]
+    pub peer_tls_allowed_names: Vec<String>,
+    /// This member's ID in --initial-members, or a host name with an ordinal: NAME-0 is member 1
+    #[arg(long, value_name = "N", value_parser = parse_member_id)]
     pub member_id: Option<MemberId>,
     /// Members of a new group, identical on each member: 1=HOST:PORT,2=HOST:PORT,…
-    #[arg(long, env = "SLOTKEEPER_INITIAL_MEMBERS", value_name = "N=HOST:PORT,…")]
-    pub initial_members: Option<String>,
+    #[arg(long, value_name = "N=HOST:PORT,…", value_delimiter = ',')]
+    pub initial_members: Vec<String>,
     /// Address that other members use to reach this one; defaults to --peer-listen
-    #[arg(long, env = "SLOTKEEPER_ADVERTISE_PEER_ADDRESS", value_name = "HOST:PORT")]
+    #[arg(long, value_name = "HOST:PORT")]
     pub advertise_peer_address: Option<String>,
-    /// File with the secret shared by all members; required with --peer-listen, except under --insecure-dev
-    #[arg(long, env = "SLOTKEEPER_PEER_SECRET_FILE", value_name = "FILE")]
+    /// File with the secret shared by all members; required with --peer-listen unless mutual TLS is configured
+    #[arg(long, value_name = "FILE")]
     pub peer_secret_file: Option<PathBuf>,
     /// API endpoints of the group to join; ignored after the first successful join. See `member add`
-    #[arg(long, env = "SLOTKEEPER_JOIN", value_name = "URL,…", value_delimiter = ',')]
+    #[arg(long, value_name = "URL,…", value_delimiter = ',')]
     pub join: Vec<String>,
     /// File with the join token created by `member add`
-    #[arg(long, env = "SLOTKEEPER_JOIN_TOKEN_FILE", value_name = "FILE")]
+    #[arg(long, value_name = "FILE")]
     pub join_token_file: Option<PathBuf>,
+    /// CA certificates (PEM) for verifying the --join endpoints, instead of the system roots
+    #[arg(long, value_name = "FILE")]
+    pub join_ca_file: Option<PathBuf>,
     /// Use shorter Raft timeouts; requires a low-latency network and fast disks
     #[arg(long)]
     pub fast_lan: bool,
@@ -49,12 +79,52 @@ pub struct ServeArgs {
     /// Allow non-loopback listeners without TLS, for use behind a TLS proxy or on a private network
     #[arg(long)]
     pub allow_plaintext: bool,
-    /// Write the first admin token to this file (mode 0600) instead of printing it
-    #[arg(long, env = "SLOTKEEPER_ADMIN_TOKEN_FILE", value_name = "FILE")]
+    /// Read the first admin token of a new group from this file instead of generating one
+    #[arg(long, value_name = "FILE")]
+    pub initial_admin_token_file: Option<PathBuf>,
+    /// Write the generated first admin token to this file (mode 0600) instead of printing it
+    #[arg(long, value_name = "FILE")]
     pub admin_token_file: Option<PathBuf>,
+    /// Lowest severity to log
+    #[arg(long, value_enum, default_value_t, value_name = "LEVEL")]
+    pub log_level: LogLevel,
     /// Format of the log on stderr
-    #[arg(long, value_enum, default_value_t)]
+    #[arg(long, value_enum, default_value_t, value_name = "FORMAT")]
     pub log_format: LogFormat,
+    /// The `[redis]` table of the configuration file.
+    #[arg(skip)]
+    pub redis: RedisTable,
+}
+
+/// Gives `--foo-bar` the variable `SLOTKEEPER_FOO_BAR`. A switch also gets an optional value, so that one source can
+/// turn off what another turned on.
+fn add_variable(arg: Arg) -> Arg {
+    // clap needs a static name.
+    let name: &'static str = format!("SLOTKEEPER_{}", arg.get_id().as_str().to_uppercase()).leak();
+    let arg = arg.env(name).hide_env_values(true);
+    if !matches!(arg.get_action(), ArgAction::SetTrue) {
+        return arg;
+    }
+    arg.action(ArgAction::Set)
+        .value_name("BOOL")
+        .value_parser(BoolishValueParser::new())
+        .num_args(0..=1)
+        .require_equals(true)
+        .default_missing_value("true")
+        .default_value("false")
+        .hide_default_value(true)
+        .hide_possible_values(true)
+}
+
+/// Parses a member ID or the host name of a Kubernetes `StatefulSet` pod. Ordinals start at 0 and member IDs at 1.
+pub(super) fn parse_member_id(text: &str) -> Result<MemberId, &'static str> {
+    let number = |text: &str| text.parse::<MemberId>().ok().filter(|_| is_plain_number(text));
+    let from_host_name = || {
+        let (_, ordinal) = text.split('.').next()?.rsplit_once('-').filter(|(name, _)| !name.is_empty())?;
+        number(ordinal)?.checked_add(1)
+    };
+    let id = number(text).or_else(from_host_name).filter(|id| *id > 0);
+    id.ok_or("expected a positive integer, or a host name with an ordinal such as slotkeeper-0")
 }
 
 /// Runs a development controller on loopback without authentication.
@@ -85,6 +155,22 @@ pub struct TetherArgs {
     /// The program and its arguments
     #[arg(required = true, last = true, value_name = "COMMAND")]
     pub command: Vec<String>,
+}
+
+/// The lowest severity that is logged.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+pub enum LogLevel {
+    /// Failures that need an operator
+    Error,
+    /// Conditions that may need an operator
+    Warn,
+    /// State changes
+    #[default]
+    Info,
+    /// Details for troubleshooting
+    Debug,
+    /// All details, including those of Raft
+    Trace,
 }
 
 /// Format of the log.

@@ -1,16 +1,16 @@
-//! Merges flags, environment variables and the configuration file into a validated [`Config`].
+//! Validates the options of `serve` and builds a [`Config`].
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 
-use serde::Deserialize;
-
+use crate::controller::Bearer;
 use crate::domain::{Address, MemberId, is_peer_address, is_plain_number};
 use crate::driver::redis::Secret;
 use crate::raft;
+use crate::tls::TlsConfig;
 
-use super::args::{DevArgs, LogFormat, ServeArgs};
+use super::args::{DevArgs, LogFormat, LogLevel, ServeArgs};
 use super::redis::RedisTable;
 use super::validation::{ConfigError, is_world_readable};
 
@@ -23,6 +23,10 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// Address of the HTTP interface.
     pub listen: SocketAddr,
+    /// TLS on the API port.
+    pub tls: Option<TlsConfig>,
+    /// Mutual TLS between members.
+    pub peer_tls: Option<TlsConfig>,
     /// Listen address for peer traffic. `None` opens no peer port.
     pub peer_listen: Option<SocketAddr>,
     /// This member's ID, if configured.
@@ -39,8 +43,12 @@ pub struct Config {
     pub fast_lan: bool,
     /// Treat requests without a token as admin.
     pub insecure_dev: bool,
-    /// File for the first admin token. `None` prints it to stderr.
+    /// The first admin token, if the operator supplied one.
+    pub initial_admin_token: Option<Bearer>,
+    /// File for a generated first admin token. `None` prints it to stderr.
     pub admin_token_file: Option<PathBuf>,
+    /// The lowest severity that is logged.
+    pub log_level: LogLevel,
     /// Format of the log.
     pub log_format: LogFormat,
     /// Redis node whose cluster `dev` imports as `default`.
@@ -56,116 +64,53 @@ pub struct JoinConfig {
     pub endpoints: Vec<String>,
     /// File with the token.
     pub token_file: PathBuf,
+    /// CA certificates for the endpoints. `None` uses the system roots.
+    pub ca_file: Option<PathBuf>,
 }
 
 /// Minimum length in bytes, to resist guessing.
 const PEER_SECRET_MIN: usize = 16;
 
-/// Keys are the flag names with underscores.
-#[derive(Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct ConfigFile {
-    data_dir: Option<PathBuf>,
-    listen: Option<SocketAddr>,
-    peer_listen: Option<SocketAddr>,
-    member_id: Option<MemberId>,
-    initial_members: Option<String>,
-    advertise_peer_address: Option<String>,
-    peer_secret_file: Option<PathBuf>,
-    #[serde(default)]
-    join: Vec<String>,
-    join_token_file: Option<PathBuf>,
-    #[serde(default)]
-    fast_lan: bool,
-    #[serde(default)]
-    insecure_dev: bool,
-    #[serde(default)]
-    allow_plaintext: bool,
-    admin_token_file: Option<PathBuf>,
-    #[serde(default)]
-    redis: RedisTable,
-}
-
 impl Config {
-    /// Resolves the arguments of `serve`.
+    /// Validates the options of `serve`, after the configuration file has been merged into them.
     ///
     /// # Errors
-    /// Returns [`ConfigError`] if the file is invalid or settings are missing or in conflict.
+    /// Returns [`ConfigError`] if settings are missing, invalid or in conflict.
     pub fn from_serve_args(args: ServeArgs) -> Result<Self, ConfigError> {
-        let file = args.config.as_deref().map(read).transpose()?.unwrap_or_default();
-        let inconsistent = |reason: &str| ConfigError::Inconsistent(reason.to_owned());
-        let data_dir = args.data_dir.or(file.data_dir).ok_or_else(|| inconsistent("--data-dir is required"))?;
-        let listen = args.listen.or(file.listen).unwrap_or(DEFAULT_LISTEN.parse().expect("a socket address"));
-        let peer_listen = args.peer_listen.or(file.peer_listen);
-        let member_id = args.member_id.or(file.member_id);
-        let members = args.initial_members.or(file.initial_members);
+        let data_dir = args.data_dir.clone().ok_or_else(|| inconsistent("--data-dir is required"))?;
+        let listen = resolve_address("--listen", args.listen.as_deref().unwrap_or(DEFAULT_LISTEN))?;
+        let peer_listen = args.peer_listen.as_deref().map(|text| resolve_address("--peer-listen", text)).transpose()?;
+        let members = (!args.initial_members.is_empty()).then(|| args.initial_members.join(","));
         let initial_members = members.as_deref().map(parse_members).transpose()?.unwrap_or_default();
-        let insecure_dev = args.insecure_dev || file.insecure_dev;
-        let allow_plaintext = args.allow_plaintext || file.allow_plaintext;
-
-        let peer_address = args.advertise_peer_address.or(file.advertise_peer_address);
-        let endpoints = if args.join.is_empty() { file.join } else { args.join };
-        let join = join(endpoints, args.join_token_file.or(file.join_token_file))?;
-        check_peers(peer_listen, peer_address.as_deref(), join.is_some(), !initial_members.is_empty())?;
-        if initial_members.is_empty() {
-            if member_id.is_some_and(|id| id != 1) {
-                return Err(inconsistent("--member-id must be 1 without --initial-members"));
-            }
-        } else {
-            let id = member_id.ok_or_else(|| inconsistent("--initial-members needs --member-id"))?;
-            if !initial_members.contains_key(&id) {
-                return Err(ConfigError::Inconsistent(format!("--member-id {id} is not in --initial-members")));
-            }
-            if peer_listen.is_none() {
-                return Err(inconsistent("--initial-members needs --peer-listen"));
-            }
-        }
-        if insecure_dev && !listen.ip().is_loopback() {
-            return Err(ConfigError::Inconsistent(format!("--insecure-dev serves loopback only, not {listen}")));
-        }
-        for address in std::iter::once(listen).chain(peer_listen) {
-            if !address.ip().is_loopback() && !allow_plaintext {
-                return Err(ConfigError::Inconsistent(format!(
-                    "{address} is not a loopback address and TLS is not supported: use a TLS proxy (for \
-                     peers, a private network) and pass --allow-plaintext"
-                )));
-            }
-        }
-        let peer_secret = args.peer_secret_file.or(file.peer_secret_file).map(|path| peer_secret(&path)).transpose()?;
-        // Peers submit commands that are already authorized, so an open peer port grants admin rights.
-        if peer_listen.is_some() && peer_secret.is_none() && !insecure_dev {
-            return Err(ConfigError::MissingPeerSecret);
-        }
-        let admin_token_file = args.admin_token_file.or(file.admin_token_file);
-        let secrets = [
-            ("--admin-token-file", admin_token_file.as_deref()),
-            ("--join-token-file", join.as_ref().map(|join| join.token_file.as_path())),
-        ];
-        if let Some(path) = &admin_token_file {
+        let join = join(&args)?;
+        check_peers(peer_listen, args.advertise_peer_address.as_deref(), join.is_some(), members.is_some())?;
+        check_member_id(&args, &initial_members)?;
+        let (tls, peer_tls) = (api_tls(&args)?, peer_tls(&args)?);
+        check_exposure(&args, listen, peer_listen)?;
+        check_secret_files(&args)?;
+        if let Some(path) = &args.admin_token_file {
             check_admin_token_file(path, &data_dir, join.is_some())?;
         }
-        for (flag, path) in secrets {
-            if let Some(path) = path.filter(|path| is_world_readable(path)) {
-                let display_path = path.display();
-                let reason = format!("{flag} {display_path}: file is world-readable; run chmod 600 on it");
-                return Err(ConfigError::Inconsistent(reason));
-            }
-        }
+        let initial_admin_token = initial_admin_token(&args)?;
         Ok(Self {
             data_dir,
             listen,
+            tls,
+            peer_tls,
             peer_listen,
-            member_id,
+            member_id: args.member_id,
             initial_members,
-            peer_address: peer_address.or_else(|| peer_listen.map(|address| address.to_string())),
-            peer_secret,
+            peer_address: args.advertise_peer_address.or(args.peer_listen),
+            peer_secret: args.peer_secret_file.as_deref().map(peer_secret).transpose()?,
             join,
-            fast_lan: args.fast_lan || file.fast_lan,
-            insecure_dev,
-            admin_token_file,
+            fast_lan: args.fast_lan,
+            insecure_dev: args.insecure_dev,
+            initial_admin_token,
+            admin_token_file: args.admin_token_file,
+            log_level: args.log_level,
             log_format: args.log_format,
             seed: None,
-            redis: file.redis,
+            redis: args.redis,
         })
     }
 
@@ -176,11 +121,111 @@ impl Config {
     pub fn from_dev_args(args: DevArgs) -> Result<Self, ConfigError> {
         Self::from_serve_args(ServeArgs {
             data_dir: Some(args.data_dir),
-            listen: Some(args.listen),
+            listen: Some(args.listen.to_string()),
             insecure_dev: true,
             ..ServeArgs::default()
         })
     }
+}
+
+fn inconsistent(reason: impl Into<String>) -> ConfigError {
+    ConfigError::Inconsistent(reason.into())
+}
+
+/// Resolves a listen address. A name with several addresses yields its first IPv4 address, if it has one.
+fn resolve_address(flag: &str, text: &str) -> Result<SocketAddr, ConfigError> {
+    let invalid = |reason: &str| inconsistent(format!("{flag} {text:?}: cannot resolve HOST:PORT: {reason}"));
+    let addresses = text.to_socket_addrs().map_err(|error| invalid(&error.to_string()))?;
+    addresses.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| invalid("the name has no address"))
+}
+
+fn check_member_id(args: &ServeArgs, initial_members: &BTreeMap<MemberId, String>) -> Result<(), ConfigError> {
+    if initial_members.is_empty() {
+        let is_valid = args.member_id.is_none_or(|id| id == 1);
+        return is_valid.then_some(()).ok_or_else(|| inconsistent("--member-id must be 1 without --initial-members"));
+    }
+    let id = args.member_id.ok_or_else(|| inconsistent("--initial-members needs --member-id"))?;
+    if !initial_members.contains_key(&id) {
+        return Err(inconsistent(format!("--member-id {id} is not in --initial-members")));
+    }
+    if args.peer_listen.is_none() {
+        return Err(inconsistent("--initial-members needs --peer-listen"));
+    }
+    Ok(())
+}
+
+fn api_tls(args: &ServeArgs) -> Result<Option<TlsConfig>, ConfigError> {
+    match (args.tls_cert_file.clone(), args.tls_key_file.clone()) {
+        (None, None) => Ok(None),
+        (Some(cert_file), Some(key_file)) => {
+            Ok(Some(TlsConfig { cert_file, key_file, peer_ca_file: None, allowed_names: Vec::new() }))
+        }
+        _ => Err(inconsistent("TLS needs both --tls-cert-file and --tls-key-file")),
+    }
+}
+
+fn peer_tls(args: &ServeArgs) -> Result<Option<TlsConfig>, ConfigError> {
+    let names = args.peer_tls_allowed_names.iter().map(|name| {
+        let invalid = |_| inconsistent(format!("--peer-tls-allowed-names: {name:?} is not a host name or IP address"));
+        name.clone().try_into().map_err(invalid)
+    });
+    let allowed_names = names.collect::<Result<Vec<_>, _>>()?;
+    match (args.peer_tls_cert_file.clone(), args.peer_tls_key_file.clone(), args.peer_tls_ca_file.clone()) {
+        (None, None, None) if allowed_names.is_empty() => Ok(None),
+        (Some(cert_file), Some(key_file), peer_ca_file @ Some(_)) => {
+            Ok(Some(TlsConfig { cert_file, key_file, peer_ca_file, allowed_names }))
+        }
+        _ => Err(inconsistent("mutual TLS needs --peer-tls-cert-file, --peer-tls-key-file and --peer-tls-ca-file")),
+    }
+}
+
+/// Rejects listeners that would be unencrypted or unauthenticated by accident.
+fn check_exposure(args: &ServeArgs, listen: SocketAddr, peer_listen: Option<SocketAddr>) -> Result<(), ConfigError> {
+    if args.insecure_dev && !listen.ip().is_loopback() {
+        return Err(inconsistent(format!("--insecure-dev serves loopback only, not {listen}")));
+    }
+    let plaintext_api = args.tls_cert_file.is_none().then_some(listen);
+    let plaintext_peer = peer_listen.filter(|_| args.peer_tls_cert_file.is_none());
+    for (address, flag) in [(plaintext_api, "--tls-cert-file"), (plaintext_peer, "--peer-tls-cert-file")] {
+        if let Some(address) = address.filter(|address| !address.ip().is_loopback() && !args.allow_plaintext) {
+            return Err(inconsistent(format!(
+                "{address} is not a loopback address and has no TLS: set {flag} (see `slotkeeper cert generate`), or \
+                 pass --allow-plaintext behind a TLS proxy or on a private network"
+            )));
+        }
+    }
+    // Peers submit commands that are already authorized, so an open peer port grants admin rights.
+    if plaintext_peer.is_some() && args.peer_secret_file.is_none() && !args.insecure_dev {
+        return Err(ConfigError::MissingPeerSecret);
+    }
+    Ok(())
+}
+
+fn check_secret_files(args: &ServeArgs) -> Result<(), ConfigError> {
+    for (flag, path) in [
+        ("--admin-token-file", &args.admin_token_file),
+        ("--initial-admin-token-file", &args.initial_admin_token_file),
+        ("--join-token-file", &args.join_token_file),
+        ("--peer-secret-file", &args.peer_secret_file),
+        ("--peer-tls-key-file", &args.peer_tls_key_file),
+        ("--tls-key-file", &args.tls_key_file),
+    ] {
+        if let Some(path) = path.as_deref().filter(|path| is_world_readable(path)).map(Path::display) {
+            return Err(inconsistent(format!("{flag} {path}: file is world-readable; run chmod 600 on it")));
+        }
+    }
+    Ok(())
+}
+
+fn initial_admin_token(args: &ServeArgs) -> Result<Option<Bearer>, ConfigError> {
+    let Some(path) = &args.initial_admin_token_file else { return Ok(None) };
+    if args.admin_token_file.is_some() {
+        return Err(inconsistent("--initial-admin-token-file and --admin-token-file are mutually exclusive"));
+    }
+    let invalid = |reason: &str| inconsistent(format!("--initial-admin-token-file {}: {reason}", path.display()));
+    let text = std::fs::read_to_string(path).map_err(|error| invalid(&error.to_string()))?;
+    let expected = "expected sk_first_ and 32 to 256 letters or digits, such as sk_first_$(openssl rand -hex 32)";
+    Bearer::read_initial(text.trim()).map(Some).ok_or_else(|| invalid(expected))
 }
 
 fn check_admin_token_file(path: &Path, data_dir: &Path, joins: bool) -> Result<(), ConfigError> {
@@ -202,9 +247,6 @@ fn check_admin_token_file(path: &Path, data_dir: &Path, joins: bool) -> Result<(
 
 fn peer_secret(path: &Path) -> Result<Secret, ConfigError> {
     let invalid = |reason: &str| ConfigError::Inconsistent(format!("--peer-secret-file {}: {reason}", path.display()));
-    if is_world_readable(path) {
-        return Err(invalid("file is world-readable; run chmod 600 on it"));
-    }
     let text = std::fs::read_to_string(path).map_err(|error| invalid(&error.to_string()))?;
     if text.trim().len() < PEER_SECRET_MIN {
         return Err(invalid(&format!("the secret must have at least {PEER_SECRET_MIN} characters")));
@@ -217,10 +259,11 @@ pub(super) fn is_special(path: &Path) -> bool {
     std::fs::metadata(path).is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir())
 }
 
-fn join(endpoints: Vec<String>, token_file: Option<PathBuf>) -> Result<Option<JoinConfig>, ConfigError> {
-    match (endpoints.is_empty(), token_file) {
+fn join(args: &ServeArgs) -> Result<Option<JoinConfig>, ConfigError> {
+    let (endpoints, ca_file) = (args.join.clone(), args.join_ca_file.clone());
+    match (endpoints.is_empty(), args.join_token_file.clone()) {
         (true, None) => Ok(None),
-        (false, Some(token_file)) => Ok(Some(JoinConfig { endpoints, token_file })),
+        (false, Some(token_file)) => Ok(Some(JoinConfig { endpoints, token_file, ca_file })),
         (true, Some(_)) => Err(ConfigError::Inconsistent("--join-token-file needs --join".to_owned())),
         (false, None) => Err(ConfigError::Inconsistent("--join needs --join-token-file".to_owned())),
     }
@@ -254,13 +297,6 @@ fn check_peers(
         }
         _ => Ok(()),
     }
-}
-
-fn read(path: &Path) -> Result<ConfigFile, ConfigError> {
-    let display_path = path.display().to_string();
-    let text = std::fs::read_to_string(path)
-        .map_err(|source| ConfigError::Unreadable { path: display_path.clone(), source })?;
-    toml::from_str(&text).map_err(|error| ConfigError::Malformed { path: display_path, reason: error.to_string() })
 }
 
 /// Parses `1=host:port,2=host:port`. IDs and addresses must be unique.
@@ -311,7 +347,7 @@ mod tests {
     fn conflicting_flags_are_rejected_by_name() {
         let members = "1=127.0.0.1:1001,2=127.0.0.1:1002,3=127.0.0.1:1003";
         let grouped = |args: &mut ServeArgs| {
-            args.initial_members = Some(members.into());
+            args.initial_members = vec![members.into()];
             args.member_id = Some(2);
             args.insecure_dev = true;
             args.peer_listen = Some("127.0.0.1:1002".parse().unwrap());
@@ -325,17 +361,17 @@ mod tests {
             ("--join needs --join-token-file", |a| a.join = vec!["http://a:1".into()]),
             ("requires --peer-listen on a standalone member", |a| a.advertise_peer_address = Some("a:1".into())),
             ("is not HOST:PORT", |a| {
-                (a.initial_members, a.member_id, a.advertise_peer_address) = (None, None, Some("nonsense".into()));
+                (a.initial_members, a.member_id, a.advertise_peer_address) = (vec![], None, Some("nonsense".into()));
             }),
             ("is not in --initial-members", |a| a.member_id = Some(4)),
             ("needs --member-id", |a| a.member_id = None),
             ("needs --peer-listen", |a| a.peer_listen = None),
-            ("duplicate member ID", |a| a.initial_members = Some("2=a:1,2=b:1".into())),
-            ("duplicate address", |a| a.initial_members = Some("1=a:1,2=a:1".into())),
-            ("is not N=HOST:PORT", |a| a.initial_members = Some("1".into())),
-            ("positive member ID", |a| a.initial_members = Some("0=a:1".into())),
-            ("no HOST:PORT", |a| a.initial_members = Some("1=a:99999".into())),
-            ("must be 1 without", |a| a.initial_members = None),
+            ("duplicate member ID", |a| a.initial_members = vec!["2=a:1,2=b:1".into()]),
+            ("duplicate address", |a| a.initial_members = vec!["1=a:1,2=a:1".into()]),
+            ("is not N=HOST:PORT", |a| a.initial_members = vec!["1".into()]),
+            ("positive member ID", |a| a.initial_members = vec!["0=a:1".into()]),
+            ("no HOST:PORT", |a| a.initial_members = vec!["1=a:99999".into()]),
+            ("must be 1 without", |a| a.initial_members.clear()),
         ];
         for (expected, change) in rejected {
             let error = serve(|args| {
@@ -388,18 +424,21 @@ mod tests {
 
     #[test]
     fn flags_override_file_and_unknown_keys_are_rejected() {
+        let serve = |flags: &[&str]| {
+            let parser = <ServeArgs as clap::Args>::augment_args(clap::Command::new("serve"));
+            let matches = parser.get_matches_from([&["serve", "--data-dir", "d"], flags].concat());
+            let resolved = crate::app::options::resolve(&matches);
+            resolved.and_then(|(args, _)| Config::from_serve_args(args)).map_err(|error| error.to_string())
+        };
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("c.toml");
-        std::fs::write(&path, "listen = \"127.0.0.1:9\"\nfast_lan = true\n").unwrap();
-        let config = serve(|a| a.config = Some(path.clone())).unwrap();
+        let path = path.to_str().unwrap();
+        std::fs::write(path, "listen = \"127.0.0.1:9\"\nfast_lan = true\n").unwrap();
+        let config = serve(&["--config", path]).unwrap();
         assert_eq!((config.listen.port(), config.fast_lan), (9, true));
-        let config = serve(|a| {
-            a.config = Some(path.clone());
-            a.listen = Some("127.0.0.1:8".parse().unwrap());
-        });
-        assert_eq!(config.unwrap().listen.port(), 8);
-        std::fs::write(&path, "listne = \"127.0.0.1:9\"\n").unwrap();
-        assert!(serve(|a| a.config = Some(path.clone())).unwrap_err().contains("listne"));
-        assert!(serve(|a| a.config = Some("/nowhere/c.toml".into())).unwrap_err().contains("/nowhere/c.toml"));
+        assert_eq!(serve(&["--config", path, "--listen", "127.0.0.1:8"]).unwrap().listen.port(), 8);
+        std::fs::write(path, "listne = \"127.0.0.1:9\"\n").unwrap();
+        assert!(serve(&["--config", path]).unwrap_err().contains("listne"));
+        assert!(serve(&["--config", "/nowhere/c.toml"]).unwrap_err().contains("/nowhere/c.toml"));
     }
 }

@@ -24,6 +24,13 @@ pub fn connections(wanted: usize) -> usize {
     connections
 }
 
+/// Returns how many unauthenticated connections the peer port may hold: a quarter of the descriptors that
+/// `client_connections` leave.
+pub fn unauthenticated_peer_connections(client_connections: usize) -> usize {
+    let limit = getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit).ok());
+    (limit.unwrap_or(usize::MAX).saturating_sub(client_connections) / 4).clamp(8, 4096)
+}
+
 /// A `limit` of `None` means unlimited.
 fn client_limit(limit: Option<u64>, wanted: usize) -> usize {
     let available = limit.map_or(u64::MAX, |limit| limit.saturating_sub(RESERVED).max(CONNECTIONS_MIN));

@@ -4,6 +4,8 @@ mod args;
 mod config;
 mod descriptors;
 mod dev_welcome;
+mod listeners;
+mod options;
 mod recovery;
 mod redis_servers;
 mod redis;
@@ -12,7 +14,7 @@ mod telemetry;
 mod validation;
 mod runtimes;
 
-pub use args::{DevArgs, LogFormat, ServeArgs, TetherArgs};
+pub use args::{DevArgs, LogFormat, LogLevel, ServeArgs, TetherArgs};
 pub use config::{Config, JoinConfig};
 pub use recovery::{ForceNewGroupArgs, RestoreArgs, force_new_group, inspect, restore};
 pub use redis::RedisTable;

@@ -6,6 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 
+use super::args::parse_member_id;
 use super::config::parse_members;
 use crate::domain::{Instant, MemberId, Principal, PrincipalName, Role};
 use crate::raft::{self, OpenError, RestoreContext, RestoreReport, SnapshotSummary};
@@ -20,7 +21,7 @@ pub struct RestoreArgs {
     #[arg(long, env = "SLOTKEEPER_DATA_DIR", value_name = "DIR")]
     pub data_dir: PathBuf,
     /// This member's ID in the new group
-    #[arg(long, env = "SLOTKEEPER_MEMBER_ID", value_name = "N", default_value_t = 1)]
+    #[arg(long, env = "SLOTKEEPER_MEMBER_ID", value_name = "N", default_value_t = 1, value_parser = parse_member_id)]
     pub member_id: MemberId,
     /// Members of the new group, identical on each member: 1=HOST:PORT,2=HOST:PORT,…; defaults to this member only
     #[arg(long, env = "SLOTKEEPER_INITIAL_MEMBERS", value_name = "N=HOST:PORT,…")]

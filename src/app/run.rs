@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures::future::select_all;
-use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tracing::{error, info, warn};
@@ -21,13 +20,13 @@ use crate::driver::redis::{ConnectionPool, Redis};
 use crate::driver::{Driver, Flip, Manual};
 use crate::executor;
 use crate::raft::{self, OpenError, Raft, Tuning};
-use crate::server::listener::{self, Limits};
-use crate::server::{self, ServerConfig};
+use crate::server::{self, ServerConfig, listener};
 
-use super::args::{DevArgs, ServeArgs};
+use super::args::DevArgs;
 use super::config::{Config, is_special};
-use super::descriptors;
 use super::dev_welcome::print_banner;
+use super::listeners::{Listener, wait_for_stop};
+use super::options;
 use super::redis_servers::RedisServers;
 use super::runtimes::Runtimes;
 use super::telemetry;
@@ -41,15 +40,19 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 const IMPORT_ATTEMPTS: u32 = 20;
 const IMPORT_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Grace period for in-flight peer requests at shutdown.
-const PEER_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
-
-/// `slotkeeper serve`: runs until SIGTERM or SIGINT.
+/// `slotkeeper serve`: runs until SIGTERM or SIGINT. `matches` holds the parsed [`super::ServeArgs`].
 #[must_use]
-pub fn serve(args: ServeArgs) -> ExitCode {
+pub fn serve(matches: &clap::ArgMatches) -> ExitCode {
+    let (args, explicit) = match options::resolve(matches) {
+        Ok(resolved) => resolved,
+        Err(error) => return config_failure(&error),
+    };
+    if args.print_config {
+        return write!(std::io::stdout(), "{explicit}").map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+    }
     match Config::from_serve_args(args) {
         Ok(config) => {
-            telemetry::start(config.log_format, "info,openraft=warn");
+            telemetry::start(config.log_format, telemetry::filter(config.log_level));
             run(config, |_, _| {})
         }
         Err(error) => config_failure(&error),
@@ -113,26 +116,20 @@ async fn run_controller(
     let observe_every = config.redis.observe_every().map_err(|error| OpenError::Config(error.to_string()))?;
     let links = Arc::new(ConnectionPool::new(redis));
     // Bind first so that a second process on the same ports fails before it opens the store.
-    let listener = bind(config.listen).await?;
-    let address = listener.local_addr()?;
-    let peer_listener = match config.peer_listen {
-        Some(address) => Some(runtimes.raft.spawn(bind(address)).await??),
-        None => None,
-    };
+    let (api_listener, peer_listener) = Listener::bind_all(&config, &runtimes.raft).await?;
+    let (address, api_tls) = (api_listener.address, api_listener.tls.clone());
+    let peer_tls = peer_listener.as_ref().and_then(|listener| listener.tls.clone());
     let joined = tokio::select! {
         joined = join(&config) => joined?,
         // Nothing has started yet.
         () = signals.recv() => return Ok(()),
     };
-    let (raft, peers) = runtimes.raft.spawn(Raft::open(raft_config(&config, joined))).await??;
+    let raft_config = raft::Config { tls: peer_tls.clone(), ..raft_config(&config, joined) };
+    let (raft, peers) = runtimes.raft.spawn(Raft::open(raft_config)).await??;
     let mut removed = raft.removed();
     let controller = Controller::new(raft);
     let (stop, stopping) = watch::channel(false);
 
-    let stopped = |mut stopping: watch::Receiver<bool>| async move {
-        // A dropped sender also means stop.
-        let _ = stopping.wait_for(|stop| *stop).await;
-    };
     let drivers = executor::drivers([Arc::new(Flip) as Arc<dyn Driver>, Arc::new(Manual), Arc::new(Redis::new(links))]);
     let mut tasks = vec![controller.spawn_background(stopping.clone())];
     {
@@ -143,19 +140,15 @@ async fn run_controller(
     }
     let (stop_peers, peers_stopping) = watch::channel(false);
     let mut peers = runtimes.raft.spawn(async move {
-        let limits = Limits { drain: PEER_DRAIN_TIMEOUT, ..Limits::default() };
         match peer_listener {
-            Some(listener) => {
-                listener::serve(listener, peers, limits, stopped(peers_stopping)).await;
-            }
-            None => stopped(peers_stopping).await,
+            Some(listener) => listener.serve(peers, peers_stopping).await,
+            None => wait_for_stop(peers_stopping).await,
         }
     });
-    let server_config = ServerConfig { insecure_dev: config.insecure_dev, ..ServerConfig::default() };
+    let server_config =
+        ServerConfig { insecure_dev: config.insecure_dev, api_tls, peer_tls, ..ServerConfig::default() };
     let router = server::router(controller.clone(), server_config);
-    let limits = Limits::default();
-    let limits = Limits { connections_max: descriptors::connections(limits.connections_max), ..limits };
-    tasks.push(tokio::spawn(listener::serve(listener, router, limits, stopped(stopping))));
+    tasks.push(tokio::spawn(api_listener.serve(router, stopping)));
     info!(%address, "serving");
 
     let end = tokio::select! {
@@ -221,10 +214,6 @@ enum ExitReason {
     Removed(String),
 }
 
-async fn bind(address: SocketAddr) -> anyhow::Result<TcpListener> {
-    TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))
-}
-
 fn raft_config(config: &Config, join: Option<raft::Join>) -> raft::Config {
     let id = config.member_id.unwrap_or(1);
     let listed = config.initial_members.get(&id).or(config.peer_address.as_ref());
@@ -232,6 +221,7 @@ fn raft_config(config: &Config, join: Option<raft::Join>) -> raft::Config {
         member_id: config.member_id,
         initial_members: config.initial_members.clone(),
         join,
+        on_authenticated: listener::mark_authenticated,
         peer_secret: config.peer_secret.as_ref().map(|secret| secret.expose().to_owned()),
         tuning: if config.fast_lan { Tuning::fast_lan() } else { Tuning::default() },
         ..raft::Config::new(&config.data_dir, listed.map_or("127.0.0.1:0", String::as_str))
@@ -246,7 +236,14 @@ async fn join(config: &Config) -> anyhow::Result<Option<raft::Join>> {
     }
     let token = std::fs::read_to_string(&join.token_file)
         .map_err(|error| OpenError::Config(format!("join token file {}: {error}", join.token_file.display())))?;
-    let client = Client::builder(join.endpoints.clone()).token(token.trim()).timeout(JOIN_TIMEOUT).build()?;
+    let mut client = Client::builder(join.endpoints.clone()).token(token.trim()).timeout(JOIN_TIMEOUT);
+    let mut flags = "--join".to_owned();
+    if let Some(path) = &join.ca_file {
+        flags = format!("--join with --join-ca-file {}", path.display());
+        client =
+            client.authorities(std::fs::read(path).map_err(|error| OpenError::Config(format!("{flags}: {error}")))?);
+    }
+    let client = client.build().map_err(|error| OpenError::Config(format!("{flags}: {error}")))?;
     let response = client.join().await.with_context(|| format!("joining through {}", join.endpoints.join(", ")))?;
     info!(member = response.member_id, group = response.group_id, "joining");
     if config.peer_address.as_ref() != Some(&response.peer_address) {
@@ -263,7 +260,7 @@ async fn join(config: &Config) -> anyhow::Result<Option<raft::Join>> {
 async fn bootstrap(controller: &Controller, config: &Config) {
     let driver = if config.seed.is_some() { DriverKind::Redis } else { DriverKind::Flip };
     let policy = Policy { author_may_approve: config.insecure_dev, ..Policy::default_for(driver) };
-    let first = BootstrapConfig { driver, policy };
+    let first = BootstrapConfig { driver, policy, admin_token: config.initial_admin_token.clone() };
     if let Err(error) = controller.bootstrap(&first, |token| publish_admin_token(config, token)).await {
         error!(%error, "bootstrap failed");
     }

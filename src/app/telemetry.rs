@@ -10,11 +10,22 @@ use tracing_subscriber::layer::{Context, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer};
 
-use super::args::LogFormat;
+use super::args::{LogFormat, LogLevel};
 use crate::raft::REPEATING_TARGETS;
 
 /// Minimum interval between openraft warnings from the same call site.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Returns the filter for a level. Libraries log less, because their details would hide the controller's.
+pub const fn filter(level: LogLevel) -> &'static str {
+    match level {
+        LogLevel::Error => "error",
+        LogLevel::Warn => "warn",
+        LogLevel::Info => "info,openraft=warn",
+        LogLevel::Debug => "info,openraft=warn,slotkeeper=debug",
+        LogLevel::Trace => "info,openraft=debug,slotkeeper=trace",
+    }
+}
 
 /// Initializes logging. `SLOTKEEPER_LOG` (for example `info,slotkeeper=debug`) replaces the default filter and disables
 /// the suppression of repeated warnings.

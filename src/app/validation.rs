@@ -27,8 +27,9 @@ pub enum ConfigError {
     Inconsistent(String),
     /// A peer listener is configured without peer authentication.
     #[error(
-        "--peer-listen requires --peer-secret-file: without it, any client that reaches the peer port has admin \
-         rights.\nCreate a secret once, copy it to every member, and pass --peer-secret-file peer.secret:\n  \
+        "--peer-listen requires mutual TLS (--peer-tls-cert-file) or --peer-secret-file: otherwise, any client that \
+         reaches the peer port has admin rights.\nCreate certificates with `slotkeeper cert generate`. Or create a \
+         secret once, copy it to every member, and pass --peer-secret-file peer.secret:\n  \
          (umask 077; head -c 32 /dev/urandom | base64 > peer.secret)"
     )]
     MissingPeerSecret,

@@ -19,7 +19,7 @@ pub use self::commands::snapshot::{
 pub use self::settings::GlobalArgs;
 
 use self::commands::{
-    audit, cluster, compare, config, member, node, plan, rollout, shard, slot, status, token, topology,
+    audit, cert, cluster, compare, config, member, node, plan, rollout, shard, slot, status, token, topology,
 };
 use self::error::CliError;
 use self::settings::Settings;
@@ -59,6 +59,9 @@ pub enum Command {
     /// Manage bearer tokens
     #[command(subcommand)]
     Token(token::TokenCommand),
+    /// Create TLS certificates (no controller needed)
+    #[command(subcommand)]
+    Cert(cert::CertCommand),
     /// Read the audit log
     #[command(subcommand)]
     Audit(audit::AuditCommand),
@@ -84,7 +87,9 @@ pub enum Command {
 /// Runs a command and returns its exit code. `program` is the root command, used for completions and man pages.
 #[must_use]
 pub fn run(global: &GlobalArgs, command: Command, program: clap::Command) -> ExitCode {
-    let outcome = Settings::resolve(global).and_then(|settings| dispatch(command, &settings, program));
+    // The client configuration may name a CA file that `cert` has yet to create.
+    let resolve = if matches!(command, Command::Cert(_)) { Settings::resolve_offline } else { Settings::resolve };
+    let outcome = resolve(global).and_then(|settings| dispatch(command, &settings, program));
     outcome.map_or_else(report_error, |()| ExitCode::SUCCESS)
 }
 
@@ -101,6 +106,7 @@ fn dispatch(command: Command, settings: &Settings, program: clap::Command) -> Re
         Command::Compare(args) => compare::run(&args, settings),
         Command::Member(command) => member::run(command, settings),
         Command::Token(command) => token::run(command, settings),
+        Command::Cert(command) => cert::run(&command, settings),
         Command::Audit(command) => audit::run(&command, settings),
         Command::Config(command) => config::run(&command, settings),
         Command::Completions { shell } => completions(shell, program, settings),

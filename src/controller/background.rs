@@ -7,6 +7,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
+use super::tokens::{Bearer, FIRST_TOKEN};
 use super::{Caller, ControlError, Controller, Op};
 use crate::domain::{ClusterName, DriverKind, PlanState, Policy, PrincipalName, Rejection, Role, TokenId};
 use crate::raft::off_thread;
@@ -27,9 +28,6 @@ const EXPIRED_LISTED_MAX: usize = 256;
 const TOKEN_BATCH_SIZE: usize = 8;
 const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Id of the token that a new group starts with.
-const FIRST_TOKEN: &str = "first";
-
 /// The initial configuration of a new group.
 #[derive(Clone, Debug)]
 pub struct BootstrapConfig {
@@ -37,6 +35,8 @@ pub struct BootstrapConfig {
     pub driver: DriverKind,
     /// Policy of the cluster `default`.
     pub policy: Policy,
+    /// The first admin token, from [`Bearer::read_initial`]. `None` generates one.
+    pub admin_token: Option<Bearer>,
 }
 
 impl Controller {
@@ -56,7 +56,7 @@ impl Controller {
     }
 
     /// Waits until the group is bootstrapped. On the leader of a new group, creates the first admin token, passes it
-    /// to `announce`, and creates the cluster `default`.
+    /// to `announce` unless `config` supplied it, and creates the cluster `default`.
     ///
     /// All members may call this concurrently. After an interrupted bootstrap, a new token replaces the first one.
     ///
@@ -115,9 +115,16 @@ impl Controller {
             self.submit_in(term, &caller, Op::RevokeToken { id: id.clone(), may_be_last: true }).await?;
         }
         let name = PrincipalName::new("admin").expect("a valid name");
-        let (token, bearer) = self.new_token(id, name, Role::Admin, None);
-        self.submit_in(term, &caller, token).await?;
-        announce(&bearer);
+        if let Some(supplied) = &config.admin_token {
+            let secret_sha256 = supplied.secret_sha256.clone();
+            let token = Op::CreateToken { id, name, role: Role::Admin, secret_sha256, expires_at: None };
+            self.submit_in(term, &caller, token).await?;
+            info!("new group created with the supplied admin token");
+        } else {
+            let (token, bearer) = self.new_token(id, name, Role::Admin, None);
+            self.submit_in(term, &caller, token).await?;
+            announce(&bearer);
+        }
         let cluster = Op::CreateCluster {
             name: ClusterName::new("default").expect("a valid name"),
             id: self.fresh_cluster_id(),

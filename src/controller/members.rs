@@ -134,8 +134,8 @@ impl Controller {
         if let [only] = members.as_slice()
             && only.address.ends_with(":0")
         {
-            let reason =
-                "the only member has no peer listener: restart it with --peer-listen HOST:PORT and --peer-secret-file";
+            let reason = "the only member has no peer listener: restart it with --peer-listen HOST:PORT and either mutual TLS \
+                 or --peer-secret-file";
             return Err(Rejection::conflict(reason).into());
         }
         let above = members.iter().map(|member| member.id).max().unwrap_or_default();

@@ -14,11 +14,14 @@ use crate::state::Token;
 /// tokens cannot overload it.
 const TOKEN_SYNC_INTERVAL_MS: u64 = 100;
 
+/// Id of the token that a new group starts with.
+pub(super) const FIRST_TOKEN: &str = "first";
+
 /// A parsed but unverified bearer token: its id and the hash of its secret.
-#[derive(Clone)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bearer {
     id: TokenId,
-    secret_sha256: String,
+    pub(super) secret_sha256: String,
 }
 
 impl Bearer {
@@ -27,6 +30,14 @@ impl Bearer {
     pub fn read(text: &str) -> Option<Self> {
         let (id, secret) = text.strip_prefix("sk_")?.rsplit_once('_')?;
         Some(Self { id: TokenId::new(id).ok()?, secret_sha256: sha256(secret) })
+    }
+
+    /// Parses a first admin token that an operator chose: `sk_first_` and 32 to 256 ASCII letters or digits.
+    #[must_use]
+    pub fn read_initial(text: &str) -> Option<Self> {
+        let (_, secret) = text.rsplit_once('_')?;
+        let is_valid = (32..=256).contains(&secret.len()) && secret.bytes().all(|byte| byte.is_ascii_alphanumeric());
+        Self::read(text).filter(|bearer| is_valid && bearer.id.as_str() == FIRST_TOKEN)
     }
 }
 

@@ -3,11 +3,15 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
+
+use axum::http::Extensions;
 
 use super::FatalHook;
 use crate::domain::MemberId;
 use crate::state::COMMAND_VERSION;
+use crate::tls::Tls;
 
 /// Maximum size of an `AppendEntries` request.
 pub(crate) const ENTRIES_MAX_BYTES: usize = 64 << 20;
@@ -26,8 +30,12 @@ pub struct Config {
     pub initial_members: BTreeMap<MemberId, String>,
     /// The advertised `host:port` of this member's peer listener.
     pub peer_address: String,
-    /// Shared secret that authenticates peers. Without it, any client of the peer routes has admin rights.
+    /// Shared secret that authenticates peers. Without it or mutual TLS, any client of the peer routes has admin rights.
     pub peer_secret: Option<String>,
+    /// Mutual TLS for outgoing connections. The caller must serve the peer routes with it too.
+    pub tls: Option<Arc<Tls>>,
+    /// Called with the extensions of each authenticated peer request, before its body is read.
+    pub on_authenticated: fn(&Extensions),
     /// The group to join. Ignored if the store already has an identity.
     pub join: Option<Join>,
     /// The advertised feature level. Only tests set a value other than [`COMMAND_VERSION`].
@@ -98,6 +106,8 @@ impl Config {
             join: None,
             peer_address: peer_address.to_owned(),
             peer_secret: None,
+            tls: None,
+            on_authenticated: |_| {},
             level: COMMAND_VERSION,
             tuning: Tuning::default(),
             on_fatal: FatalHook::exit(),

@@ -124,7 +124,7 @@ impl Raft {
             .await
             .map_err(|error| OpenError::Start(error.to_string()))??;
         let marker_dir = Some(config.data_dir.clone());
-        let (store_handle, transport) = (store.clone(), Arc::new(Http::new()));
+        let (store_handle, transport) = (store.clone(), Arc::new(Http::new(config.tls.as_ref())));
         let started = Box::pin(Self::with_store(config, id, core_config, store, loaded, transport, marker_dir)).await;
         if started.is_err() {
             store_handle.close().await;
@@ -193,6 +193,7 @@ impl Raft {
         let rpc_state = rpc::RpcState {
             core: core.clone(),
             auth,
+            on_authenticated: config.on_authenticated,
             contact: Arc::default(),
             peers: network.clone(),
             applied_state,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::{DefaultBodyLimit, Path, Request, State as Shared};
-use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::http::{Extensions, HeaderMap, HeaderValue, StatusCode};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
@@ -42,6 +42,7 @@ const FORWARDED_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct RpcState {
     pub(crate) core: Core,
     pub(crate) auth: Arc<PeerAuthenticator>,
+    pub(crate) on_authenticated: fn(&Extensions),
     pub(crate) contact: Arc<LeaderContact>,
     pub(crate) peers: PeerClient,
     pub(crate) applied_state: Arc<AppliedState>,
@@ -76,6 +77,7 @@ async fn authenticate(Shared(member): Shared<RpcState>, request: Request, next: 
     let (head, body) = request.into_parts();
     let scope = Scope::Request { path: head.uri.path() };
     member.auth.authenticate(scope, &head.headers).map_err(|rejection| reject(&rejection))?;
+    (member.on_authenticated)(&head.extensions);
     // This is the largest limit of any route. Other read errors mean that the connection is broken.
     let body = to_bytes(body, ENTRIES_MAX_BYTES).await;
     let body = body.map_err(|error| (StatusCode::PAYLOAD_TOO_LARGE, error.to_string()))?;

@@ -19,6 +19,7 @@ use prometheus_client::registry::{Registry, Unit};
 
 use super::routes::ROUTES;
 use crate::controller::{BOUNDS_US, CommitLatency, Controller};
+use crate::tls::Tls;
 
 /// The media type of [`Metrics::render`].
 pub const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -123,6 +124,11 @@ impl Metrics {
                 self.requests.get_or_create(&labels).inc();
             }
         }
+    }
+
+    /// Exports the expiry times of the certificates that are in use.
+    pub fn register_certificates(&mut self, api: Option<Arc<Tls>>, peer: Option<Arc<Tls>>) {
+        self.registry.register_collector(Box::new(CertificateCollector([("api", api), ("peer", peer)])));
     }
 
     pub fn record_panic(&self) {
@@ -232,6 +238,20 @@ fn gauges(
         ConstGauge::new(value).encode(metric.encode_family(&labels)?)?;
     }
     Ok(())
+}
+
+/// Collects the certificate expiry time of each listener at scrape time.
+#[derive(Debug)]
+struct CertificateCollector([(&'static str, Option<Arc<Tls>>); 2]);
+
+impl Collector for CertificateCollector {
+    fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
+        let times = self.0.iter().filter_map(|(listener, tls)| {
+            Some((vec![("listener", (*listener).to_owned())], u64::try_from(tls.as_ref()?.expires_at()).ok()?))
+        });
+        let help = "Unix time at which the certificate chain in use expires";
+        gauges(&mut encoder, "slotkeeper_tls_certificate_expiry_timestamp_seconds", help, times)
+    }
 }
 
 /// Collects process metrics from `/proc` at scrape time. Reports nothing on systems without `/proc`.

@@ -31,6 +31,7 @@ use utoipa::openapi::OpenApi;
 use self::metrics::Metrics;
 use self::service::RouteService;
 use crate::controller::Controller;
+use crate::tls::Tls;
 
 /// Server settings.
 #[derive(Clone, Debug)]
@@ -39,11 +40,15 @@ pub struct ServerConfig {
     pub insecure_dev: bool,
     /// Maximum number of concurrent topology long polls.
     pub waiters_max: usize,
+    /// The certificate of the API port, for the expiry metric.
+    pub api_tls: Option<Arc<Tls>>,
+    /// The certificate of the peer port, for the expiry metric.
+    pub peer_tls: Option<Arc<Tls>>,
 }
 
 impl Default for ServerConfig {
     fn default() -> Self {
-        Self { insecure_dev: false, waiters_max: 10_000 }
+        Self { insecure_dev: false, waiters_max: 10_000, api_tls: None, peer_tls: None }
     }
 }
 
@@ -61,7 +66,8 @@ struct App {
 
 impl App {
     fn new(controller: Controller, config: ServerConfig) -> Self {
-        let metrics = Metrics::new(controller.clone());
+        let mut metrics = Metrics::new(controller.clone());
+        metrics.register_certificates(config.api_tls.clone(), config.peer_tls.clone());
         Self { controller, config, metrics, node_queries: Arc::new(Semaphore::new(NODE_QUERIES_MAX)) }
     }
 }

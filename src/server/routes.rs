@@ -50,6 +50,7 @@ use Permission::{Administer, Join, Move, Operate, Read, ReadTopology, Review};
 pub const ROUTES: &[Route] = &[
     open("/livez"),
     open("/readyz"),
+    open("/readyz/read"),
     // Browsers do not send bearer tokens, and the API documentation is public anyway.
     open("/openapi.json"),
     open("/docs"),

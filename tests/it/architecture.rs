@@ -13,13 +13,14 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("wire", &["domain"]),
     ("publish", &["domain", "wire"]),
     ("driver", &["domain", "cluster_nodes"]),
-    ("raft", &["domain", "state"]),
+    ("tls", &[]),
+    ("raft", &["domain", "state", "tls"]),
     ("controller", &["domain", "plan", "state", "raft", "publish", "cluster_nodes", "driver"]),
     ("executor", &["domain", "driver", "controller"]),
-    ("server", &["domain", "wire", "controller", "publish", "hashing"]),
+    ("server", &["domain", "wire", "controller", "publish", "hashing", "tls"]),
     ("client", &["domain", "wire"]),
     ("cli", &["domain", "cluster_nodes", "plan", "hashing", "wire", "client"]),
-    ("app", &["domain", "raft", "controller", "executor", "driver", "server", "publish", "client"]),
+    ("app", &["domain", "raft", "controller", "executor", "driver", "server", "publish", "client", "tls"]),
 ];
 
 /// Forbidden in pure modules: I/O, clocks and other sources of nondeterminism.

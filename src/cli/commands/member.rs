@@ -206,13 +206,18 @@ fn join_instructions(added: &MemberAdded, args: &AddArgs, endpoint: &str) -> Str
         Some(_) => String::new(),
         None => format!("save the token below (shown only once) to {file} and "),
     };
-    // `serve` has no TLS and requires an explicit opt-in to listen on a non-loopback address.
     let loopback = ["127.", "localhost:", "[::1]:"].iter().any(|start| args.peer_address.starts_with(start));
-    let plaintext = if loopback { "" } else { " --allow-plaintext" };
+    let uses_tls = endpoint.starts_with("https:");
+    let plaintext = if loopback || uses_tls { "" } else { " --allow-plaintext" };
+    let credentials = if uses_tls {
+        "--join-ca-file FILE\nFILE is the CA of the API certificate. Add the TLS and peer secret options that the \
+         other members use."
+    } else {
+        "--peer-secret-file FILE\nFILE is a copy of the other members' peer secret (mode 0600)."
+    };
     format!(
         "Member {} may join until {}; on its host, {hint}run\n  slotkeeper serve --data-dir DIR --listen HOST:PORT \
-         --peer-listen {}{plaintext} \\\n    --join {endpoint} --join-token-file {file} --peer-secret-file FILE\n\
-         FILE is a copy of the other members' peer secret (mode 0600).",
+         --peer-listen {}{plaintext} \\\n    --join {endpoint} --join-token-file {file} {credentials}",
         added.member_id, added.expires_at, args.peer_address
     )
 }

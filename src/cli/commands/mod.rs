@@ -5,6 +5,7 @@ pub mod plan;
 pub mod cluster;
 pub mod compare;
 pub mod audit;
+pub mod cert;
 pub mod config;
 pub mod member;
 pub mod node;

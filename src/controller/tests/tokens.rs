@@ -119,7 +119,7 @@ async fn unknown_token_lookups_are_batched_per_100_ms() {
 }
 
 fn bootstrap_config() -> BootstrapConfig {
-    BootstrapConfig { driver: DriverKind::Flip, policy: Policy::default_for(DriverKind::Flip) }
+    BootstrapConfig { driver: DriverKind::Flip, admin_token: None, policy: Policy::default_for(DriverKind::Flip) }
 }
 
 #[tokio::test]

@@ -2,6 +2,7 @@
 
 pub(super) mod auth;
 pub(super) mod client;
+mod connector;
 pub(super) mod log_reversion;
 pub(super) mod network;
 pub(super) mod outgoing;

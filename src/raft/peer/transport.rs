@@ -1,15 +1,17 @@
-//! The transport for peer requests: HTTP over TCP, or a simulated network.
+//! The transport for peer requests: HTTP over TCP or TLS, or a simulated network.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::{Request, Response};
 use futures::future::BoxFuture;
 use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use reqwest::Body;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+use super::connector::Connector;
+use crate::tls::Tls;
+
 /// Shorter than the peer's 10 s idle timeout. A command sent while the peer closes the connection would have an unknown
 /// outcome.
 const IDLE_MAX: Duration = Duration::from_secs(5);
@@ -46,24 +48,21 @@ pub trait Transport: Send + Sync {
 
 /// One client per lane. Uses hyper directly to avoid reqwest's per-request overhead.
 pub(crate) struct Http {
-    heartbeats: Client<HttpConnector, Body>,
-    entries: Client<HttpConnector, Body>,
-    snapshots: Client<HttpConnector, Body>,
-    forwards: Client<HttpConnector, Body>,
+    heartbeats: Client<Connector, Body>,
+    entries: Client<Connector, Body>,
+    snapshots: Client<Connector, Body>,
+    forwards: Client<Connector, Body>,
 }
 
 impl Http {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(tls: Option<&Arc<Tls>>) -> Self {
         let client = |idle: usize| {
-            let mut connector = HttpConnector::new();
-            connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
-            connector.set_nodelay(true);
             Client::builder(TokioExecutor::new())
                 // Keep the pool small, because a peer restart leaves dead connections in it.
                 .pool_max_idle_per_host(idle)
                 .pool_idle_timeout(IDLE_MAX)
                 .pool_timer(TokioTimer::new())
-                .build(connector)
+                .build(Connector::new(tls.cloned()))
         };
         Self { heartbeats: client(1), entries: client(1), snapshots: client(1), forwards: client(64) }
     }

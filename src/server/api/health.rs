@@ -75,9 +75,21 @@ pub async fn livez(_: Query) -> Json<HealthView> {
     Json(HealthView { status: "ok", checks: Vec::new() })
 }
 
-/// Check readiness.
+/// Check readiness for topology reads.
 ///
-/// A member is ready when it has caught up with its group since startup and knows a leader.
+/// A member serves topology once it has caught up with its group since startup, and continues to do so without a
+/// quorum. Use this check for load balancers.
+#[utoipa::path(get, path = "/readyz/read", tag = "health",
+    responses((status = 200, description = "The member serves topology.", body = HealthView)))]
+pub async fn readyz_read(State(app): State<Shared>, _: Query) -> Result<Json<HealthView>, ApiError> {
+    app.controller.ready()?;
+    Ok(Json(HealthView { status: "ok", checks: Vec::new() }))
+}
+
+/// Check readiness for writes.
+///
+/// A member accepts writes and linearizable reads when it has caught up with its group since startup and knows a
+/// leader.
 #[utoipa::path(get, path = "/readyz", tag = "health", params(ReadyQuery),
     responses((status = 200, description = "The member is ready.", body = HealthView)))]
 pub async fn readyz(State(app): State<Shared>, Query(query): Query<ReadyQuery>) -> Result<Json<HealthView>, ApiError> {

@@ -48,6 +48,7 @@ pub fn routes() -> OpenApiRouter<Shared> {
         .routes(routes!(health::index))
         .routes(routes!(health::livez))
         .routes(routes!(health::readyz))
+        .routes(routes!(health::readyz_read))
         .routes(routes!(health::metrics))
         .routes(routes!(health::openapi_json))
         .routes(routes!(whoami::whoami))

@@ -1,5 +1,6 @@
 //! Per-request and per-connection state. It is stored as one request extension to avoid extra map entries.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use axum::http::HeaderValue;
@@ -24,14 +25,20 @@ pub struct Context {
 /// State shared by all requests on a connection.
 pub struct Connection {
     framing: FramingMonitor,
+    authenticated: Arc<AtomicBool>,
     stopping: watch::Receiver<bool>,
     /// The last `Authorization` header and its parsed token. Clients usually repeat the same header.
     bearer: Mutex<Option<(Vec<u8>, Bearer)>>,
 }
 
 impl Connection {
-    pub const fn new(framing: FramingMonitor, stopping: watch::Receiver<bool>) -> Self {
-        Self { framing, stopping, bearer: Mutex::new(None) }
+    pub const fn new(framing: FramingMonitor, stopping: watch::Receiver<bool>, authenticated: Arc<AtomicBool>) -> Self {
+        Self { framing, authenticated, stopping, bearer: Mutex::new(None) }
+    }
+
+    /// Protects the connection from eviction at the connection limit.
+    pub fn mark_authenticated(&self) {
+        self.authenticated.store(true, Ordering::Relaxed);
     }
 
     pub const fn framing(&self) -> &FramingMonitor {

@@ -1,32 +1,42 @@
 //! The accept loop, with connection limits, timeouts and graceful shutdown.
 
 use std::io;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
-use axum::http::Request;
+use axum::http::header::CONNECTION;
+use axum::http::{Extensions, HeaderValue, Request};
+use futures::TryFutureExt as _;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::watch;
 use tower::ServiceExt;
 
 use crate::server::conn::context::{Connection, Context};
 use crate::server::conn::framing::{self, MonitoredStream};
+use crate::server::conn::handshake::Handshaker;
+use crate::server::conn::limiter::ConnectionLimiter;
 use crate::server::error::ApiError;
+use crate::tls::Tls;
 
 /// Limits and timeouts of a listener.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Maximum concurrent connections. Further connections receive a 503 and are closed.
+    /// Maximum concurrent connections. A further connection replaces the oldest unauthenticated one. If there is none,
+    /// the new connection is closed, on a plaintext port with a 503.
     pub connections_max: usize,
+    /// An unauthenticated connection is closed once this many newer connections have arrived.
+    pub unauthenticated_max: usize,
     /// Timeout for reading request headers. Also limits how long a connection may be idle.
     pub head_timeout: Duration,
     /// Grace period for in-flight requests during shutdown.
@@ -35,7 +45,12 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { connections_max: 12_000, head_timeout: Duration::from_secs(10), drain: Duration::from_secs(2) }
+        Self {
+            connections_max: 12_000,
+            unauthenticated_max: 12_000,
+            head_timeout: Duration::from_secs(10),
+            drain: Duration::from_secs(2),
+        }
     }
 }
 
@@ -51,9 +66,21 @@ const HEAD_READ_MAX_BYTES: usize = 128 * 1024;
 /// Serves `router` until `shutdown` resolves, then ends long polls and waits up to `limits.drain` for in-flight
 /// requests.
 pub async fn serve(listener: TcpListener, router: Router, limits: Limits, shutdown: impl Future<Output = ()>) {
+    serve_with_tls(listener, None, router, limits, shutdown).await;
+}
+
+/// Like [`serve`], over TLS if `tls` is set.
+pub async fn serve_with_tls(
+    listener: TcpListener,
+    tls: Option<Arc<Tls>>,
+    router: Router,
+    limits: Limits,
+    shutdown: impl Future<Output = ()>,
+) {
     let graceful = GracefulShutdown::new();
     let (stop, stopping) = watch::channel(false);
-    let permits = Arc::new(Semaphore::new(limits.connections_max));
+    let handshaker = tls.map(|tls| Arc::new(Handshaker::new(tls)));
+    let mut limiter = ConnectionLimiter::new(limits.connections_max, limits.unauthenticated_max);
     let mut shutdown = pin!(shutdown);
     loop {
         let accepted = tokio::select! {
@@ -61,12 +88,16 @@ pub async fn serve(listener: TcpListener, router: Router, limits: Limits, shutdo
             () = &mut shutdown => break,
         };
         match accepted {
-            Ok((stream, _)) => match Arc::clone(&permits).try_acquire_owned() {
-                Ok(permit) => {
-                    let (stopping, watcher) = (stopping.clone(), graceful.watcher());
-                    tokio::spawn(serve_connection(stream, router.clone(), limits, stopping, watcher, permit));
+            Ok((stream, remote)) => match limiter.reserve().await {
+                Some(permit) => {
+                    let (router, stopping, watcher) = (router.clone(), stopping.clone(), graceful.watcher());
+                    let task =
+                        ConnectionTask { remote, router, limits, stopping, watcher, authenticated: Arc::default() };
+                    limiter.spawn(permit, Arc::clone(&task.authenticated), task.run(stream, handshaker.clone()));
                 }
-                Err(_) => drop(tokio::spawn(reject_connection(stream))),
+                None if handshaker.is_none() => drop(tokio::spawn(reject_connection(stream))),
+                // A handshake would hold a file descriptor beyond the limit.
+                None => tracing::debug!(%remote, "closed a TLS connection over the limit"),
             },
             Err(error) => {
                 // The usual cause is file descriptor exhaustion, so wait for connections to close.
@@ -82,39 +113,73 @@ pub async fn serve(listener: TcpListener, router: Router, limits: Limits, shutdo
     }
 }
 
-async fn serve_connection(
-    stream: TcpStream,
+/// Protects the connection of the request with these extensions from eviction at the connection limit.
+pub fn mark_authenticated(extensions: &Extensions) {
+    if let Some(connection) = extensions.get::<Context>().and_then(|context| context.connection.as_ref()) {
+        connection.mark_authenticated();
+    }
+}
+
+/// Serves one accepted connection.
+struct ConnectionTask {
+    remote: SocketAddr,
     router: Router,
     limits: Limits,
     stopping: watch::Receiver<bool>,
     watcher: Watcher,
-    permit: OwnedSemaphorePermit,
-) {
-    // Nagle's algorithm would delay small responses.
-    if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(%error, "failed to set TCP_NODELAY");
+    authenticated: Arc<AtomicBool>,
+}
+
+impl ConnectionTask {
+    async fn run(self, stream: TcpStream, handshaker: Option<Arc<Handshaker>>) {
+        // Nagle's algorithm would delay small responses.
+        if let Err(error) = stream.set_nodelay(true) {
+            tracing::debug!(%error, "failed to set TCP_NODELAY");
+        }
+        // A client that stops reading must not hold its connection permit forever.
+        #[cfg(target_os = "linux")]
+        if let Err(error) = rustix::net::sockopt::set_tcp_user_timeout(&stream, TCP_USER_TIMEOUT_MS) {
+            tracing::debug!(%error, "failed to set TCP_USER_TIMEOUT");
+        }
+        let Some(handshaker) = handshaker else { return self.serve_http(stream, || false).await };
+        let tls = Arc::clone(&handshaker.tls);
+        let reloads = tls.reloads();
+        // TLS state is large. Boxing it keeps the tasks of plaintext connections small.
+        let Some(stream) = Box::pin(handshaker.accept(stream, self.remote)).await.map(Box::new) else { return };
+        self.authenticated.store(tls.is_mutual(), Ordering::Relaxed);
+        // Peer connections are never idle. They must reconnect after a reload, or removing a CA would have no effect.
+        self.serve_http(stream, move || tls.is_mutual() && tls.reloads() != reloads).await;
     }
-    // A client that stops reading must not hold its connection permit forever.
-    #[cfg(target_os = "linux")]
-    if let Err(error) = rustix::net::sockopt::set_tcp_user_timeout(&stream, TCP_USER_TIMEOUT_MS) {
-        tracing::debug!(%error, "failed to set TCP_USER_TIMEOUT");
+
+    /// Serves requests until the client disconnects, or until after a request for which `should_close` returns true.
+    async fn serve_http(
+        self,
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        should_close: impl Fn() -> bool + Send + 'static,
+    ) {
+        let Self { remote, router, limits, stopping, watcher, authenticated } = self;
+        let stream = MonitoredStream::new(stream);
+        let shared = Arc::new(Connection::new(stream.framing(), stopping, authenticated));
+        let service = service_fn(move |mut request: Request<Incoming>| {
+            let context = Context { connection: Some(Arc::clone(&shared)), ..Context::default() };
+            request.extensions_mut().insert(context);
+            let close = should_close();
+            router.clone().oneshot(request.map(Body::new)).map_ok(move |mut response| {
+                if close {
+                    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+                }
+                response
+            })
+        });
+        let connection = http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(limits.head_timeout)
+            .max_buf_size(HEAD_READ_MAX_BYTES)
+            .serve_connection(TokioIo::new(stream), service);
+        if let Err(error) = watcher.watch(connection).await {
+            tracing::debug!(%remote, %error, "connection closed with an error");
+        }
     }
-    let stream = MonitoredStream::new(stream);
-    let shared = Arc::new(Connection::new(stream.framing(), stopping));
-    let service = service_fn(move |mut request: Request<Incoming>| {
-        let context = Context { connection: Some(Arc::clone(&shared)), ..Context::default() };
-        request.extensions_mut().insert(context);
-        router.clone().oneshot(request.map(Body::new))
-    });
-    let connection = http1::Builder::new()
-        .timer(TokioTimer::new())
-        .header_read_timeout(limits.head_timeout)
-        .max_buf_size(HEAD_READ_MAX_BYTES)
-        .serve_connection(TokioIo::new(stream), service);
-    if let Err(error) = watcher.watch(connection).await {
-        tracing::debug!(%error, "connection closed with an error");
-    }
-    drop(permit);
 }
 
 /// Responds with 503 without reading the request.

@@ -31,6 +31,9 @@ pub fn authorize(app: &App, request: &mut Request) -> Result<Admission, ApiError
     };
     let principal = admit(app, route, request)?;
     let context = request.extensions_mut().get_or_insert_default::<Context>();
+    if let Some(connection) = context.connection.as_ref().filter(|_| principal.is_some()) {
+        connection.mark_authenticated();
+    }
     (context.principal, context.route) = (principal, Some(route));
     Ok(Admission::Granted(Some(route)))
 }

@@ -53,7 +53,7 @@ async fn every_route_admits_exactly_the_permitted_roles() {
 async fn only_health_and_docs_are_served_without_a_token() {
     let server = Server::start().await;
     let open: Vec<&str> = ROUTES.iter().filter(|route| route.access == Access::Open).map(|route| route.path).collect();
-    assert_eq!(["/livez", "/readyz", "/openapi.json", "/docs", "/docs/", "/docs/{*rest}"], *open);
+    assert_eq!(["/livez", "/readyz", "/readyz/read", "/openapi.json", "/docs", "/docs/", "/docs/{*rest}"], *open);
     for route in ROUTES {
         let request = format!(
             "{} {} HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: 0\r\n\r\n",

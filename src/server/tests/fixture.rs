@@ -83,7 +83,7 @@ impl Server {
         let controller = Controller::new(group.clone());
         let (background, stopped) = watch::channel(false);
         drop(controller.spawn_background(stopped));
-        let first = BootstrapConfig { driver, policy: Policy::default_for(driver) };
+        let first = BootstrapConfig { driver, admin_token: None, policy: Policy::default_for(driver) };
         controller.bootstrap(&first, |_| {}).await.expect("a local group starts");
         let caller = Caller::system("test");
         let mut tokens = BTreeMap::new();

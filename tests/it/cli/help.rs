@@ -62,6 +62,8 @@ const COMMANDS: &[&str] = &[
     "token create",
     "token list",
     "token revoke",
+    "cert",
+    "cert generate",
     "audit",
     "audit list",
     "audit tail",

@@ -6,6 +6,7 @@ mod help;
 mod offline;
 mod placement;
 mod invalid_input;
+mod serve_options;
 mod settings;
 
 use std::io::Write as _;

@@ -113,6 +113,7 @@ async fn member_without_quorum_reports_no_leader_and_serves_topology() {
     assert!(!topology.headers.contains_key("slotkeeper-leader"));
     assert!(topology.headers.contains_key("slotkeeper-stale-ms"));
     assert_eq!(survivor.get("/livez").await.status, 200);
+    assert_eq!(survivor.get("/readyz/read").await.status, 200);
 
     // The CLI reports the missing quorum regardless of which endpoint it tries last.
     let stdout = survivor.cli_ok(&["status"]);
@@ -198,6 +199,6 @@ pub(super) async fn token(member: &Member, name: &str, role: &str) -> String {
     response["secret"].as_str().unwrap_or_else(|| panic!("{response}")).to_owned()
 }
 
-fn acks(plan: &Value) -> Vec<&Value> {
+pub(super) fn acks(plan: &Value) -> Vec<&Value> {
     plan["checks"].as_array().unwrap().iter().filter(|c| c["needs_ack"] == true).map(|c| &c["code"]).collect()
 }

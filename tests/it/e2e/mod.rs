@@ -2,6 +2,7 @@
 
 mod administration;
 mod backup;
+mod bootstrap;
 mod cli;
 mod comparisons;
 mod crash;
@@ -10,6 +11,7 @@ mod disk;
 mod explain;
 mod faults;
 mod group;
+mod idle_connections;
 mod import;
 mod joining;
 mod membership;
@@ -20,6 +22,7 @@ mod placement;
 mod removal;
 mod smoke;
 mod store_identity;
+mod tls;
 
 use std::collections::BTreeMap;
 

@@ -291,5 +291,9 @@ fn bootstrap_config() -> BootstrapConfig {
     let driver = DriverKind::Manual;
     let limits =
         Limits { slots_per_second: None, slots_per_move: 1024, moves_per_source: 2, ..driver.default_limits() };
-    BootstrapConfig { driver, policy: Policy { author_may_approve: true, limits, ..Policy::default_for(driver) } }
+    BootstrapConfig {
+        driver,
+        admin_token: None,
+        policy: Policy { author_may_approve: true, limits, ..Policy::default_for(driver) },
+    }
 }

@@ -36,6 +36,10 @@ pub struct Member {
     pub url: String,
     /// Bearer token sent with every request; empty for none.
     pub token: String,
+    /// The `ulimit -n` of subsequent starts.
+    pub open_files_max: Option<u32>,
+    /// CA file for an `https` URL.
+    ca_file: Option<PathBuf>,
 }
 
 impl Member {
@@ -77,6 +81,12 @@ impl Member {
         Self::spawn(args, Vec::new(), temp_dir.join(format!("{name}.log")), format!("http://{listen}"))
     }
 
+    /// Connects over TLS from now on, trusting the certificates in `ca_file`.
+    pub fn use_tls(&mut self, ca_file: PathBuf) {
+        self.url = self.url.replace("http:", "https:");
+        self.ca_file = Some(ca_file);
+    }
+
     /// Appends arguments for subsequent starts.
     pub fn add_args(&mut self, args: &[&str]) {
         self.args.extend(args.iter().map(ToString::to_string));
@@ -88,8 +98,10 @@ impl Member {
         self.env.push((name.to_owned(), value));
     }
 
-    fn spawn(args: Vec<String>, env: Vec<(String, String)>, log: PathBuf, url: String) -> Self {
-        let mut member = Self { child: None, args, env, log, url, token: String::new() };
+    /// Starts the binary with exactly these arguments.
+    pub fn spawn(args: Vec<String>, env: Vec<(String, String)>, log: PathBuf, url: String) -> Self {
+        let mut member =
+            Self { child: None, args, env, log, url, token: String::new(), open_files_max: None, ca_file: None };
         member.start();
         member
     }
@@ -98,7 +110,12 @@ impl Member {
     pub fn start(&mut self) {
         assert!(self.child.is_none(), "the member is already running");
         let log = File::options().create(true).append(true).open(&self.log).unwrap();
-        let child = Command::new(BINARY)
+        let mut command = Command::new(BINARY);
+        if let Some(limit) = self.open_files_max {
+            command = Command::new("sh");
+            command.args(["-c", &format!("ulimit -n {limit} && exec \"$0\" \"$@\""), BINARY]);
+        }
+        let child = command
             .args(&self.args)
             .envs(self.peer_secret_file().map(|path| ("SLOTKEEPER_PEER_SECRET_FILE", path)))
             .envs(self.env.iter().cloned())
@@ -192,7 +209,9 @@ impl Member {
         headers: &[(&str, &str)],
     ) -> reqwest::Result<Response> {
         // Loading the system certificates would cost more than the request itself.
-        let client = reqwest::Client::builder().tls_certs_only([]).timeout(TIMEOUT).build()?;
+        let pem = self.ca_file.as_ref().map(|path| std::fs::read(path).unwrap()).unwrap_or_default();
+        let roots = reqwest::Certificate::from_pem_bundle(&pem)?;
+        let client = reqwest::Client::builder().tls_certs_only(roots).timeout(TIMEOUT).build()?;
         let mut request = client.request(method, format!("{}{path}", self.url));
         if !self.token.is_empty() {
             request = request.bearer_auth(&self.token);
@@ -247,6 +266,7 @@ impl Member {
     pub fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(BINARY);
         command.args(args).args(["--endpoint", &self.url]).stdin(Stdio::null());
+        command.envs(self.ca_file.as_ref().map(|path| ("SLOTKEEPER_CACERT", path)));
         let token_file = self.log.with_extension("token");
         if !self.token.is_empty() {
             std::fs::write(&token_file, &self.token).unwrap();

@@ -1,0 +1,61 @@
+//! Binds and serves the API and peer ports.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use axum::Router;
+use tokio::net::TcpListener;
+use tokio::runtime::Runtime;
+use tokio::sync::watch;
+
+use super::config::Config;
+use super::descriptors;
+use crate::raft::OpenError;
+use crate::server::listener::{self, Limits};
+use crate::tls::{Tls, TlsConfig};
+
+/// Grace period for in-flight peer requests at shutdown.
+const PEER_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// A bound port that is not served yet.
+pub(super) struct Listener {
+    socket: TcpListener,
+    limits: Limits,
+    pub address: SocketAddr,
+    pub tls: Option<Arc<Tls>>,
+}
+
+impl Listener {
+    /// Binds the API port on the current runtime and the peer port, if there is one, on the `raft` runtime.
+    pub async fn bind_all(config: &Config, raft: &Runtime) -> anyhow::Result<(Self, Option<Self>)> {
+        let defaults = Limits::default();
+        let connections_max = descriptors::connections(defaults.connections_max);
+        let api = Self::bind(config.listen, config.tls.clone(), Limits { connections_max, ..defaults }).await?;
+        let Some(address) = config.peer_listen else { return Ok((api, None)) };
+        let unauthenticated_max = descriptors::unauthenticated_peer_connections(connections_max);
+        let limits = Limits { drain: PEER_DRAIN_TIMEOUT, unauthenticated_max, ..defaults };
+        Ok((api, Some(raft.spawn(Self::bind(address, config.peer_tls.clone(), limits)).await??)))
+    }
+
+    async fn bind(address: SocketAddr, tls: Option<TlsConfig>, limits: Limits) -> anyhow::Result<Self> {
+        let tls = tls.map(Tls::load).transpose().map_err(|error| OpenError::Config(error.to_string()))?;
+        let socket = TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))?;
+        Ok(Self { address: socket.local_addr()?, socket, limits, tls })
+    }
+
+    /// Serves `router` and reloads the certificate until `stopping` becomes true.
+    pub async fn serve(self, router: Router, stopping: watch::Receiver<bool>) {
+        let reloading = self.tls.clone().map(|tls| tokio::spawn(tls.watch()));
+        listener::serve_with_tls(self.socket, self.tls, router, self.limits, wait_for_stop(stopping)).await;
+        if let Some(task) = reloading {
+            task.abort();
+        }
+    }
+}
+
+/// Waits until `stopping` becomes true or its sender is dropped.
+pub(super) async fn wait_for_stop(mut stopping: watch::Receiver<bool>) {
+    _ = stopping.wait_for(|stop| *stop).await;
+}

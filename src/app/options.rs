@@ -1,0 +1,100 @@
+//! Merges the configuration file into the options of `serve`.
+//!
+//! [`ServeArgs`] is the only list of options. The key `foo_bar` in the file becomes the flag `--foo-bar`, so all
+//! sources share one parser.
+
+use std::ffi::{OsStr, OsString};
+use std::path::{Path, PathBuf};
+
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, Args as _, Command, FromArgMatches as _};
+use serde::Deserialize;
+use toml::{Table, Value};
+
+use super::args::ServeArgs;
+use super::redis::RedisTable;
+use super::validation::ConfigError;
+
+/// Options that cannot appear in the file.
+const NOT_KEYS: [&str; 2] = ["config", "print_config"];
+
+#[derive(Default, Deserialize)]
+struct ConfigFile {
+    #[serde(default)]
+    redis: RedisTable,
+    #[serde(flatten)]
+    options: Table,
+}
+
+/// Returns the effective options, and those that are set explicitly as a TOML table. `matches` holds the flags and
+/// environment variables, which take precedence over the file.
+pub(super) fn resolve(matches: &ArgMatches) -> Result<(ServeArgs, Table), ConfigError> {
+    let parser = ServeArgs::augment_args(Command::new("serve").no_binary_name(true)).mut_args(|arg| arg.env(None));
+    let mut flags = Vec::new();
+    for arg in parser.get_arguments() {
+        flags.extend(explicit_values(matches, arg).into_iter().map(|value| flag(arg, value)));
+    }
+    let mut file = ConfigFile::default();
+    if let Some(path) = matches.get_one::<PathBuf>("config") {
+        file = read(path)?;
+        let malformed = |reason| ConfigError::Malformed { path: path.display().to_string(), reason };
+        for (key, value) in &file.options {
+            let arg = keys(&parser).find(|arg| arg.get_id() == key.as_str());
+            let arg = arg.ok_or_else(|| malformed(format!("unknown key `{key}`; see `slotkeeper serve --help`")))?;
+            let from_file = to_flags(&parser, arg, value).map_err(|reason| malformed(format!("`{key}`: {reason}")))?;
+            if explicit_values(matches, arg).is_empty() {
+                flags.extend(from_file);
+            }
+        }
+    }
+    let inconsistent = |error| ConfigError::Inconsistent(summarize(&error));
+    let merged = parser.clone().try_get_matches_from(flags).map_err(inconsistent)?;
+    let args = ServeArgs::from_arg_matches(&merged).map_err(inconsistent)?;
+    let explicit = keys(&parser).filter_map(|arg| {
+        let values = explicit_values(&merged, arg);
+        let text = values.join(OsStr::new(",")).to_string_lossy().into_owned();
+        (!values.is_empty()).then(|| (arg.get_id().to_string(), Value::String(text)))
+    });
+    Ok((ServeArgs { redis: file.redis, ..args }, explicit.collect()))
+}
+
+fn keys(parser: &Command) -> impl Iterator<Item = &Arg> {
+    parser.get_arguments().filter(|arg| !NOT_KEYS.contains(&arg.get_id().as_str()))
+}
+
+fn explicit_values<'a>(matches: &'a ArgMatches, arg: &Arg) -> Vec<&'a OsStr> {
+    let id = arg.get_id().as_str();
+    let is_default = matches.value_source(id) == Some(ValueSource::DefaultValue);
+    matches.get_raw(id).filter(|_| !is_default).into_iter().flatten().collect()
+}
+
+fn flag(arg: &Arg, value: impl AsRef<OsStr>) -> OsString {
+    let mut flag = OsString::from(format!("--{}=", arg.get_long().unwrap_or_default()));
+    flag.push(value);
+    flag
+}
+
+/// Converts and validates the value of one key.
+fn to_flags(parser: &Command, arg: &Arg, value: &Value) -> Result<Vec<OsString>, String> {
+    let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
+    let flags = items.iter().map(|item| match item {
+        Value::String(text) => Ok(flag(arg, text)),
+        Value::Integer(_) | Value::Boolean(_) => Ok(flag(arg, item.to_string())),
+        _ => Err(format!("expected a string, integer or boolean, found {}", item.type_str())),
+    });
+    let flags: Vec<OsString> = flags.collect::<Result<_, _>>()?;
+    parser.clone().try_get_matches_from(&flags).map_err(|error| summarize(&error))?;
+    Ok(flags)
+}
+
+/// Returns clap's message without the usage text.
+fn summarize(error: &clap::Error) -> String {
+    error.to_string().trim_start_matches("error: ").split("\n\n").next().unwrap_or_default().to_owned()
+}
+
+fn read(path: &Path) -> Result<ConfigFile, ConfigError> {
+    let text = std::fs::read_to_string(path);
+    let path = path.display().to_string();
+    let text = text.map_err(|source| ConfigError::Unreadable { path: path.clone(), source })?;
+    toml::from_str(&text).map_err(|error| ConfigError::Malformed { path, reason: error.to_string() })
+}

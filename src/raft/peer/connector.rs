@@ -1,0 +1,102 @@
+//! Opens connections to peers: name resolution, TCP and, if configured, mutual TLS.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use axum::http::Uri;
+use futures::future::BoxFuture;
+use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::oneshot;
+use tower::{Service, ServiceExt as _};
+
+use crate::tls::Tls;
+
+const TCP_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Limit for name resolution, TCP and the TLS handshake together.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A TCP or TLS stream.
+pub(super) trait PeerStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> PeerStream for S {}
+
+impl Connection for Box<dyn PeerStream> {
+    fn connected(&self) -> Connected {
+        Connected::new()
+    }
+}
+
+/// A connection attempt that runs in its own task.
+struct Attempt {
+    started: Instant,
+    outcome: oneshot::Receiver<io::Result<Box<dyn PeerStream>>>,
+}
+
+/// Resolves the peer's name for every connection, so that its IP address can change.
+///
+/// A DNS lookup and a handshake can take longer than a heartbeat's timeout. If each request started over, no heartbeat
+/// would ever be sent, so the next request continues the attempt of a cancelled one.
+#[derive(Clone)]
+pub(super) struct Connector {
+    tls: Option<Arc<Tls>>,
+    attempts: Arc<Mutex<HashMap<Uri, AttemptSlot>>>,
+}
+
+/// Locked while a request waits for the attempt in it.
+type AttemptSlot = Arc<tokio::sync::Mutex<Option<Attempt>>>;
+
+impl Connector {
+    pub fn new(tls: Option<Arc<Tls>>) -> Self {
+        Self { tls, attempts: Arc::default() }
+    }
+
+    async fn connect(self, uri: Uri) -> io::Result<Box<dyn PeerStream>> {
+        let slot =
+            Arc::clone(self.attempts.lock().unwrap_or_else(PoisonError::into_inner).entry(uri.clone()).or_default());
+        // Concurrent requests need their own connections.
+        let Ok(mut slot) = slot.try_lock() else { return open(self.tls, uri).await };
+        slot.take_if(|attempt| attempt.started.elapsed() > ATTEMPT_TIMEOUT);
+        let attempt = slot.get_or_insert_with(|| {
+            let (sender, outcome) = oneshot::channel();
+            tokio::spawn(async move { drop(sender.send(open(self.tls, uri).await)) });
+            Attempt { started: Instant::now(), outcome }
+        });
+        let outcome = (&mut attempt.outcome).await;
+        *slot = None;
+        outcome.map_err(io::Error::other)?
+    }
+}
+
+async fn open(tls: Option<Arc<Tls>>, uri: Uri) -> io::Result<Box<dyn PeerStream>> {
+    let mut connector = HttpConnector::new();
+    connector.set_connect_timeout(Some(TCP_CONNECT_TIMEOUT));
+    connector.set_nodelay(true);
+    let connecting = async {
+        let stream = connector.oneshot(uri.clone()).await.map_err(io::Error::other)?.into_inner();
+        io::Result::<Box<dyn PeerStream>>::Ok(match tls {
+            Some(tls) => Box::new(tls.connect(uri.host().unwrap_or_default(), stream).await?),
+            None => Box::new(stream),
+        })
+    };
+    tokio::time::timeout(ATTEMPT_TIMEOUT, connecting).await?
+}
+
+impl Service<Uri> for Connector {
+    type Response = TokioIo<Box<dyn PeerStream>>;
+    type Error = io::Error;
+    type Future = BoxFuture<'static, io::Result<Self::Response>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        let connector = self.clone();
+        Box::pin(async move { connector.connect(uri).await.map(TokioIo::new) })
+    }
+}

@@ -1,0 +1,66 @@
+//! The TLS handshake of an accepted connection.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio_rustls::server::TlsStream;
+
+use crate::server::conn::framing;
+use crate::server::error::ApiError;
+use crate::tls::Tls;
+
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Minimum interval between warnings, because any client can cause them.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+/// The first byte of a TLS connection (RFC 8446, section 5.1).
+const HANDSHAKE_RECORD: u8 = 22;
+
+/// Performs the handshakes of one listener and logs their failures.
+pub struct Handshaker {
+    pub tls: Arc<Tls>,
+    last_warning: Mutex<Option<Instant>>,
+}
+
+impl Handshaker {
+    pub const fn new(tls: Arc<Tls>) -> Self {
+        Self { tls, last_warning: Mutex::new(None) }
+    }
+
+    /// Returns `None` if the handshake fails or times out.
+    pub async fn accept(&self, stream: TcpStream, remote: SocketAddr) -> Option<TlsStream<TcpStream>> {
+        let error = match tokio::time::timeout(HANDSHAKE_TIMEOUT, self.handshake(stream)).await {
+            Ok(Ok(stream)) => return stream,
+            Ok(Err(error)) => error,
+            Err(elapsed) => elapsed.into(),
+        };
+        let listener = if self.tls.is_mutual() { "peer" } else { "api" };
+        let mut last_warning = self.last_warning.lock().unwrap_or_else(PoisonError::into_inner);
+        if last_warning.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            *last_warning = Some(Instant::now());
+            tracing::warn!(listener, %remote, %error, "TLS handshake failed");
+        } else {
+            tracing::debug!(listener, %remote, %error, "TLS handshake failed");
+        }
+        None
+    }
+
+    async fn handshake(&self, mut stream: TcpStream) -> io::Result<Option<TlsStream<TcpStream>>> {
+        let mut first = [0];
+        if stream.peek(&mut first).await.unwrap_or(0) == 0 {
+            // TCP health checks disconnect without sending data.
+            return Ok(None);
+        }
+        if first[0] == HANDSHAKE_RECORD {
+            return self.tls.accept(stream).await.map(Some);
+        }
+        // Closing a socket with unread data resets it, which can discard the response.
+        let _length = stream.read(&mut vec![0; 16 << 10]).await?;
+        let error = ApiError::malformed("this port requires TLS; use an https:// URL");
+        stream.write_all(&framing::with_problem(b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\n", error)).await?;
+        Err(io::Error::other("the client sent plaintext"))
+    }
+}

@@ -1,0 +1,79 @@
+//! The connection limit. A new connection replaces the oldest one that has not authenticated, so that clients without
+//! credentials cannot lock out health probes, operators or peers.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout_at};
+
+/// Minimum time that a connection has to authenticate. Without it, the clients of a burst would evict each other.
+const GRACE_PERIOD: Duration = Duration::from_millis(100);
+
+/// A connection that may have to be evicted.
+struct Candidate {
+    accepted_at: Instant,
+    authenticated: Arc<AtomicBool>,
+    task: JoinHandle<()>,
+}
+
+impl Candidate {
+    fn is_evictable(&self) -> bool {
+        !self.authenticated.load(Ordering::Relaxed) && !self.task.is_finished()
+    }
+}
+
+/// Counts the connections of one listener.
+pub struct ConnectionLimiter {
+    permits: Arc<Semaphore>,
+    /// The oldest unauthenticated connection and all later connections, in order.
+    candidates: VecDeque<Candidate>,
+    unauthenticated_max: usize,
+}
+
+impl ConnectionLimiter {
+    pub fn new(connections_max: usize, unauthenticated_max: usize) -> Self {
+        Self { permits: Arc::new(Semaphore::new(connections_max)), candidates: VecDeque::new(), unauthenticated_max }
+    }
+
+    /// Makes room for a connection. Returns `None` if authenticated connections hold all permits.
+    pub async fn reserve(&mut self) -> Option<OwnedSemaphorePermit> {
+        loop {
+            let is_full = self.permits.available_permits() == 0 || self.candidates.len() >= self.unauthenticated_max;
+            let Some(oldest) = self.candidates.front_mut() else { break };
+            if oldest.is_evictable() {
+                if !is_full {
+                    break;
+                }
+                let is_open = timeout_at(oldest.accepted_at + GRACE_PERIOD, &mut oldest.task).await.is_err();
+                if is_open && oldest.is_evictable() {
+                    tracing::debug!("connection limit reached; closing the oldest unauthenticated connection");
+                    oldest.task.abort();
+                    // The task holds the permit and the file descriptor until it ends.
+                    _ = (&mut oldest.task).await;
+                }
+            }
+            self.candidates.pop_front();
+        }
+        Arc::clone(&self.permits).try_acquire_owned().ok()
+    }
+
+    /// Runs `connection`, which can be evicted until it sets `authenticated`.
+    pub fn spawn(
+        &mut self,
+        permit: OwnedSemaphorePermit,
+        authenticated: Arc<AtomicBool>,
+        connection: impl Future<Output = ()> + Send + 'static,
+    ) {
+        // A queued handle keeps its task allocated. The box is freed when the connection ends.
+        let connection = Box::pin(connection);
+        let task = tokio::spawn(async move {
+            connection.await;
+            drop(permit);
+        });
+        self.candidates.push_back(Candidate { accepted_at: Instant::now(), authenticated, task });
+    }
+}

@@ -1,0 +1,147 @@
+//! Validates PEM files and builds rustls configurations from them.
+
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use tokio_rustls::rustls::client::{Resumption, verify_server_name};
+use tokio_rustls::rustls::crypto::aws_lc_rs::default_provider;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use tokio_rustls::rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
+use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
+use tokio_rustls::rustls::{ClientConfig, Error, RootCertStore, ServerConfig};
+use x509_parser::parse_x509_certificate;
+use x509_parser::time::ASN1Time;
+
+/// The TLS settings of one port. All files are in PEM format.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TlsConfig {
+    /// The certificate, followed by any intermediate certificates.
+    pub cert_file: PathBuf,
+    /// The private key.
+    pub key_file: PathBuf,
+    /// The CAs that issue peer certificates. Setting it enables mutual TLS.
+    pub peer_ca_file: Option<PathBuf>,
+    /// If not empty, the certificate of a connecting peer must be valid for one of these names.
+    pub allowed_names: Vec<ServerName<'static>>,
+}
+
+/// A certificate or key file that cannot be used.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("TLS file {}: {reason}", path.display())]
+pub struct TlsError {
+    path: PathBuf,
+    reason: String,
+}
+
+fn invalid(path: &Path, reason: impl Display) -> TlsError {
+    TlsError { path: path.to_owned(), reason: reason.to_string() }
+}
+
+/// The contents of the files in a [`TlsConfig`].
+#[derive(PartialEq, Eq)]
+pub(super) struct PemFiles {
+    cert: Vec<u8>,
+    key: Vec<u8>,
+    peer_ca: Vec<u8>,
+}
+
+impl PemFiles {
+    pub fn read(config: &TlsConfig) -> Result<Self, TlsError> {
+        let read = |path: &Path| std::fs::read(path).map_err(|error| invalid(path, error));
+        let peer_ca = config.peer_ca_file.as_deref().map(read).transpose()?.unwrap_or_default();
+        Ok(Self { cert: read(&config.cert_file)?, key: read(&config.key_file)?, peer_ca })
+    }
+}
+
+/// One validated version of the files.
+pub(super) struct Credentials {
+    pub files: PemFiles,
+    pub server: Arc<ServerConfig>,
+    /// Trusts only the peer CAs.
+    pub client: Arc<ClientConfig>,
+    pub expires_at: i64,
+    pub reloads: u64,
+}
+
+impl Credentials {
+    pub fn new(config: &TlsConfig, files: PemFiles, reloads: u64) -> Result<Self, TlsError> {
+        let TlsConfig { cert_file, key_file, .. } = config;
+        let chain = parse_certificates(cert_file, &files.cert)?;
+        let expires_at = check_validity(&chain).map_err(|reason| invalid(cert_file, reason))?;
+        // The parser's error can quote the key.
+        let key = PrivateKeyDer::from_pem_slice(&files.key)
+            .map_err(|_| invalid(key_file, "expected an unencrypted private key in PEM format"))?;
+        let key = CertifiedKey::from_der(chain.clone(), key, &default_provider()).map_err(|error| match error {
+            Error::InconsistentKeys(_) => {
+                invalid(key_file, format!("the key does not match the certificate in {}", cert_file.display()))
+            }
+            Error::InvalidCertificate(error) => invalid(cert_file, format!("invalid certificate: {error}")),
+            error => invalid(key_file, error),
+        })?;
+        let key = Arc::new(SingleCertAndKey::from(key));
+
+        let mut roots = RootCertStore::empty();
+        let mut verifier = WebPkiClientVerifier::no_client_auth();
+        if let Some(ca_file) = &config.peer_ca_file {
+            for authority in parse_certificates(ca_file, &files.peer_ca)? {
+                roots.add(authority).map_err(|error| invalid(ca_file, error))?;
+            }
+            let builder = WebPkiClientVerifier::builder(Arc::new(roots.clone()));
+            verifier = builder.build().map_err(|error| invalid(ca_file, error))?;
+            // A certificate that the other members reject would cut this member off from its group.
+            check_peer_certificate(&chain[0], &config.allowed_names).map_err(|reason| invalid(cert_file, reason))?;
+            verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()).map_err(|error| {
+                invalid(cert_file, format!("verification against the CAs in {} failed: {error}", ca_file.display()))
+            })?;
+        }
+        let mut server = ServerConfig::builder().with_client_cert_verifier(verifier).with_cert_resolver(key.clone());
+        let mut client = ClientConfig::builder().with_root_certificates(roots).with_client_cert_resolver(key);
+        if config.peer_ca_file.is_some() {
+            // A resumed session skips verification, so it would outlive the peer's certificate.
+            server.session_storage = Arc::new(NoServerSessionStorage {});
+            server.send_tls13_tickets = 0;
+            client.resumption = Resumption::disabled();
+        }
+        Ok(Self { files, server: Arc::new(server), client: Arc::new(client), expires_at, reloads })
+    }
+}
+
+/// Returns at least one certificate.
+fn parse_certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
+    parsed.ok().filter(|chain| !chain.is_empty()).ok_or_else(|| invalid(path, "expected certificates in PEM format"))
+}
+
+/// Checks that every certificate is valid now. Returns the earliest expiry time in Unix seconds.
+fn check_validity(chain: &[CertificateDer<'_>]) -> Result<i64, String> {
+    let now = ASN1Time::now();
+    chain.iter().try_fold(i64::MAX, |earliest, der| {
+        let (_, certificate) = parse_x509_certificate(der).map_err(|error| format!("invalid certificate: {error}"))?;
+        let (subject, validity) = (certificate.subject(), certificate.validity());
+        if now > validity.not_after {
+            return Err(format!("the certificate \"{subject}\" expired on {}; renew it", validity.not_after));
+        }
+        if now < validity.not_before {
+            let start = validity.not_before;
+            return Err(format!("the certificate \"{subject}\" is not valid before {start}; check the system clock"));
+        }
+        Ok(earliest.min(validity.not_after.timestamp()))
+    })
+}
+
+/// Distinguishes a member's certificate from other certificates of the same CA. It does not verify the signature.
+pub(super) fn check_peer_certificate(der: &CertificateDer<'_>, allowed_names: &[ServerName<'_>]) -> Result<(), String> {
+    let (_, certificate) = parse_x509_certificate(der).map_err(|error| format!("invalid certificate: {error}"))?;
+    let usage = certificate.extended_key_usage().ok().flatten();
+    if !usage.is_some_and(|usage| usage.value.server_auth && usage.value.client_auth) {
+        return Err("not a peer certificate: its extended key usage must list serverAuth and clientAuth".to_owned());
+    }
+    let parsed = ParsedCertificate::try_from(der).map_err(|error| error.to_string())?;
+    if allowed_names.is_empty() || allowed_names.iter().any(|name| verify_server_name(&parsed, name).is_ok()) {
+        Ok(())
+    } else {
+        Err("the certificate is not valid for any name in --peer-tls-allowed-names".to_owned())
+    }
+}

@@ -1,0 +1,126 @@
+//! Groups that start from environment variables and files alone, as they do in Kubernetes.
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::Command;
+
+use super::*;
+use crate::support::harness::{BINARY, free_port};
+
+pub(super) const ADMIN_TOKEN: &str = "sk_first_0123456789abcdefghijklmnopqrstuv";
+
+/// Replaces a file atomically, with the mode of a mounted Kubernetes secret.
+pub(super) fn write_secret(path: &Path, contents: &str) {
+    let temporary = path.with_extension("new");
+    std::fs::write(&temporary, contents).unwrap();
+    std::fs::set_permissions(&temporary, std::fs::Permissions::from_mode(0o440)).unwrap();
+    std::fs::rename(temporary, path).unwrap();
+}
+
+/// Runs `cert generate`.
+pub(super) fn generate_certificates(dir: &Path, args: &[&str]) {
+    let output = Command::new(BINARY).args(["cert", "generate", "--dir"]).arg(dir).args(args).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+/// Starts `serve` without flags or a peer secret. It uses [`ADMIN_TOKEN`] and the certificates in `dir/tls`.
+pub(super) fn start_member(dir: &Path, name: &str, variables: &[(&str, &str)]) -> Member {
+    if !dir.join("admin.token").exists() {
+        write_secret(&dir.join("admin.token"), &format!("{ADMIN_TOKEN}\n"));
+    }
+    let listen = format!("127.0.0.1:{}", free_port());
+    let files = [
+        ("SLOTKEEPER_DATA_DIR", name),
+        ("SLOTKEEPER_INITIAL_ADMIN_TOKEN_FILE", "admin.token"),
+        ("SLOTKEEPER_TLS_CERT_FILE", "tls/server.pem"),
+        ("SLOTKEEPER_TLS_KEY_FILE", "tls/server.key"),
+        ("SLOTKEEPER_PEER_TLS_CERT_FILE", "tls/peer.pem"),
+        ("SLOTKEEPER_PEER_TLS_KEY_FILE", "tls/peer.key"),
+        ("SLOTKEEPER_PEER_TLS_CA_FILE", "tls/ca.pem"),
+    ];
+    let mut env = files.map(|(name, file)| (name.to_owned(), dir.join(file).display().to_string())).to_vec();
+    env.push(("SLOTKEEPER_LISTEN".to_owned(), listen.clone()));
+    env.extend(variables.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())));
+    let log = dir.join(format!("{name}.log"));
+    let mut member = Member::spawn(vec!["serve".to_owned()], env, log, format!("http://{listen}"));
+    member.use_tls(dir.join("tls/ca.pem"));
+    ADMIN_TOKEN.clone_into(&mut member.token);
+    member
+}
+
+pub(super) async fn wait_for_log(member: &Member, text: &str) {
+    eventually(&format!("the log contains {text:?}"), || async { member.log_text().contains(text).then_some(()) })
+        .await;
+}
+
+/// The resolver is slower than the heartbeat and pre-vote timeouts. Both members are needed for a quorum.
+#[tokio::test(flavor = "multi_thread")]
+async fn peers_may_resolve_late_and_change_their_ip_address() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path();
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/e2e/dns_shim.c");
+    let shim = dir.join("dns_shim.so");
+    assert!(Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&shim).arg(source).status().unwrap().success());
+    generate_certificates(&dir.join("tls"), &["--host", "*.peers.test"]);
+    let port = free_port();
+    let start = |pod: &str, ip: &str| {
+        let host = format!("{pod}.peers.test");
+        write_secret(&dir.join(&host), ip);
+        let members = format!("1=sk-0.peers.test:{port},2=sk-1.peers.test:{port}");
+        let listen = format!("{host}:{port}");
+        let variables = [
+            ("LD_PRELOAD", shim.to_str().unwrap()),
+            ("DNS_SHIM_DIR", dir.to_str().unwrap()),
+            ("SLOTKEEPER_MEMBER_ID", &host),
+            ("SLOTKEEPER_PEER_LISTEN", &listen),
+            ("SLOTKEEPER_INITIAL_MEMBERS", &members),
+        ];
+        start_member(dir, pod, &variables)
+    };
+    let first = start("sk-0", "127.0.0.2");
+    wait_for_log(&first, "is unreachable").await;
+    assert_eq!(first.get("/livez").await.status, 200);
+    assert_eq!(first.get("/readyz/read").await.status, 503, "a member that never caught up has no topology");
+
+    for (ip, cluster) in [("127.0.0.3", "before"), ("127.0.0.4", "after")] {
+        let second = start("sk-1", ip);
+        second.ready().await;
+        assert_eq!(second.get("/v1/status").await.expect(200)["member_id"], 2);
+        first.post("/v1/clusters", json!({"name": cluster, "driver": "flip"})).await.expect(201);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn supplied_token_is_not_logged_and_stays_revoked() {
+    let dir = tempfile::tempdir().unwrap();
+    generate_certificates(&dir.path().join("tls"), &[]);
+    let variables = [("SLOTKEEPER_LOG_FORMAT", "json"), ("SLOTKEEPER_LOG_LEVEL", "debug")];
+    let mut member = start_member(dir.path(), "data", &variables);
+    member.ready().await;
+    member.token = group::token(&member, "alice", "admin").await;
+    member.cli_ok(&["token", "revoke", "first", "--yes"]);
+    member.terminate();
+    let log = member.log_text();
+    assert!(log.contains("\"INFO\"") && !log.contains("sk_first"), "{log}");
+    assert!(log.lines().all(|line| serde_json::from_str::<Value>(line).is_ok()), "{log}");
+
+    member.set_env("SLOTKEEPER_LOG_LEVEL", "warn".to_owned());
+    member.start();
+    member.ready().await;
+    assert!(!member.log_text()[log.len()..].contains("\"INFO\""));
+    ADMIN_TOKEN.clone_into(&mut member.token);
+    member.get("/v1/whoami").await.expect(401);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn malformed_initial_token_exits_with_code_2() {
+    let dir = tempfile::tempdir().unwrap();
+    let (other_id, two_words) = (ADMIN_TOKEN.replace("first", "other"), format!("{ADMIN_TOKEN} x"));
+    for (index, token) in ["", &ADMIN_TOKEN[..ADMIN_TOKEN.len() - 1], &other_id, &two_words].iter().enumerate() {
+        write_secret(&dir.path().join("admin.token"), token);
+        let mut member = start_member(dir.path(), &index.to_string(), &[]);
+        assert_eq!(wait_for_exit(&mut member).await, 2);
+        let log = member.log_text();
+        assert!(log.contains("admin.token: expected sk_first_") && !log.contains("0123456789"), "{log}");
+    }
+}
