@@ -34,7 +34,7 @@ pub struct GenerateArgs {
     #[arg(long, value_name = "HOST,…", value_delimiter = ',', value_parser = parse_host)]
     host: Vec<String>,
     /// Lifetime of the server and peer certificates
-    #[arg(long, value_name = "DURATION", default_value = "365d", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "365d", value_parser = crate::domain::parse_duration)]
     valid_for: Duration,
 }
 

@@ -77,7 +77,7 @@ async fn start_group(dir: &Path) -> (Group, [String; 3]) {
 async fn start_slow_rollout(member: &mut Member) -> Value {
     import(member, "01-3m3r.nodes.txt").await;
     let request = json!({"add": [{"name": "new", "host": "127.0.0.1", "port": 21003}]});
-    set_limits(member, json!({"slots_per_second": 8, "slots_per_move": 16})).await;
+    set_limits(member, json!({"slots_per_second": 400, "slots_per_move": 32})).await;
     let plan = propose(member, request).await;
     let path = format!("{CLUSTER}/plans/{}", plan["id"].as_str().unwrap());
     member.token = group::token(member, "alice", "approver").await;
@@ -85,6 +85,7 @@ async fn start_slow_rollout(member: &mut Member) -> Value {
     member.post(&format!("{path}/approvals"), approval).await.expect(200);
     ADMIN_TOKEN.clone_into(&mut member.token);
     member.post(&format!("{path}/rollout"), json!({})).await.expect(201);
+    member.post(&format!("{path}/rollout/throttle"), json!({"slots_per_second": 16})).await.expect(200);
     wait_for_slots_done(member, &plan, 1).await;
     plan
 }
@@ -142,7 +143,7 @@ async fn certificates_rotate_during_a_rollout_and_only_peers_connect() {
     let member = &group.members[0];
     wait_for_state(member, &plan, "running").await;
     let throttle = format!("{CLUSTER}/plans/{}/rollout/throttle", plan["id"].as_str().unwrap());
-    member.post(&throttle, json!({"slots_per_second": 16_384})).await.expect(200);
+    member.post(&throttle, json!({"slots_per_second": 400})).await.expect(200);
     for member in &group.members {
         wait_for_state(member, &plan, "succeeded").await;
     }
@@ -262,7 +263,7 @@ fn cert_generate_changes_nothing_on_bad_input() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("server.key"), "from another CA").unwrap();
     for (flag, error) in
-        [("--host=a:7373", "without a port"), ("--valid-for=11y", "3650d"), ("--host=a", "another --dir")]
+        [("--host=a:7373", "without a port"), ("--valid-for=3651d", "3650d"), ("--host=a", "another --dir")]
     {
         let output = Command::new(BINARY).args(["cert", "generate", flag, "--dir"]).arg(dir.path()).output().unwrap();
         let stderr = String::from_utf8_lossy(&output.stderr);
