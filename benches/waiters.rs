@@ -99,7 +99,7 @@ async fn wait(address: String, generation: u64, mut epoch: u64, updates_tx: Unbo
     let mut buffer = vec![0; 16 << 10];
     loop {
         let request = format!(
-            "GET {CLUSTER}/topology?after={generation}.{epoch}&wait=55&delta=1 HTTP/1.1\r\nhost: {address}\r\n\r\n"
+            "GET {CLUSTER}/topology?after={generation}.{epoch}&wait=55&delta=true HTTP/1.1\r\nhost: {address}\r\n\r\n"
         );
         stream.write_all(request.as_bytes()).await.expect("send the request");
         let (mut filled, mut total_len) = (0, usize::MAX);

@@ -23,6 +23,8 @@ pub mod hashing;
 pub mod state;
 pub mod wire;
 #[cfg(feature = "server")]
+mod render;
+#[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod publish;
 #[cfg(feature = "server")]

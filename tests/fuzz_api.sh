@@ -36,20 +36,24 @@ fuzz() { # CONFIG_FILE OPTION...
 }
 
 # First pass: generated identifiers, most of which do not exist.
-: >"$work/anything.toml"
+# Long polls and event streams must end before the fuzzer's request timeout.
+cat >"$work/anything.toml" <<TOML
+[parameters]
+wait = "100ms"
+timeout = "100ms"
+TOML
 fuzz "$work/anything.toml" --phases examples,coverage --max-examples 5
 # Second pass: an existing cluster, plan, node and shard.
-cat >"$work/known.toml" <<TOML
-[parameters]
+cat "$work/anything.toml" - >"$work/known.toml" <<TOML
 cluster = "default"
 plan = "$plan"
 other = "$plan"
 node = "new-1"
 shard = "new-1"
 action = "a-1"
-# Keep long polls for a future version from blocking for 30 s each.
-wait = "100ms"
 TOML
-fuzz "$work/known.toml" --phases fuzzing --max-examples "${FUZZ_EXAMPLES:-20}"
+# Deletions run last, because the other requests need these resources.
+fuzz "$work/known.toml" --exclude-method DELETE --phases fuzzing --max-examples "${FUZZ_EXAMPLES:-20}"
+fuzz "$work/known.toml" --include-method DELETE --phases fuzzing --max-examples "${FUZZ_EXAMPLES:-20}"
 
 kill -0 "$controller" || { echo "the controller exited during fuzzing" >&2; cat "$work/log" >&2; exit 1; }

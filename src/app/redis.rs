@@ -1,7 +1,6 @@
 //! The `[redis]` configuration section: how the controller connects to Redis and Valkey.
 
 use std::net::SocketAddr;
-use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -12,9 +11,6 @@ use super::validation::{ConfigError, is_world_readable};
 use crate::driver::redis::{Access, Credentials, Failpoints, MethodSetting, Networks, Secret, Settings, Tls};
 
 const MAIN: &str = "[redis]";
-
-/// Below this range the round trip dominates; above it, a batch delays clients longer than a slow command.
-const BLOCK_TIME_US: RangeInclusive<u64> = 50..=100_000;
 
 /// The `[redis]` section as parsed. [`Self::load`] reads the files it refers to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -33,7 +29,7 @@ pub struct RedisTable {
     migration_method: MethodSetting,
     #[serde(default)]
     fence_with_acl: bool,
-    observe_interval_ms: Option<u64>,
+    observe_interval: Option<String>,
 }
 
 /// Credentials and TLS settings that replace the defaults for matching servers.
@@ -55,23 +51,13 @@ struct TlsTable {
     server_name: Option<String>,
 }
 
-/// Default and bounds of `observe_interval_ms`.
-const OBSERVE_MS: u64 = 1_000;
-const OBSERVE_MS_MIN: u64 = 100;
-const OBSERVE_MS_MAX: u64 = 60_000;
-
 impl RedisTable {
     /// Interval at which the leader polls the nodes of each cluster.
     ///
     /// # Errors
     /// [`ConfigError`] naming the key.
     pub fn observe_every(&self) -> Result<Duration, ConfigError> {
-        match self.observe_interval_ms.unwrap_or(OBSERVE_MS) {
-            ms @ OBSERVE_MS_MIN..=OBSERVE_MS_MAX => Ok(Duration::from_millis(ms)),
-            ms => Err(ConfigError::Inconsistent(format!(
-                "[redis] observe_interval_ms {ms} is not in {OBSERVE_MS_MIN}..={OBSERVE_MS_MAX}"
-            ))),
-        }
+        duration_between("observe_interval", self.observe_interval.as_deref().unwrap_or("1s"), "100ms", "1m")
     }
 
     /// Whether a user who can add a node could obtain the password by naming their own server.
@@ -116,11 +102,15 @@ impl RedisTable {
 }
 
 fn parse_block_time(text: &str) -> Result<Duration, ConfigError> {
-    let parse = |(unit, factor): (&str, u64)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(factor);
-    let micros = [("us", 1), ("ms", 1000)].into_iter().find_map(parse);
-    micros.filter(|micros| BLOCK_TIME_US.contains(micros)).map(Duration::from_micros).ok_or_else(|| {
-        ConfigError::Inconsistent(format!("[redis] invalid max_block_time {text:?}: expected \"50us\" to \"100ms\""))
-    })
+    // Below this range the round trip dominates; above it, a batch delays clients longer than a slow command.
+    duration_between("max_block_time", text, "50us", "100ms")
+}
+
+fn duration_between(key: &str, text: &str, min: &str, max: &str) -> Result<Duration, ConfigError> {
+    match [text, min, max].map(crate::domain::parse_duration) {
+        [Ok(value), Ok(min), Ok(max)] if (min..=max).contains(&value) => Ok(value),
+        _ => Err(ConfigError::Inconsistent(format!("[redis] invalid {key} {text:?}: expected {min:?} to {max:?}"))),
+    }
 }
 
 impl AccessTable {
@@ -269,10 +259,10 @@ mod tests {
         assert_eq!(load("").unwrap().big_key_bytes, 64 << 20);
         let every = |text: &str| toml::from_str::<RedisTable>(text).unwrap().observe_every();
         assert_eq!(every("").unwrap(), Duration::from_secs(1));
-        assert_eq!(every("observe_interval_ms = 250").unwrap(), Duration::from_millis(250));
+        assert_eq!(every("observe_interval = '250ms'").unwrap(), Duration::from_millis(250));
         for bad in [0, 99, 60_001] {
-            let message = every(&format!("observe_interval_ms = {bad}")).unwrap_err().to_string();
-            assert!(message.contains(&format!("observe_interval_ms {bad} is not in 100..=60000")), "{message}");
+            let message = every(&format!("observe_interval = '{bad}ms'")).unwrap_err().to_string();
+            assert!(message.contains(&format!(r#"observe_interval "{bad}ms": expected "100ms" to "1m""#)), "{message}");
         }
         for (text, reason) in [
             ("username = \"mover\"\n".to_owned(), "needs password_file"),

@@ -9,7 +9,7 @@ use tokio::runtime::Runtime;
 
 use crate::cli::error::{CliError, Exit};
 use crate::cli::settings::Settings;
-use crate::cli::term::short_ids::resolve_prefix;
+use crate::cli::term::prefix::resolve_prefix;
 use crate::client::{Client, ClientError, Cluster};
 use crate::domain::{ClusterName, NodeId, ShardId};
 use crate::wire::Problem;
@@ -131,7 +131,7 @@ const fn exit_for_status(status: u16) -> Exit {
         400 | 405 | 406 | 413 | 414 | 415 | 422 | 431 => Exit::Invalid,
         401 | 403 => Exit::Denied,
         404 => Exit::NotFound,
-        409 | 412 | 428 => Exit::Conflict,
+        409 | 412 => Exit::Conflict,
         408 | 429 | 502 | 503 | 504 => Exit::Unavailable,
         _ => Exit::Error,
     }

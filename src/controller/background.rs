@@ -49,6 +49,7 @@ impl Controller {
             tokio::select! {
                 () = wait_for_stop(stop) => {}
                 () = controller.publish_loop() => {}
+                () = controller.leader_drift_loop() => {}
                 () = controller.expiry_loop() => {}
                 () = controller.finish_member_changes() => {}
             }

@@ -5,6 +5,7 @@ mod background;
 mod change;
 mod consensus;
 mod error;
+mod events;
 mod ids;
 mod members;
 mod nodes;
@@ -31,6 +32,7 @@ use crate::state::{AuditOnlyOp, COMMAND_VERSION, Command, State};
 pub use self::background::BootstrapConfig;
 pub use self::consensus::Group;
 pub use self::error::ControlError;
+pub use self::events::{Event, EventKind};
 pub use self::members::{Invitation, Joined, Member, Membership, Removal};
 pub use self::nodes::import::{ImportOptions, ImportResult};
 pub use self::nodes::slot_stats::{LiveSlotStats, SlotStats};
@@ -59,6 +61,8 @@ struct Inner {
     random: Box<dyn Fn() -> ids::Bits + Send + Sync>,
     /// The current token ids, watched to detect revocations.
     tokens: watch::Sender<Vec<TokenId>>,
+    /// This member's copy of the leader's drift counts, for subscriptions.
+    leader_drift: watch::Sender<events::DriftCounts>,
     drivers: OnceLock<Drivers>,
     /// The drift that the leader last observed in each cluster.
     observed: Mutex<BTreeMap<ClusterName, nodes::monitor::DriftTracker>>,
@@ -169,6 +173,7 @@ impl Controller {
                 clock,
                 random,
                 tokens,
+                leader_drift: watch::Sender::default(),
                 drivers: OnceLock::new(),
                 observed: Mutex::default(),
             }),

@@ -60,7 +60,12 @@ impl Limits {
         bounded("slots_per_move", self.slots_per_move.into(), 1, 1024)?;
         bounded("slots_per_second", self.slots_per_second.unwrap_or(1).into(), 1, 1_000_000)?;
         bounded("bytes_per_second", self.bytes_per_second.unwrap_or(1), 1, 1 << 50)?;
-        bounded("overlap_ms", self.overlap_ms, 0, 86_400_000)?;
+        if self.overlap_ms > 86_400_000 {
+            return Err(Invalid::new(
+                "overlap",
+                format!("{} is longer than 1d", super::format_millis(self.overlap_ms)),
+            ));
+        }
         match self.windows.len() {
             0..=WINDOWS_MAX => Ok(()),
             count => Err(Invalid::new("windows", format!("{count} windows given; at most {WINDOWS_MAX} are allowed"))),

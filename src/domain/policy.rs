@@ -57,7 +57,10 @@ impl Policy {
             return Err(Invalid::new("approvals", format!("{} is not in 0..=2", self.approvals)));
         }
         if !(1000..=30 * 24 * 3600 * 1000).contains(&self.ttl_ms) {
-            return Err(Invalid::new("ttl_ms", format!("{} is not between one second and 30 days", self.ttl_ms)));
+            return Err(Invalid::new(
+                "ttl",
+                format!("{} is not between 1s and 30d", super::format_millis(self.ttl_ms)),
+            ));
         }
         self.limits.validate()
     }

@@ -2,8 +2,8 @@
 
 use std::fmt::Write as _;
 
-use crate::cli::term::output::{WIDTH, escape, plural};
 use crate::domain::Tolerance;
+use crate::render::text::{WIDTH, escape, plural};
 use crate::wire::plan::{GoalView, PlanView};
 
 #[must_use]

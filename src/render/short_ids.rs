@@ -1,8 +1,7 @@
-//! Abbreviates 40-digit Redis node ids to unique prefixes, and resolves prefixes given as arguments.
+//! Abbreviates 40-digit Redis node ids to unique prefixes.
 
 use std::collections::BTreeSet;
 
-use crate::cli::error::{CliError, Exit};
 use crate::wire::plan::{ActionKindView, PlanView};
 
 const MIN_PREFIX_LEN: usize = 8;
@@ -71,33 +70,6 @@ impl ShortIds {
     }
 }
 
-/// Returns the name that equals `text`, or the only one that starts with it. Fails with the exit code `missing` if none
-/// matches.
-pub fn resolve_prefix<'a>(
-    kind: &str,
-    text: &str,
-    names: impl Iterator<Item = &'a str>,
-    missing: Exit,
-) -> Result<&'a str, CliError> {
-    let mut found = Vec::new();
-    for name in names {
-        if name == text {
-            return Ok(name);
-        }
-        if !text.is_empty() && name.starts_with(text) {
-            found.push(name);
-        }
-    }
-    match found.as_slice() {
-        [] => Err(CliError::Exit(missing, format!("{kind} {text:?} not found"))),
-        [one] => Ok(one),
-        [first, second, rest @ ..] => {
-            let more = if rest.is_empty() { String::new() } else { format!(" or {} others", rest.len()) };
-            Err(CliError::invalid(format!("{kind} {text:?} is ambiguous: could be {first}, {second}{more}")))
-        }
-    }
-}
-
 fn is_separator(c: char) -> bool {
     !c.is_ascii_alphanumeric() && !matches!(c, '-' | '_')
 }
@@ -133,17 +105,5 @@ mod tests {
             format!("slot 7: 0123456789a, primary 0123456789f@h:1; digest sha256:abababababab…, new-{a} \u{e9}");
         assert_eq!(names.shorten(&text), expected);
         assert_eq!(ShortIds::full().shorten(&text), text);
-    }
-
-    #[test]
-    fn resolves_exact_name_or_unique_prefix() {
-        let resolve = |text| resolve_prefix("node", text, ["ab", "abc", "b1", "b2"].into_iter(), Exit::NotFound);
-        assert_eq!(resolve("ab").unwrap(), "ab");
-        assert_eq!(resolve("abc").unwrap(), "abc");
-        assert!(
-            matches!(resolve("b"), Err(CliError::Exit(Exit::Invalid, message)) if message.contains("could be b1, b2"))
-        );
-        assert!(matches!(resolve("x"), Err(CliError::Exit(Exit::NotFound, _))));
-        assert!(matches!(resolve(""), Err(CliError::Exit(Exit::NotFound, _))));
     }
 }

@@ -1,10 +1,13 @@
 //! Error responses, and the mapping from controller errors to HTTP status codes.
 
+pub mod codes;
+
 use axum::body::Body;
 use axum::http::header::{CONNECTION, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 
+use self::codes::title;
 use crate::controller::{Cluster, ControlError};
 use crate::domain::Rejection;
 use crate::wire::{FieldError, PROBLEM_TYPE_PREFIX, Problem, Revision};
@@ -256,52 +259,6 @@ const fn status_of(rejection: &Rejection) -> StatusCode {
     }
 }
 
-fn title(code: &str) -> &'static str {
-    match code {
-        "acknowledgement-missing" => "Warning not acknowledged",
-        "action-refused" => "Action update rejected",
-        "already-exists" | "self-approval" => "Resource already exists",
-        "approval-refused" => "Approval not allowed",
-        "behind" => "Member has not reached the requested version",
-        "checks-failed" => "Plan checks failed",
-        "conflict" => "Conflict with the current state",
-        "digest-mismatch" => "Plan digest mismatch",
-        "forbidden" => "Permission denied",
-        "headers-too-large" => "Request headers too large",
-        "host-refused" => "Host not allowed",
-        "idempotency-mismatch" => "Idempotency key reused for a different request",
-        "in-use" => "Resource in use",
-        "infeasible" => "Goal is infeasible",
-        "internal" => "Internal server error",
-        "invalid-argument" => "Invalid field value",
-        "invalid-plan-state" => "Invalid plan state",
-        "invalid-rollout-state" => "Invalid rollout state",
-        "last-admin-token" => "Cannot revoke the last admin token",
-        "limit-exceeded" => "Limit exceeded",
-        "malformed" => "Malformed request",
-        "method-not-allowed" => "Method not allowed",
-        "node-unreachable" => "Node unreachable",
-        "not-acceptable" => "Not acceptable",
-        "not-found" => "Resource not found",
-        "outcome-unknown" => "Request timed out with unknown outcome",
-        "plan-defect" => "Plan failed verification",
-        "plan-stale" => "Plan is stale",
-        "precondition-required" => "If-Match header required",
-        "request-timeout" => "Request timeout",
-        "revision-mismatch" => "Revision mismatch",
-        "rollout-active" => "Rollout in progress",
-        "stale-member" => "Member state is stale",
-        "too-large" => "Request body too large",
-        "too-many-waiters" => "Too many long polls",
-        "unauthenticated" => "Authentication required",
-        "unavailable" => "Service unavailable",
-        "unknown-version" => "Member upgrade required",
-        "unsupported-media-type" => "Unsupported media type",
-        "uri-too-long" => "URI too long",
-        _ => "Request rejected",
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -343,6 +300,7 @@ mod tests {
         for rejection in rejections {
             let error = ApiError::from(rejection);
             assert_ne!(title("no-such-code"), error.problem.title, "{}", error.problem.code);
+            assert!(codes::CODES.iter().any(|row| row.0 == error.problem.code && row.1 == error.problem.status));
             assert!(error.status.is_client_error() || error.status == StatusCode::SERVICE_UNAVAILABLE);
         }
     }

@@ -26,7 +26,6 @@ use std::sync::{Arc, LazyLock};
 use axum::Router;
 use tokio::sync::Semaphore;
 use tower::layer::layer_fn;
-use utoipa::openapi::OpenApi;
 
 use self::metrics::Metrics;
 use self::service::RouteService;
@@ -37,7 +36,7 @@ use crate::controller::Controller;
 pub struct ServerConfig {
     /// Treat requests without a token as the admin `dev`. The caller must bind only to loopback.
     pub insecure_dev: bool,
-    /// Maximum number of concurrent topology long polls.
+    /// Maximum number of concurrent long polls and event streams.
     pub waiters_max: usize,
 }
 
@@ -57,12 +56,15 @@ struct App {
     metrics: Metrics,
     /// Enforces [`NODE_QUERIES_MAX`].
     node_queries: Arc<Semaphore>,
+    /// Enforces [`ServerConfig::waiters_max`].
+    waiters: Arc<Semaphore>,
 }
 
 impl App {
     fn new(controller: Controller, config: ServerConfig) -> Self {
         let metrics = Metrics::new(controller.clone());
-        Self { controller, config, metrics, node_queries: Arc::new(Semaphore::new(NODE_QUERIES_MAX)) }
+        let waiters = Arc::new(Semaphore::new(config.waiters_max));
+        Self { controller, config, metrics, waiters, node_queries: Arc::new(Semaphore::new(NODE_QUERIES_MAX)) }
     }
 }
 
@@ -84,14 +86,14 @@ fn with_middleware(routes: Router<Shared>, app: Shared) -> Router {
 
 /// The `OpenAPI` document, generated from the routes.
 #[must_use]
-pub fn openapi() -> OpenApi {
+pub fn openapi() -> serde_json::Value {
     openapi::finish(api::routes().into_openapi())
 }
 
 /// Renders the document that is served at `/openapi.json` and committed under `openapi/`.
 #[must_use]
 pub fn openapi_json() -> String {
-    let mut json = openapi().to_pretty_json().expect("the document has string keys only");
+    let mut json = serde_json::to_string_pretty(&openapi()).expect("the document has string keys only");
     json.push('\n');
     json
 }

@@ -1,6 +1,11 @@
 //! Builds the `OpenAPI` document from the handler annotations and the route table.
 
+mod simplify;
+
+use std::collections::BTreeMap;
+
 use axum::Router;
+use serde_json::{Value, json};
 use utoipa::openapi::path::{Operation, PathItem};
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityRequirement, SecurityScheme};
 use utoipa::openapi::{
@@ -10,6 +15,7 @@ use utoipa::{PartialSchema, ToSchema};
 use utoipa_swagger_ui::{Config, SwaggerUi};
 
 use crate::server::Shared;
+use crate::server::error::codes;
 use crate::server::routes::{Access, ROUTES, Route};
 use crate::wire::Problem;
 
@@ -20,8 +26,8 @@ pub fn ui() -> Router<Shared> {
     SwaggerUi::new("/docs").config(Config::from("/openapi.json").validator_url("none")).into()
 }
 
-/// Adds the API description, the security scheme and the common error responses.
-pub fn finish(mut document: OpenApi) -> OpenApi {
+/// Adds the API description, the security scheme, the error responses and the examples.
+pub fn finish(mut document: OpenApi) -> Value {
     document.info = InfoBuilder::new()
         .title("slotkeeper")
         .version(env!("CARGO_PKG_VERSION"))
@@ -48,7 +54,29 @@ pub fn finish(mut document: OpenApi) -> OpenApi {
             );
         }
     }
+    let mut document = json!(document);
+    simplify::simplify(&mut document);
+    document["servers"] = json!([{"url": "/", "description": "The member that serves this document."}]);
+    let code = &mut document["components"]["schemas"]["Problem"]["properties"]["code"];
+    code["enum"] = codes::CODES.iter().map(|(code, ..)| *code).collect();
+    code["description"] = format!("Stable, machine-readable error code.\n\n{}", codes::markdown_table()).into();
+    add_examples(&mut document);
     document
+}
+
+/// Adds the bodies in `examples.json`, which are keyed by `METHOD PATH` and then by `request` or a status code.
+fn add_examples(document: &mut Value) {
+    let examples: BTreeMap<&str, BTreeMap<&str, Value>> =
+        serde_json::from_str(include_str!("openapi/examples.json")).expect("examples.json is valid");
+    for (route, bodies) in examples {
+        let (method, path) = route.split_once(' ').expect("an example's key is a method and a path");
+        let operation = &mut document["paths"][path][method.to_lowercase()];
+        for (key, example) in bodies {
+            let body = if key == "request" { &mut operation["requestBody"] } else { &mut operation["responses"][key] };
+            let content = body["content"].as_object_mut().and_then(|content| content.values_mut().next());
+            content.unwrap_or_else(|| panic!("{route} has no body for the example {key}"))["example"] = example;
+        }
+    }
 }
 
 /// The operations of a path with their methods.
@@ -64,12 +92,13 @@ fn add_common_responses(operation: &mut Operation, route: &Route) {
         ("400", "The request is malformed."),
         ("403", "The caller does not have the required permission."),
         ("404", "The resource was not found."),
-        ("406", "`Accept` excludes JSON."),
+        ("406", "`Accept` excludes every available media type."),
         ("414", "The URI is longer than 8 KiB."),
         ("431", "The request has more than 100 headers, or more than 16 KiB of headers."),
         ("500", "Internal server error."),
         ("503", "There is no leader, or this member has not caught up. Retry the request."),
     ];
+    operation.security = Some(Vec::new());
     if let Access::Needs(permission) = route.access {
         problems.push(("401", "A valid token is required."));
         let requirement = SecurityRequirement::new(BEARER, Vec::<String>::new());

@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use axum::http::Method;
 
 use crate::domain::Permission;
+use crate::server::extract::accept::{EVENT_STREAM, MARKDOWN, TEXT};
 
 /// The access rule of a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,6 +68,7 @@ pub const ROUTES: &[Route] = &[
     route("POST", "/v1/members/{member}/transfer-leadership", Administer),
     route("POST", "/v1/join", Join),
     route("GET", "/v1/audit", Read),
+    route("GET", "/v1/events", Read),
     route("GET", "/v1/tokens", Administer),
     route("POST", "/v1/tokens", Administer),
     route("DELETE", "/v1/tokens/{token}", Administer),
@@ -96,6 +98,7 @@ pub const ROUTES: &[Route] = &[
     route("GET", "/v1/clusters/{cluster}/plans", Read),
     large("POST", "/v1/clusters/{cluster}/plans", Operate),
     route("GET", "/v1/clusters/{cluster}/plans/{plan}", Read),
+    route("GET", "/v1/clusters/{cluster}/plans/{plan}/actions", Read),
     route("GET", "/v1/clusters/{cluster}/plans/{plan}/diff/{other}", Read),
     route("GET", "/v1/clusters/{cluster}/plans/{plan}/explain", Read),
     route("POST", "/v1/clusters/{cluster}/plans/{plan}/approvals", Review),
@@ -113,10 +116,21 @@ pub const ROUTES: &[Route] = &[
     route("POST", "/v1/clusters/{cluster}/plans/{plan}/rollout/actions/{action}/done", Move),
     route("POST", "/v1/clusters/{cluster}/plans/{plan}/rollout/actions/{action}/failed", Move),
     route("GET", "/v1/clusters/{cluster}/topology", ReadTopology),
+    route("GET", "/v1/clusters/{cluster}/topology/events", ReadTopology),
     route("GET", "/v1/clusters/{cluster}/slots/{slot}", ReadTopology),
     route("GET", "/v1/clusters/{cluster}/slots/{slot}/explain", Read),
     route("GET", "/v1/clusters/{cluster}/keyslot", ReadTopology),
 ];
+
+/// Returns the media types that a path template offers besides JSON.
+#[must_use]
+pub fn other_media_types(path: &str) -> &'static [&'static str] {
+    match path {
+        "/v1/clusters/{cluster}/plans/{plan}" => &[TEXT, MARKDOWN],
+        "/v1/events" | "/v1/clusters/{cluster}/topology/events" => &[EVENT_STREAM],
+        _ => &[],
+    }
+}
 
 /// Index of [`ROUTES`] by path template.
 static BY_PATH: LazyLock<HashMap<&str, Vec<&Route>>> = LazyLock::new(|| {

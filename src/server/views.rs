@@ -11,8 +11,8 @@ use crate::domain::{
 use crate::wire::plan::{ApprovalView, EndedView, FreshnessView, PlanStatus};
 use crate::wire::{
     AuditView, CauseView, ClusterView, DataLossView, DriftSummary, MemberRole, MemberView, MovingBody, NodeAddress,
-    NodeRole, NodeView, PlanItem, PlanRef, PlanView, ProgressBody, Revision, RolloutAction, RolloutBrief, RolloutView,
-    ShardView, SlotView, TokenView,
+    NodeRole, NodeView, PlanItem, PlanSummary, PlanView, ProgressBody, Revision, RolloutAction, RolloutBrief,
+    RolloutView, ShardView, SlotView, TokenView,
 };
 
 pub fn cluster(cluster: &Cluster) -> ClusterView {
@@ -58,17 +58,18 @@ pub fn shard(cluster: &Cluster, id: &ShardId) -> Option<ShardView> {
     Some(ShardView::new(value, *revision, &cluster.table))
 }
 
-/// Builds the plan document with its current review status.
-pub fn plan(cluster: &Cluster, record: &PlanRecord) -> PlanView {
-    let approval =
-        |a: &crate::controller::Approval| ApprovalView { by: a.by.name.clone(), at: a.at.into(), digest: a.digest };
+fn approval(approval: &crate::controller::Approval) -> ApprovalView {
+    ApprovalView { by: approval.by.name.clone(), at: approval.at.into(), digest: approval.digest }
+}
+
+fn ended(record: &PlanRecord) -> Option<EndedView> {
     let (intent, actions) = (&record.plan.intent, &record.plan.body.actions);
     // Draining a primary that has a replica results in a promotion and does not appear in `intent.drain`.
     let promotes = actions.iter().any(|action| matches!(action.kind, crate::domain::ActionKind::Promote { .. }));
     let changes_desired_state = promotes
         || !record.staged.is_empty()
         || !(intent.add.is_empty() && intent.drain.is_empty() && intent.reweight.is_empty());
-    let ended = record.ended.as_ref().map(|ended| EndedView {
+    record.ended.as_ref().map(|ended| EndedView {
         by: ended.by.name.clone(),
         at: ended.at.into(),
         reason: ended.reason.clone(),
@@ -79,7 +80,11 @@ pub fn plan(cluster: &Cluster, record: &PlanRecord) -> PlanView {
             && record.rollout.is_none()
             && ended.reverted.is_empty()
             && ended.kept.is_empty(),
-    });
+    })
+}
+
+/// Builds the plan document with its current review status.
+pub fn plan(cluster: &Cluster, record: &PlanRecord) -> PlanView {
     // Staleness matters only before the plan starts.
     let is_pending = matches!(record.state, crate::domain::PlanState::Proposed | crate::domain::PlanState::Approved);
     let changes = if is_pending { cluster.stale_reasons(&record.plan) } else { Vec::new() };
@@ -93,7 +98,7 @@ pub fn plan(cluster: &Cluster, record: &PlanRecord) -> PlanView {
         freshness: FreshnessView { fresh: changes.is_empty(), epoch: cluster.epoch.0, changes },
         approvals: record.approvals.iter().map(approval).collect(),
         acks: record.acks.iter().cloned().collect(),
-        ended,
+        ended: ended(record),
         still_wanted: cluster.still_wanted(record),
         superseded_by: record.superseded_by.clone(),
         rollout_state: record.rollout.as_ref().map(|rollout| rollout.state),
@@ -132,12 +137,23 @@ pub fn plan_item(record: &PlanRecord) -> PlanItem {
     }
 }
 
-pub fn plan_ref(cluster: &ClusterName, record: &PlanRecord) -> PlanRef {
-    PlanRef {
-        id: record.plan.id.clone(),
+pub fn plan_summary(cluster: &Cluster, record: &PlanRecord) -> PlanSummary {
+    let plan = &record.plan;
+    PlanSummary {
+        id: plan.id.clone(),
         digest: record.digest,
-        href: format!("/v1/clusters/{cluster}/plans/{}", record.plan.id),
-        slots: record.plan.body.summary.slots,
+        href: format!("/v1/clusters/{}/plans/{}", cluster.name, plan.id),
+        slots: plan.body.summary.slots,
+        state: record.state,
+        supersedes: plan.supersedes.clone(),
+        summary: (&plan.body.summary).into(),
+        checks: plan.checks.iter().map(Into::into).collect(),
+        required_acks: plan.checks.iter().filter(|check| check.needs_ack).map(|check| check.code.clone()).collect(),
+        limits: (&plan.limits).into(),
+        approvals: record.approvals.iter().map(approval).collect(),
+        approvals_required: plan.approvals_required,
+        expires_at: plan.expires_at.into(),
+        ended: ended(record),
     }
 }
 

@@ -63,7 +63,8 @@ pub struct ClusterCreate {
     /// Cluster name.
     #[schema(value_type = schema::Name)]
     pub name: ClusterName,
-    /// Driver that executes slot moves.
+    /// Driver that executes slot moves. Defaults to `flip`.
+    #[serde(default = "default_driver")]
     #[schema(value_type = schema::Driver)]
     pub driver: DriverKind,
     /// Overrides for the driver's default policy.
@@ -72,6 +73,10 @@ pub struct ClusterCreate {
     /// Reason to record in the audit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,
+}
+
+const fn default_driver() -> DriverKind {
+    DriverKind::Flip
 }
 
 /// Updates a cluster. Omitted fields are unchanged.

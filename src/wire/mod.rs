@@ -9,14 +9,16 @@ mod audit;
 mod cluster;
 mod comparison;
 mod drift;
+mod duration;
 mod import;
 mod list;
 mod live_statistics;
 mod member;
 mod node;
+mod node_ref;
 mod distinct_keys;
 pub mod plan;
-mod plan_ref;
+mod plan_summary;
 mod policy;
 mod problem;
 mod propose;
@@ -49,8 +51,9 @@ pub use member::{
     DriftSummary, JoinResponse, MemberAdd, MemberAdded, MemberPatch, MemberRole, MemberView, PeerView, StatusView,
 };
 pub use node::{DrainRequest, NodeAdd, NodePatch, NodeRemoved, NodeResponse, NodeRole, NodeSpec, NodeView, Placement};
+pub use node_ref::NodeRef;
 pub use plan::{PlanDiff, PlanView, ShardCount};
-pub use plan_ref::PlanRef;
+pub use plan_summary::PlanSummary;
 pub use policy::{LimitsPatch, PolicyBody, PolicyPatch};
 pub use problem::{FieldError, PROBLEM_TYPE_PREFIX, Problem};
 pub use propose::{PlanItem, PlanRequest, PlanResponse};

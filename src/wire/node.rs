@@ -5,7 +5,7 @@ use std::num::NonZeroU16;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{FieldError, PlanRef, Revision, Text, schema};
+use super::{FieldError, PlanSummary, Revision, Text, schema};
 use crate::domain::{Address, Host, Node, NodeId, NodeState, ShardId, Weight, Zone, double_option};
 
 /// A node's role in its shard.
@@ -163,7 +163,7 @@ pub struct NodeResponse {
     #[schema(value_type = schema::Name)]
     pub shard: ShardId,
     /// The proposed plan, or `null` if none was requested or no action is needed.
-    pub plan: Option<PlanRef>,
+    pub plan: Option<PlanSummary>,
     /// Explains why a requested plan was not created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_plan_reason: Option<String>,

@@ -1,14 +1,15 @@
-//! The plan reference in responses to node and shard changes.
+//! The plan summary in responses to writes.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::schema;
-use crate::domain::{Digest, PlanId};
+use super::plan::{ApprovalView, CheckView, EndedView, LimitsView, SummaryView};
+use super::{Timestamp, schema};
+use crate::domain::{Digest, PlanId, PlanState};
 
-/// A reference to a plan.
+/// A plan without its shards, moves and actions. `href` leads to the complete document.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct PlanRef {
+pub struct PlanSummary {
     /// Plan ID.
     #[schema(value_type = schema::Name)]
     pub id: PlanId,
@@ -20,4 +21,27 @@ pub struct PlanRef {
     pub href: String,
     /// Number of slots that change owner.
     pub slots: u32,
+    /// Lifecycle state.
+    #[schema(schema_with = schema::plan_state)]
+    pub state: PlanState,
+    /// The plan that this one replaces.
+    #[schema(value_type = Option<String>)]
+    pub supersedes: Option<PlanId>,
+    /// Size, duration and minimality of the plan.
+    pub summary: SummaryView,
+    /// Results of the review and preflight checks.
+    pub checks: Vec<CheckView>,
+    /// Codes of the warnings that an approval must list in `acks`.
+    pub required_acks: Vec<String>,
+    /// Rollout limits.
+    pub limits: LimitsView,
+    /// Approvals received.
+    pub approvals: Vec<ApprovalView>,
+    /// Number of approvals required, from 0 to 2.
+    pub approvals_required: u8,
+    /// Deadline for approving and starting the plan.
+    pub expires_at: Timestamp,
+    /// Details of the rejection or withdrawal, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ended: Option<EndedView>,
 }

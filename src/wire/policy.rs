@@ -16,7 +16,9 @@ pub struct PolicyBody {
     pub approvals: u8,
     /// Whether the author's own approval counts.
     pub author_may_approve: bool,
-    /// Milliseconds until a proposed plan expires.
+    /// Time until a proposed plan expires.
+    #[serde(rename = "ttl", with = "crate::wire::duration")]
+    #[schema(value_type = schema::DurationText)]
     pub ttl_ms: u64,
     /// Plans that move or repair at most this many slots are approved automatically. Promotions count as zero slots.
     /// `null` disables automatic approval.
@@ -49,9 +51,10 @@ pub struct LimitsPatch {
     #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u64>, minimum = 1)]
     pub bytes_per_second: Option<Option<u64>>,
-    /// Milliseconds that a range stays listed in `moving` after the `flip` driver changes its owner.
+    /// How long a range stays listed in `moving` after the `flip` driver changes its owner. At most `1d`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(maximum = 86_400_000)]
+    #[serde(rename = "overlap", with = "crate::wire::duration::option")]
+    #[schema(value_type = Option<schema::DurationText>)]
     pub overlap_ms: Option<u64>,
     /// Replaces the weekly UTC time windows in which actions may start. An empty list allows any time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -70,9 +73,10 @@ pub struct PolicyPatch {
     /// Whether the author's own approval counts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub author_may_approve: Option<bool>,
-    /// Milliseconds until a proposed plan expires, from one second to 30 days.
+    /// Time until a proposed plan expires, from one second to 30 days.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(minimum = 1000, maximum = 2_592_000_000_u64)]
+    #[serde(rename = "ttl", with = "crate::wire::duration::option")]
+    #[schema(value_type = Option<schema::DurationText>)]
     pub ttl_ms: Option<u64>,
     /// Plans that move or repair at most this many slots are approved automatically. Promotions count as zero slots.
     /// `null` disables automatic approval.
@@ -164,7 +168,7 @@ mod tests {
             patch.apply("policy", &base).unwrap_err().field
         };
         assert_eq!("policy.approvals", invalid_field(r#"{"approvals":3}"#));
-        assert_eq!("policy.ttl_ms", invalid_field(r#"{"ttl_ms":1}"#));
+        assert_eq!("policy.ttl", invalid_field(r#"{"ttl":"1ms"}"#));
         assert_eq!("policy.limits.slots_per_move", invalid_field(r#"{"limits":{"slots_per_move":0}}"#));
         assert!(serde_json::from_str::<PolicyPatch>(r#"{"approvals":1,"approvals":1}"#).is_err());
         assert!(serde_json::from_str::<PolicyPatch>(r#"{"aprovals":1}"#).is_err());

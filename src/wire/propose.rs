@@ -6,7 +6,9 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::plan::{GoalView, PlacementGoalView, PlanView};
-use super::{FieldError, LimitsPatch, NodeSpec, Revision, StatisticsView, Text, Timestamp, schema};
+use super::{
+    FieldError, LimitsPatch, NodeRef, NodeSpec, PlanSummary, Revision, StatisticsView, Text, Timestamp, schema,
+};
 use crate::domain::{Digest, NodeId, Objective, PlanId, PlanState, PrincipalName, RolloutState, ShardId, Weight};
 
 /// Proposes a plan and applies the listed desired-state changes in the same commit.
@@ -17,10 +19,10 @@ pub struct PlanRequest {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 4096)]
     pub add: Vec<NodeSpec>,
-    /// Nodes to drain.
+    /// Nodes to drain, by ID or `HOST:PORT`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(value_type = Vec<schema::Name>, max_items = 4096)]
-    pub drain: Vec<NodeId>,
+    #[schema(value_type = Vec<String>, max_items = 4096)]
+    pub drain: Vec<NodeRef>,
     /// Shards to drain, including all their nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<schema::Name>, max_items = 4096)]
@@ -71,13 +73,16 @@ pub struct PlanResponse {
     /// Cluster epoch after the request.
     pub epoch: u64,
     /// The plan, or `null` if no action is needed.
-    pub plan: Option<PlanView>,
+    pub plan: Option<PlanSummary>,
+    /// The complete plan. Present only for a dry run, whose plan is not stored and cannot be read from `plan.href`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub document: Option<PlanView>,
     /// Explains why no plan was created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_plan_reason: Option<String>,
 }
 
-/// A plan summary, as returned by list requests.
+/// A plan in a list or an event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlanItem {
     /// Plan ID.
@@ -131,7 +136,8 @@ impl PlanRequest {
                 None => Ok(()),
             }
         };
-        check_unique("drain", self.drain.iter().map(NodeId::as_str).collect())?;
+        let drain: Vec<String> = self.drain.iter().cloned().map(String::from).collect();
+        check_unique("drain", drain.iter().map(String::as_str).collect())?;
         check_unique("drain_shards", self.drain_shards.iter().map(ShardId::as_str).collect())?;
         check_unique("add", self.add.iter().filter_map(|node| node.name.as_ref()).map(NodeId::as_str).collect())?;
         let has_changes = !(self.add.is_empty()

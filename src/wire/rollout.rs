@@ -108,7 +108,7 @@ pub struct RolloutView {
     pub next_window_at: Option<Timestamp>,
     /// Progress counters.
     pub progress: ProgressBody,
-    /// Actions selected by the `actions` parameter. Defaults to in-flight and failed actions.
+    /// In-flight and failed actions. The plan's `actions` endpoint lists all actions.
     pub actions: Vec<RolloutAction>,
 }
 
@@ -207,6 +207,12 @@ impl RolloutAction {
     #[must_use]
     pub fn hint(&self) -> Option<&str> {
         self.error.as_ref()?.hint.as_deref()
+    }
+
+    /// Returns an action of a plan that has not started.
+    #[must_use]
+    pub fn pending(action: &Action) -> Self {
+        Self { action: action.into(), state: ActionStatus::Pending, since: None, attempts: 0, by: None, error: None }
     }
 
     /// Combines a plan action with its progress in `rollout`.

@@ -108,6 +108,11 @@ pub struct AddressText(#[expect(dead_code, reason = "only used to generate the s
 #[schema(min_length = 6, max_length = 253, example = "*.{zone}.example.com")]
 pub struct ZonePatternText(#[expect(dead_code, reason = "only used to generate the schema")] String);
 
+/// A duration such as `500ms`, `5s`, `1h30m` or `30d`.
+#[derive(ToSchema)]
+#[schema(min_length = 1, max_length = 24, example = "30s")]
+pub struct DurationText(#[expect(dead_code, reason = "only used to generate the schema")] String);
+
 /// A slot number.
 #[derive(ToSchema)]
 #[schema(minimum = 0, maximum = 16383, example = 12543)]

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{FieldError, PlanRef, Revision, Text, schema};
+use super::{FieldError, PlanSummary, Revision, Text, schema};
 use crate::domain::{NodeId, Shard, ShardId, ShardState, SlotRange, SlotSet, SlotTable, Weight, double_option};
 
 /// A shard: one primary node and its replicas.
@@ -90,7 +90,7 @@ pub struct ShardResponse {
     /// The updated shard.
     pub shard: ShardView,
     /// The proposed plan, or `null` if none was requested or no action is needed.
-    pub plan: Option<PlanRef>,
+    pub plan: Option<PlanSummary>,
     /// Explains why a requested plan was not created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_plan_reason: Option<String>,

@@ -11,14 +11,15 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("hashing", &["domain", "plan"]),
     ("state", &["domain"]),
     ("wire", &["domain"]),
+    ("render", &["domain", "plan", "wire"]),
     ("publish", &["domain", "wire"]),
     ("driver", &["domain", "cluster_nodes"]),
     ("raft", &["domain", "state"]),
     ("controller", &["domain", "plan", "state", "raft", "publish", "cluster_nodes", "driver"]),
     ("executor", &["domain", "driver", "controller"]),
-    ("server", &["domain", "wire", "controller", "publish", "hashing"]),
+    ("server", &["domain", "wire", "controller", "publish", "hashing", "render"]),
     ("client", &["domain", "wire"]),
-    ("cli", &["domain", "cluster_nodes", "plan", "hashing", "wire", "client"]),
+    ("cli", &["domain", "cluster_nodes", "plan", "hashing", "wire", "render", "client"]),
     ("app", &["domain", "raft", "controller", "executor", "driver", "server", "publish", "client"]),
 ];
 

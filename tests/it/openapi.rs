@@ -17,3 +17,16 @@ fn committed_openapi_document_is_current() {
         differing.map(|line| line + 1)
     );
 }
+
+#[test]
+fn error_reference_is_current() {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/errors.md");
+    let document = slotkeeper::server::openapi();
+    let codes = document["components"]["schemas"]["Problem"]["properties"]["code"]["description"].as_str().unwrap();
+    let page = std::fs::read_to_string(&path).unwrap();
+    let expected = [&page[..page.find("| Code |").unwrap()], &codes[codes.find("| Code |").unwrap()..]].concat();
+    if std::env::var_os("SLOTKEEPER_BLESS").is_some() {
+        std::fs::write(&path, &expected).unwrap();
+    }
+    assert_eq!(std::fs::read_to_string(&path).unwrap(), expected, "the error codes changed; run `make bless`");
+}

@@ -9,8 +9,8 @@ use crate::cli::api::Api;
 use crate::cli::error::CliError;
 use crate::cli::settings::Settings;
 use crate::cli::term::output::{Format, WIDTH, escape, plural, wrap};
-use crate::cli::term::short_ids::ShortIds;
 use crate::domain::Role;
+use crate::render::short_ids::ShortIds;
 use crate::wire::AuditView;
 
 const PAGE_SIZE: u16 = 200;

@@ -12,9 +12,9 @@ use crate::cli::shared::node_spec::{parse_address, parse_optional, parse_weight}
 use crate::cli::shared::prompt::{confirm, require_interactive};
 use crate::cli::shared::proposal;
 use crate::cli::term::output::Format;
-use crate::cli::term::short_ids::ShortIds;
 use crate::cli::term::table::{left, notes, render};
 use crate::domain::{Address, Host, NodeState};
+use crate::render::short_ids::ShortIds;
 use crate::wire::{DrainRequest, NodeAdd, NodePatch, NodeResponse, NodeRole, NodeView};
 
 #[derive(Subcommand, Clone, Debug)]

@@ -10,9 +10,9 @@ use crate::cli::shared::node_spec::parse_weight;
 use crate::cli::shared::prompt::{confirm, require_interactive};
 use crate::cli::shared::proposal;
 use crate::cli::term::output::Format;
-use crate::cli::term::short_ids::ShortIds;
 use crate::cli::term::table::{left, render, right};
 use crate::domain::{ShardState, SlotRange};
+use crate::render::short_ids::ShortIds;
 use crate::wire::{ShardDrainRequest, ShardPatch, ShardResponse, ShardView};
 
 #[derive(Subcommand, Clone, Debug)]

@@ -32,7 +32,7 @@ pub struct CreateArgs {
     /// client, mover, viewer, operator, approver or admin
     #[arg(long, value_name = "ROLE")]
     pub role: Role,
-    /// Token lifetime, such as 720h [default: no expiry]
+    /// Token lifetime, such as 30d [default: no expiry]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub expires_in: Option<Duration>,
     #[command(flatten)]

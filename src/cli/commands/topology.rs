@@ -9,10 +9,10 @@ use crate::cli::api::Api;
 use crate::cli::error::CliError;
 use crate::cli::settings::Settings;
 use crate::cli::term::output::Format;
-use crate::cli::term::short_ids::ShortIds;
 use crate::cli::term::table::{left, render, right};
 use crate::client::{CacheError, CacheOptions, TopologyCache};
 use crate::domain::{ShardState, Topology};
+use crate::render::short_ids::ShortIds;
 use crate::wire::TopologyBody;
 
 #[derive(Subcommand, Clone, Debug)]

@@ -285,22 +285,9 @@ fn token(flag: Option<&Path>, configured: Option<&Path>) -> Result<(Option<Secre
     Ok((token.map(SecretString::from), from))
 }
 
-/// Parses `500ms`, `10s`, `2m`, `1h` or a bare number of seconds.
+/// Parses the value of a duration flag.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let number: Option<u64> = digits.bytes().all(|b| b.is_ascii_digit()).then(|| digits.parse().ok()).flatten();
-    let ms_per_unit = match &text[digits.len()..] {
-        "ms" => Some(1),
-        "" | "s" => Some(1000),
-        "m" => Some(60_000),
-        "h" => Some(3_600_000),
-        _ => None,
-    };
-    number
-        .zip(ms_per_unit)
-        .and_then(|(number, unit)| number.checked_mul(unit))
-        .map(Duration::from_millis)
-        .ok_or_else(|| format!("expected a duration such as 500ms, 10s or 2m, got {text:?}"))
+    crate::domain::parse_duration(text).map_err(|invalid| invalid.reason)
 }
 
 #[cfg(test)]
@@ -328,7 +315,10 @@ mod tests {
         assert_eq!(duration("500ms"), Ok(Duration::from_millis(500)));
         assert_eq!(duration("10"), Ok(Duration::from_secs(10)));
         assert_eq!(duration("2m"), Ok(Duration::from_secs(120)));
-        for bad in ["", "s", "-1s", "1.5s", "1d", "10 s", "99999999999999999999s", "18446744073709551615h"] {
+        assert_eq!(duration("1.5s"), Ok(Duration::from_millis(1500)));
+        assert_eq!(duration("1h30m"), Ok(Duration::from_secs(5400)));
+        assert_eq!(duration("30d"), Ok(Duration::from_secs(2_592_000)));
+        for bad in ["", "s", "-1s", "5M", "1x", "36501d", "10 s", "99999999999999999999s", "18446744073709551615h"] {
             assert!(duration(bad).is_err(), "{bad}");
         }
     }

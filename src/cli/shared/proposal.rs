@@ -2,22 +2,21 @@
 
 use std::fmt::Write as _;
 
-use crate::cli::api::Api;
 use crate::cli::settings::Settings;
 use crate::cli::term::output::{Format, WIDTH, escape, plural, wrap};
 use crate::domain::CheckLevel;
-use crate::wire::PlanRef;
+use crate::wire::PlanSummary;
 use crate::wire::plan::CheckView;
 
 /// Describes the proposed plan and its failing checks, or why no plan is needed. Empty if no plan was requested.
 #[must_use]
-pub fn summary(plan: Option<&PlanRef>, no_plan_reason: Option<&str>, settings: &Settings) -> String {
+pub fn summary(plan: Option<&PlanSummary>, no_plan_reason: Option<&str>, settings: &Settings) -> String {
     match (plan, no_plan_reason) {
         (Some(plan), _) => format!(
             "Plan {} is proposed: {}.\n{}Next: slotkeeper{} plan show {}\n",
             plan.id,
             moves(plan.slots),
-            failing(&checks(plan, settings), settings.output.format),
+            failing(&plan.checks, settings.output.format),
             settings.global_flags(),
             plan.id
         ),
@@ -28,13 +27,6 @@ pub fn summary(plan: Option<&PlanRef>, no_plan_reason: Option<&str>, settings: &
 
 fn moves(slots: u32) -> String {
     format!("{} {}", plural(slots, "slot"), if slots == 1 { "moves" } else { "move" })
-}
-
-/// Fetches the plan's checks. Errors are ignored because the change has already been applied, and `plan show` lists the
-/// checks too.
-fn checks(plan: &PlanRef, settings: &Settings) -> Vec<CheckView> {
-    let result = Api::open(settings).and_then(|api| api.call(api.cluster.plan(&plan.id).show()));
-    result.map(|plan| plan.checks).unwrap_or_default()
 }
 
 fn failing(checks: &[CheckView], format: Format) -> String {

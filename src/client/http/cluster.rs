@@ -16,15 +16,15 @@ use crate::wire::{
     TopologyBody, TopologyDelta,
 };
 
-/// Maximum accepted staleness in milliseconds. It is well above the duration of an election.
-const STALE_MAX_MS: &str = "10000";
+/// Maximum accepted staleness. It is well above the duration of an election.
+const STALE_MAX: &str = "10s";
 
 /// Time allowed for a long poll in addition to its wait.
 const POLL_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// Makes a partitioned member reject the request instead of returning stale state.
 fn with_max_stale(request: Request) -> Request {
-    request.query("max_stale", STALE_MAX_MS)
+    request.query("max_stale", STALE_MAX)
 }
 
 /// A handle for requests to one cluster.
@@ -259,7 +259,7 @@ impl Cluster {
     ) -> Result<Option<Topology>, ClientError> {
         let Some(cached) = cached else { return self.topology().await.map(Some) };
         let (full, deadline) = (Request::get(self.path("/topology")), self.deadline());
-        let delta = since(full.clone(), cached.version).query("delta", "1");
+        let delta = since(full.clone(), cached.version).query("delta", "true");
         let received = self.send_prefer_fresh(&delta, deadline).await?;
         match read_update(&received, cached)? {
             Some(PollResponse::Newer(topology)) => Ok(Some(*topology)),
@@ -351,7 +351,7 @@ impl Cluster {
             limit = limit.max(wait + limit.min(POLL_GRACE_PERIOD));
         }
         if delta {
-            request = request.query("delta", "1");
+            request = request.query("delta", "true");
         }
         if require_fresh {
             request = with_max_stale(request);

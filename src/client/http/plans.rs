@@ -126,12 +126,13 @@ impl PlanHandle {
         self.cluster.client.call(Request::get(self.path("/rollout"))).await
     }
 
-    /// Fetches the rollout with all actions.
+    /// Fetches the rollout with all actions. The actions are read page by page and can be newer than the counters.
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn rollout_in_full(&self) -> Result<RolloutView, ClientError> {
-        self.cluster.client.call(Request::get(self.path("/rollout")).query("actions", "all")).await
+        let rollout = self.rollout().await?;
+        Ok(RolloutView { actions: self.cluster.client.list(Request::get(self.path("/actions"))).await?, ..rollout })
     }
 
     /// Pauses, resumes, aborts or rolls back the rollout.

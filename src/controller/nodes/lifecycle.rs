@@ -11,6 +11,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
 use super::survey::NodeInspector;
+use crate::controller::events::DRIFT_CALL;
 use crate::controller::{Caller, Change, ChangeResult, Cluster, ControlError, Controller, Op, Place};
 use crate::domain::{Address, ClusterName, Node, NodeId, Principal, Rejection, Topology};
 use crate::driver::DriverError;
@@ -186,6 +187,9 @@ impl Controller {
     async fn handle_leader_call(&self, text: &str) -> Option<String> {
         let mut leading = self.leading();
         let term = (*leading.borrow_and_update())?;
+        if text == DRIFT_CALL {
+            return serde_json::to_string(&self.drift_counts()).ok();
+        }
         let outcome: Outcome = match serde_json::from_str(text) {
             Ok(request) => tokio::select! {
                 biased;

@@ -6,6 +6,7 @@ use std::sync::PoisonError;
 use tracing::{info, warn};
 
 use super::survey;
+use crate::controller::events::DriftCounts;
 use crate::controller::{Caller, ControlError, Controller, Failover, Op};
 use crate::domain::{ClusterName, NodeId, ShardId};
 use crate::driver::drift::{self, Drift, DriftKind};
@@ -18,6 +19,8 @@ type DriftKey = (DriftKind, Option<ShardId>, Option<NodeId>);
 /// Tracks one cluster's drift across surveys.
 #[derive(Debug, Default)]
 pub(in crate::controller) struct DriftTracker {
+    /// The number of surveys in this term.
+    surveys: u64,
     /// The items in the last survey. An item that appears only once is treated as gossip delay.
     last: BTreeSet<DriftKey>,
     /// The items that appeared in two consecutive surveys and were logged.
@@ -80,6 +83,22 @@ impl Controller {
         counts
     }
 
+    /// Like [`Self::observed`], but includes clusters without drift. Omits clusters that this leader has not surveyed
+    /// twice yet, so that a leader change does not look like the end of their drift.
+    pub(in crate::controller) fn drift_counts(&self) -> DriftCounts {
+        let mut clusters = self.clusters();
+        clusters.retain(|cluster| self.inspector(cluster.driver).is_none() || cluster.shards.is_empty());
+        let mut counts: DriftCounts = clusters.iter().map(|cluster| (cluster.name.clone(), BTreeMap::new())).collect();
+        let observed = self.inner.observed.lock().unwrap_or_else(PoisonError::into_inner);
+        for (cluster, tracker) in observed.iter().filter(|(_, tracker)| tracker.surveys >= 2) {
+            let kinds = counts.entry(cluster.clone()).or_default();
+            for (kind, ..) in tracker.reported.keys() {
+                *kinds.entry(kind.as_str().to_owned()).or_default() += 1;
+            }
+        }
+        counts
+    }
+
     /// Discards the tracked drift of every cluster for which `keep` returns false.
     pub fn forget_observed(&self, keep: impl Fn(&ClusterName) -> bool) {
         self.inner.observed.lock().unwrap_or_else(PoisonError::into_inner).retain(|cluster, _| keep(cluster));
@@ -105,5 +124,6 @@ impl Controller {
             }
         }
         observed.last = current;
+        observed.surveys += 1;
     }
 }

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use super::{ShortIds, WIDTH, fit};
-use crate::cli::term::format::iec;
-use crate::cli::term::output::{escape, plural, wrap};
 use crate::domain::{LoadMetric, ShardId, ShardState, Tolerance};
+use crate::render::format::iec;
+use crate::render::text::{escape, plural, wrap};
 use crate::wire::plan::{CostView, LoadView, PlanView, ShardChangeView};
 
 /// Maximum number of shards listed without `--full`.

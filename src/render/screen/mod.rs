@@ -3,6 +3,7 @@
 mod load;
 mod sections;
 mod labels;
+mod markdown;
 #[cfg(test)]
 mod tests;
 
@@ -10,13 +11,14 @@ use std::fmt::Write as _;
 
 pub use sections::next;
 
-use crate::cli::term::output::{Output, Style, WIDTH, escape, wrap};
-use crate::cli::term::short_ids::ShortIds;
 use crate::domain::{CheckLevel, Instant, PlanState};
 use crate::plan::METHOD_CHECK;
+use crate::render::short_ids::ShortIds;
+use crate::render::text::{Style, WIDTH, escape, wrap};
 use crate::wire::plan::PlanView;
 
 #[derive(Clone, Copy, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the options are independent")]
 pub struct Screen<'a> {
     pub plan: &'a PlanView,
     pub cluster: &'a str,
@@ -31,7 +33,8 @@ pub struct Screen<'a> {
     pub stored: bool,
     /// The file that the plan was read from, if any.
     pub file: Option<&'a str>,
-    pub output: Output,
+    /// Use ANSI colors.
+    pub color: bool,
 }
 
 impl Screen<'_> {
@@ -60,6 +63,10 @@ impl Screen<'_> {
         text
     }
 
+    fn paint(&self, style: Style, text: &str) -> String {
+        style.paint(self.color, text)
+    }
+
     fn header(&self, names: &ShortIds) -> String {
         let plan = self.plan;
         let state = plan.state.as_str().to_uppercase().replace('_', " ");
@@ -72,7 +79,7 @@ impl Screen<'_> {
         let max_width = WIDTH.saturating_sub(plan.id.as_str().len() + state.chars().count() + 11);
         let head = format!("Plan {}  \"{}\"", plan.id, fit(&sections::title(plan, names), max_width));
         let padding = WIDTH.saturating_sub(head.chars().count() + state.chars().count()).max(1);
-        let mut text = format!("{head}{:padding$}{}\n", "", self.output.paint(state_style(plan.state), &state));
+        let mut text = format!("{head}{:padding$}{}\n", "", self.paint(state_style(plan.state), &state));
         let created = sections::minute(plan.created_at);
         let _ = write!(text, "cluster {} | by {} {created}", self.cluster, plan.author);
         if matches!(plan.state, PlanState::Proposed | PlanState::Approved) {
@@ -83,9 +90,9 @@ impl Screen<'_> {
         let fresh = if plan.state.is_final() || self.file.is_some() {
             String::new()
         } else if freshness.fresh {
-            format!(", now {}: {}", freshness.epoch, self.output.paint(Style::Good, "FRESH"))
+            format!(", now {}: {}", freshness.epoch, self.paint(Style::Good, "FRESH"))
         } else {
-            format!(", now {}: {}", freshness.epoch, self.output.paint(Style::Bad, "STALE"))
+            format!(", now {}: {}", freshness.epoch, self.paint(Style::Bad, "STALE"))
         };
         let _ = writeln!(text, "based on epoch {}{fresh}", plan.base.epoch);
         if !plan.intent.reason.is_empty() {
@@ -133,8 +140,8 @@ impl Screen<'_> {
         let fail_style = if fail > 0 { Style::Bad } else { Style::Good };
         let mut text = format!(
             "CHECKS   ok {ok}   {}   {}\n",
-            self.output.paint(warn_style, &format!("WARN {warn}")),
-            self.output.paint(fail_style, &format!("FAIL {fail}"))
+            self.paint(warn_style, &format!("WARN {warn}")),
+            self.paint(fail_style, &format!("FAIL {fail}"))
         );
         let shown: Vec<_> = self
             .plan
@@ -158,7 +165,7 @@ impl Screen<'_> {
             let indent = 6 + start.chars().count();
             let body = format!("{}{needs}", names.shorten(&escape(&check.message)));
             let lines = if self.wide { vec![body] } else { wrap(&body, WIDTH - indent) };
-            let _ = writeln!(text, "  {}{start}{}", self.output.paint(style, level), lines[0]);
+            let _ = writeln!(text, "  {}{start}{}", self.paint(style, level), lines[0]);
             for line in &lines[1..] {
                 let _ = writeln!(text, "{:indent$}{line}", "");
             }

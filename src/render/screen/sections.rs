@@ -5,10 +5,10 @@ use std::fmt::Write as _;
 
 use super::labels::Labels;
 use super::{Screen, WIDTH, fit};
-use crate::cli::term::format::{duration, first_ranges, iec, join_ranges, percent, si, signed, span};
-use crate::cli::term::output::{Style, escape, plural};
-use crate::cli::term::short_ids::ShortIds;
 use crate::domain::{CheckLevel, Instant, PlanState, ShardId, ShardState, Slot, SlotRange, ranges_of};
+use crate::render::format::{duration, first_ranges, iec, join_ranges, percent, si, signed, span};
+use crate::render::short_ids::ShortIds;
+use crate::render::text::{Style, escape, plural};
 use crate::wire::plan::{
     ActionKindView, CheckView, MoveView, PlacementView, PlanView, ShardChangeView, ShardWeight, SpreadView,
 };
@@ -32,12 +32,12 @@ impl Screen<'_> {
         }
         let verdict = if self.plan.load.as_ref().is_some_and(|load| load.unreached.is_some()) {
             // The lower bound applies only to plans that meet the tolerance.
-            self.output.paint(Style::Warn, "tolerance not reached")
+            self.paint(Style::Warn, "tolerance not reached")
         } else if summary.minimal {
-            self.output.paint(Style::Good, "MINIMAL")
+            self.paint(Style::Good, "MINIMAL")
         } else {
             let gap = i64::from(summary.slots) - i64::from(summary.lower_bound);
-            self.output.paint(Style::Warn, &format!("gap {gap}"))
+            self.paint(Style::Warn, &format!("gap {gap}"))
         };
         let mut text = format!(
             "  {} of 16384 slots move ({}), ranges {} -> {} | lower bound {}: {verdict}\n",
@@ -87,14 +87,18 @@ impl Screen<'_> {
         Some(format!("ETA {} or more{suffix}", duration(u64::from(summary.slots.div_ceil(rate)))))
     }
 
-    pub(super) fn shards(&self, names: &ShortIds) -> String {
+    pub(super) fn shown_shards(&self) -> Vec<&ShardChangeView> {
         let all = self.full || self.wide || self.plan.shards.len() <= SHARDS_SHOWN;
         let changed = |shard: &&ShardChangeView| shard.before != shard.after || self.is_new(shard);
-        let shown: Vec<_> = if all {
+        if all {
             self.plan.shards.iter().collect()
         } else {
             self.plan.shards.iter().filter(changed).take(SHARDS_SHOWN).collect()
-        };
+        }
+    }
+
+    pub(super) fn shards(&self, names: &ShortIds) -> String {
+        let shown = self.shown_shards();
         let max_width = if self.wide { usize::MAX } else { SHARD_WIDTH };
         let labels = Labels::of(self.plan, names);
         let name = |shard: &ShardChangeView| fit(&labels.shard(&shard.id, max_width), max_width);
@@ -121,11 +125,11 @@ impl Screen<'_> {
         text
     }
 
-    fn is_new(&self, shard: &ShardChangeView) -> bool {
+    pub(super) fn is_new(&self, shard: &ShardChangeView) -> bool {
         self.plan.intent.add.iter().any(|added| added.shard == shard.id)
     }
 
-    fn shard_note(&self, shard: &ShardChangeView) -> String {
+    pub(super) fn shard_note(&self, shard: &ShardChangeView) -> String {
         let mut notes = Vec::new();
         if shard.state == ShardState::Draining {
             notes.push("draining".to_owned());
@@ -372,7 +376,7 @@ pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
         PlanState::Proposed => {
             let mut acks = String::new();
             for check in plan.checks.iter().filter(|check| check.needs_ack && !is_acknowledged(plan, check)) {
-                acks.extend([" --ack ", &crate::cli::term::output::escape(&check.code)]);
+                acks.extend([" --ack ", &escape(&check.code)]);
             }
             vec![
                 format!("Next: slotkeeper{global_flags} plan approve {id}{acks} \\"),

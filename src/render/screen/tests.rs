@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::cli::term::output::Format;
 use crate::domain::{
     Base, Check, CheckLevel, ClusterId, Digest, DriverKind, Epoch, Fingerprint, Generation, Goal, Intent, Plan, PlanId,
     Principal, Role, Shard, ShardId, SlotTable, Tolerance, Version, Weight,
@@ -91,8 +90,13 @@ fn view() -> PlanView {
     PlanView::new(&plan, PlanStatus::proposed(&plan))
 }
 
+#[derive(Clone, Copy, PartialEq)]
+enum Format {
+    Table,
+    Wide,
+}
+
 fn render(plan: &PlanView, format: Format, full: bool) -> String {
-    let output = Output { format, color: false, quiet: false };
     let now = PROPOSED_AT.plus_ms(19 * 60 * 1000);
     let wide = format == Format::Wide;
     let text = Screen {
@@ -104,7 +108,7 @@ fn render(plan: &PlanView, format: Format, full: bool) -> String {
         wide,
         stored: true,
         file: None,
-        output,
+        color: false,
     }
     .render();
     let too_wide = text.lines().find(|line| line.chars().count() > WIDTH);

@@ -1,4 +1,4 @@
-//! Handlers for the manual driver, which lets an external mover claim and complete actions.
+//! Handlers that list actions, and that let an external mover claim and complete them.
 
 use axum::Json;
 use axum::extract::State;
@@ -9,10 +9,13 @@ use super::{PlanPath, WriteHeaders};
 use crate::controller::{Caller, Op};
 use crate::domain::{ActionId, Cause, CauseCode, ClusterName, PlanId, Rejection};
 use crate::server::error::ApiError;
-use crate::server::extract::query::PathParams;
+use crate::server::extract::pagination::page;
+use crate::server::extract::query::{Consistency, HasConsistency, ListQuery, PathParams, Read, number};
 use crate::server::extract::write::{Json as Body, MaybeJson, WriteRequest};
 use crate::server::{App, Shared};
-use crate::wire::{DoneRequest, FailedRequest, ReasonRequest, RolloutResponse, schema};
+use crate::wire::{
+    ActionStatus, DoneRequest, FailedRequest, Page, ReasonRequest, RolloutAction, RolloutResponse, schema,
+};
 
 /// Path parameters of an action.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -48,9 +51,54 @@ impl App {
         }
         let id = path.action.to_string();
         let plan = PlanPath { cluster: path.cluster, plan: path.plan };
-        let is_requested = |action: &crate::wire::RolloutAction| action.action.id.0.to_string() == id;
+        let is_requested = |action: &RolloutAction| action.action.id.0.to_string() == id;
         self.steer(caller, &plan, op, is_requested).await.map(Json)
     }
+}
+
+/// Query parameters for listing actions.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct ActionsQuery {
+    /// List only the actions in this state.
+    state: Option<ActionStatus>,
+    /// Maximum entries per page. Defaults to 100.
+    #[serde(default, deserialize_with = "number")]
+    #[param(minimum = 1, maximum = 1000)]
+    limit: Option<u16>,
+    /// The `next` value of the previous page.
+    cursor: Option<String>,
+    /// Read consistency. Defaults to `linearizable`.
+    #[serde(default)]
+    #[param(inline)]
+    consistency: Consistency,
+}
+
+impl HasConsistency for ActionsQuery {
+    fn consistency(&self) -> Consistency {
+        self.consistency
+    }
+}
+
+/// List a plan's actions.
+///
+/// All actions are `pending` until the plan starts.
+#[utoipa::path(get, path = "/v1/clusters/{cluster}/plans/{plan}/actions", tag = "plans", params(PlanPath, ActionsQuery),
+    responses((status = 200, description = "Actions, sorted by number.", body = Page<RolloutAction>)))]
+pub async fn list_actions(
+    State(app): State<Shared>,
+    PathParams(path): PathParams<PlanPath>,
+    Read(ActionsQuery { state, limit, cursor, consistency }): Read<ActionsQuery>,
+) -> Result<Json<Page<RolloutAction>>, ApiError> {
+    let (_, record) = app.plan(&path)?;
+    let actions = record.plan.body.actions.iter().map(|action| match &record.rollout {
+        Some(rollout) => RolloutAction::new(action, rollout),
+        None => RolloutAction::pending(action),
+    });
+    let selected = actions.enumerate().filter(|(_, action)| state.is_none_or(|state| action.state == state));
+    let entries = selected.map(|(index, action)| (format!("{index:010}"), action));
+    page(&ListQuery { limit, cursor, consistency }, entries, |(key, _)| key, |(_, action)| action).map(Json)
 }
 
 /// Claim an action.

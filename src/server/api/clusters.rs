@@ -8,8 +8,8 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::{ClusterPath, ConditionalHeaders, ListQuery, ReadQuery, WriteHeaders, missing_resource, with_etag};
-use crate::controller::Op;
-use crate::domain::Policy;
+use crate::controller::{ControlError, Op};
+use crate::domain::{Policy, Rejection};
 use crate::server::Shared;
 use crate::server::error::ApiError;
 use crate::server::extract::pagination::page;
@@ -81,8 +81,6 @@ pub async fn show_cluster(
     responses(
         (status = 200, description = "Changed.", body = ClusterResponse, headers(("ETag" = String))),
         (status = 412, description = "Revision mismatch.", body = Problem, content_type = "application/problem+json"),
-        (status = 428, description = "`If-Match` is missing.", body = Problem,
-            content_type = "application/problem+json"),
     ))]
 pub async fn configure_cluster(
     State(app): State<Shared>,
@@ -90,19 +88,25 @@ pub async fn configure_cluster(
     input: ConditionalWrite<Body<ClusterPatch>>,
 ) -> Result<Response, ApiError> {
     let Body(patch) = &input.body;
-    let if_match = Some(input.if_match()?);
-    // The patch is merged into the local state. The revision check prevents overwriting a newer policy.
-    app.controller.linearize().await?;
-    let current = app.controller.cluster(&name)?;
-    let base = current.policy.clone().with_driver(current.driver, patch.driver.unwrap_or(current.driver));
-    let policy = match &patch.policy {
-        Some(policy) => Some(policy.apply("policy", &base)?),
-        // Always include the policy with a driver change, so that a retry produces the same command.
-        None => patch.driver.map(|_| base),
+    let (required_revision, caller) = (input.if_match()?, input.caller(patch.reason.as_ref()));
+    // The patch is merged into the local state, so the command always checks the revision. Without `If-Match`, a
+    // concurrent change causes another merge instead of an error.
+    let receipt = loop {
+        app.controller.linearize().await?;
+        let current = app.controller.cluster(&name)?;
+        let base = current.policy.clone().with_driver(current.driver, patch.driver.unwrap_or(current.driver));
+        let policy = match &patch.policy {
+            Some(policy) => Some(policy.apply("policy", &base)?),
+            // Always include the policy with a driver change, so that a retry produces the same command.
+            None => patch.driver.map(|_| base),
+        };
+        let if_match = required_revision.or(Some(current.revision));
+        let op = Op::ConfigureCluster { name: name.clone(), if_match, driver: patch.driver, policy };
+        match app.controller.submit(&caller, op).await {
+            Err(ControlError::Rejected(Rejection::RevisionMismatch { .. })) if required_revision.is_none() => {}
+            result => break result.map_err(|error| app.cluster_error(&name, error))?,
+        }
     };
-    let op = Op::ConfigureCluster { name: name.clone(), if_match, driver: patch.driver, policy };
-    let caller = input.caller(patch.reason.as_ref());
-    let receipt = app.controller.submit(&caller, op).await.map_err(|error| app.cluster_error(&name, error))?;
     let cluster = app.controller.cluster(&name)?;
     let version = views::version_after(Some(&receipt), &cluster);
     let view = views::cluster(&cluster);
@@ -116,15 +120,13 @@ pub async fn configure_cluster(
     responses(
         (status = 200, description = "The last version of the deleted cluster.", body = Receipt),
         (status = 412, description = "Revision mismatch.", body = Problem, content_type = "application/problem+json"),
-        (status = 428, description = "`If-Match` is missing.", body = Problem,
-            content_type = "application/problem+json"),
     ))]
 pub async fn delete_cluster(
     State(app): State<Shared>,
     PathParams(ClusterPath { cluster: name }): PathParams<ClusterPath>,
     input: ConditionalWrite<NoBody, RemovalQuery>,
 ) -> Result<Json<Receipt>, ApiError> {
-    let if_match = Some(input.if_match()?);
+    let if_match = input.if_match()?;
     let before = app.controller.cluster(&name).ok();
     let caller = input.caller(input.query.reason.as_ref());
     let op = Op::DeleteCluster { name: name.clone(), if_match };

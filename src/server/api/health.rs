@@ -12,7 +12,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use crate::server::Shared;
 use crate::server::error::ApiError;
-use crate::server::extract::query::Query;
+use crate::server::extract::query::{Query, flag};
 use crate::server::metrics::OPENMETRICS;
 
 /// The result of a successful health check.
@@ -41,8 +41,9 @@ pub struct HealthCheck {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct ReadyQuery {
-    /// Include the individual checks. The value is ignored.
-    pub verbose: Option<String>,
+    /// Include the individual checks.
+    #[serde(default, deserialize_with = "flag")]
+    pub verbose: bool,
 }
 
 /// Links to the API's entry points.
@@ -105,7 +106,7 @@ pub async fn readyz(State(app): State<Shared>, Query(query): Query<ReadyQuery>) 
         },
     ];
     if checks.iter().all(|check| check.ok) {
-        let checks = if query.verbose.is_some() { checks } else { Vec::new() };
+        let checks = if query.verbose { checks } else { Vec::new() };
         return Ok(Json(HealthView { status: "ok", checks }));
     }
     let failures: Vec<String> =

@@ -5,6 +5,7 @@ mod audit;
 mod clusters;
 mod comparisons;
 mod drift;
+mod events;
 mod health;
 mod import;
 mod members;
@@ -19,6 +20,7 @@ mod statistics;
 mod snapshots;
 mod tokens;
 mod topology;
+mod waiting;
 mod whoami;
 
 use std::fmt::Display;
@@ -40,7 +42,7 @@ use super::routes::Route;
 use super::{App, Shared};
 use crate::controller::{Cluster, ControlError, PlanRecord, Receipt};
 use crate::domain::{ClusterName, NodeId, PlanId, Rejection, ShardId};
-use crate::wire::{Revision, schema};
+use crate::wire::{NodeRef, Revision, schema};
 
 /// Returns all routes. Both the router and the `OpenAPI` document are built from them.
 pub fn routes() -> OpenApiRouter<Shared> {
@@ -58,6 +60,7 @@ pub fn routes() -> OpenApiRouter<Shared> {
         .routes(routes!(members::transfer_leadership))
         .routes(routes!(members::join))
         .routes(routes!(audit::list_audit))
+        .routes(routes!(events::stream_events))
         .routes(routes!(tokens::list_tokens, tokens::create_token))
         .routes(routes!(tokens::revoke_token))
         .routes(routes!(snapshots::take_snapshot))
@@ -88,10 +91,12 @@ pub fn routes() -> OpenApiRouter<Shared> {
         .routes(routes!(rollouts::abort_rollout))
         .routes(routes!(rollouts::roll_back_rollout))
         .routes(routes!(rollouts::throttle_rollout))
+        .routes(routes!(actions::list_actions))
         .routes(routes!(actions::begin_action))
         .routes(routes!(actions::finish_action))
         .routes(routes!(actions::fail_action))
         .routes(routes!(topology::topology))
+        .routes(routes!(events::stream_topology))
         .routes(routes!(slots::show_slot))
         .routes(routes!(slots::explain_slot))
         .routes(routes!(slots::key_slot))
@@ -118,9 +123,9 @@ pub struct NodePath {
     /// Cluster name.
     #[param(value_type = schema::Name, inline)]
     pub cluster: ClusterName,
-    /// Node ID.
-    #[param(value_type = schema::Name, inline)]
-    pub node: NodeId,
+    /// Node ID, or the node's `HOST:PORT`.
+    #[param(value_type = String, min_length = 1, example = "10.0.4.12:6379")]
+    pub node: NodeRef,
 }
 
 /// Path parameters of a shard.
@@ -162,9 +167,9 @@ pub struct WriteHeaders {
 #[into_params(parameter_in = Header)]
 #[expect(dead_code, reason = "only used for OpenAPI; the extractor parses the headers")]
 pub struct ConditionalHeaders {
-    /// The resource's current `ETag`.
-    #[param(rename = "If-Match", pattern = "^\"r(0|[1-9][0-9]{0,18})\"$", example = "\"r1\"")]
-    if_match: String,
+    /// Applies the request only if the resource still has this `ETag`. `*` matches any revision.
+    #[param(rename = "If-Match", pattern = "^([*]|\"r(0|[1-9][0-9]{0,18})\")$", example = "\"r1\"")]
+    if_match: Option<String>,
     /// Makes retries safe. A repeated request with the same key returns the result without being applied again.
     #[param(rename = "Idempotency-Key", min_length = 1, max_length = 128, pattern = "^[ -~]+$")]
     idempotency_key: Option<String>,
@@ -186,7 +191,26 @@ fn missing_resource(receipt: Option<&Receipt>, resource: &str, id: &dyn Display)
     Rejection::not_found(resource, id).into()
 }
 
+/// Returns the ID of a node. An unknown ID is passed on, because the same request may add that node.
+fn node_id(cluster: &Cluster, node: &NodeRef) -> Result<NodeId, Rejection> {
+    match node {
+        NodeRef::Id(id) => Ok(id.clone()),
+        NodeRef::Address(address) => {
+            cluster.nodes.at(&address.host, address.port).cloned().ok_or_else(|| Rejection::not_found("node", address))
+        }
+    }
+}
+
 impl App {
+    /// Returns the ID of the node that a write refers to. An address is looked up in the latest committed state.
+    async fn resolve_node(&self, cluster: &ClusterName, node: NodeRef) -> Result<NodeId, ApiError> {
+        if let NodeRef::Id(id) = node {
+            return Ok(id);
+        }
+        self.controller.linearize().await?;
+        Ok(node_id(&*self.controller.cluster(cluster)?, &node)?)
+    }
+
     /// Looks up a plan and its cluster.
     fn plan(&self, path: &PlanPath) -> Result<(Arc<Cluster>, Arc<PlanRecord>), ApiError> {
         let cluster = self.controller.cluster(&path.cluster)?;

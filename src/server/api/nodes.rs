@@ -11,7 +11,7 @@ use utoipa::IntoParams;
 use super::clusters::RemovalQuery;
 use super::node_spec::InspectedNodes;
 use super::{
-    ClusterPath, ConditionalHeaders, ListQuery, NodePath, ReadQuery, WriteHeaders, missing_resource, with_etag,
+    ClusterPath, ConditionalHeaders, ListQuery, NodePath, ReadQuery, WriteHeaders, missing_resource, node_id, with_etag,
 };
 use crate::controller::{Caller, Change, ChangeResult, Choice, Propose};
 use crate::domain::{ClusterName, Goal, NodeId, Rejection, Tolerance};
@@ -76,7 +76,7 @@ fn node_response(changed: &ChangeResult, node: &NodeId) -> Result<NodeResponse, 
         epoch: version.epoch.0,
         shard: node.shard.clone(),
         node,
-        plan: changed.plan.as_ref().map(|record| views::plan_ref(&cluster.name, record)),
+        plan: changed.plan.as_ref().map(|record| views::plan_summary(cluster, record)),
         no_plan_reason: changed.no_plan_reason.clone(),
         notes: Vec::new(),
     })
@@ -135,7 +135,8 @@ pub async fn show_node(
     _: Read,
 ) -> Result<Response, ApiError> {
     let cluster = app.controller.cluster(&path.cluster)?;
-    let node = views::node(&cluster, &path.node).ok_or_else(|| Rejection::not_found("node", &path.node))?;
+    let id = node_id(&cluster, &path.node)?;
+    let node = views::node(&cluster, &id).ok_or_else(|| Rejection::not_found("node", &id))?;
     Ok(with_etag(StatusCode::OK, node.revision.0, node))
 }
 
@@ -145,18 +146,17 @@ pub async fn show_node(
     responses(
         (status = 200, description = "Changed.", body = NodeResponse, headers(("ETag" = String))),
         (status = 412, description = "Revision mismatch.", body = Problem, content_type = "application/problem+json"),
-        (status = 428, description = "`If-Match` is missing.", body = Problem,
-            content_type = "application/problem+json"),
     ))]
 pub async fn change_node(
     State(app): State<Shared>,
     PathParams(NodePath { cluster, node }): PathParams<NodePath>,
     input: ConditionalWrite<Body<NodePatch>>,
 ) -> Result<Response, ApiError> {
+    let node = app.resolve_node(&cluster, node).await?;
     let Body(patch) = &input.body;
     let change = Change::SetNode {
         node: node.clone(),
-        if_match: Some(input.if_match()?),
+        if_match: input.if_match()?,
         host: patch.host.clone(),
         port: patch.port.map(std::num::NonZeroU16::get),
         zone: patch.zone.clone(),
@@ -174,15 +174,14 @@ pub async fn change_node(
     responses(
         (status = 200, description = "Removed.", body = NodeRemoved),
         (status = 412, description = "Revision mismatch.", body = Problem, content_type = "application/problem+json"),
-        (status = 428, description = "`If-Match` is missing.", body = Problem,
-            content_type = "application/problem+json"),
     ))]
 pub async fn remove_node(
     State(app): State<Shared>,
     PathParams(NodePath { cluster, node }): PathParams<NodePath>,
     input: ConditionalWrite<NoBody, RemovalQuery>,
 ) -> Result<Json<NodeRemoved>, ApiError> {
-    let (if_match, caller) = (Some(input.if_match()?), input.caller(input.query.reason.as_ref()));
+    let node = app.resolve_node(&cluster, node).await?;
+    let (if_match, caller) = (input.if_match()?, input.caller(input.query.reason.as_ref()));
     let removed = app.controller.remove_node(&caller, &cluster, &node, if_match).await;
     let (changed, notes) = removed.map_err(|error| app.cluster_error(&cluster, error))?;
     let version = changed.version;
@@ -200,6 +199,7 @@ pub async fn drain_node(
     PathParams(NodePath { cluster, node }): PathParams<NodePath>,
     input: WriteRequest<MaybeJson<DrainRequest>>,
 ) -> Result<Json<NodeResponse>, ApiError> {
+    let node = app.resolve_node(&cluster, node).await?;
     let MaybeJson(drain) = &input.body;
     let change = Change::DrainNode { node: node.clone(), lost: drain.lost };
     let propose = rebalance_proposal(drain.propose, drain.reason.as_ref());
@@ -218,6 +218,7 @@ pub async fn undrain_node(
     PathParams(NodePath { cluster, node }): PathParams<NodePath>,
     input: WriteRequest<NoBody, UndrainQuery>,
 ) -> Result<Json<NodeResponse>, ApiError> {
+    let node = app.resolve_node(&cluster, node).await?;
     let query = &input.query;
     let change = Change::UndrainNode { node: node.clone() };
     let propose = rebalance_proposal(query.propose, query.reason.as_ref());

@@ -4,21 +4,23 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
-use axum::http::StatusCode;
-use axum::http::header::LOCATION;
+use axum::http::header::{CONTENT_TYPE, LOCATION, VARY, X_CONTENT_TYPE_OPTIONS};
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::node_spec::InspectedNodes;
-use super::{ClusterPath, ListQuery, PlanPath, ReadQuery, WriteHeaders, with_etag};
+use super::{ClusterPath, ListQuery, PlanPath, ReadQuery, WriteHeaders, node_id, with_etag};
 use crate::controller::{
     Caller, Candidate, Change, ChangeResult, Choice, Cluster, ControlError, PlanRecord, Propose, Subject,
 };
 use crate::domain::{ClusterName, Goal, Invalid, PlanId, Rejection, ShardId, Slot, Statistics, Tolerance};
+use crate::render::screen::Screen;
 use crate::server::error::ApiError;
+use crate::server::extract::accept::{JSON, MARKDOWN, TEXT, negotiate};
 use crate::server::extract::pagination::page;
-use crate::server::extract::query::{Consistency, HasConsistency, PathParams, Read, number};
+use crate::server::extract::query::{Consistency, HasConsistency, PathParams, Read, flag, number};
 use crate::server::extract::write::{Json as Body, WriteRequest};
 use crate::server::{App, Shared, views};
 use crate::wire::{FieldError, Page, PlanDiff, PlanExplainView, PlanItem, PlanRequest, PlanResponse, PlanView, schema};
@@ -85,7 +87,11 @@ async fn desired_changes(
     let InspectedNodes { specs, candidates } = app.inspect(caller, cluster, requested).await?;
     let requested: Vec<_> = specs.iter().enumerate().map(|(index, spec)| (spec, path(index))).collect();
     let mut changes = app.add_node_changes(cluster, &requested)?;
-    changes.extend(request.drain.iter().map(|node| Change::DrainNode { node: node.clone(), lost: false }));
+    let current = app.controller.cluster(cluster)?;
+    for (index, node) in request.drain.iter().enumerate() {
+        let node = node_id(&current, node).map_err(|error| ApiError::from(error).field(format!("drain[{index}]")))?;
+        changes.push(Change::DrainNode { node, lost: false });
+    }
     changes.extend(request.drain_shards.iter().map(|shard| Change::DrainShard { shard: shard.clone() }));
     changes.extend(request.reweight.iter().map(|(shard, weight)| Change::SetShard {
         shard: shard.clone(),
@@ -135,25 +141,26 @@ fn map_field_name(error: ControlError) -> ControlError {
 }
 
 /// Builds the response body for a proposal.
-pub fn plan_response(changed: &ChangeResult) -> PlanResponse {
+fn plan_response(changed: &ChangeResult, dry_run: bool) -> PlanResponse {
     let cluster = &changed.cluster;
     let version = changed.version;
-    let mut plan = changed.plan.as_ref().map(|record| views::plan(cluster, record));
-    if let (None, Some(plan)) = (&changed.receipt, &mut plan) {
+    let mut document = changed.plan.as_ref().filter(|_| dry_run).map(|record| views::plan(cluster, record));
+    if let Some(plan) = &mut document {
         // A dry run uses a modified copy of the cluster, whose epoch was never committed.
         plan.freshness.epoch = version.epoch.0;
     }
     PlanResponse {
         generation: version.generation.0,
         epoch: version.epoch.0,
-        plan,
+        plan: changed.plan.as_ref().map(|record| views::plan_summary(cluster, record)),
+        document,
         no_plan_reason: changed.no_plan_reason.clone(),
     }
 }
 
 /// Responds with 201 if a new plan was stored, and with 200 otherwise.
-pub fn respond(changed: &ChangeResult) -> Response {
-    let body = plan_response(changed);
+pub fn respond(changed: &ChangeResult, dry_run: bool) -> Response {
+    let body = plan_response(changed, dry_run);
     match changed.plan.as_deref() {
         Some(record) if changed.receipt.is_some() => {
             let location = format!("/v1/clusters/{}/plans/{}", changed.cluster.name, record.plan.id);
@@ -193,7 +200,7 @@ pub async fn propose_plan(
     }
     let changed = app.controller.change(&caller, &name, desired, Some(propose), input.query.dry_run).await;
     let changed = changed.map_err(|error| app.cluster_error(&name, map_field_name(error)))?;
-    Ok(respond(&changed))
+    Ok(respond(&changed, input.query.dry_run))
 }
 
 /// List plans.
@@ -212,16 +219,59 @@ pub async fn list_plans(
     page(&query, records, |(key, _)| key, |(_, record)| views::plan_item(record)).map(Json)
 }
 
+/// Query parameters for reading a plan.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct ShowQuery {
+    /// List every shard, range and check in the text and Markdown formats. JSON is always complete.
+    #[serde(default, deserialize_with = "flag")]
+    full: bool,
+    /// Read consistency. Defaults to `linearizable`.
+    #[serde(default)]
+    #[param(inline)]
+    consistency: Consistency,
+}
+
+impl HasConsistency for ShowQuery {
+    fn consistency(&self) -> Consistency {
+        self.consistency
+    }
+}
+
 /// Show a plan.
-#[utoipa::path(get, path = "/v1/clusters/{cluster}/plans/{plan}", tag = "plans", params(PlanPath, ReadQuery),
-    responses((status = 200, description = "The plan.", body = PlanView, headers(("ETag" = String)))))]
+///
+/// `Accept` selects the format: JSON by default, `text/plain` for the output of `slotkeeper plan show`, or
+/// `text/markdown` for a ticket or pull request.
+#[utoipa::path(get, path = "/v1/clusters/{cluster}/plans/{plan}", tag = "plans", params(PlanPath, ShowQuery),
+    responses((status = 200, description = "The plan.", headers(("ETag" = String)),
+        content((PlanView = "application/json"), (String = "text/plain"), (String = "text/markdown")))))]
 pub async fn show_plan(
     State(app): State<Shared>,
     PathParams(path): PathParams<PlanPath>,
-    _: Read,
+    Read(query): Read<ShowQuery>,
+    headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let (cluster, record) = app.plan(&path)?;
-    Ok(with_etag(StatusCode::OK, record.revision, views::plan(&cluster, &record)))
+    let (plan, name) = (views::plan(&cluster, &record), cluster.name.as_str());
+    let global_flags = if name == "default" { String::new() } else { format!(" --cluster {name}") };
+    let screen = Screen {
+        plan: &plan,
+        cluster: name,
+        global_flags: &global_flags,
+        now: app.controller.now(),
+        full: query.full,
+        wide: false,
+        stored: true,
+        file: None,
+        color: false,
+    };
+    let response = match negotiate(&headers, &[JSON, TEXT, MARKDOWN]) {
+        Some(TEXT) => screen.render().into_response(),
+        Some(MARKDOWN) => ([(CONTENT_TYPE, "text/markdown; charset=utf-8")], screen.markdown()).into_response(),
+        _ => with_etag(StatusCode::OK, record.revision, &plan),
+    };
+    Ok(([(VARY, "accept"), (X_CONTENT_TYPE_OPTIONS, "nosniff")], response).into_response())
 }
 
 /// Explain a plan's decision for a slot or shard.

@@ -24,7 +24,8 @@ impl App {
         let response = PlanResponse {
             generation: version.generation.0,
             epoch: version.epoch.0,
-            plan: Some(views::plan(&cluster, &record)),
+            plan: Some(views::plan_summary(&cluster, &record)),
+            document: None,
             no_plan_reason: None,
         };
         Ok(with_etag(StatusCode::OK, record.revision, response))
@@ -122,5 +123,5 @@ pub async fn refresh_plan(
     let caller = input.caller(request.reason.as_ref());
     let changed = app.controller.change(&caller, &path.cluster, Vec::new(), Some(propose), false).await;
     let changed = changed.map_err(|error| app.cluster_error(&path.cluster, error))?;
-    Ok(respond(&changed))
+    Ok(respond(&changed, false))
 }

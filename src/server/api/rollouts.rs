@@ -1,21 +1,25 @@
 //! Handlers that start, inspect and control rollouts.
 
-use axum::Json;
+use std::time::Duration;
+
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
+use super::waiting::{STALE_MAX, WAIT_MAX};
 use super::{PlanPath, WriteHeaders};
 use crate::controller::{Caller, Op, PlanRecord, SteerVerb};
-use crate::domain::{Instant, Rejection};
+use crate::domain::{Instant, Rejection, RolloutState};
+use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
-use crate::server::extract::query::{Consistency, HasConsistency, PathParams, Read};
+use crate::server::extract::query::{Consistency, HasConsistency, PathParams, Read, duration};
 use crate::server::extract::write::{Json as Body, MaybeJson, WriteRequest};
 use crate::server::{App, Shared, views};
 use crate::wire::{
-    ActionStatus, ReasonRequest, RolloutAction, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest,
+    ActionStatus, Problem, ReasonRequest, RolloutAction, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest,
 };
 
 /// The actions to include in a rollout response.
@@ -25,8 +29,6 @@ pub enum ActionFilter {
     /// In-flight and failed actions.
     #[default]
     Open,
-    /// All actions.
-    All,
     /// No actions.
     None,
 }
@@ -40,6 +42,14 @@ pub struct RolloutQuery {
     #[serde(default)]
     #[param(inline)]
     pub actions: ActionFilter,
+    /// How long to wait for a change of state, such as `30s`. Capped at `55s`.
+    #[serde(default, deserialize_with = "duration")]
+    #[param(value_type = Option<String>, example = "30s")]
+    pub wait: Option<Duration>,
+    /// The state that the client last received. The wait ends at once if the rollout has another state. Defaults to the
+    /// state when the request arrives.
+    #[param(value_type = Option<String>, example = "running")]
+    pub known_state: Option<RolloutState>,
     /// Read consistency. Defaults to `linearizable`.
     #[serde(default)]
     #[param(inline)]
@@ -55,7 +65,6 @@ impl HasConsistency for RolloutQuery {
 impl ActionFilter {
     fn matches(self, action: &RolloutAction) -> bool {
         match self {
-            Self::All => true,
             Self::None => false,
             Self::Open => {
                 // An action whose rollback failed stays `done` but has an error.
@@ -94,6 +103,18 @@ impl App {
         Ok(RolloutResponse { generation: version.generation.0, epoch: version.epoch.0, rollout })
     }
 
+    /// Waits while the rollout is unfinished and in the `known` state, which defaults to its current state.
+    async fn wait_for_state_change(&self, path: &PlanPath, mut known: Option<RolloutState>) -> Result<(), ApiError> {
+        let mut applied = self.controller.applied();
+        loop {
+            let state = self.plan(path)?.1.rollout.as_ref().map(|rollout| rollout.state);
+            known = known.or(state);
+            if state != known || state.is_none_or(RolloutState::is_final) || applied.changed().await.is_err() {
+                return Ok(());
+            }
+        }
+    }
+
     async fn steer_with_verb(
         &self,
         path: &PlanPath,
@@ -108,15 +129,31 @@ impl App {
     }
 }
 
-/// Show a rollout.
+/// Show a rollout, or wait for its state to change.
+///
+/// With `wait`, the response is sent when the state changes or the time is up. A finished rollout is returned at once.
 #[utoipa::path(get, path = "/v1/clusters/{cluster}/plans/{plan}/rollout", tag = "rollouts",
     params(PlanPath, RolloutQuery),
-    responses((status = 200, description = "The rollout.", body = RolloutView)))]
+    responses(
+        (status = 200, description = "The rollout.", body = RolloutView),
+        (status = 429, description = "Too many long polls.", body = Problem, content_type = "application/problem+json"),
+    ))]
 pub async fn show_rollout(
     State(app): State<Shared>,
     PathParams(path): PathParams<PlanPath>,
     Read(query): Read<RolloutQuery>,
+    Extension(context): Extension<Context>,
 ) -> Result<Json<RolloutView>, ApiError> {
+    if let Some(wait) = query.wait {
+        let _permit = app.admit_waiter()?;
+        // A member without a leader would otherwise report an outdated state as unchanged.
+        let max_stale = (query.consistency != Consistency::Local).then_some(STALE_MAX);
+        tokio::select! {
+            changed = app.wait_for_state_change(&path, query.known_state) => changed?,
+            interrupt = app.wait_for_interrupt(&context, max_stale) => interrupt?,
+            () = tokio::time::sleep(wait.min(WAIT_MAX)) => {}
+        }
+    }
     let (_, record) = app.plan(&path)?;
     view(&record, app.controller.now(), |action| query.actions.matches(action)).map(Json)
 }

@@ -36,7 +36,7 @@ impl App {
             generation: version.generation.0,
             epoch: version.epoch.0,
             shard,
-            plan: changed.plan.as_ref().map(|record| views::plan_ref(&cluster.name, record)),
+            plan: changed.plan.as_ref().map(|record| views::plan_summary(cluster, record)),
             no_plan_reason: changed.no_plan_reason,
         })
     }
@@ -77,8 +77,6 @@ pub async fn show_shard(
         (status = 200, description = "Changed; no slot has moved yet.", body = ShardResponse,
             headers(("ETag" = String))),
         (status = 412, description = "Revision mismatch.", body = Problem, content_type = "application/problem+json"),
-        (status = 428, description = "`If-Match` is missing.", body = Problem,
-            content_type = "application/problem+json"),
     ))]
 pub async fn change_shard(
     State(app): State<Shared>,
@@ -86,7 +84,7 @@ pub async fn change_shard(
     input: ConditionalWrite<Body<ShardPatch>>,
 ) -> Result<Response, ApiError> {
     let Body(update) = &input.body;
-    let if_match = Some(input.if_match()?);
+    let if_match = input.if_match()?;
     update.validate()?;
     let change = Change::SetShard {
         shard: path.shard.clone(),

@@ -6,31 +6,26 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::header::{ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, IF_NONE_MATCH};
-use axum::http::{Extensions, HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use axum::response::Response;
 use serde::Deserialize;
-use tokio::time::Instant;
 use utoipa::IntoParams;
 
 use super::ClusterPath;
-use crate::domain::{ClusterName, Epoch, Generation, Rejection, TokenId, Version, is_plain_number};
+use super::waiting::WAIT_MAX;
+use crate::domain::{ClusterName, Epoch, Generation, Rejection, Version, parse_duration};
 use crate::publish::{LEADER, ROLE, Rendered, STALE_MS, Snapshot};
-use crate::server::conn::context::{Connection, Context};
+use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
-use crate::server::extract::query::{Consistency, PathParams, Query, number, version};
-use crate::server::middleware::auth;
+use crate::server::extract::query::{Consistency, PathParams, Query, duration, flag, version};
 use crate::server::{App, Shared};
 use crate::wire::{Problem, TopologyResponse};
 
 /// The route of [`topology`].
 pub const PATH: &str = "/v1/clusters/{cluster}/topology";
 
-/// Maximum duration of a long poll.
-const WAIT_MAX: Duration = Duration::from_secs(55);
 /// How long a read waits for this member to publish a required version.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-/// Minimum interval between staleness checks during a long poll.
-const STALENESS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Query parameters for reading the topology.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -42,23 +37,23 @@ pub struct TopologyQuery {
     #[param(value_type = Option<String>, pattern = "^(0|[1-9][0-9]{0,19})\\.(0|[1-9][0-9]{0,19})$",
         example = "1772460300.41")]
     pub after: Option<Version>,
-    /// Set to `1` to accept a delta if it is smaller than the full topology. Requires `after`. `kind` in the response
-    /// identifies the format.
-    #[serde(default, deserialize_with = "delta_flag")]
-    #[param(minimum = 0, maximum = 1)]
-    pub delta: Option<u8>,
-    /// How long to wait for a version newer than `after`, such as `30s` or `500ms`. The default unit is seconds. Capped
-    /// at 55 s.
-    #[param(example = "30s")]
-    pub wait: Option<String>,
+    /// Accept a delta if it is smaller than the full topology. Requires `after`. `kind` in the response identifies the
+    /// format.
+    #[serde(default, deserialize_with = "flag")]
+    pub delta: bool,
+    /// How long to wait for a version newer than `after`, such as `30s` or `500ms`. Capped at `55s`.
+    #[serde(default, deserialize_with = "duration")]
+    #[param(value_type = Option<String>, example = "30s")]
+    pub wait: Option<Duration>,
     /// Minimum acceptable version, as `GENERATION.EPOCH`. Use it to read your own writes.
     #[serde(default, deserialize_with = "version")]
     #[param(value_type = Option<String>, pattern = "^(0|[1-9][0-9]{0,19})\\.(0|[1-9][0-9]{0,19})$")]
     pub min_version: Option<Version>,
-    /// Maximum staleness of this member's state, in milliseconds. If it is exceeded, including during a long poll, the
+    /// Maximum staleness of this member's state, such as `10s`. If it is exceeded, including during a long poll, the
     /// response is 503.
-    #[serde(default, deserialize_with = "number")]
-    pub max_stale: Option<u64>,
+    #[serde(default, deserialize_with = "duration")]
+    #[param(value_type = Option<String>, example = "10s")]
+    pub max_stale: Option<Duration>,
     /// Read consistency. Defaults to `local`. `linearizable` includes all writes committed before the request; `lease`
     /// does the same but assumes bounded clock drift.
     #[param(inline)]
@@ -87,15 +82,10 @@ pub async fn topology(
     request: Request,
 ) -> Result<Response, ApiError> {
     let headers = request.headers();
-    let wait = match &query.wait {
-        Some(text) => parse_wait(text).ok_or_else(|| {
-            ApiError::malformed("invalid wait: expected a duration such as 30s or 500ms").field("wait")
-        })?,
-        None => preferred_wait(headers).unwrap_or(Duration::ZERO),
-    };
-    let delta = query.delta == Some(1);
+    let wait = query.wait.or_else(|| preferred_wait(headers)).unwrap_or_default();
+    let delta = query.delta;
     if delta && query.after.is_none() {
-        return Err(ApiError::malformed("delta=1 requires `after`").field("delta"));
+        return Err(ApiError::malformed("delta=true requires `after`").field("delta"));
     }
     app.controller.ready()?;
     if let Some(max_stale) = query.max_stale {
@@ -117,8 +107,8 @@ pub async fn topology(
     }
     // Drop the request body before the long wait.
     let (parts, _) = request.into_parts();
-    let interrupts = PollInterrupts::new(&parts.extensions, query.max_stale);
-    let found = app.wait_newer(&cluster, after, wait, &interrupts).await?;
+    let context = parts.extensions.get().ok_or_else(|| ApiError::internal("the request has no context"))?;
+    let found = app.wait_newer(&cluster, after, wait, context, query.max_stale).await?;
     if let Some(snapshot) = found {
         return Ok(app.respond_newer(&snapshot, after, delta, &parts.headers));
     }
@@ -128,22 +118,6 @@ pub async fn topology(
         return Ok(app.respond_newer(&newest, after, delta, &parts.headers));
     }
     Ok(app.respond_unchanged(&newest, &parts.headers))
-}
-
-/// Conditions that end a long poll early: shutdown, token revocation and staleness.
-struct PollInterrupts<'a> {
-    connection: Option<&'a Connection>,
-    token: Option<&'a TokenId>,
-    max_stale: Option<u64>,
-}
-
-impl<'a> PollInterrupts<'a> {
-    fn new(extensions: &'a Extensions, max_stale: Option<u64>) -> Self {
-        let context = extensions.get::<Context>();
-        let caller = context.and_then(|context| context.principal.as_ref());
-        let connection = context.and_then(|context| context.connection.as_deref());
-        Self { connection, token: caller.and_then(|caller| caller.token.as_ref()), max_stale }
-    }
 }
 
 impl App {
@@ -169,44 +143,13 @@ impl App {
     }
 
     /// Returns the newest snapshot, waiting briefly if a new cluster has not been published yet.
-    async fn wait_until_published(&self, cluster: &ClusterName) -> Result<Arc<Snapshot>, ApiError> {
+    pub(super) async fn wait_until_published(&self, cluster: &ClusterName) -> Result<Arc<Snapshot>, ApiError> {
         match self.newest(cluster) {
             Err(error) if error.status() == StatusCode::SERVICE_UNAVAILABLE => {
                 let found = self.controller.publisher().wait_newer(cluster, Version::default(), CATCH_UP_TIMEOUT).await;
                 found.ok_or(error)
             }
             found => found,
-        }
-    }
-
-    /// Returns the minimum time until staleness exceeds `max_stale` milliseconds, or an error if it already does.
-    fn time_until_stale(&self, max_stale: u64) -> Result<Duration, ApiError> {
-        match self.controller.standing().stale_ms {
-            Some(stale_ms) if stale_ms <= max_stale => Ok(Duration::from_millis(max_stale - stale_ms)),
-            stale_ms => {
-                let detail = stale_ms.map_or_else(
-                    || "this member has not caught up with its group yet".to_owned(),
-                    |stale_ms| format!("this member's state is {stale_ms} ms old (max_stale is {max_stale})"),
-                );
-                // Close the connection so that a load balancer can pick another member.
-                Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "stale-member", detail).close())
-            }
-        }
-    }
-
-    /// Resolves when staleness exceeds `max_stale` milliseconds.
-    async fn wait_until_stale(&self, max_stale: u64) -> ApiError {
-        loop {
-            match self.time_until_stale(max_stale) {
-                // Jitter prevents all waiting clients from switching members at once.
-                Ok(left) => {
-                    tokio::time::sleep(
-                        left.max(STALENESS_CHECK_INTERVAL).mul_f64(1.0 + self.controller.random_fraction() / 8.0),
-                    )
-                    .await;
-                }
-                Err(error) => return error,
-            }
         }
     }
 
@@ -236,43 +179,19 @@ impl App {
         cluster: &ClusterName,
         after: Version,
         wait: Duration,
-        interrupts: &PollInterrupts<'_>,
+        context: &Context,
+        max_stale: Option<Duration>,
     ) -> Result<Option<Arc<Snapshot>>, ApiError> {
         if wait.is_zero() {
             return Ok(None);
         }
-        let publisher = self.controller.publisher();
-        if publisher.waiting() >= self.config.waiters_max {
-            let detail = format!("too many pending long polls (limit {}); retry later", self.config.waiters_max);
-            return Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, "too-many-waiters", detail));
-        }
+        let _permit = self.admit_waiter()?;
         // Shorten the wait randomly so that clients that started together do not poll again together.
         let wait = wait.min(WAIT_MAX);
         let wait = wait.saturating_sub(wait.mul_f64(self.controller.random_fraction() / 16.0));
-        let deadline = Instant::now() + wait;
-        let stopped = async {
-            match interrupts.connection {
-                Some(connection) => connection.stopped().await,
-                None => std::future::pending().await,
-            }
-        };
-        let revoked = async {
-            match interrupts.token {
-                Some(token) => self.controller.wait_until_token_invalid(token).await,
-                None => std::future::pending().await,
-            }
-        };
-        let stale = async {
-            match interrupts.max_stale {
-                Some(max_stale) => self.wait_until_stale(max_stale).await,
-                None => std::future::pending().await,
-            }
-        };
         tokio::select! {
-            found = publisher.wait_newer(cluster, after, deadline - Instant::now()) => Ok(found),
-            () = stopped => Ok(None),
-            error = stale => Err(error),
-            () = revoked => Err(auth::revoked_error()),
+            found = self.controller.publisher().wait_newer(cluster, after, wait) => Ok(found),
+            interrupt = self.wait_for_interrupt(context, max_stale) => interrupt.map(|()| None),
         }
     }
 
@@ -335,14 +254,6 @@ impl App {
     }
 }
 
-fn delta_flag<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<u8>, D::Error> {
-    match String::deserialize(deserializer)?.as_str() {
-        "0" => Ok(Some(0)),
-        "1" => Ok(Some(1)),
-        other => Err(serde::de::Error::custom(format!("invalid value {other:?}: expected 0 or 1"))),
-    }
-}
-
 const PREFER: HeaderName = HeaderName::from_static("prefer");
 
 /// Formats a header value. Single digits, the usual case on the leader, need no allocation.
@@ -360,19 +271,9 @@ fn predecessor(version: Version) -> Version {
     }
 }
 
-/// Parses `30s`, `500ms`, `30`, `1.5` or `1e9` and clamps the result to [`WAIT_MAX`]. The default unit is seconds.
+/// Parses a duration and clamps it to [`WAIT_MAX`].
 fn parse_wait(text: &str) -> Option<Duration> {
-    let (number, scale) = match (text.strip_suffix("ms"), text.strip_suffix('s')) {
-        (Some(number), _) => (number, 0.001),
-        (None, Some(number)) => (number, 1.0),
-        (None, None) => (text, 1.0),
-    };
-    let (digits, exponent) = number.split_once('e').map_or((number, "0"), |(digits, exponent)| (digits, exponent));
-    let (integer, part) = digits.split_once('.').unwrap_or((digits, "0"));
-    let is_canonical = is_plain_number(integer) && is_plain_number(exponent);
-    let is_canonical = is_canonical && !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
-    let seconds: f64 = number.parse().ok().filter(|_| is_canonical)?;
-    Some(Duration::from_secs_f64((seconds * scale).min(WAIT_MAX.as_secs_f64())))
+    parse_duration(text).ok().map(|wait| wait.min(WAIT_MAX))
 }
 
 /// Parses `Prefer: wait=30`. Invalid values are ignored, as RFC 7240 requires.
@@ -418,13 +319,32 @@ mod tests {
         assert_eq!(Some(Duration::from_secs(30)), parse_wait("30s"));
         assert_eq!(Some(Duration::from_secs(30)), parse_wait("30"));
         assert_eq!(Some(Duration::from_millis(500)), parse_wait("500ms"));
-        for long in ["1e9", "1e999", "55s", "99999999999999999999999s"] {
+        for long in ["55s", "3m", "30d", "1000000000"] {
             assert_eq!(Some(WAIT_MAX), parse_wait(long), "{long}");
         }
         assert_eq!(Some(Duration::from_millis(1050)), parse_wait("1.05s"));
         for bad in [
-            "abc", "", "s", "-1", "nan", "inf", "infs", "+3", "3 s", "3m", "05s", "5.", ".5", "1e", "1e+3", "1e03",
-            "1.+3", "1_0", "0x5",
+            "abc",
+            "",
+            "s",
+            "-1",
+            "nan",
+            "inf",
+            "infs",
+            "+3",
+            "3 s",
+            "1e9",
+            "1e999",
+            "99999999999999999999999s",
+            "05s",
+            "5.",
+            ".5",
+            "1e",
+            "1e+3",
+            "1e03",
+            "1.+3",
+            "1_0",
+            "0x5",
         ] {
             assert_eq!(None, parse_wait(bad), "{bad}");
         }

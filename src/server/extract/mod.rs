@@ -1,5 +1,6 @@
 //! Extractors that parse and validate paths, queries, headers and bodies.
 
+pub mod accept;
 mod json;
 pub mod pagination;
 pub mod query;

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::marker::PhantomData;
 use std::str::FromStr;
+use std::time::Duration;
 
 use axum::extract::path::ErrorKind;
 use axum::extract::rejection::PathRejection;
@@ -15,7 +16,7 @@ use serde::{Deserialize, Deserializer};
 use utoipa::IntoParams;
 
 use crate::controller::Freshness;
-use crate::domain::{Version, is_plain_number};
+use crate::domain::{Version, is_plain_number, parse_duration};
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
 use crate::server::middleware::auth;
@@ -140,9 +141,8 @@ impl<T: DeserializeOwned + Send> FromRequestParts<Shared> for PathParams<T> {
 /// again and tracks the failing field.
 async fn path_segment_error<T: DeserializeOwned + Send>(parts: &mut Parts, app: &Shared, message: &str) -> ApiError {
     let field = Path::<InvalidField<T>>::from_request_parts(parts, app).await.ok().and_then(|Path(field)| field.0);
-    // The parameter name replaces the message's own subject.
-    let reason = message.split_once(": ").map_or(message, |(_, reason)| reason);
-    ApiError::invalid(field.as_deref().unwrap_or("path"), reason)
+    ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, "invalid-argument", message)
+        .field(field.as_deref().unwrap_or("path"))
 }
 
 /// The name of the first field of `T` that fails to deserialize.
@@ -179,6 +179,20 @@ fn find_invalid_parameter<Q: DeserializeOwned>(query: &str) -> Option<String> {
 pub fn version<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Version>, D::Error> {
     let text = String::deserialize(deserializer)?;
     text.parse().map(Some).map_err(D::Error::custom)
+}
+
+/// Parses a duration such as `30s`.
+pub fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
+    parse_duration(&String::deserialize(deserializer)?).map(Some).map_err(|invalid| D::Error::custom(invalid.reason))
+}
+
+/// Parses `true` or `false`. A parameter without a value, as in `?verbose`, is true.
+pub fn flag<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
+    match String::deserialize(deserializer)?.as_str() {
+        "" | "true" => Ok(true),
+        "false" => Ok(false),
+        other => Err(D::Error::custom(format!("invalid value {other:?}: expected true or false"))),
+    }
 }
 
 /// Parses an integer without a sign or leading zeros.

@@ -44,7 +44,7 @@ pub struct MaybeJson<T>(pub T);
 #[derive(Debug)]
 pub struct NoBody;
 
-/// A parsed write request. Unconditional writes reject `If-Match`, so that clients do not assume it was checked.
+/// A parsed write request. Unconditional writes reject a revision in `If-Match` instead of ignoring it.
 #[derive(Debug)]
 pub struct WriteRequest<P, Q = NoQuery, const CONDITIONAL: bool = false> {
     pub body: P,
@@ -54,7 +54,7 @@ pub struct WriteRequest<P, Q = NoQuery, const CONDITIONAL: bool = false> {
     if_match: Vec<HeaderValue>,
 }
 
-/// A write request that requires `If-Match`.
+/// A write request that supports `If-Match`.
 pub type ConditionalWrite<P, Q = NoQuery> = WriteRequest<P, Q, true>;
 
 impl<P, Q, const CONDITIONAL: bool> WriteRequest<P, Q, CONDITIONAL> {
@@ -69,21 +69,19 @@ impl<P, Q, const CONDITIONAL: bool> WriteRequest<P, Q, CONDITIONAL> {
 }
 
 impl<P, Q> ConditionalWrite<P, Q> {
-    /// Parses the revision in `If-Match`.
-    pub fn if_match(&self) -> Result<u64, ApiError> {
-        let [value] = self.if_match.as_slice() else {
-            if !self.if_match.is_empty() {
-                return Err(ApiError::malformed("duplicate If-Match header").field("If-Match"));
-            }
-            let detail = "send If-Match with the resource's revision, such as \"r1\"";
-            let error = ApiError::new(StatusCode::PRECONDITION_REQUIRED, "precondition-required", detail);
-            return Err(error.field("If-Match"));
+    /// Returns the revision that `If-Match` requires, or `None` if the header is absent or `*`.
+    pub fn if_match(&self) -> Result<Option<u64>, ApiError> {
+        let value = match self.if_match.as_slice() {
+            [] => return Ok(None),
+            [value] if value == "*" => return Ok(None),
+            [value] => value,
+            _ => return Err(ApiError::malformed("duplicate If-Match header").field("If-Match")),
         };
         let revision = value.to_str().ok().filter(|text| text.starts_with('"')).and_then(|text| text.parse().ok());
         let Revision(revision) = revision.ok_or_else(|| {
-            ApiError::malformed("invalid If-Match: expected one ETag such as \"r3\"").field("If-Match")
+            ApiError::malformed("invalid If-Match: expected * or one ETag such as \"r3\"").field("If-Match")
         })?;
-        Ok(revision)
+        Ok(Some(revision))
     }
 }
 
@@ -120,7 +118,7 @@ impl<P: Payload, Q: DeserializeOwned + Send, const CONDITIONAL: bool> FromReques
             Idempotency { key, request }
         });
         let if_match: Vec<_> = parts.headers.get_all(IF_MATCH).iter().cloned().collect();
-        if !CONDITIONAL && !if_match.is_empty() {
+        if !CONDITIONAL && if_match.iter().any(|value| value != "*") {
             let detail = "this operation does not support If-Match; remove the header";
             return Err(ApiError::malformed(detail).field("If-Match"));
         }

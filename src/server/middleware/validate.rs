@@ -1,13 +1,15 @@
 //! Validation that runs before authentication: framing, size limits, `Host`, `Origin` and `Accept`.
 
-use axum::extract::Request;
-use axum::http::header::{ACCEPT, HOST, ORIGIN, TRANSFER_ENCODING};
+use axum::extract::{MatchedPath, Request};
+use axum::http::header::{HOST, ORIGIN, TRANSFER_ENCODING};
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Version};
 
 use crate::server::App;
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
+use crate::server::extract::accept::{JSON, negotiate};
+use crate::server::routes::other_media_types;
 
 const URI_MAX_BYTES: usize = 8 * 1024;
 /// Limit on the total size of all header names and values.
@@ -40,8 +42,11 @@ pub fn check_request(app: &App, request: &Request) -> Result<(), ApiError> {
     }
     check_host(request, app.config.insecure_dev)?;
     if uri.path().starts_with("/v1/") && !accepts_json(headers) {
-        let detail = "the Accept header must allow application/json";
-        return Err(ApiError::new(StatusCode::NOT_ACCEPTABLE, "not-acceptable", detail).field("Accept"));
+        let others = other_media_types(request.extensions().get().map_or("", MatchedPath::as_str));
+        if negotiate(headers, others).is_none() {
+            let detail = format!("the Accept header must allow {}", [others, &[JSON]].concat().join(" or "));
+            return Err(ApiError::new(StatusCode::NOT_ACCEPTABLE, "not-acceptable", detail).field("Accept"));
+        }
     }
     Ok(())
 }
@@ -104,17 +109,7 @@ fn is_loopback(host: &str) -> bool {
 
 /// Returns whether `Accept` allows JSON with a quality above 0.
 fn accepts_json(headers: &HeaderMap) -> bool {
-    let mut ranges = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).peekable();
-    if ranges.peek().is_none() {
-        return true;
-    }
-    ranges.flat_map(|value| value.split(',')).any(|range| {
-        let mut parts = range.split(';').map(str::trim);
-        let media = parts.next().unwrap_or_default();
-        let excluded = parts.any(|p| p.strip_prefix("q=").is_some_and(|q| q.parse::<f32>().is_ok_and(|q| q <= 0.0)));
-        let offered = ["*/*", "application/*", "application/json", "application/problem+json", ""];
-        offered.iter().any(|offered| offered.eq_ignore_ascii_case(media)) && !excluded
-    })
+    negotiate(headers, &[JSON, "application/problem+json"]).is_some()
 }
 
 #[cfg(test)]
@@ -125,7 +120,7 @@ mod tests {
     fn accept_header_must_allow_json() {
         let accepts = |accept: &str| {
             let mut headers = HeaderMap::new();
-            headers.insert(ACCEPT, accept.parse().unwrap());
+            headers.insert("accept", accept.parse().unwrap());
             accepts_json(&headers)
         };
         for yes in ["*/*", "application/json", "text/html, application/*;q=0.5", "Application/JSON;q=0.1"] {

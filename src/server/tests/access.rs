@@ -17,6 +17,7 @@ fn fill_path(path: &str) -> String {
         .split('/')
         .map(|part| match part {
             "{cluster}" => "default",
+            "events" => "events?timeout=0s",
             "{slot}" => "7",
             "{action}" => "a-1",
             "{*rest}" => "index.css",
@@ -32,8 +33,8 @@ async fn every_route_admits_exactly_the_permitted_roles() {
     let server = Server::start().await;
     for route in ROUTES {
         for role in Role::OF_TOKENS {
-            // Without a body and `If-Match`, writes stop at validation.
-            let response = server.send(role, route.method, &fill_path(route.path), &[], b"").await;
+            // The invalid `If-Match` stops writes at validation.
+            let response = server.send(role, route.method, &fill_path(route.path), &["if-match: x"], b"").await;
             let admitted = response.status != 403 && response.status != 401;
             let expected = match route.access {
                 Access::Open => true,

@@ -152,12 +152,11 @@ async fn replay_after_resource_deletion_returns_409() {
 }
 
 #[tokio::test]
-async fn revisions_are_required_and_compared() {
+async fn revisions_are_compared_if_present() {
     let server = Server::start().await;
     let path = "/v1/clusters/default";
     let body = br#"{"policy":{"approvals":0}}"#;
     let change = |headers: &'static [&'static str]| server.send(Role::Admin, "PATCH", path, headers, body);
-    assert_eq!("precondition-required", change(&[JSON]).await.problem(428));
     let mismatch = change(&[JSON, "if-match: \"r9\""]).await;
     assert_eq!("revision-mismatch", mismatch.problem(412));
     assert_eq!("r1", mismatch.json()["revision"]);
@@ -165,7 +164,7 @@ async fn revisions_are_required_and_compared() {
     assert_eq!(("malformed", "If-Match"), (twice.problem(400).as_str(), twice.json()["field"].as_str().unwrap()));
     for bad in [
         &[JSON, "if-match: r1"],
-        &[JSON, "if-match: *"],
+        &[JSON, "if-match: *, *"],
         &[JSON, "if-match: W/\"r1\""],
         &[JSON, "if-match: \"r01\""],
         &[JSON, "if-match: \"r+1\""],
@@ -177,8 +176,8 @@ async fn revisions_are_required_and_compared() {
     let patched = change(&[JSON, "if-match: \"r1\""]).await;
     assert_eq!((200, Some("\"r2\"")), (patched.status, patched.header("etag")));
     assert_eq!(0, patched.json()["cluster"]["policy"]["approvals"]);
-    let deleted = server.send(Role::Admin, "DELETE", path, &[], b"").await;
-    assert_eq!("precondition-required", deleted.problem(428));
+    let deleted = server.send(Role::Admin, "DELETE", path, &["if-match: \"r1\""], b"").await;
+    assert_eq!("revision-mismatch", deleted.problem(412));
     let deleted = server.send(Role::Admin, "DELETE", path, &["if-match: \"r2\""], b"").await;
     assert_eq!(200, deleted.status);
     assert!(deleted.json()["generation"].as_u64().unwrap() > 0);
@@ -284,7 +283,7 @@ async fn invalid_queries_return_400() {
         "/v1/clusters/default/topology?wait=abc",
         "/v1/clusters/default/topology?after=1",
         "/v1/clusters/default/topology?after=1.18446744073709551616",
-        "/v1/clusters/default/topology?delta=1",
+        "/v1/clusters/default/topology?delta=true",
         "/v1/clusters/default/keyslot",
     ] {
         assert_eq!("malformed", server.get(path).await.problem(400), "{path}");
@@ -314,7 +313,7 @@ async fn only_local_reads_succeed_without_a_leader() {
         assert_eq!("unavailable", response.problem(503), "{method} {path}");
         assert_eq!(Some("1"), response.header("retry-after"));
     }
-    assert_eq!("stale-member", server.get("/v1/clusters/default/topology?max_stale=5").await.problem(503));
+    assert_eq!("stale-member", server.get("/v1/clusters/default/topology?max_stale=5ms").await.problem(503));
     assert_eq!(200, server.get("/v1/clusters?consistency=local").await.status);
     assert_eq!(200, server.get("/v1/clusters/default/topology").await.status);
 }
@@ -345,7 +344,7 @@ async fn query_errors_name_the_parameter() {
         (format!("{topology}?wait=%2B5s"), "wait"),
         (format!("{topology}?wait=05"), "wait"),
         (format!("{topology}?after=1.1&delta=2"), "delta"),
-        (format!("{topology}?delta=1"), "delta"),
+        (format!("{topology}?delta=true"), "delta"),
         (format!("{topology}?after=01.1"), "after"),
         (format!("{topology}?min_version=1.%2B1"), "min_version"),
         ("/v1/audit?after=%2B1".to_owned(), "after"),

@@ -12,6 +12,7 @@ use tokio::task::JoinHandle;
 
 use crate::controller::{BootstrapConfig, Caller, Controller, InMemoryGroup};
 use crate::domain::{DriverKind, Policy, PrincipalName, Role};
+use crate::server::error::codes::CODES;
 use crate::server::{ServerConfig, listener, router};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -68,6 +69,7 @@ impl TestResponse {
         let code = problem["code"].as_str().unwrap().to_owned();
         assert_eq!(format!("urn:slotkeeper:problem:{code}"), problem["type"].as_str().unwrap());
         assert!(!problem["detail"].as_str().unwrap().is_empty());
+        assert!(CODES.iter().any(|row| row.0 == code && row.1 == status), "{status} {code} is not documented");
         code
     }
 }

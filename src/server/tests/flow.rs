@@ -18,7 +18,8 @@ async fn propose_plan(server: &Server) -> (String, Value) {
     assert_eq!(dry.json()["plan"]["summary"], plan["summary"]);
     let href = format!("{CLUSTER}/plans/{}", plan["id"].as_str().unwrap());
     assert_eq!(Some(href.as_str()), response.header("location"));
-    (href, plan)
+    let document = server.get(&href).await.json();
+    (href, document)
 }
 
 /// Proposes and approves a plan.
@@ -61,8 +62,8 @@ async fn plan_is_proposed_approved_and_executed_by_a_mover() {
     assert_eq!("invalid-rollout-state", again.problem(409));
     server.as_role(Role::Operator, "POST", &format!("{href}/rollout/resume"), "").await;
 
-    let all = server.get(&format!("{href}/rollout?actions=all")).await.json();
-    let actions = all["actions"].as_array().unwrap().clone();
+    let all = server.get(&format!("{href}/actions?limit=1000")).await.json();
+    let actions = all["items"].as_array().unwrap().clone();
     assert_eq!(plan["actions"].as_array().unwrap().len(), actions.len());
     for (index, action) in actions.iter().enumerate() {
         let step = format!("{href}/rollout/actions/{}", action["id"].as_str().unwrap());
@@ -150,7 +151,7 @@ async fn dry_run_reports_the_current_version() {
     let path = format!("{CLUSTER}/plans?dry_run=true");
     let dry = server.as_role(Role::Operator, "POST", &path, r#"{"add":[{"host":"h","port":1}]}"#).await;
     assert_eq!(5461, dry.json()["plan"]["summary"]["slots"], "{}", dry.json());
-    assert_eq!(json!(epoch), dry.json()["plan"]["freshness"]["epoch"]);
+    assert_eq!(json!(epoch), dry.json()["document"]["freshness"]["epoch"]);
     assert_eq!((json!(generation), json!(epoch)), (dry.json()["generation"].clone(), dry.json()["epoch"].clone()));
 }
 

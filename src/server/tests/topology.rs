@@ -89,7 +89,7 @@ async fn long_poll_returns_the_next_epoch() {
 async fn long_poll_fails_when_the_member_becomes_stale() {
     let server = Server::start().await;
     let (g, e) = server.import_published().await;
-    let poll = format!("{PATH}?after={g}.{e}&wait=50s&max_stale=300");
+    let poll = format!("{PATH}?after={g}.{e}&wait=50s&max_stale=300ms");
     let make_stale = async {
         server.wait_for_long_poll().await;
         server.group.set_stale_ms(301);
@@ -112,7 +112,7 @@ async fn delta_is_returned_only_when_smaller() {
     let changed =
         server.send(Role::Admin, "PATCH", &path, &[&tag, "content-type: application/json"], br#"{"zone":"z9"}"#).await;
     assert_eq!(200, changed.status, "{}", changed.json());
-    let since = server.get(&format!("{PATH}?after={g}.{e}&delta=1&wait=5s")).await;
+    let since = server.get(&format!("{PATH}?after={g}.{e}&delta=true&wait=5s")).await;
     assert_eq!((200, (g, e + 1)), (since.status, version(&since)));
     let delta = since.json();
     assert_eq!(
@@ -122,10 +122,10 @@ async fn delta_is_returned_only_when_smaller() {
     assert_eq!((&delta["shards"][0]["primary"]["zone"], &delta["ranges"]), (&"z9".into(), &serde_json::json!([])));
     assert!(since.body.len() < server.get(PATH).await.body.len());
     for (after, kind) in [(format!("{g}.0"), "full"), (format!("{}.9", g - 1), "full")] {
-        assert_eq!(kind, server.get(&format!("{PATH}?after={after}&delta=1")).await.json()["kind"], "{after}");
+        assert_eq!(kind, server.get(&format!("{PATH}?after={after}&delta=true")).await.json()["kind"], "{after}");
     }
-    assert_eq!("full", server.get(&format!("{PATH}?after={g}.{e}&delta=0")).await.json()["kind"]);
-    assert_eq!(204, server.get(&format!("{PATH}?after={g}.{}&delta=1", e + 1)).await.status);
+    assert_eq!("full", server.get(&format!("{PATH}?after={g}.{e}&delta=false")).await.json()["kind"]);
+    assert_eq!(204, server.get(&format!("{PATH}?after={g}.{}&delta=true", e + 1)).await.status);
 }
 
 #[tokio::test]

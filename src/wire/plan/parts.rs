@@ -347,8 +347,9 @@ pub struct LimitsView {
     /// Byte rate limit across all actions. `null` means unlimited.
     #[schema(minimum = 1)]
     pub bytes_per_second: Option<u64>,
-    /// Milliseconds that a range stays listed in `moving` after the `flip` driver changes its owner.
-    #[schema(maximum = 86_400_000)]
+    /// How long a range stays listed in `moving` after the `flip` driver changes its owner. At most `1d`.
+    #[serde(rename = "overlap", with = "crate::wire::duration")]
+    #[schema(value_type = schema::DurationText)]
     pub overlap_ms: u64,
     /// Weekly UTC time windows in which actions may start. An empty list allows any time.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -12,7 +12,7 @@ use crate::domain::{
     ClusterId, Epoch, Generation, Invalid, SLOT_COUNT, ShardId, SlotSet, Topology, TopologyShard, Version,
 };
 
-/// A full topology or, if `delta=1` was requested and a smaller one is available, a delta.
+/// A full topology or, if `delta=true` was requested and a smaller one is available, a delta.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(untagged)]
 pub enum TopologyResponse {

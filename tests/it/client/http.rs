@@ -116,7 +116,7 @@ async fn node_query_selects_a_live_endpoint_first() {
 
 #[tokio::test]
 async fn topology_read_prefers_a_fresh_member() {
-    const FRESH: &str = "/v1/clusters/default/topology?max_stale=10000";
+    const FRESH: &str = "/v1/clusters/default/topology?max_stale=10s";
     let (mut isolated, mut other) = (MockServer::start().await, MockServer::start().await);
     let cluster = Client::new([&*isolated.address, &*other.address]).unwrap().cluster(&default());
     let map = topology("c", 7, 6, 2);

@@ -55,13 +55,13 @@ async fn loads_the_topology_and_polls_for_updates() {
     let cache = cache([&server.address]);
     assert!(cache.route(b"any").is_none() && cache.version().is_none());
     let first = server.next_request().await;
-    assert_eq!(first.target, "/v1/clusters/default/topology?max_stale=10000");
+    assert_eq!(first.target, "/v1/clusters/default/topology?max_stale=10s");
     first.reply(200, &topology("c", 7, 5, 1));
     assert_eq!(cache.ready(DEADLINE).await.unwrap().version(), version("7.5"));
     assert_eq!(port(&cache), 1);
     for _ in 0..2 {
         let poll = server.next_request().await;
-        assert_eq!(poll.target, "/v1/clusters/default/topology?after=7.5&wait=30000ms&delta=1&max_stale=10000");
+        assert_eq!(poll.target, "/v1/clusters/default/topology?after=7.5&wait=30000ms&delta=true&max_stale=10s");
         poll.reply_unchanged();
     }
     server.next_request().await.reply(200, &topology("c", 7, 6, 2));
@@ -154,7 +154,7 @@ async fn applies_deltas_and_refetches_after_a_gap() {
     // This delta starts at a version that the cache has not reached.
     server.next_request().await.reply(200, &delta(9, 11, 9));
     let full = server.next_request().await;
-    assert_eq!(full.target, "/v1/clusters/default/topology?after=7.8&wait=30000ms&max_stale=10000");
+    assert_eq!(full.target, "/v1/clusters/default/topology?after=7.8&wait=30000ms&max_stale=10s");
     assert_eq!((port(&cache), cache.version()), (4, Some(version("7.8"))));
     full.reply(200, &topology("c", 7, 11, 2));
     wait_for_version(&cache, "7.11").await;
@@ -216,7 +216,7 @@ async fn refreshes_are_coalesced_and_rate_limited() {
     let before = Instant::now();
     let callers: Vec<_> = (0..20).map(|_| refresh()).collect();
     let request = server.next_request().await;
-    assert!(request.target.ends_with("/topology?after=7.5&delta=1&max_stale=10000"), "no wait: {}", request.target);
+    assert!(request.target.ends_with("/topology?after=7.5&delta=true&max_stale=10s"), "no wait: {}", request.target);
     assert_eq!(request.header("accept-encoding"), "gzip");
     request.reply(200, &topology("c", 7, 6, 2));
     for caller in callers {
@@ -313,13 +313,13 @@ async fn polling_stops_when_the_last_clone_is_dropped() {
 
 #[tokio::test]
 async fn fails_over_from_a_stale_member() {
-    const STALE: &str = "&max_stale=10000";
+    const STALE: &str = "&max_stale=10s";
     let (mut isolated, mut other) = (MockServer::start().await, MockServer::start().await);
     let cache = cache([&isolated.address, &other.address]);
     isolated.next_request().await.reply(200, &topology("c", 7, 5, 1));
     cache.ready(DEADLINE).await.unwrap();
     let poll = isolated.next_request().await;
-    assert!(poll.target.ends_with(&format!("after=7.5&wait=30000ms&delta=1{STALE}")), "{}", poll.target);
+    assert!(poll.target.ends_with(&format!("after=7.5&wait=30000ms&delta=true{STALE}")), "{}", poll.target);
     poll.reply_problem(503, "stale-member");
     other.next_request().await.reply(200, &topology("c", 7, 6, 2));
     wait_for_version(&cache, "7.6").await;
@@ -329,17 +329,17 @@ async fn fails_over_from_a_stale_member() {
     poll.reply_problem(503, "stale-member");
     isolated.next_request().await.reply_problem(503, "stale-member");
     let poll = other.next_request().await;
-    assert!(poll.target.ends_with("after=7.6&wait=2000ms&delta=1"), "{}", poll.target);
+    assert!(poll.target.ends_with("after=7.6&wait=2000ms&delta=true"), "{}", poll.target);
     // A refresh also drops the staleness limit after trying each member once.
     let respond = async {
         for _ in 0..2 {
             let request = tokio::select! { request = isolated.next_request() => request, request = other.next_request() => request };
-            assert!(request.target.ends_with("max_stale=10000"), "{}", request.target);
+            assert!(request.target.ends_with("max_stale=10s"), "{}", request.target);
             request.reply_problem(503, "stale-member");
         }
         let request =
             tokio::select! { request = isolated.next_request() => request, request = other.next_request() => request };
-        assert!(request.target.ends_with("/topology?after=7.6&delta=1"), "{}", request.target);
+        assert!(request.target.ends_with("/topology?after=7.6&delta=true"), "{}", request.target);
         request.reply(200, &topology("c", 7, 6, 2));
     };
     let (refreshed, ()) = tokio::join!(cache.refresh(), respond);
@@ -348,7 +348,7 @@ async fn fails_over_from_a_stale_member() {
     tokio::time::sleep(Duration::from_millis(150)).await;
     poll.reply_unchanged();
     let poll = other.next_request().await;
-    assert!(poll.target.ends_with(&format!("wait=30000ms&delta=1{STALE}")), "{}", poll.target);
+    assert!(poll.target.ends_with(&format!("wait=30000ms&delta=true{STALE}")), "{}", poll.target);
 }
 
 #[tokio::test]
@@ -356,7 +356,7 @@ async fn initial_load_prefers_a_fresh_member() {
     let (mut isolated, mut other) = (MockServer::start().await, MockServer::start().await);
     let cache = cache([&isolated.address, &other.address]);
     let first = isolated.next_request().await;
-    assert_eq!(first.target, "/v1/clusters/default/topology?max_stale=10000");
+    assert_eq!(first.target, "/v1/clusters/default/topology?max_stale=10s");
     first.reply_problem(503, "stale-member");
     other.next_request().await.reply(200, &topology("c", 7, 6, 2));
     assert_eq!(cache.ready(DEADLINE).await.unwrap().version(), version("7.6"));

@@ -123,7 +123,7 @@ async fn restored_rollout_is_paused_with_its_actions_in_flight() {
     let mut old = Member::dev(temp_dir.path());
     old.ready().await;
     import(&old, "01-3m3r.nodes.txt").await;
-    set_limits(&old, json!({"slots_per_second": 500, "overlap_ms": 1000})).await;
+    set_limits(&old, json!({"slots_per_second": 500, "overlap": "1000ms"})).await;
     let plan = propose(&old, json!({"add": [{"name": "new-1", "host": "127.0.0.1", "port": 21003}]})).await;
     approve_and_start(&old, &old, &plan).await;
     wait_for_slots_done(&old, &plan, 100).await;

@@ -10,7 +10,7 @@ async fn rollout_survives_crashes_and_epochs_never_decrease() {
     let mut member = Member::dev(temp_dir.path());
     member.ready().await;
     import(&member, "01-3m3r.nodes.txt").await;
-    set_limits(&member, json!({"slots_per_second": 1000, "overlap_ms": 20})).await;
+    set_limits(&member, json!({"slots_per_second": 1000, "overlap": "20ms"})).await;
     let add = json!({"add": [
         {"name": "new-1", "host": "127.0.0.1", "port": 21003},
         {"name": "new-2", "host": "127.0.0.1", "port": 21004},

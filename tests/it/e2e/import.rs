@@ -29,7 +29,7 @@ async fn captured_cluster_nodes_are_imported_or_rejected_with_a_reason() {
         assert_eq!(imported.status, 200, "{name}: {}", imported.body);
         assert_eq!(imported.body["cluster"]["unassigned"], 0, "{name}");
         let request = json!({"add": [{"name": "new-1", "host": "127.0.0.9", "port": 7000}]});
-        let plan = member.post(&format!("{cluster}/plans"), request).await.expect(201)["plan"].clone();
+        let plan = member.propose(&cluster, request).await;
         assert_eq!(plan["summary"]["slots"], *min_moves, "{name}");
         assert_eq!(plan["summary"]["lower_bound"], *min_moves, "{name}");
     }
@@ -48,7 +48,7 @@ async fn captured_cluster_nodes_are_imported_or_rejected_with_a_reason() {
     assert_eq!((&imported["cluster"]["nodes"], &imported["cluster"]["unassigned"]), (&json!(1), &json!(16383)));
     // The only primary owns just slot 100. The plan assigns the other slots so that both shards own half.
     let request = json!({"add": [{"name": "new-1", "host": "127.0.0.9", "port": 7000}]});
-    let plan = member.post("/v1/clusters/open/plans", request).await.expect(201)["plan"].clone();
+    let plan = member.propose("/v1/clusters/open", request).await;
     assert_eq!((&plan["summary"]["slots"], &plan["summary"]["assigned"]), (&json!(0), &json!(16383)));
     assert!(target_counts(&plan).values().all(|&after| after == 8192), "{:?}", target_counts(&plan));
 }

@@ -267,7 +267,7 @@ async fn rollout_runs_each_action_once_across_leader_changes() {
     let mut group = Group::start(temp_dir.path(), [0, 1, 2]).await;
     let member = &group.members[0];
     import(member, "01-3m3r.nodes.txt").await;
-    set_limits(member, json!({"slots_per_second": 400, "overlap_ms": 50})).await;
+    set_limits(member, json!({"slots_per_second": 400, "overlap": "50ms"})).await;
     let response = member.get(CLUSTER).await;
     let etag = response.headers["etag"].to_str().unwrap().to_owned();
     let policy = json!({"policy": {"author_may_approve": true}});

@@ -7,9 +7,11 @@ mod comparisons;
 mod crash;
 mod data_dir;
 mod disk;
+mod events;
 mod explain;
 mod faults;
 mod group;
+mod http_conventions;
 mod import;
 mod joining;
 mod membership;
@@ -18,6 +20,7 @@ mod peer_address;
 mod peer_auth;
 mod placement;
 mod removal;
+mod rest_guide;
 mod smoke;
 mod store_identity;
 
@@ -45,8 +48,7 @@ async fn set_limits(member: &Member, limits: Value) {
 
 /// Creates a plan and returns it.
 async fn propose(member: &Member, request: Value) -> Value {
-    let response = member.post(&format!("{CLUSTER}/plans"), request).await.expect(201);
-    response["plan"].clone()
+    member.propose(CLUSTER, request).await
 }
 
 /// Approves the plan with all required acknowledgements and starts its rollout.

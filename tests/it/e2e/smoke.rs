@@ -54,7 +54,7 @@ async fn pause_resume_and_rollback_leave_no_slot_open() {
     member.ready().await;
     import(&member, "01-3m3r.nodes.txt").await;
     let original = slot_counts(&member).await;
-    set_limits(&member, json!({"slots_per_second": 1000, "overlap_ms": 50})).await;
+    set_limits(&member, json!({"slots_per_second": 1000, "overlap": "50ms"})).await;
     let plan = propose(&member, json!({"add": [{"name": "new-1", "host": "127.0.0.1", "port": 21003}]})).await;
     approve_and_start(&member, &member, &plan).await;
     wait_for_slots_done(&member, &plan, 200).await;
@@ -99,7 +99,7 @@ async fn external_mover_executes_a_manual_plan() {
         .await
         .expect(200);
     let request = json!({"add": [{"name": "new-1", "host": "127.0.0.1", "port": 21003}]});
-    let plan = member.post(&format!("{cluster}/plans"), request).await.expect(201)["plan"].clone();
+    let plan = member.propose(cluster, request).await;
     let looser = json!({"add": [{"host": "127.0.0.1", "port": 21004}], "limits": {"moves_per_source": 1000}});
     let dry = member.post(&format!("{cluster}/plans?dry_run=true"), looser.clone()).await;
     let real = member.post(&format!("{cluster}/plans"), looser).await;

@@ -228,6 +228,14 @@ impl Member {
         .await
     }
 
+    /// Proposes a plan for the cluster at `cluster_path` and returns the plan document.
+    pub async fn propose(&self, cluster_path: &str, request: Value) -> Value {
+        let response = self.post(&format!("{cluster_path}/plans"), request).await.expect(201);
+        let href = response["plan"]["href"].as_str().unwrap();
+        let read = || async { Some(self.get(href).await).filter(|response| response.status != 503) };
+        eventually("the plan is readable", read).await.expect(200)
+    }
+
     /// Waits until the member is ready and the default cluster exists.
     pub async fn ready(&self) {
         eventually("ready", || async {

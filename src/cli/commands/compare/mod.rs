@@ -13,7 +13,7 @@ use clap::Args;
 use crate::cli::api::Api;
 use crate::cli::error::{CliError, Exit};
 use crate::cli::settings::Settings;
-use crate::cli::term::short_ids::resolve_prefix;
+use crate::cli::term::prefix::resolve_prefix;
 use crate::domain::{
     Comparison, Family, Invalid, Millionths, NodeId, Outcome, PlacedNode, ShardState, SlotTable, Tolerance, Weight,
     Zone,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::cli::error::{CliError, Exit};
 use crate::cli::shared::zones::ZoneArgs;
 use crate::cli::term::input;
-use crate::cli::term::short_ids::resolve_prefix;
+use crate::cli::term::prefix::resolve_prefix;
 use crate::cluster_nodes::{self, ParseError};
 use crate::domain::{ClusterId, Host, Node, NodeId, NodeState, Serving, Shard, ShardId, SlotTable, Topology, Version};
 use crate::wire::TopologyBody;

@@ -11,9 +11,9 @@ use crate::cli::error::CliError;
 use crate::cli::settings::Settings;
 use crate::cli::term::input;
 use crate::cli::term::output::{Format, escape};
-use crate::cli::term::short_ids::ShortIds;
 use crate::cli::term::table::{left, render, right};
 use crate::domain::{Plan, PlanId};
+use crate::render::short_ids::ShortIds;
 use crate::wire::plan::MoveView;
 use crate::wire::{PlanDiff, PlanView, ShardCount};
 

@@ -6,17 +6,16 @@ mod diff;
 mod explain;
 mod offline;
 mod online;
-mod screen;
-mod curve;
 mod cluster_file;
 mod statistics;
 
 pub use args::PlanCommand;
 
 use self::args::{CreateArgs, ShowArgs};
-use self::screen::Screen;
 use crate::cli::error::{CliError, Exit};
 use crate::cli::settings::Settings;
+use crate::render::curve;
+use crate::render::screen::Screen;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::domain::Instant;
@@ -88,7 +87,8 @@ fn show(plan: &PlanView, options: &ShowOptions<'_>, settings: &Settings) -> Resu
     let wide = settings.output.format == crate::cli::term::output::Format::Wide;
     let (global_flags, output) = (settings.global_flags(), settings.output);
     let ShowOptions { cluster, full, stored, file } = *options;
-    let screen = Screen { plan, cluster, global_flags: &global_flags, now: now(), full, wide, stored, file, output };
+    let color = output.color;
+    let screen = Screen { plan, cluster, global_flags: &global_flags, now: now(), full, wide, stored, file, color };
     output.text(&screen.render())
 }
 

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use super::args::{ApproveArgs, CreateArgs, EndArgs, ListArgs, ObjectiveArg, PlanArgs, ShowArgs, StartArgs};
-use super::screen::fit;
 use super::{ShowOptions, curve, detailed_exit, offline, show, statistics};
 use crate::cli::api::{self, Api};
 use crate::cli::commands::rollout;
@@ -17,13 +16,35 @@ use crate::cli::term::output::{Format, escape};
 use crate::cli::term::table::{left, render, right};
 use crate::client::{ClientError, PlanHandle};
 use crate::domain::{Address, Digest, PlanId, PlanState, Slot};
-use crate::wire::plan::GoalView;
+use crate::render::screen::fit;
+use crate::wire::plan::{GoalView, PlanView};
 use crate::wire::{
     ApprovalRequest, EndRequest, NodeSpec, PlanItem, PlanRequest, PlanResponse, ReasonRequest, StatisticsView, Text,
     Timestamp,
 };
 
 const REASON_SHOWN: usize = 30;
+
+/// A [`PlanResponse`] with the plan document in place of its summary.
+#[derive(serde::Serialize)]
+struct PlanOutput {
+    generation: u64,
+    epoch: u64,
+    plan: Option<PlanView>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    no_plan_reason: Option<String>,
+}
+
+impl PlanOutput {
+    fn fetch(api: &Api, response: PlanResponse) -> Result<Self, CliError> {
+        let PlanResponse { generation, epoch, plan, mut document, no_plan_reason } = response;
+        if let (Some(plan), None) = (plan, &document) {
+            let context = format!("plan {} is {}, but it could not be read back", plan.id, plan.state.as_str());
+            document = Some(api.call(api.cluster.plan(&plan.id).show()).map_err(|error| error.context(context))?);
+        }
+        Ok(Self { generation, epoch, plan: document, no_plan_reason })
+    }
+}
 
 pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
     reject_offline_flags(args)?;
@@ -54,13 +75,14 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
             None => node.replica_of.take().map(|shard| api.shard(shard.as_str()).unwrap_or(shard)),
         };
     }
-    body.drain = args.drain.iter().map(|text| api.node(text)).collect::<Result<_, _>>()?;
+    body.drain = args.drain.iter().map(|text| api.node(text).map(Into::into)).collect::<Result<_, _>>()?;
     body.drain_shards = args.drain_shard.iter().map(|text| api.shard(text)).collect::<Result<_, _>>()?;
     body.reweight = reweight(&args.weight, &api)?;
     body.validate().map_err(|error| CliError::invalid(error.to_string()))?;
     let response = api.wait(api.cluster.propose(&body, args.dry_run));
     let has_changes = |plan: &PlanId| has_staged_changes(&api, plan);
     let response = response.map_err(|error| revert_error(error, body.revert.as_ref(), has_changes, settings))?;
+    let response = PlanOutput::fetch(&api, response)?;
     let not_empty = response.plan.as_ref().is_some_and(|plan| !plan.actions.is_empty());
     // Show the plan even with `--curve`: it is now stored and needs review.
     show_response(&response, args.full, !args.dry_run, settings)?;
@@ -105,7 +127,7 @@ fn reweight(values: &[String], api: &Api) -> Result<BTreeMap<crate::domain::Shar
     Ok(weights)
 }
 
-fn show_response(response: &PlanResponse, full: bool, stored: bool, settings: &Settings) -> Result<(), CliError> {
+fn show_response(response: &PlanOutput, full: bool, stored: bool, settings: &Settings) -> Result<(), CliError> {
     if !settings.output.is_human_readable() {
         return settings.output.json(response);
     }
@@ -184,7 +206,7 @@ pub fn approve(args: &ApproveArgs, settings: &Settings) -> Result<(), CliError> 
     let api = Api::open(settings)?;
     let plan = api.cluster.plan(&PlanId::new(&args.plan)?);
     let response = api.wait(plan.approve(&body)).map_err(|error| review_error(error, &plan, settings))?;
-    show_state(&response, false, settings)
+    show_state(&PlanOutput::fetch(&api, response)?, false, settings)
 }
 
 /// Converts a failed approval or start into an error with a follow-up command.
@@ -235,11 +257,11 @@ pub fn end(args: &EndArgs, withdraw: bool, settings: &Settings) -> Result<(), Cl
     let response = if withdraw { api.wait(plan.withdraw(&body)) } else { api.wait(plan.reject(&body)) };
     let has_changes = |plan: &PlanId| has_staged_changes(&api, plan);
     let response = response.map_err(|error| revert_error(error, Some(plan.id()), has_changes, settings))?;
-    show_state(&response, args.revert_intent, settings)
+    show_state(&PlanOutput::fetch(&api, response)?, args.revert_intent, settings)
 }
 
 /// Prints a plan's state after a review, and the next command.
-fn show_state(response: &PlanResponse, reverting: bool, settings: &Settings) -> Result<(), CliError> {
+fn show_state(response: &PlanOutput, reverting: bool, settings: &Settings) -> Result<(), CliError> {
     if !settings.output.is_human_readable() {
         return settings.output.json(response);
     }
@@ -264,7 +286,7 @@ fn show_state(response: &PlanResponse, reverting: bool, settings: &Settings) -> 
              plan.\n";
         }
     }
-    for line in super::screen::next(plan, &settings.global_flags()) {
+    for line in crate::render::screen::next(plan, &settings.global_flags()) {
         let _ = writeln!(text, "{line}");
     }
     settings.output.text(&text)
@@ -273,7 +295,7 @@ fn show_state(response: &PlanResponse, reverting: bool, settings: &Settings) -> 
 pub fn refresh(args: &PlanArgs, settings: &Settings) -> Result<(), CliError> {
     let api = Api::open(settings)?;
     let plan = api.cluster.plan(&PlanId::new(&args.plan)?);
-    let response = api.call(plan.refresh(&ReasonRequest::default()))?;
+    let response = PlanOutput::fetch(&api, api.call(plan.refresh(&ReasonRequest::default()))?)?;
     show_response(&response, false, true, settings)?;
     if response.plan.is_some() || !settings.output.is_human_readable() {
         return Ok(());

@@ -15,10 +15,10 @@ use crate::cli::settings::Settings;
 use crate::cli::shared::args::{Bound, ReasonArgs, number_or_none};
 use crate::cli::shared::hints;
 use crate::cli::shared::prompt::{confirm, require_interactive};
-use crate::cli::term::format::duration;
 use crate::cli::term::output::escape;
 use crate::client::{ClientError, PlanHandle, Steer};
 use crate::domain::{PlanId, RolloutState};
+use crate::render::format::duration;
 use crate::wire::{ActionStatus, RolloutAction, RolloutResponse, RolloutView, SteerRequest, Text, ThrottleRequest};
 
 /// Maximum number of actions listed without `--full`.

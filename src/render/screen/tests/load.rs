@@ -2,8 +2,8 @@
 //! serves as many as all others together.
 
 use super::*;
-use crate::cli::commands::plan::curve;
 use crate::domain::{LoadMetric, Slot};
+use crate::render::curve;
 use crate::wire::plan::{CheckView, CurvePointView, GoalView, HotSlotView, LoadView, MoveView, ShardLoadView};
 
 const REASON: &str = "slot 7000 has 16383 of 32766 ops, more than a 5 % tolerance allows on any shard; the best possible deviation \

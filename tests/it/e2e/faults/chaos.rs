@@ -20,7 +20,7 @@ async fn history_is_linearizable_under_random_faults() {
     let registers = Registers::start(&testbed, 4).await;
     registers.wait_for_writes(&testbed, 5).await;
     // The rate limit keeps the rollout running throughout the faults.
-    let plan = start_rollout(testbed.member(0), json!({"slots_per_second": 150, "overlap_ms": 50})).await;
+    let plan = start_rollout(testbed.member(0), json!({"slots_per_second": 150, "overlap": "50ms"})).await;
     let watcher = Watcher::start(vec![testbed.member(0).url.clone()], testbed.member(0).token.clone());
     for round in 0..rounds {
         testbed.note(format!("round {}", round + 1));

@@ -45,7 +45,7 @@ async fn wall_clock_jumps_affect_only_timestamps() {
     let registers = Registers::start(&testbed, 3).await;
     let before = testbed.leader().await;
     let (leader, follower, other) = (before.0, (before.0 + 1) % 3, (before.0 + 2) % 3);
-    let plan = start_rollout(testbed.member(other), json!({"slots_per_second": 400, "overlap_ms": 300})).await;
+    let plan = start_rollout(testbed.member(other), json!({"slots_per_second": 400, "overlap": "300ms"})).await;
 
     for (leader_offset, follower_offset) in [(DAY_S, -DAY_S), (-DAY_S, DAY_S)] {
         set_clock_offset(&testbed, clocks.path(), leader, leader_offset);

@@ -152,7 +152,7 @@ impl CrashFixture {
 
     /// Proposes a plan, acknowledges its warnings and starts it. Returns the plan id.
     pub async fn start(&self, request: Value) -> String {
-        let plan = self.member().post(&format!("{CLUSTER}/plans"), request).await.expect(201)["plan"].clone();
+        let plan = self.member().propose(CLUSTER, request).await;
         let failed = plan["checks"].as_array().unwrap().iter().find(|check| check["level"] == "fail");
         assert!(failed.is_none(), "{failed:?}");
         let id = plan["id"].as_str().unwrap().to_owned();

@@ -114,7 +114,7 @@ async fn preflight_runs_at_plan_creation_and_rollout_start() {
     // A plan with an explicit objective also reports the cost of the alternative.
     let few_ranges = json!({"objective": "ranges"});
     let response = fixture.member.post(&format!("{CLUSTER}/plans?dry_run=true"), few_ranges).await.expect(200);
-    assert!(response["plan"]["costs"]["other"]["bytes"].is_u64(), "{response}");
+    assert!(response["document"]["costs"]["other"]["bytes"].is_u64(), "{response}");
     assert!(plan["costs"].is_null(), "{plan}");
     let by_ops = json!({"goal": {"kind": "balance_load", "metric": "ops"}});
     fixture.member.post(&format!("{CLUSTER}/plans?dry_run=true"), by_ops).await.expect(422);

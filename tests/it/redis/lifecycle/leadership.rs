@@ -1,4 +1,4 @@
-//! Only the current leader sends the commands that add or remove nodes.
+//! Only the current leader sends the commands that add or remove nodes, and observes drift.
 
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
@@ -10,6 +10,7 @@ use tokio::time::sleep;
 use super::CLUSTER;
 use crate::redis::cluster::Cluster;
 use crate::redis::server::{Options, Server};
+use crate::support::event_stream::EventStream;
 use crate::support::harness::{Group, GroupConfig, Member, eventually};
 
 /// How long the leader is paused. This exceeds the time that it spends trying to forward a request to a new leader.
@@ -146,4 +147,16 @@ async fn deposed_leader_sends_no_meet_or_forget() {
             assert_eq!(knows(server, &id), failpoint == "before-meet", "{failpoint}: {}", server.address());
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn follower_streams_the_drift_that_the_leader_observes() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::start(dir.path(), 3, 0, &Options::default());
+    let group = group(dir.path(), &cluster, None).await;
+    let mut stream = EventStream::open(&group.members[(group.leader().await + 1) % 3], "/v1/events").await;
+    cluster.servers[0].query(&["CLUSTER", "SETSLOT", "866", "MIGRATING", &cluster.servers[1].id()]);
+    while stream.expect("drift").await.data["drift"] != json!({"open-slot": 1}) {}
+    cluster.servers[0].query(&["CLUSTER", "SETSLOT", "866", "STABLE"]);
+    while stream.expect("drift").await.data["drift"] != json!({}) {}
 }

@@ -59,7 +59,7 @@ impl Fixture {
     }
 
     pub async fn propose(&self, request: Value) -> Value {
-        self.member.post(&format!("{CLUSTER}/plans"), request).await.expect(201)["plan"].clone()
+        self.member.propose(CLUSTER, request).await
     }
 
     /// Verifies the plan offline with `plan check`, which must succeed, and returns the output.

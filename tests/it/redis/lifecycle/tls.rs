@@ -42,7 +42,7 @@ async fn import_and_migration_work_with_tls_and_acl_user() {
         "[[redis.access]]\nservers = [\"127.0.0.0/8\"]\n{credentials}[redis.access.tls]\nca = {:?}\n",
         ca.display()
     );
-    let member = controller(dir.path(), &format!("[redis]\nobserve_interval_ms = 1000\n{scoped_access}")).await;
+    let member = controller(dir.path(), &format!("[redis]\nobserve_interval = '1s'\n{scoped_access}")).await;
     let mut fixture = Fixture { member, cluster };
     fixture.import(1).await;
     assert_eq!(fixture.wait_for_drift(&[]).await, Vec::<Value>::new());

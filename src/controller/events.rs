@@ -1,0 +1,142 @@
+//! Subscriptions to changes of clusters, plans, rollouts and drift.
+//!
+//! A subscription compares the current state with the state that it last reported. It has no queue, so a slow
+//! subscriber skips intermediate states instead of using memory. The audit log has the complete history.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{Stream, StreamExt as _, stream};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::{Cluster, Controller, PlanRecord};
+use crate::domain::{ClusterName, Version};
+
+/// Minimum time between two comparisons of one subscription.
+const COALESCE_INTERVAL: Duration = Duration::from_millis(100);
+const DRIFT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const DRIFT_CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The leader call that returns [`DriftCounts`] as JSON.
+pub(super) const DRIFT_CALL: &str = "drift";
+
+/// The number of persistent drift items by cluster and kind. The drift of an omitted cluster is unknown.
+pub(super) type DriftCounts = BTreeMap<ClusterName, BTreeMap<String, u64>>;
+
+/// The new state of one part of a cluster.
+#[derive(Clone, Debug)]
+pub struct Event {
+    /// The cluster that changed.
+    pub cluster: ClusterName,
+    /// What changed.
+    pub kind: EventKind,
+}
+
+/// The subject of an [`Event`].
+#[derive(Clone, Debug)]
+pub enum EventKind {
+    /// The topology, driver or policy changed. `None` means that the cluster was deleted.
+    Cluster(Option<Version>),
+    /// A plan was proposed, received an approval or changed its state.
+    Plan(Arc<PlanRecord>),
+    /// The state or progress of the plan's rollout changed.
+    Rollout(Arc<PlanRecord>),
+    /// The number of drift items by kind changed.
+    Drift(BTreeMap<String, u64>),
+}
+
+struct Subscription {
+    controller: Controller,
+    applied: watch::Receiver<u64>,
+    drift: watch::Receiver<DriftCounts>,
+    reported_clusters: BTreeMap<ClusterName, Arc<Cluster>>,
+    reported_drift: DriftCounts,
+}
+
+impl Controller {
+    /// Streams the current state, then its changes. The current state consists of each cluster with its drift, its
+    /// unfinished plans and its newest plan. The stream ends when this member stops.
+    pub fn subscribe(&self) -> impl Stream<Item = Event> + Send + use<> {
+        let mut subscription = Subscription {
+            controller: self.clone(),
+            applied: self.applied(),
+            drift: self.inner.leader_drift.subscribe(),
+            reported_clusters: BTreeMap::new(),
+            reported_drift: BTreeMap::new(),
+        };
+        let initial = subscription.take_changes();
+        let changes = stream::unfold(subscription, |mut subscription| async move {
+            sleep(COALESCE_INTERVAL).await;
+            tokio::select! {
+                changed = subscription.applied.changed() => changed.ok()?,
+                changed = subscription.drift.changed() => changed.ok()?,
+            }
+            Some((stream::iter(subscription.take_changes()), subscription))
+        });
+        stream::iter(initial).chain(changes.flatten())
+    }
+
+    /// Polls the leader's drift while this member has subscribers. Drift is not replicated.
+    pub(super) async fn leader_drift_loop(&self) {
+        let sender = &self.inner.leader_drift;
+        loop {
+            sleep(DRIFT_POLL_INTERVAL).await;
+            let mut counts = DriftCounts::new();
+            if sender.receiver_count() > 0
+                && let Ok(response) = self.group().call_leader(DRIFT_CALL.to_owned(), DRIFT_CALL_TIMEOUT).await
+            {
+                counts = serde_json::from_str(&response).unwrap_or_default();
+            }
+            sender.send_if_modified(|known| std::mem::replace(known, counts) != *known);
+        }
+    }
+}
+
+impl Subscription {
+    fn take_changes(&mut self) -> Vec<Event> {
+        let clusters = self.controller.read(|state| state.clusters.clone());
+        let drift = self.drift.borrow_and_update();
+        let mut events = Vec::new();
+        for name in self.reported_clusters.keys().filter(|name| !clusters.contains_key(*name)) {
+            self.reported_drift.remove(name);
+            events.push(Event { cluster: name.clone(), kind: EventKind::Cluster(None) });
+        }
+        for (name, cluster) in &clusters {
+            let mut kinds = cluster_changes(self.reported_clusters.get(name), cluster);
+            if let Some(counts) = drift.get(name).filter(|counts| self.reported_drift.get(name) != Some(*counts)) {
+                self.reported_drift.insert(name.clone(), counts.clone());
+                kinds.push(EventKind::Drift(counts.clone()));
+            }
+            events.extend(kinds.into_iter().map(|kind| Event { cluster: name.clone(), kind }));
+        }
+        self.reported_clusters = clusters;
+        events
+    }
+}
+
+fn cluster_changes(before: Option<&Arc<Cluster>>, after: &Arc<Cluster>) -> Vec<EventKind> {
+    let mut kinds = Vec::new();
+    if before.is_some_and(|before| Arc::ptr_eq(before, after)) {
+        return kinds;
+    }
+    if before.is_none_or(|before| (before.version(), before.revision) != (after.version(), after.revision)) {
+        kinds.push(EventKind::Cluster(Some(after.version())));
+    }
+    let is_current = |record: &PlanRecord| !record.state.is_final() || record.sequence + 1 == after.plans_proposed;
+    let mut records: Vec<_> = after.plans.values().filter(|record| before.is_some() || is_current(record)).collect();
+    records.sort_by_key(|record| record.sequence);
+    for record in records {
+        let old = before.and_then(|before| before.plans.get(&record.plan.id));
+        if old.is_some_and(|old| Arc::ptr_eq(old, record)) {
+            continue;
+        }
+        if old.is_none_or(|old| (old.state, &old.approvals) != (record.state, &record.approvals)) {
+            kinds.push(EventKind::Plan(Arc::clone(record)));
+        }
+        if old.and_then(|old| old.rollout.as_ref()) != record.rollout.as_ref() {
+            kinds.push(EventKind::Rollout(Arc::clone(record)));
+        }
+    }
+    kinds
+}

@@ -1,0 +1,222 @@
+//! Server-sent event streams.
+//!
+//! An event is computed only when the connection can accept it, so nothing queues up for a slow reader. The listener's
+//! TCP user timeout disconnects a client that stops reading.
+
+use std::convert::Infallible;
+use std::future::ready;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Extension;
+use axum::body::{Body, Bytes};
+use axum::extract::State;
+use axum::http::HeaderMap;
+use axum::response::{IntoResponse, Response};
+use futures::future::OptionFuture;
+use futures::{Stream, StreamExt as _, stream};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep, sleep_until};
+use utoipa::IntoParams;
+
+use super::ClusterPath;
+use super::waiting::STALE_MAX;
+use crate::controller::{Event, EventKind};
+use crate::domain::{ClusterName, Rejection, Version};
+use crate::server::conn::context::Context;
+use crate::server::error::ApiError;
+use crate::server::extract::accept::EVENT_STREAM;
+use crate::server::extract::query::{PathParams, Query, duration, version};
+use crate::server::middleware::auth;
+use crate::server::{App, Shared, views};
+use crate::wire::Problem;
+
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
+const HEARTBEAT: &[u8] = b": heartbeat\n\n";
+
+/// One encoded event. It consists of several buffers so that all streams can share a rendered topology.
+type Frame = Vec<Bytes>;
+
+/// Query parameters of the topology stream.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct TopologyEventsQuery {
+    /// The client's current version, as `GENERATION.EPOCH`. `Last-Event-ID` takes precedence.
+    #[serde(default, deserialize_with = "version")]
+    #[param(value_type = Option<String>)]
+    after: Option<Version>,
+    /// Send a delta when it is smaller than the full topology. Defaults to `true`.
+    delta: Option<bool>,
+    /// End the stream when this member's state is older than this duration. By default there is no limit.
+    #[serde(default, deserialize_with = "duration")]
+    #[param(value_type = Option<String>, example = "10s")]
+    max_stale: Option<Duration>,
+    /// End the stream after this duration. By default the stream stays open.
+    #[serde(default, deserialize_with = "duration")]
+    #[param(value_type = Option<String>, example = "5s")]
+    timeout: Option<Duration>,
+}
+
+/// Query parameters of the event stream.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct EventsQuery {
+    /// Send only the events of this cluster. Defaults to all clusters that the token may access.
+    #[param(value_type = Option<String>)]
+    cluster: Option<ClusterName>,
+    /// End the stream when this member's state is older than this duration. Defaults to `10s`.
+    #[serde(default, deserialize_with = "duration")]
+    #[param(value_type = Option<String>, example = "10s")]
+    max_stale: Option<Duration>,
+    /// End the stream after this duration. By default the stream stays open.
+    #[serde(default, deserialize_with = "duration")]
+    #[param(value_type = Option<String>, example = "5s")]
+    timeout: Option<Duration>,
+}
+
+/// Stream topology changes.
+///
+/// Each `topology` event has the ID `GENERATION.EPOCH` and contains a full topology or a delta from the previous event.
+/// A final `problem` event with `code` and `detail` reports why the server ended the stream.
+#[utoipa::path(get, path = "/v1/clusters/{cluster}/topology/events", tag = "topology",
+    params(ClusterPath, TopologyEventsQuery,
+        ("Last-Event-ID" = Option<String>, Header, description = "ID of the last event received, from any member.")),
+    responses(
+        (status = 200, description = "Server-sent events.", content_type = "text/event-stream"),
+        (status = 429, description = "Too many streams.", body = Problem, content_type = "application/problem+json"),
+    ))]
+pub async fn stream_topology(
+    State(app): State<Shared>,
+    PathParams(ClusterPath { cluster }): PathParams<ClusterPath>,
+    Query(query): Query<TopologyEventsQuery>,
+    Extension(context): Extension<Context>,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let after = last_event_id(&headers)?.or(query.after).unwrap_or_default();
+    let delta = query.delta.unwrap_or(true);
+    app.controller.ready()?;
+    app.wait_until_published(&cluster).await?;
+    let frames = stream::try_unfold((Arc::clone(&app), cluster, after), move |(app, cluster, after)| async move {
+        let (frame, version) = next_topology(&app, &cluster, after, delta).await?;
+        Ok(Some((frame, (app, cluster, version))))
+    });
+    respond(app, context, query.max_stale, query.timeout, frames)
+}
+
+async fn next_topology(
+    app: &App,
+    cluster: &ClusterName,
+    after: Version,
+    delta: bool,
+) -> Result<(Frame, Version), ApiError> {
+    loop {
+        let snapshot = app.wait_until_published(cluster).await?;
+        let version = snapshot.topology.version;
+        if version > after {
+            let delta = delta.then(|| snapshot.since(after)).flatten();
+            let data = delta.as_deref().unwrap_or(&snapshot.full).json.clone();
+            return Ok((vec![format!("event: topology\nid: {version}\ndata: ").into(), data, "\n\n".into()], version));
+        }
+        app.controller.publisher().wait_newer(cluster, after, HEARTBEAT_INTERVAL).await;
+    }
+}
+
+fn last_event_id(headers: &HeaderMap) -> Result<Option<Version>, ApiError> {
+    let Some(value) = headers.get("last-event-id").filter(|value| !value.is_empty()) else { return Ok(None) };
+    let version = value.to_str().ok().and_then(|text| text.parse().ok());
+    version.map(Some).ok_or_else(|| {
+        ApiError::malformed("invalid Last-Event-ID: expected GENERATION.EPOCH, such as 1772460300.41")
+            .field("Last-Event-ID")
+    })
+}
+
+/// Stream changes of clusters, plans, rollouts and drift.
+///
+/// The stream starts with the current state and coalesces rapid changes. The data of each event has a `cluster` field
+/// and one more field, by event type:
+///
+/// - `cluster`: `version`, as `GENERATION.EPOCH`, or `null` after a deletion.
+/// - `plan`: `plan`, a `PlanItem`.
+/// - `rollout`: `rollout`, a `RolloutView` without actions.
+/// - `drift`: `drift`, the number of drift items by kind.
+///
+/// A final `problem` event with `code` and `detail` reports why the server ended the stream.
+#[utoipa::path(get, path = "/v1/events", tag = "events", params(EventsQuery),
+    responses(
+        (status = 200, description = "Server-sent events.", content_type = "text/event-stream"),
+        (status = 429, description = "Too many streams.", body = Problem, content_type = "application/problem+json"),
+    ))]
+pub async fn stream_events(
+    State(app): State<Shared>,
+    Query(EventsQuery { cluster, max_stale, timeout }): Query<EventsQuery>,
+    Extension(context): Extension<Context>,
+) -> Result<Response, ApiError> {
+    app.controller.ready()?;
+    let scope = context.scope.clone();
+    if let Some(name) = cluster.as_ref().filter(|name| !scope.allows(name) || app.controller.cluster(name).is_err()) {
+        return Err(ApiError::from(Rejection::not_found("cluster", name)).field("cluster"));
+    }
+    let shared = Arc::clone(&app);
+    let frames = app.controller.subscribe().filter_map(move |event| {
+        let is_selected = scope.allows(&event.cluster) && cluster.as_ref().is_none_or(|name| *name == event.cluster);
+        ready(if is_selected { encode(&shared, event).map(Ok) } else { None })
+    });
+    respond(app, context, max_stale.or(Some(STALE_MAX)), timeout, frames)
+}
+
+fn encode(app: &App, Event { cluster, kind }: Event) -> Option<Frame> {
+    let (name, field, value) = match kind {
+        EventKind::Cluster(version) => ("cluster", "version", json!(version.map(|version| version.to_string()))),
+        EventKind::Plan(record) => ("plan", "plan", json!(views::plan_item(&record))),
+        EventKind::Rollout(record) => {
+            let view = views::rollout(&record, record.rollout.as_ref()?, app.controller.now(), |_| false);
+            ("rollout", "rollout", json!(view))
+        }
+        EventKind::Drift(counts) => ("drift", "drift", json!(counts)),
+    };
+    Some(frame(name, &json!({"cluster": cluster, field: value})))
+}
+
+fn frame(name: &str, data: &Value) -> Frame {
+    vec![format!("event: {name}\ndata: {data}\n\n").into()]
+}
+
+/// Streams `frames` with heartbeats until the first error, an interrupt or the timeout.
+fn respond(
+    app: Shared,
+    context: Context,
+    max_stale: Option<Duration>,
+    timeout: Option<Duration>,
+    frames: impl Stream<Item = Result<Frame, ApiError>> + Send + 'static,
+) -> Result<Response, ApiError> {
+    if let Some(max_stale) = max_stale {
+        app.time_until_stale(max_stale)?;
+    }
+    let permit = app.admit_waiter()?;
+    let deadline = timeout.map(|timeout| Instant::now() + timeout);
+    let body = stream::unfold(Some((app, context, frames.boxed(), permit)), move |state| async move {
+        let (app, context, mut frames, permit) = state?;
+        let next = tokio::select! {
+            biased;
+            interrupt = app.wait_for_interrupt(&context, max_stale) => Err(interrupt.err()?),
+            // The notification of a revocation can arrive after a later event.
+            frame = frames.next() => auth::recheck_token(&app, Some(&context)).and(frame?),
+            Some(()) = OptionFuture::from(deadline.map(sleep_until)) => return None,
+            () = sleep(HEARTBEAT_INTERVAL) => Ok(vec![HEARTBEAT.into()]),
+        };
+        Some(match next {
+            Ok(frame) => (frame, Some((app, context, frames, permit))),
+            Err(error) => {
+                let problem = error.into_pending().0;
+                (frame("problem", &json!({"code": problem.code, "detail": problem.detail})), None)
+            }
+        })
+    });
+    // Some proxies and clients hold back the response headers until the body starts.
+    let body = stream::iter([Bytes::from(HEARTBEAT)]).chain(body.flat_map(stream::iter));
+    let headers = [("content-type", EVENT_STREAM), ("cache-control", "no-store"), ("x-accel-buffering", "no")];
+    Ok((headers, Body::from_stream(body.map(Ok::<_, Infallible>))).into_response())
+}

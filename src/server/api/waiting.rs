@@ -1,0 +1,74 @@
+//! The limits and end conditions that long polls and event streams share.
+
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use futures::future::OptionFuture;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::sleep;
+
+use crate::server::App;
+use crate::server::conn::context::Context;
+use crate::server::error::ApiError;
+use crate::server::middleware::auth;
+
+/// Maximum duration of a long poll. Many proxies close a connection after 60 s without data.
+pub const WAIT_MAX: Duration = Duration::from_secs(55);
+/// The staleness at which a member stops serving rollout long polls and, by default, `/v1/events`.
+pub const STALE_MAX: Duration = Duration::from_secs(10);
+/// Minimum interval between staleness checks.
+const STALENESS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+impl App {
+    /// Admits a long poll or event stream, which must keep the permit until it ends.
+    pub(super) fn admit_waiter(&self) -> Result<OwnedSemaphorePermit, ApiError> {
+        self.waiters.clone().try_acquire_owned().map_err(|_| {
+            let limit = self.config.waiters_max;
+            let detail = format!("too many long polls and event streams (limit {limit}); retry later");
+            ApiError::new(StatusCode::TOO_MANY_REQUESTS, "too-many-waiters", detail)
+        })
+    }
+
+    /// Resolves when a waiting request must end: with `Ok` at shutdown, and with an error when its token becomes
+    /// invalid or this member's staleness exceeds `max_stale`.
+    pub(super) async fn wait_for_interrupt(
+        &self,
+        context: &Context,
+        max_stale: Option<Duration>,
+    ) -> Result<(), ApiError> {
+        let token = context.principal.as_ref().and_then(|principal| principal.token.as_ref());
+        let stopped = OptionFuture::from(context.connection.as_ref().map(|connection| connection.stopped()));
+        let revoked = OptionFuture::from(token.map(|token| self.controller.wait_until_token_invalid(token)));
+        let stale = OptionFuture::from(max_stale.map(|max_stale| self.wait_until_stale(max_stale)));
+        tokio::select! {
+            Some(()) = stopped => Ok(()),
+            Some(()) = revoked => Err(auth::revoked_error()),
+            Some(error) = stale => Err(error),
+            else => std::future::pending().await,
+        }
+    }
+
+    /// Returns the minimum time until staleness exceeds `max_stale`, or an error if it already does.
+    pub(super) fn time_until_stale(&self, max_stale: Duration) -> Result<Duration, ApiError> {
+        let stale_ms = self.controller.standing().stale_ms;
+        stale_ms.and_then(|ms| max_stale.checked_sub(Duration::from_millis(ms))).ok_or_else(|| {
+            let detail = stale_ms.map_or_else(
+                || "this member has not caught up with its group yet".to_owned(),
+                |stale_ms| format!("this member's state is {stale_ms} ms old (max_stale is {max_stale:?})"),
+            );
+            // Close the connection so that a load balancer can pick another member.
+            ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "stale-member", detail).close()
+        })
+    }
+
+    async fn wait_until_stale(&self, max_stale: Duration) -> ApiError {
+        loop {
+            // Jitter prevents all waiting clients from switching members at once.
+            let jitter = 1.0 + self.controller.random_fraction() / 8.0;
+            match self.time_until_stale(max_stale) {
+                Ok(left) => sleep(left.max(STALENESS_CHECK_INTERVAL).mul_f64(jitter)).await,
+                Err(error) => return error,
+            }
+        }
+    }
+}

@@ -1,0 +1,39 @@
+//! Content negotiation with the `Accept` header (RFC 9110, section 12.5.1).
+
+use axum::http::HeaderMap;
+use axum::http::header::ACCEPT;
+
+pub const JSON: &str = "application/json";
+pub const TEXT: &str = "text/plain";
+pub const MARKDOWN: &str = "text/markdown";
+pub const EVENT_STREAM: &str = "text/event-stream";
+
+/// Returns the acceptable media type with the highest quality. A type that the client names wins a tie with one that
+/// matches a wildcard; otherwise the earlier offer wins.
+pub fn negotiate(headers: &HeaderMap, offers: &[&'static str]) -> Option<&'static str> {
+    if headers.get_all(ACCEPT).iter().all(|value| value.as_bytes().trim_ascii().is_empty()) {
+        return offers.first().copied();
+    }
+    let ranked = offers.iter().rev().filter_map(|offer| Some((*offer, rank(headers, offer)?)));
+    let acceptable = ranked.filter(|(_, (quality, _))| *quality > 0.0);
+    acceptable.max_by(|(_, a), (_, b)| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1))).map(|(offer, _)| offer)
+}
+
+/// Returns the quality and specificity of the most specific media range that matches `offer`.
+fn rank(headers: &HeaderMap, offer: &str) -> Option<(f32, u8)> {
+    let (offered_type, _) = offer.split_once('/')?;
+    let values = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
+    let matches = values.flat_map(|value| value.split(',')).filter_map(|range| {
+        let mut parts = range.split(';').map(str::trim);
+        let media = parts.next()?;
+        let specificity = match media.strip_suffix("/*") {
+            Some("*") => 0,
+            Some(media_type) if media_type.eq_ignore_ascii_case(offered_type) => 1,
+            None if media.eq_ignore_ascii_case(offer) => 2,
+            _ => return None,
+        };
+        let quality = parts.find_map(|part| part.strip_prefix("q=")?.parse().ok());
+        Some((quality.unwrap_or(1.0), specificity))
+    });
+    matches.max_by_key(|(_, specificity)| *specificity)
+}

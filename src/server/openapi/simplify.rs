@@ -1,0 +1,92 @@
+//! Rewrites derived schemas into the subset of `OpenAPI` that common client generators support.
+//! `tests/generated_clients/` checks the result.
+
+use serde_json::{Map, Value, json};
+
+const SCHEMAS: &str = "#/components/schemas/";
+
+pub fn simplify(document: &mut Value) {
+    simplify_unions(document);
+    let schemas = &mut document["components"]["schemas"];
+    let derived = schemas.clone();
+    for (name, schema) in schemas.as_object_mut().expect("the document has schemas") {
+        *schema = flatten(schema, &derived);
+        // utoipa inlines type parameters, which would give list items their own generated type.
+        if let Some(item) = name.strip_prefix("Page_") {
+            schema["properties"]["items"]["items"] = json!({"$ref": format!("{SCHEMAS}{item}")});
+        }
+    }
+    // `ActionView` now contains these fields.
+    remove(schemas, "ActionKindView");
+    let mapping = json!({"full": format!("{SCHEMAS}TopologyBody"), "delta": format!("{SCHEMAS}TopologyDelta")});
+    schemas["TopologyResponse"]["discriminator"] = json!({"propertyName": "kind", "mapping": mapping});
+}
+
+fn simplify_unions(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(simplify_unions),
+        Value::Object(object) => {
+            // An optional parameter or body can be omitted, but it cannot be null.
+            if let Some(schema) = object.get_mut("schema") {
+                if schema["type"][1] == "null" {
+                    schema["type"] = schema["type"][0].take();
+                } else if schema["oneOf"][1]["type"] == "null" {
+                    *schema = schema["oneOf"][0].take();
+                }
+            }
+            // Generators treat a variant with both `$ref` and `description` as a new type.
+            let variants = object.get_mut("oneOf").and_then(Value::as_array_mut).into_iter().flatten();
+            let references = variants.filter(|variant| variant["$ref"].is_string());
+            let descriptions: Vec<_> = references.filter_map(|variant| remove(variant, "description")).collect();
+            if let [description] = &descriptions[..] {
+                object.entry("description").or_insert_with(|| description.clone());
+            }
+            object.values_mut().for_each(simplify_unions);
+        }
+        _ => {}
+    }
+}
+
+/// Converts an `allOf`, or a union that is tagged with `kind`, to one object. Returns other schemas unchanged.
+fn flatten(schema: &Value, schemas: &Value) -> Value {
+    let (mut properties, mut required) = (Map::new(), Vec::new());
+    if schema["oneOf"][0]["properties"]["kind"].is_object() {
+        properties = merge_variants(&schema["oneOf"]);
+        required.push(json!("kind"));
+    } else if let Some(parts) = schema["allOf"].as_array() {
+        for part in parts {
+            let name = part["$ref"].as_str().and_then(|reference| reference.strip_prefix(SCHEMAS));
+            let part = flatten(name.map_or(part, |name| &schemas[name]), schemas);
+            properties.extend(part["properties"].as_object().cloned().unwrap_or_default());
+            required.extend(part["required"].as_array().cloned().unwrap_or_default());
+        }
+    } else {
+        return schema.clone();
+    }
+    json!({"type": "object", "description": schema["description"], "required": required, "properties": properties})
+}
+
+/// Returns the properties of all variants. Each description lists the kinds that have the property.
+fn merge_variants(variants: &Value) -> Map<String, Value> {
+    let (mut properties, mut kinds) = (Map::new(), Vec::new());
+    for variant in variants.as_array().into_iter().flatten() {
+        let kind = variant["properties"]["kind"]["enum"][0].as_str().unwrap_or_default();
+        kinds.push(kind);
+        for (name, property) in variant["properties"].as_object().into_iter().flatten() {
+            let text = if name == "kind" { variant } else { property }["description"].as_str().unwrap_or_default();
+            let earlier = properties.get(name).and_then(|merged: &Value| merged["description"].as_str());
+            let description = format!("{}- `{kind}`: {text}\n", earlier.unwrap_or_default());
+            let merged = properties.entry(name).or_insert_with(|| property.clone());
+            merged["description"] = description.into();
+            if property["type"][1] == "null" {
+                merged["type"] = property["type"].clone();
+            }
+        }
+    }
+    properties["kind"]["enum"] = kinds.into();
+    properties
+}
+
+fn remove(object: &mut Value, key: &str) -> Option<Value> {
+    object.as_object_mut()?.remove(key)
+}

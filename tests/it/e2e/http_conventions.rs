@@ -1,0 +1,183 @@
+//! Conditional requests, durations, node addresses, plan formats, pagination and rollout long polls.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use reqwest::Method;
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use super::{CLUSTER, approve_and_start, cli_json, import};
+use crate::support::harness::Member;
+
+/// Starts a controller with the manual driver and proposes a fourth shard. Returns the plan's summary.
+async fn proposed_plan(dir: &Path) -> (Member, Value) {
+    let member = Member::dev(dir);
+    member.ready().await;
+    import(&member, "01-3m3r.nodes.txt").await;
+    member.cli_ok(&["cluster", "configure", "--driver", "manual"]);
+    let node = json!({"name": "new-1", "host": "::1", "port": 7004, "reason": "```\n# <b>growth</b>"});
+    let added = member.post(&format!("{CLUSTER}/nodes"), node).await.expect(201);
+    (member, added["plan"].clone())
+}
+
+#[tokio::test]
+async fn concurrent_unconditional_patches_lose_no_update() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = Member::dev(dir.path());
+    member.ready().await;
+    let fields = [("approvals", json!(2)), ("ttl", json!("30d")), ("auto_approve_max_slots", json!(7))];
+    let patches = fields.iter().map(|(key, value)| json!({"policy": {*key: value}}));
+    for response in join_all(patches.map(|patch| member.request(Method::PATCH, CLUSTER, Some(patch)))).await {
+        response.unwrap().expect(200);
+    }
+    let patch = json!({"policy": {"limits": {"overlap": "1m30s"}}});
+    let patched = member.request_with(Method::PATCH, CLUSTER, Some(patch), &[("if-match", "*")]).await.unwrap();
+    let policy = &patched.expect(200)["cluster"]["policy"];
+    assert!(fields.iter().all(|(key, value)| policy[key] == *value), "{policy}");
+    assert_eq!(policy["limits"]["overlap"], "90s");
+}
+
+#[tokio::test]
+async fn cluster_defaults_match_the_command_line() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = Member::dev(dir.path());
+    member.ready().await;
+    let rest = member.post("/v1/clusters", json!({"name": "a"})).await.expect(201);
+    let cli = cli_json(&member, &["cluster", "create", "b"]);
+    for field in ["driver", "policy"] {
+        assert_eq!(rest["cluster"].get(field).unwrap(), &cli["cluster"][field]);
+    }
+}
+
+#[tokio::test]
+async fn nodes_are_addressed_by_host_and_port() {
+    let dir = tempfile::tempdir().unwrap();
+    let (member, _) = proposed_plan(dir.path()).await;
+    let path = format!("{CLUSTER}/nodes/%5B::1%5D:7004");
+    assert_eq!(member.get(&path).await.expect(200)["id"], "new-1");
+    let patched = member.request(Method::PATCH, &path, Some(json!({"zone": "z"}))).await.unwrap().expect(200);
+    assert_eq!((&patched["node"]["id"], &patched["node"]["zone"]), (&json!("new-1"), &json!("z")));
+    let node = member.get(&format!("{CLUSTER}/nodes")).await.expect(200)["items"][0].clone();
+    let address = format!("{}:{}", node["host"].as_str().unwrap(), node["port"]);
+    member.propose(CLUSTER, json!({"drain": [address]})).await;
+    assert_eq!(member.get(&format!("{CLUSTER}/nodes")).await.expect(200)["items"][0]["state"], "draining");
+    let undrained = member.request(Method::DELETE, &format!("{CLUSTER}/nodes/{address}/drain"), None).await.unwrap();
+    assert_eq!(undrained.expect(200)["node"]["id"], node["id"]);
+}
+
+#[tokio::test]
+async fn bad_input_names_the_field_and_changes_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let (member, plan) = proposed_plan(dir.path()).await;
+    let audit = member.get("/v1/audit").await.expect(200);
+    for (method, path, body, status, field, expected) in [
+        (Method::GET, "/plans/ID/rollout?wait=soon", None, 400, "wait", "5s"),
+        (Method::GET, "/plans/ID/rollout?known_state=done", None, 400, "known_state", "succeeded"),
+        (Method::GET, "/plans/ID/actions?state=x", None, 400, "state", "pending"),
+        (Method::GET, "/plans/ID?full=yes", None, 400, "full", "true or false"),
+        (Method::GET, "/topology/events?timeout=999999999999y", None, 400, "timeout", "a duration"),
+        (Method::GET, "/topology/events", None, 400, "Last-Event-ID", "GENERATION.EPOCH"),
+        (Method::POST, "/nodes/h:0/drain", None, 422, "node", "1..=65535"),
+        (Method::POST, "/plans", Some(json!({"drain": ["h:1"]})), 404, "drain[0]", "h:1"),
+        (Method::PATCH, "", Some(json!({"policy": {"ttl": 5000}})), 422, "policy.ttl", "30d"),
+        (Method::PATCH, "", Some(json!({"policy": {"ttl": "31d"}})), 422, "policy.ttl", "30d"),
+        (Method::POST, "/plans", Some(json!({"limits": {"overlap": "2d"}})), 422, "limits.overlap", "1d"),
+    ] {
+        let path = format!("{CLUSTER}{}", path.replace("ID", plan["id"].as_str().unwrap()));
+        let problem = member.request_with(method, &path, body, &[("last-event-id", "7")]).await.unwrap().expect(status);
+        assert!(problem["field"] == field && problem["detail"].as_str().unwrap().contains(expected), "{problem}");
+    }
+    assert_eq!(member.get("/v1/audit").await.expect(200), audit);
+}
+
+#[tokio::test]
+async fn accept_selects_the_plan_format() {
+    let dir = tempfile::tempdir().unwrap();
+    let (member, plan) = proposed_plan(dir.path()).await;
+    let href = plan["href"].as_str().unwrap();
+    let get = async |accept: &str| member.request_with(Method::GET, href, None, &[("accept", accept)]).await.unwrap();
+    for (accept, expected) in [
+        ("application/json, text/plain, */*", "application/json"),
+        ("*/*, text/markdown", "text/markdown; charset=utf-8"),
+        ("application/json;q=0.5, text/*", "text/plain; charset=utf-8"),
+        ("text/*, text/plain;q=0", "text/markdown; charset=utf-8"),
+    ] {
+        let headers = get(accept).await.headers;
+        assert!(headers["content-type"] == expected && headers["vary"] == "accept", "{accept}: {headers:?}");
+    }
+    assert_eq!(get("text/html").await.expect(406)["field"], "Accept");
+
+    let without_countdown =
+        |text: &str| text.split_inclusive('\n').filter(|line| !line.contains("expires in")).collect();
+    let text: String = without_countdown(get("text/plain").await.body.as_str().unwrap());
+    assert_eq!(text, without_countdown(&member.cli_ok(&["plan", "show", plan["id"].as_str().unwrap()])));
+
+    let markdown = get("text/markdown").await.expect(200);
+    let digest = plan["digest"].as_str().unwrap();
+    for part in
+        [": add new-1\n\n````text\n", "| `new-1 [::1]:7004` (new) | 1 | 0 | 4096 | +4096 |", "| **WARN**", digest]
+    {
+        assert!(markdown.as_str().unwrap().contains(part), "{part} is not in {markdown}");
+    }
+}
+
+#[tokio::test]
+async fn writes_return_summaries_and_actions_are_paginated() {
+    let dir = tempfile::tempdir().unwrap();
+    let (member, plan) = proposed_plan(dir.path()).await;
+    let href = plan["href"].as_str().unwrap();
+    let approval = json!({"digest": plan["digest"], "acks": plan["required_acks"]});
+    let approved = member.post(&format!("{href}/approvals"), approval).await.expect(200);
+    assert!(approved["plan"]["state"] == "approved" && approved.to_string().len() < 4096, "{approved}");
+
+    let mut expected = member.get(href).await.expect(200)["actions"].as_array().unwrap().clone();
+    for action in &mut expected {
+        (action["state"], action["attempts"]) = (json!("pending"), json!(0));
+    }
+    assert!(expected.len() > 50);
+    let mut query = Some(String::new());
+    for chunk in expected.chunks(25) {
+        let page = member.get(&format!("{href}/actions?limit=25{}", query.unwrap())).await.expect(200);
+        assert_eq!(page["items"], json!(chunk));
+        query = page["next"].as_str().map(|cursor| format!("&cursor={cursor}"));
+    }
+    assert_eq!(query, None);
+
+    member.post(&format!("{href}/rollout"), json!({})).await.expect(201);
+    let begun = member.post(&format!("{href}/rollout/actions/a-1/begin"), json!({})).await.expect(200);
+    assert_eq!(
+        member.get(&format!("{href}/actions?state=begun")).await.expect(200)["items"],
+        begun["rollout"]["actions"]
+    );
+    let full = cli_json(&member, &["rollout", "show", "--full"]);
+    assert_eq!(full["actions"].as_array().unwrap().len(), expected.len());
+}
+
+#[tokio::test]
+async fn rollout_long_poll_waits_for_a_change_of_state() {
+    let dir = tempfile::tempdir().unwrap();
+    let (member, plan) = proposed_plan(dir.path()).await;
+    let path = format!("{}/rollout", plan["href"].as_str().unwrap());
+    let poll = async |query: &str| {
+        let response = timeout(Duration::from_secs(45), member.get(&format!("{path}?{query}"))).await;
+        response.expect("the poll must end before its wait does")
+    };
+    poll("wait=55s").await.expect(404);
+    approve_and_start(&member, &member, &plan).await;
+    let (changed, ()) = tokio::join!(poll("wait=55s&known_state=running"), async {
+        let started = Instant::now();
+        assert_eq!(poll("wait=300ms").await.expect(200)["state"], "running");
+        assert!(started.elapsed() >= Duration::from_millis(300));
+        // Progress alone does not end the poll.
+        for step in ["actions/a-1/begin", "actions/a-1/done", "pause"] {
+            member.post(&format!("{path}/{step}"), json!({})).await.expect(200);
+        }
+    });
+    assert_eq!(changed.expect(200)["state"], "paused");
+    assert_eq!(poll("wait=55s&known_state=running").await.expect(200)["state"], "paused");
+    member.post(&format!("{path}/abort"), json!({})).await.expect(200);
+    assert_eq!(poll("wait=55s&known_state=aborting").await.expect(200)["state"], "aborted");
+    assert_eq!(poll("wait=55s").await.expect(200)["state"], "aborted");
+}
