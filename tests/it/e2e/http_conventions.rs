@@ -28,8 +28,8 @@ async fn concurrent_unconditional_patches_lose_no_update() {
     let member = Member::dev(dir.path());
     member.ready().await;
     let fields = [("approvals", json!(2)), ("ttl", json!("30d")), ("auto_approve_max_slots", json!(7))];
-    let patches = fields.iter().map(|(key, value)| json!({"policy": {*key: value}}));
-    for response in join_all(patches.map(|patch| member.request(Method::PATCH, CLUSTER, Some(patch)))).await {
+    let bodies = fields.iter().map(|(key, value)| json!({"policy": {*key: value}}));
+    for response in join_all(bodies.map(|patch| member.request(Method::PATCH, CLUSTER, Some(patch)))).await {
         response.unwrap().expect(200);
     }
     let patch = json!({"policy": {"limits": {"overlap": "1m30s"}}});
