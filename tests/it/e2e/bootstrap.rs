@@ -87,6 +87,14 @@ async fn peers_may_resolve_late_and_change_their_ip_address() {
         second.ready().await;
         assert_eq!(second.get("/v1/status").await.expect(200)["member_id"], 2);
         first.post("/v1/clusters", json!({"name": cluster, "driver": "flip"})).await.expect(201);
+        // If heartbeats never got a connection, the follower would start an election about once per second.
+        let term = || async { first.get("/v1/status").await.expect(200)["term"].as_u64().unwrap() };
+        eventually("a term that lasts", || async {
+            let before = term().await;
+            tokio::time::sleep(std::time::Duration::from_secs(3)).await;
+            (term().await == before).then_some(())
+        })
+        .await;
     }
 }
 
