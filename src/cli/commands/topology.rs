@@ -11,10 +11,10 @@ use crate::cli::api::Api;
 use crate::cli::error::CliError;
 use crate::cli::settings::Settings;
 use crate::cli::term::output::{Format, warn_line};
-use crate::cli::term::short_ids::ShortIds;
 use crate::cli::term::table::{left, render, right};
 use crate::client::{CacheError, CacheOptions, TopologyCache, read_topology_file, write_topology_file};
 use crate::domain::{ShardState, Topology};
+use crate::render::short_ids::ShortIds;
 use crate::wire::TopologyBody;
 
 #[derive(Subcommand, Clone, Debug)]
