@@ -72,6 +72,28 @@ test-python: python-client build ## Lint the Python client and test it on real c
 bench-python: python-client ## Compare key routing in the Python client with pymemcache's hasher
 	$(PYTHON_CLIENT)/python benches/python_routing.py
 
+BROWSER_PYTHON := $(TOOLS)/browser/bin/python
+
+.PHONY: browser
+browser:
+	@scripts/install-deps browser
+	@scripts/install-tools $(TOOLS) browser
+
+.PHONY: test-console
+test-remaining: test-console
+test-console: browser build ## Test the web console in headless Chromium
+	$(BROWSER_PYTHON) -m unittest discover --verbose --start-directory tests/console
+
+.PHONY: screenshots
+screenshots: browser build ## Regenerate the README's image, and save every console page in target/screenshots
+	$(BROWSER_PYTHON) tests/console/screenshots.py docs/images/review.png
+	$(BROWSER_PYTHON) tests/console/screenshots.py target/screenshots
+
+.PHONY: bench-console
+bench-console: browser ## Measure the console's render time, transfer size and update delay
+	cargo build $(CARGO_FLAGS) --release
+	$(BROWSER_PYTHON) benches/console.py "$${CARGO_TARGET_DIR:-target}/release/slotkeeper"
+
 .PHONY: soak
 soak: SEEDS ?= 10000
 soak: FIRST ?= 0

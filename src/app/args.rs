@@ -28,6 +28,9 @@ pub struct ServeArgs {
     /// Listen address of the HTTP API [default: 127.0.0.1:7373]
     #[arg(long, value_name = "HOST:PORT")]
     pub listen: Option<String>,
+    /// URL at which users open the web console, without a path; used in review links and to check form origins
+    #[arg(long, value_name = "URL")]
+    pub public_url: Option<String>,
     /// Certificate chain (PEM) for serving the API over TLS; reloaded when it changes
     #[arg(long, value_name = "FILE")]
     pub tls_cert_file: Option<PathBuf>,
@@ -136,6 +139,9 @@ pub struct DevArgs {
     /// Listen address of the HTTP API; port 0 selects a free port
     #[arg(long, default_value = "127.0.0.1:7373", value_name = "HOST:PORT")]
     pub listen: SocketAddr,
+    /// Start with a sample cluster and a plan awaiting review, unless the default cluster already has nodes
+    #[arg(long, conflicts_with = "with_redis")]
+    pub sample: bool,
     /// Start a cluster of N redis-server processes and import it. The servers stop with the controller and store their
     /// data in --data-dir
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=16))]

@@ -23,6 +23,8 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// Address of the HTTP interface.
     pub listen: SocketAddr,
+    /// The origin of the web console, as browsers send it.
+    pub public_url: Option<String>,
     /// TLS on the API port.
     pub tls: Option<TlsConfig>,
     /// Mutual TLS between members.
@@ -53,6 +55,8 @@ pub struct Config {
     pub log_format: LogFormat,
     /// Redis node whose cluster `dev` imports as `default`.
     pub seed: Option<Address>,
+    /// Create the sample cluster of `dev`.
+    pub sample: bool,
     /// Connection settings for Redis and Valkey.
     pub redis: RedisTable,
 }
@@ -95,6 +99,7 @@ impl Config {
         Ok(Self {
             data_dir,
             listen,
+            public_url: args.public_url.as_deref().map(public_url).transpose()?,
             tls,
             peer_tls,
             peer_listen,
@@ -110,6 +115,7 @@ impl Config {
             log_level: args.log_level,
             log_format: args.log_format,
             seed: None,
+            sample: false,
             redis: args.redis,
         })
     }
@@ -125,6 +131,7 @@ impl Config {
             insecure_dev: true,
             ..ServeArgs::default()
         })
+        .map(|config| Self { sample: args.sample, ..config })
     }
 }
 
@@ -137,6 +144,15 @@ fn resolve_address(flag: &str, text: &str) -> Result<SocketAddr, ConfigError> {
     let invalid = |reason: &str| inconsistent(format!("{flag} {text:?}: cannot resolve HOST:PORT: {reason}"));
     let addresses = text.to_socket_addrs().map_err(|error| invalid(&error.to_string()))?;
     addresses.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| invalid("the name has no address"))
+}
+
+/// Validates `--public-url` and returns its origin.
+fn public_url(text: &str) -> Result<String, ConfigError> {
+    let url = reqwest::Url::parse(text).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
+    let origin = url.as_ref().map(|url| url.origin().ascii_serialization());
+    origin.filter(|origin| url.is_some_and(|url| url.as_str() == format!("{origin}/"))).ok_or_else(|| {
+        inconsistent(format!("--public-url {text:?}: expected a URL without a path, such as https://slots.example.org"))
+    })
 }
 
 fn check_member_id(args: &ServeArgs, initial_members: &BTreeMap<MemberId, String>) -> Result<(), ConfigError> {

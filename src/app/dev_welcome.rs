@@ -14,10 +14,18 @@ pub fn print_banner(address: SocketAddr, data_dir: &str, started: &[u16], contro
     let ports = nodes.iter().map(|node| node.port).chain(started.iter().copied());
     // Start above all known ports, because the port of a stopped node looks free.
     let free = ports.max().and_then(|last| free_ports(1, last.checked_add(1)?).ok()?.first().copied());
-    let text = text(address, data_dir, started, &nodes, free);
+    let text = text(address, data_dir, started, &nodes, free, open_plan(controller));
     // A closed stdout must not stop the controller.
     drop(std::io::stdout().write_all(text.as_bytes()));
     drop(std::io::stdout().flush());
+}
+
+/// The path of the review page of the first unfinished plan.
+fn open_plan(controller: &Controller) -> Option<String> {
+    controller.clusters().iter().find_map(|cluster| {
+        let record = cluster.plans.values().find(|record| !record.state.is_final())?;
+        Some(crate::html::review_path(&cluster.name, &record.plan.id))
+    })
 }
 
 /// Sorted node addresses of the `default` cluster.
@@ -29,7 +37,14 @@ fn nodes(controller: &Controller) -> Vec<Address> {
     nodes
 }
 
-fn text(address: SocketAddr, data_dir: &str, started: &[u16], nodes: &[Address], free: Option<u16>) -> String {
+fn text(
+    address: SocketAddr,
+    data_dir: &str,
+    started: &[u16],
+    nodes: &[Address],
+    free: Option<u16>,
+    plan: Option<String>,
+) -> String {
     let endpoint = if address.port() == 7373 { String::new() } else { format!(" --endpoint http://{address}") };
     // Prefer a server that this process started, since it is known to be running.
     let is_managed = |node: &&Address| node.host.as_str() == "127.0.0.1" && started.contains(&node.port);
@@ -38,7 +53,9 @@ fn text(address: SocketAddr, data_dir: &str, started: &[u16], nodes: &[Address],
         let host = if is_managed(&node) { String::new() } else { format!("-h {} ", node.host) };
         next.push(format!("redis-cli -c {host}-p {} set greeting hello", node.port));
     }
-    if started.is_empty() {
+    if plan.is_some() && started.is_empty() {
+        next.push(format!("slotkeeper plan list{endpoint}"));
+    } else if started.is_empty() {
         next.push(format!("redis-cli cluster nodes | slotkeeper cluster import -{endpoint}"));
         next.push(format!("slotkeeper plan create --add 127.0.0.1:7003 --reason 'scale out'{endpoint}"));
     } else if let Some(free) = free {
@@ -54,8 +71,10 @@ fn text(address: SocketAddr, data_dir: &str, started: &[u16], nodes: &[Address],
         let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
         format!("Redis servers of the cluster `default`: {}.\n", nodes.join(", "))
     };
+    let review = plan.map(|path| format!("Review the open plan: http://{address}{path}\n")).unwrap_or_default();
     format!(
         "slotkeeper {version} for development: http://{address} (documentation at /docs), state in {data_dir}\n\
+         Web console: http://{address}/ui\n{review}\
          {servers}No token is needed. Try, in another terminal:\n\n  {next}\n\n\
          Press Ctrl-C to stop. The state is kept.\n",
         version = env!("CARGO_PKG_VERSION"),
@@ -71,16 +90,16 @@ mod tests {
     fn banner_lists_current_nodes_and_a_free_port() {
         let address = SocketAddr::from(([127, 0, 0, 1], 7373));
         let nodes: [Address; 3] = [7002, 7003, 7004].map(|port| format!("127.0.0.1:{port}").parse().unwrap());
-        let banner = text(address, "dir", &[7001, 7002, 7003], &nodes, Some(7005));
+        let banner = text(address, "dir", &[7001, 7002, 7003], &nodes, Some(7005), None);
         assert!(banner.contains("`default`: 127.0.0.1:7002, 127.0.0.1:7003, 127.0.0.1:7004.\n"), "{banner}");
         assert!(banner.contains("redis-cli -c -p 7002 set") && !banner.contains("7001"), "{banner}");
         assert!(
             banner.contains("redis-server --port 7005 ") && banner.contains("node add 127.0.0.1:7005 "),
             "{banner}"
         );
-        let banner = text(address, "dir", &[7001], &["10.0.0.9:7002".parse().unwrap()], None);
+        let banner = text(address, "dir", &[7001], &["10.0.0.9:7002".parse().unwrap()], None, None);
         assert!(banner.contains("redis-cli -c -h 10.0.0.9 -p 7002 set") && !banner.contains("node add"), "{banner}");
-        let banner = text(address, "dir", &[], &[], None);
+        let banner = text(address, "dir", &[], &[], None, None);
         assert!(banner.contains("cluster import -\n") && !banner.contains("Redis servers"), "{banner}");
     }
 }

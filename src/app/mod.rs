@@ -13,6 +13,7 @@ mod run;
 mod telemetry;
 mod validation;
 mod runtimes;
+mod sample;
 
 pub use args::{DevArgs, LogFormat, LogLevel, ServeArgs, TetherArgs};
 pub use config::{Config, JoinConfig};

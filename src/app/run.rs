@@ -145,8 +145,9 @@ async fn run_controller(
             None => wait_for_stop(peers_stopping).await,
         }
     });
+    let public_url = config.public_url.clone();
     let server_config =
-        ServerConfig { insecure_dev: config.insecure_dev, api_tls, peer_tls, ..ServerConfig::default() };
+        ServerConfig { insecure_dev: config.insecure_dev, public_url, api_tls, peer_tls, ..ServerConfig::default() };
     let router = server::router(controller.clone(), server_config);
     tasks.push(tokio::spawn(api_listener.serve(router, stopping)));
     info!(%address, "serving");
@@ -158,7 +159,7 @@ async fn run_controller(
         _ = &mut peers => ExitReason::TaskFailed,
         Ok(reason) = removed.wait_for(Option::is_some) => ExitReason::Removed(reason.clone().unwrap_or_default()),
         () = async {
-            bootstrap(&controller, &config).await;
+            bootstrap(&controller, &config, address).await;
             started(address, &controller);
             std::future::pending::<()>().await;
         } => ExitReason::Signal,
@@ -257,7 +258,7 @@ async fn join(config: &Config) -> anyhow::Result<Option<raft::Join>> {
 }
 
 /// Creates the default cluster and first admin token of a new group. Returns once the group is initialized.
-async fn bootstrap(controller: &Controller, config: &Config) {
+async fn bootstrap(controller: &Controller, config: &Config, address: SocketAddr) {
     let driver = if config.seed.is_some() { DriverKind::Redis } else { DriverKind::Flip };
     let policy = Policy { author_may_approve: config.insecure_dev, ..Policy::default_for(driver) };
     let first = BootstrapConfig { driver, policy, admin_token: config.initial_admin_token.clone() };
@@ -266,6 +267,11 @@ async fn bootstrap(controller: &Controller, config: &Config) {
     }
     if let Some(seed) = &config.seed {
         import_dev_cluster(controller, seed).await;
+    }
+    if config.sample
+        && let Err(error) = super::sample::create(address).await
+    {
+        error!(%error, "failed to create the sample cluster");
     }
 }
 

@@ -2,17 +2,17 @@
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
+use std::time::SystemTime;
 
 use serde_json::{from_value, json};
 
 use crate::client::Client;
-use crate::domain::{ClusterName, Instant, SLOT_COUNT};
-use crate::wire::Timestamp;
+use crate::domain::{ClusterName, SLOT_COUNT};
 
 const SHARDS: usize = 4;
 
 /// Creates the sample in the `default` cluster through the API at `address`, unless the cluster already has nodes.
-pub async fn create(address: SocketAddr, now: Instant) -> anyhow::Result<()> {
+pub async fn create(address: SocketAddr) -> anyhow::Result<()> {
     let cluster = Client::builder(vec![format!("http://{address}")]).build()?.cluster(&ClusterName::new("default")?);
     if cluster.show().await?.nodes > 0 {
         return Ok(());
@@ -29,9 +29,10 @@ pub async fn create(address: SocketAddr, now: Instant) -> anyhow::Result<()> {
     }
     cluster.import(&from_value(json!({"nodes_text": nodes, "zones": zones}))?).await?;
     let slots: Vec<_> = (0..SLOT_COUNT).map(|slot| json!({"slot": slot, "keys": 750, "bytes": 900_000})).collect();
+    let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
     let plan = json!({
         "add": [{"name": "cache-5", "host": "10.0.1.5", "port": 6379, "zone": "zone-a"}],
-        "statistics": {"taken_at": Timestamp(now), "slots": slots},
+        "statistics": {"taken_at": now, "slots": slots},
         "limits": {"slots_per_second": 64},
         "reason": "Memory use is at 80%. Add a fifth shard before the spring sale.",
     });

@@ -23,7 +23,7 @@ use self::commands::{
 };
 use self::error::CliError;
 use self::settings::Settings;
-use self::term::output::report_error;
+use self::term::output::{Format, report_error};
 
 /// Client and offline commands.
 #[derive(Subcommand, Clone, Debug)]
@@ -94,6 +94,11 @@ pub fn run(global: &GlobalArgs, command: Command, program: clap::Command) -> Exi
 }
 
 fn dispatch(command: Command, settings: &Settings, program: clap::Command) -> Result<(), CliError> {
+    if settings.output.format == Format::Html && !matches!(&command, Command::Plan(plan) if plan::supports_html(plan)) {
+        return Err(CliError::invalid(
+            "-o html renders an entire plan; use it with `plan show` or `plan create --offline`",
+        ));
+    }
     match command {
         Command::Status => status::run(settings),
         Command::Cluster(command) => cluster::run(command, settings),

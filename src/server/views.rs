@@ -137,9 +137,11 @@ pub fn plan_item(record: &PlanRecord) -> PlanItem {
     }
 }
 
-pub fn plan_summary(cluster: &Cluster, record: &PlanRecord) -> PlanSummary {
+pub fn plan_summary(config: &super::ServerConfig, cluster: &Cluster, record: &PlanRecord) -> PlanSummary {
     let plan = &record.plan;
+    let review_path = crate::html::review_path(&cluster.name, &record.plan.id);
     PlanSummary {
+        review_url: config.public_url.clone().unwrap_or_default() + &review_path,
         id: plan.id.clone(),
         digest: record.digest,
         href: format!("/v1/clusters/{}/plans/{}", cluster.name, plan.id),

@@ -19,6 +19,9 @@ pub struct PlanSummary {
     /// URL path of the plan.
     #[schema(example = "/v1/clusters/default/plans/p-7q2m")]
     pub href: String,
+    /// Link to the review page in the web console. It is only a path unless the controller has `--public-url`.
+    #[schema(example = "https://slots.example.org/ui/clusters/default/plans/p-7q2m")]
+    pub review_url: String,
     /// Number of slots that change owner.
     pub slots: u32,
     /// Lifecycle state.

@@ -11,6 +11,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("hashing", &["domain", "plan"]),
     ("state", &["domain"]),
     ("wire", &["domain"]),
+    ("html", &["domain", "wire", "render"]),
     ("render", &["domain", "plan", "wire"]),
     ("publish", &["domain", "wire"]),
     ("driver", &["domain", "cluster_nodes"]),
@@ -18,10 +19,10 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("raft", &["domain", "state", "tls"]),
     ("controller", &["domain", "plan", "state", "raft", "publish", "cluster_nodes", "driver"]),
     ("executor", &["domain", "driver", "controller"]),
-    ("server", &["domain", "wire", "controller", "publish", "hashing", "render", "tls"]),
+    ("server", &["domain", "wire", "controller", "publish", "hashing", "render", "html", "tls"]),
     ("client", &["domain", "wire"]),
-    ("cli", &["domain", "cluster_nodes", "plan", "hashing", "wire", "render", "client"]),
-    ("app", &["domain", "raft", "controller", "executor", "driver", "server", "publish", "client", "tls"]),
+    ("cli", &["domain", "cluster_nodes", "plan", "hashing", "wire", "render", "html", "client"]),
+    ("app", &["domain", "raft", "controller", "executor", "driver", "server", "publish", "client", "html", "tls"]),
 ];
 
 /// Forbidden in pure modules: I/O, clocks and other sources of nondeterminism.

@@ -13,16 +13,23 @@ use crate::wire::plan::CheckView;
 pub fn summary(plan: Option<&PlanSummary>, no_plan_reason: Option<&str>, settings: &Settings) -> String {
     match (plan, no_plan_reason) {
         (Some(plan), _) => format!(
-            "Plan {} is proposed: {}.\n{}Next: slotkeeper{} plan show {}\n",
+            "Plan {} is proposed: {}.\n{}Review: {}\nNext: slotkeeper{} plan show {}\n",
             plan.id,
             moves(plan.slots),
             failing(&plan.checks, settings.output.format),
+            review_url(plan, settings),
             settings.global_flags(),
             plan.id
         ),
         (None, Some(message)) => format!("No plan is needed: {}.\n", escape(message)),
         (None, None) => String::new(),
     }
+}
+
+/// Returns the absolute URL of the plan's review page.
+pub fn review_url(plan: &PlanSummary, settings: &Settings) -> String {
+    let endpoint = settings.endpoints.first().filter(|_| plan.review_url.starts_with('/'));
+    escape(&format!("{}{}", endpoint.map_or("", |url| url.trim_end_matches('/')), plan.review_url))
 }
 
 fn moves(slots: u32) -> String {

@@ -21,6 +21,8 @@ pub enum Format {
     Json,
     /// One JSON document per line
     Jsonl,
+    /// The review page, for `plan show` and `plan create --offline`
+    Html,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]

@@ -63,11 +63,11 @@ impl App {
         let changed = changed.map_err(|error| self.cluster_error(cluster, error))?;
         // An idempotent replay must return the ID that the original request generated.
         let node = changed.receipt.as_ref().and_then(|receipt| receipt.node.clone()).unwrap_or_else(|| node.clone());
-        node_response(&changed, &node)
+        node_response(self, &changed, &node)
     }
 }
 
-fn node_response(changed: &ChangeResult, node: &NodeId) -> Result<NodeResponse, ApiError> {
+fn node_response(app: &App, changed: &ChangeResult, node: &NodeId) -> Result<NodeResponse, ApiError> {
     let cluster = &changed.cluster;
     let node = views::node(cluster, node).ok_or_else(|| missing_resource(changed.receipt.as_ref(), "node", node))?;
     let version = changed.version;
@@ -76,7 +76,7 @@ fn node_response(changed: &ChangeResult, node: &NodeId) -> Result<NodeResponse, 
         epoch: version.epoch.0,
         shard: node.shard.clone(),
         node,
-        plan: changed.plan.as_ref().map(|record| views::plan_summary(cluster, record)),
+        plan: changed.plan.as_ref().map(|record| views::plan_summary(&app.config, cluster, record)),
         no_plan_reason: changed.no_plan_reason.clone(),
         notes: Vec::new(),
     })

@@ -141,7 +141,7 @@ fn map_field_name(error: ControlError) -> ControlError {
 }
 
 /// Builds the response body for a proposal.
-fn plan_response(changed: &ChangeResult, dry_run: bool) -> PlanResponse {
+fn plan_response(app: &App, changed: &ChangeResult, dry_run: bool) -> PlanResponse {
     let cluster = &changed.cluster;
     let version = changed.version;
     let mut document = changed.plan.as_ref().filter(|_| dry_run).map(|record| views::plan(cluster, record));
@@ -152,15 +152,15 @@ fn plan_response(changed: &ChangeResult, dry_run: bool) -> PlanResponse {
     PlanResponse {
         generation: version.generation.0,
         epoch: version.epoch.0,
-        plan: changed.plan.as_ref().map(|record| views::plan_summary(cluster, record)),
+        plan: changed.plan.as_ref().map(|record| views::plan_summary(&app.config, cluster, record)),
         document,
         no_plan_reason: changed.no_plan_reason.clone(),
     }
 }
 
 /// Responds with 201 if a new plan was stored, and with 200 otherwise.
-pub fn respond(changed: &ChangeResult, dry_run: bool) -> Response {
-    let body = plan_response(changed, dry_run);
+pub fn respond(app: &App, changed: &ChangeResult, dry_run: bool) -> Response {
+    let body = plan_response(app, changed, dry_run);
     match changed.plan.as_deref() {
         Some(record) if changed.receipt.is_some() => {
             let location = format!("/v1/clusters/{}/plans/{}", changed.cluster.name, record.plan.id);
@@ -200,7 +200,7 @@ pub async fn propose_plan(
     }
     let changed = app.controller.change(&caller, &name, desired, Some(propose), input.query.dry_run).await;
     let changed = changed.map_err(|error| app.cluster_error(&name, map_field_name(error)))?;
-    Ok(respond(&changed, input.query.dry_run))
+    Ok(respond(&app, &changed, input.query.dry_run))
 }
 
 /// List plans.

@@ -24,7 +24,7 @@ impl App {
         let response = PlanResponse {
             generation: version.generation.0,
             epoch: version.epoch.0,
-            plan: Some(views::plan_summary(&cluster, &record)),
+            plan: Some(views::plan_summary(&self.config, &cluster, &record)),
             document: None,
             no_plan_reason: None,
         };
@@ -123,5 +123,5 @@ pub async fn refresh_plan(
     let caller = input.caller(request.reason.as_ref());
     let changed = app.controller.change(&caller, &path.cluster, Vec::new(), Some(propose), false).await;
     let changed = changed.map_err(|error| app.cluster_error(&path.cluster, error))?;
-    Ok(respond(&changed, false))
+    Ok(respond(&app, &changed, false))
 }

@@ -36,7 +36,7 @@ impl App {
             generation: version.generation.0,
             epoch: version.epoch.0,
             shard,
-            plan: changed.plan.as_ref().map(|record| views::plan_summary(cluster, record)),
+            plan: changed.plan.as_ref().map(|record| views::plan_summary(&self.config, cluster, record)),
             no_plan_reason: changed.no_plan_reason,
         })
     }

@@ -14,11 +14,13 @@ pub use args::PlanCommand;
 use self::args::{CreateArgs, ShowArgs};
 use crate::cli::error::{CliError, Exit};
 use crate::cli::settings::Settings;
+use crate::cli::term::output::Format;
+use crate::html::{Export, Mode, Review};
 use crate::render::curve;
 use crate::render::screen::Screen;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::domain::Instant;
+use crate::domain::{Instant, SlotTable};
 use crate::wire::plan::{PlanStatus, PlanView};
 
 pub fn run(command: PlanCommand, settings: &Settings) -> Result<(), CliError> {
@@ -41,14 +43,19 @@ pub fn run(command: PlanCommand, settings: &Settings) -> Result<(), CliError> {
 }
 
 fn create_offline(file: &str, args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
-    let offline::OfflinePlan { plan, table, members } = offline::create(file, args)?;
+    let offline::OfflinePlan { plan, table, members, addresses } = offline::create(file, args)?;
     if args.explain_slot.is_some() || args.explain_shard.is_some() {
         let explanation = explain::offline(&plan, &table, args.explain_slot, args.explain_shard.as_deref())?;
         explain::show(&explanation, settings.output)?;
         return detailed_exit(args.detailed_exitcode && !plan.body.actions.is_empty());
     }
-    let view = PlanView::new(&plan, PlanStatus { members, ..PlanStatus::proposed(&plan) });
-    if settings.output.is_human_readable() && args.curve {
+    let mut view = PlanView::new(&plan, PlanStatus { members, ..PlanStatus::proposed(&plan) });
+    if settings.output.format == Format::Html {
+        for shard in &mut view.shards {
+            shard.addresses = shard.nodes.iter().map_while(|node| addresses.get(node).cloned()).collect();
+        }
+        export(&view, Some(&table), cluster_file::OFFLINE, settings)?;
+    } else if settings.output.is_human_readable() && args.curve {
         settings.output.text(&curve::draw(&view))?;
     } else if settings.output.is_human_readable() {
         let options = ShowOptions { cluster: cluster_file::OFFLINE, full: args.full, stored: true, file: None };
@@ -68,6 +75,9 @@ fn show_file(file: &str, args: &ShowArgs, settings: &Settings) -> Result<(), Cli
         ));
     }
     let (view, _) = check::read_verified(file)?;
+    if settings.output.format == Format::Html {
+        return export(&view, None, view.base.cluster_id.as_str(), settings);
+    }
     if !settings.output.is_human_readable() {
         return settings.output.json(&view);
     }
@@ -78,13 +88,30 @@ fn show_file(file: &str, args: &ShowArgs, settings: &Settings) -> Result<(), Cli
     show(&view, &ShowOptions { cluster, full: args.full, stored: true, file: Some(file) }, settings)
 }
 
+/// Returns whether the command supports `-o html`.
+pub fn supports_html(command: &PlanCommand) -> bool {
+    match command {
+        PlanCommand::Create(args) => {
+            args.offline.is_some() && args.explain_slot.is_none() && args.explain_shard.is_none()
+        }
+        PlanCommand::Show(args) => args.slot.is_none() && args.shard.is_none(),
+        _ => false,
+    }
+}
+
+/// Prints the review page as a self-contained file.
+fn export(plan: &PlanView, table: Option<&SlotTable>, cluster: &str, settings: &Settings) -> Result<(), CliError> {
+    let page = Export { review: Review::new(plan, table, Mode::Export), cluster, now: now().into() };
+    settings.output.text(&page.to_string())
+}
+
 /// Implements `--detailed-exitcode`.
 fn detailed_exit(not_empty: bool) -> Result<(), CliError> {
     if not_empty { Err(CliError::Exit(Exit::NotEmpty, String::new())) } else { Ok(()) }
 }
 
 fn show(plan: &PlanView, options: &ShowOptions<'_>, settings: &Settings) -> Result<(), CliError> {
-    let wide = settings.output.format == crate::cli::term::output::Format::Wide;
+    let wide = settings.output.format == Format::Wide;
     let (global_flags, output) = (settings.global_flags(), settings.output);
     let ShowOptions { cluster, full, stored, file } = *options;
     let color = output.color;

@@ -8,9 +8,9 @@ use super::statistics;
 use crate::cli::error::CliError;
 use crate::cli::term::input;
 use crate::domain::{
-    ActionKind, Base, DriverKind, Fingerprint, Goal, Intent, Limits, NodeId, NodeState, Objective, PlacementGoal, Plan,
-    PlanBody, PlanId, Principal, SLOT_COUNT, Shard, ShardId, ShardState, SlotRange, SlotTable, Statistics, Tolerance,
-    Weight,
+    ActionKind, Address, Base, DriverKind, Fingerprint, Goal, Intent, Limits, NodeId, NodeState, Objective,
+    PlacementGoal, Plan, PlanBody, PlanId, Principal, SLOT_COUNT, Shard, ShardId, ShardState, SlotRange, SlotTable,
+    Statistics, Tolerance, Weight,
 };
 use crate::plan::{self, Input, PlacementError, PlacementInput, PlanError, ReviewInput};
 
@@ -26,6 +26,7 @@ pub struct OfflinePlan {
     pub table: SlotTable,
     /// The nodes of each shard, primary first.
     pub members: BTreeMap<ShardId, Vec<NodeId>>,
+    pub addresses: BTreeMap<NodeId, Address>,
 }
 
 /// Applies the requested changes to the cluster in `file` and plans for the result.
@@ -38,6 +39,7 @@ pub fn create(file: &str, args: &CreateArgs) -> Result<OfflinePlan, CliError> {
     let statistics = args.stats.as_deref().map(statistics::read).transpose()?;
     let members = |shard: &Shard| (shard.id.clone(), shard.nodes().cloned().collect());
     let members = source.shards.iter().map(members).collect();
+    let addresses = source.nodes.iter().map(|node| (node.id.clone(), Address::from(node))).collect();
     let mut desired = DesiredCluster::new(source);
     desired.add(&args.add)?;
     desired.drain(args)?;
@@ -53,7 +55,7 @@ pub fn create(file: &str, args: &CreateArgs) -> Result<OfflinePlan, CliError> {
     let table = desired.source.table.clone();
     let goals = Goals { goal, objective, placement: args.placement() };
     let plan = desired.plan(goals, statistics.as_ref(), driver, &limits, reason)?;
-    Ok(OfflinePlan { plan, table, members })
+    Ok(OfflinePlan { plan, table, members, addresses })
 }
 
 /// Infers the goal from the flags and checks that it agrees with `--goal`.

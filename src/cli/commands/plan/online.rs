@@ -12,6 +12,7 @@ use crate::cli::settings::Settings;
 use crate::cli::shared::args::{limits_patch, parse_reason};
 use crate::cli::shared::node_spec::{parse_spec, parse_weight};
 use crate::cli::shared::prompt::{confirm, require_interactive};
+use crate::cli::shared::proposal::review_url;
 use crate::cli::term::output::{Format, escape};
 use crate::cli::term::table::{left, render, right};
 use crate::client::{ClientError, PlanHandle};
@@ -82,10 +83,14 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
     let response = api.wait(api.cluster.propose(&body, args.dry_run));
     let has_changes = |plan: &PlanId| has_staged_changes(&api, plan);
     let response = response.map_err(|error| revert_error(error, body.revert.as_ref(), has_changes, settings))?;
+    let link = response.plan.as_ref().filter(|_| !args.dry_run).map(|plan| review_url(plan, settings));
     let response = PlanOutput::fetch(&api, response)?;
     let not_empty = response.plan.as_ref().is_some_and(|plan| !plan.actions.is_empty());
     // Show the plan even with `--curve`: it is now stored and needs review.
     show_response(&response, args.full, !args.dry_run, settings)?;
+    if let Some(link) = link.filter(|_| settings.output.is_human_readable()) {
+        settings.output.text(&format!("Review: {link}"))?;
+    }
     if let Some(plan) = response.plan.as_ref().filter(|_| args.curve && settings.output.is_human_readable()) {
         settings.output.text(&format!("\n{}", curve::draw(plan)))?;
     }
@@ -190,7 +195,9 @@ pub fn show_one(args: &ShowArgs, settings: &Settings) -> Result<(), CliError> {
         return super::explain::show(&response.explanation, settings.output);
     }
     let plan = api.call(handle.show())?;
-    if args.curve && settings.output.is_human_readable() {
+    if settings.output.format == Format::Html {
+        super::export(&plan, Some(&api.call(api.cluster.topology())?.table), &settings.cluster, settings)
+    } else if args.curve && settings.output.is_human_readable() {
         settings.output.text(&curve::draw(&plan))
     } else if settings.output.is_human_readable() {
         show(&plan, &ShowOptions { cluster: &settings.cluster, full: args.full, stored: true, file: None }, settings)
