@@ -146,7 +146,7 @@ impl<'a> View<'a> {
         }
         match self.output.format {
             Format::Jsonl => self.output.json(rollout)?,
-            Format::Json => {}
+            Format::Json | Format::Html => {}
             Format::Table | Format::Wide if self.bar.is_none() => {
                 self.output.prose(&line(&timed))?;
                 self.print_hint(rollout.hint())?;
