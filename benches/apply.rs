@@ -171,6 +171,7 @@ fn ports(state: &State, round: usize) -> Vec<Command> {
         host: None,
         port: Some(u16::try_from(7000 + (round * 7 + number) % 1000).unwrap()),
         zone: None,
+        verified: false,
     };
     (0..COMMANDS).map(|number| set_shard(state, number, change)).collect()
 }
@@ -220,7 +221,8 @@ fn proposals(state: &State, round: usize) -> Vec<Command> {
 
 fn start(state: &mut State, round: usize) {
     let id = plan_id(1_000_000 + round);
-    let plan = Some(Arc::new(plan(&state.clusters[&name()], &id, COMMANDS, None)));
+    let cluster = &state.clusters[&name()];
+    let plan = Some(Arc::new(plan(cluster, &id, COMMANDS, cluster.open_plan().map(|open| open.plan.id.clone()))));
     accept(state, &command(Op::Change { cluster: name(), changes: Vec::new(), plan }));
     accept(state, &command(Op::Start { cluster: name(), plan: id }));
 }

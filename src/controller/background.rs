@@ -50,6 +50,7 @@ impl Controller {
                 () = wait_for_stop(stop) => {}
                 () = controller.publish_loop() => {}
                 () = controller.expiry_loop() => {}
+                () = controller.departure_loop() => {}
                 () = controller.finish_member_changes() => {}
             }
         })

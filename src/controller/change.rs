@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use super::planning::draft::{self, Draft, Observations};
 use super::{Caller, Change, ChangeResult, Cluster, ControlError, Controller, Op, PlanRecord, Propose, Receipt};
-use crate::domain::{Action, ActionKind, CheckLevel, ClusterName, Digest, Instant, Plan, PlanState, Rejection};
+use crate::domain::{
+    Action, ActionKind, CheckLevel, ClusterName, Goal, Instant, Plan, PlanState, Rejection, Tolerance,
+};
 use crate::plan;
-use crate::state::StagedChanges;
 
 /// How often a plan is recomputed if the state changes before it is committed.
 const REPLANS_MAX: u32 = 3;
@@ -43,24 +44,29 @@ impl PreparedChange {
         };
         let is_reusable = |record: &&Arc<PlanRecord>| {
             let old = &record.plan;
-            !record.state.is_final()
-                && now < old.expires_at
+            now < old.expires_at
                 && are_equivalent(old, new)
                 && (record.state == PlanState::Approved || !needs_stricter_review(old, new))
                 && (can_start(old) || !can_start(new))
                 && before.stale_reasons(old).is_empty()
         };
-        before.plans.values().filter(is_reusable).max_by_key(|record| record.sequence).cloned()
+        before.open_plan().filter(is_reusable).cloned()
     }
 }
 
-/// Returns whether a plan was rejected because the state changed or the same drain was proposed concurrently.
+/// Returns whether a plan was rejected because another request changed the cluster or its open plan first.
 fn is_concurrent_change(error: &ControlError) -> bool {
     match error {
-        ControlError::Rejected(Rejection::PlanStale { .. }) => true,
+        ControlError::Rejected(Rejection::PlanStale { .. } | Rejection::PlanState { .. }) => true,
         ControlError::Rejected(Rejection::Exists { what, .. }) => what == "plan",
         _ => false,
     }
+}
+
+/// Returns whether an empty plan for this request shows that no pending change needs an action. A more lenient goal
+/// would let a change become final without a review.
+fn is_exact(propose: &Propose) -> bool {
+    propose.goal == Goal::Balance { tolerance: Tolerance(0) } && propose.reverts.is_none() && !propose.repair
 }
 
 /// Returns whether the old plan was created under a stricter approval policy.
@@ -93,10 +99,13 @@ impl Controller {
         &self,
         caller: &Caller,
         cluster: &ClusterName,
-        changes: Vec<Change>,
+        mut changes: Vec<Change>,
         propose: Option<Propose>,
         dry_run: bool,
     ) -> Result<ChangeResult, ControlError> {
+        for change in &mut changes {
+            self.verify_address(caller, cluster, change).await;
+        }
         // A plain change is validated when it is applied, so it needs no linearizable read. A plan, or a response that
         // commits nothing, must not be based on older state than the client has already read.
         let (mut is_current, mut replans) = (propose.is_some(), 0);
@@ -129,30 +138,27 @@ impl Controller {
             let (before, prepared) = prepared?;
             let duplicate =
                 if dry_run { None } else { prepared.find_duplicate(&before, self.now(), observations.as_ref()) };
-            if duplicate.is_some() {
-                let version = before.version();
-                return Ok(ChangeResult {
-                    receipt: None,
-                    cluster: before,
-                    version,
-                    plan: duplicate,
-                    no_plan_reason: None,
-                });
+            let version = before.version();
+            if let plan @ Some(_) = duplicate {
+                return Ok(ChangeResult { receipt: None, cluster: before, version, plan, no_plan_reason: None });
             }
             let empty = prepared.is_empty();
             let PreparedChange { changes, after, draft } = prepared;
             let (plan, no_plan_reason) = (draft.plan.map(Arc::new), draft.no_plan_reason);
-            let op = Op::Change { cluster: cluster.clone(), changes, plan: plan.clone() };
+            let op = if plan.is_none() && propose.as_ref().is_some_and(is_exact) {
+                Op::Settle { cluster: cluster.clone(), changes, base: version }
+            } else {
+                Op::Change { cluster: cluster.clone(), changes, plan: plan.clone() }
+            };
             // Validate locally, so that a dry run fails like the real request and rejected plans do not bloat the log.
             let validation = if !empty && (dry_run || plan.is_some()) {
                 self.dry_run_op(caller, op.clone()).map(drop)
             } else {
                 Ok(())
             };
-            let proposed = plan.map(|plan| as_proposed(&after, plan));
+            let proposed = plan.map(|plan| Arc::new(PlanRecord::new(&after, plan)));
             if dry_run || empty {
                 validation?;
-                let version = before.version();
                 return Ok(ChangeResult {
                     receipt: None,
                     cluster: Arc::new(after),
@@ -173,8 +179,8 @@ impl Controller {
         }
     }
 
-    /// Applies the changes to a copy of the cluster and plans for it. A revert also undrains what the original plan
-    /// drained, unless the revert has no actions.
+    /// Applies the changes to a copy of the cluster and plans for it. Also applies the changes that the proposal
+    /// implies, except for a revert without actions.
     fn prepare(
         &self,
         caller: &Caller,
@@ -186,8 +192,8 @@ impl Controller {
     ) -> Result<PreparedChange, ControlError> {
         let mut changes = changes.to_vec();
         let requested = changes.len();
-        if let Some(reverts) = propose.and_then(|propose| propose.reverts.as_ref()) {
-            changes.extend(draft::undrains(before, reverts)?);
+        if let Some(propose) = propose {
+            changes.extend(draft::implied_changes(before, propose)?);
         }
         let mut after = before.with_changes(&changes)?;
         if dry_run {
@@ -200,7 +206,7 @@ impl Controller {
             }
             None => Draft::default(),
         };
-        if draft.plan.is_none() && changes.len() > requested {
+        if draft.plan.is_none() && propose.is_some_and(|propose| propose.reverts.is_some()) {
             changes.truncate(requested);
             return Ok(PreparedChange { after: before.with_changes(&changes)?, changes, draft });
         }
@@ -235,21 +241,4 @@ impl Controller {
         let plan = if receipt.plan.is_some() { stored.or(record) } else { None };
         Ok(ChangeResult { receipt: Some(receipt), cluster, version, plan, no_plan_reason })
     }
-}
-
-/// Builds the record that the state machine will store for a new plan.
-fn as_proposed(cluster: &Cluster, plan: Arc<Plan>) -> Arc<PlanRecord> {
-    Arc::new(PlanRecord {
-        digest: Digest::of_plan(&plan),
-        plan,
-        sequence: cluster.plans_proposed,
-        revision: 1,
-        staged: Arc::<StagedChanges>::default(),
-        state: PlanState::Proposed,
-        approvals: Vec::new(),
-        acks: std::collections::BTreeSet::new(),
-        ended: None,
-        superseded_by: None,
-        rollout: None,
-    })
 }

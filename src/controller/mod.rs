@@ -62,6 +62,8 @@ struct Inner {
     drivers: OnceLock<Drivers>,
     /// The drift that the leader last observed in each cluster.
     observed: Mutex<BTreeMap<ClusterName, nodes::monitor::DriftTracker>>,
+    /// Held while the leader removes the servers of discarded plans.
+    departures: tokio::sync::Mutex<()>,
 }
 
 /// The identity and request metadata attached to every write.
@@ -86,7 +88,7 @@ pub struct Propose {
     pub limits: Option<Limits>,
     /// How to select the slots to move.
     pub choice: Choice,
-    /// The plan that this one refreshes and replaces.
+    /// The open or aborted plan to refresh. If `None`, the new plan replaces whichever plan is open.
     pub supersedes: Option<PlanId>,
     /// A finished plan to revert. If set, the goal is ignored.
     pub reverts: Option<PlanId>,
@@ -171,6 +173,7 @@ impl Controller {
                 tokens,
                 drivers: OnceLock::new(),
                 observed: Mutex::default(),
+                departures: tokio::sync::Mutex::default(),
             }),
         }
     }

@@ -352,6 +352,12 @@ pub struct PairMove {
 }
 
 impl PlanBody {
+    /// Whether the plan repairs drift instead of implementing the desired state.
+    #[must_use]
+    pub fn is_repair(&self) -> bool {
+        self.actions.iter().any(|action| matches!(action.kind, ActionKind::RepairSlot { .. }))
+    }
+
     /// The action with this id.
     #[must_use]
     pub fn action(&self, id: ActionId) -> Option<&Action> {

@@ -153,12 +153,6 @@ pub enum Rejection {
         /// The maximum allowed.
         limit: u64,
     },
-    /// The cluster has the maximum number of open plans.
-    #[error("too many open plans (limit {limit}); withdraw stale plans with `slotkeeper plan withdraw`")]
-    TooManyOpenPlans {
-        /// The maximum allowed.
-        limit: u64,
-    },
     /// The idempotency key was used for another request.
     #[error("idempotency key {key:?} was used for another request")]
     IdempotencyMismatch {
@@ -208,7 +202,7 @@ impl Rejection {
             Self::ActionRefused { .. } => "action-refused",
             Self::Conflict { .. } => "conflict",
             Self::Invalid { .. } => "invalid-argument",
-            Self::LimitExceeded { .. } | Self::TooManyOpenPlans { .. } => "limit-exceeded",
+            Self::LimitExceeded { .. } => "limit-exceeded",
             Self::IdempotencyMismatch { .. } => "idempotency-mismatch",
             Self::Forbidden { .. } => "forbidden",
             Self::LastAdminToken { .. } => "last-admin-token",

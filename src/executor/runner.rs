@@ -307,7 +307,8 @@ impl RolloutRunner {
             && let Ok(id) = action.parse::<ActionId>()
         {
             warn!(cluster = %self.cluster, %action, %error, "action cannot begin; deferring it");
-            let cause = Cause::new(CauseCode::ActionRejected, reason).with_hint("rollout abort, then plan create");
+            let cause =
+                Cause::new(CauseCode::ActionRejected, reason).with_hint("rollout abort, then plan refresh PLAN");
             local.defer(id, cause.for_action(id), self.now_ms());
             return WaitFor::Nothing;
         }

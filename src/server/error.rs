@@ -200,7 +200,6 @@ impl From<Rejection> for ApiError {
             | Rejection::InUse { .. }
             | Rejection::ActionRefused { .. }
             | Rejection::Conflict { .. }
-            | Rejection::TooManyOpenPlans { .. }
             | Rejection::LimitExceeded { .. }
             | Rejection::Forbidden { .. }
             | Rejection::LastAdminToken { .. }
@@ -244,7 +243,6 @@ const fn status_of(rejection: &Rejection) -> StatusCode {
         | Rejection::ActionRefused { .. }
         | Rejection::Conflict { .. }
         | Rejection::LastAdminToken { .. }
-        | Rejection::TooManyOpenPlans { .. }
         | Rejection::LimitExceeded { .. } => StatusCode::CONFLICT,
         Rejection::RevisionMismatch { .. } => StatusCode::PRECONDITION_FAILED,
         Rejection::Invalid { .. } | Rejection::IdempotencyMismatch { .. } => StatusCode::UNPROCESSABLE_ENTITY,

@@ -30,6 +30,8 @@ pub fn cluster(cluster: &Cluster) -> ClusterView {
         shards: count(cluster.shards.len()),
         unassigned: count(cluster.table.unassigned_count()),
         active_plan: cluster.active.clone(),
+        pending_changes: cluster.pending_changes().iter().map(ToString::to_string).collect(),
+        leaving_nodes: cluster.leaving.iter().map(Into::into).collect(),
         rollout: rollout.map(|rollout| RolloutBrief {
             state: rollout.state,
             cause: CauseView::of_rollout(rollout),
@@ -62,23 +64,10 @@ pub fn shard(cluster: &Cluster, id: &ShardId) -> Option<ShardView> {
 pub fn plan(cluster: &Cluster, record: &PlanRecord) -> PlanView {
     let approval =
         |a: &crate::controller::Approval| ApprovalView { by: a.by.name.clone(), at: a.at.into(), digest: a.digest };
-    let (intent, actions) = (&record.plan.intent, &record.plan.body.actions);
-    // Draining a primary that has a replica results in a promotion and does not appear in `intent.drain`.
-    let promotes = actions.iter().any(|action| matches!(action.kind, crate::domain::ActionKind::Promote { .. }));
-    let changes_desired_state = promotes
-        || !record.staged.is_empty()
-        || !(intent.add.is_empty() && intent.drain.is_empty() && intent.reweight.is_empty());
     let ended = record.ended.as_ref().map(|ended| EndedView {
         by: ended.by.name.clone(),
         at: ended.at.into(),
         reason: ended.reason.clone(),
-        reverted: ended.reverted.iter().map(ToString::to_string).collect(),
-        kept: ended.kept.iter().map(ToString::to_string).collect(),
-        // A rolled-back plan is only ever withdrawn in order to revert its desired-state changes.
-        still_desired: changes_desired_state
-            && record.rollout.is_none()
-            && ended.reverted.is_empty()
-            && ended.kept.is_empty(),
     });
     // Staleness matters only before the plan starts.
     let is_pending = matches!(record.state, crate::domain::PlanState::Proposed | crate::domain::PlanState::Approved);
@@ -94,7 +83,9 @@ pub fn plan(cluster: &Cluster, record: &PlanRecord) -> PlanView {
         approvals: record.approvals.iter().map(approval).collect(),
         acks: record.acks.iter().cloned().collect(),
         ended,
-        still_wanted: cluster.still_wanted(record),
+        authors: record.authors.iter().cloned().collect(),
+        changes: record.changes.iter().map(ToString::to_string).collect(),
+        discarded: record.discarded.iter().map(ToString::to_string).collect(),
         superseded_by: record.superseded_by.clone(),
         rollout_state: record.rollout.as_ref().map(|rollout| rollout.state),
         revision: Some(record.revision),
@@ -138,6 +129,7 @@ pub fn plan_ref(cluster: &ClusterName, record: &PlanRecord) -> PlanRef {
         digest: record.digest,
         href: format!("/v1/clusters/{cluster}/plans/{}", record.plan.id),
         slots: record.plan.body.summary.slots,
+        supersedes: record.plan.supersedes.clone(),
     }
 }
 

@@ -11,12 +11,9 @@ use sha2::{Digest as _, Sha256};
 
 use crate::domain::{ClusterName, Instant, Principal, TokenId, Version, hex};
 
-pub use event::{
-    ActionBatch, AuditEvent, KeepReason, KeptItem, ProposedPlan, RemovalBlocker, RestoreSource, SettingChange,
-    ShardSettingsError,
-};
+pub use event::{ActionBatch, AuditEvent, ProposedPlan, RestoreSource, SettingChange};
 
-/// Maximum number of events per record. Large enough for a complete revert report.
+/// Maximum number of events per record.
 const EVENTS_MAX: usize = 160;
 
 /// An entry of the audit log.

@@ -5,19 +5,17 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{AuditEvent, AuditHead, IdempotencyCache, Members, Nodes, Shards, StagedChanges, Versioned};
+use super::{AuditHead, IdempotencyCache, Members, Nodes, PendingChange, Shards, UndoLog, Versioned};
 use crate::domain::{
     ActionId, Check, ClusterId, ClusterName, Digest, DriverKind, Epoch, Generation, Instant, LOST_NODE_ACK, Moving,
-    NodeId, Plan, PlanId, PlanState, Policy, Principal, PrincipalName, Role, Rollout, Shard, ShardId, SharedMap,
+    Node, NodeId, Plan, PlanId, PlanState, Policy, Principal, PrincipalName, Role, Rollout, Shard, ShardId, SharedMap,
     SlotTable, TokenId, Version,
 };
 
 /// Maximum number of clusters.
 pub const CLUSTERS_MAX: usize = 256;
-/// Maximum finished plans per cluster. The oldest are dropped first.
+/// Maximum finished plans per cluster. Superseded plans are dropped first, then the oldest.
 pub const FINISHED_PLANS_MAX: usize = 100;
-/// Maximum open plans per cluster.
-pub const OPEN_PLANS_MAX: usize = 32;
 /// Maximum shards per cluster.
 pub const SHARDS_MAX: usize = 4096;
 /// Maximum nodes per cluster.
@@ -87,15 +85,17 @@ pub struct Cluster {
     pub table: SlotTable,
     /// Ranges in flight, ascending and disjoint.
     pub moving: Vec<Moving>,
-    /// Plans by id.
+    /// Plans by id. At most one is not finished.
     pub plans: SharedMap<PlanId, Arc<PlanRecord>>,
     /// Number of plans ever proposed: the next record's `sequence`.
     pub plans_proposed: u64,
     /// The plan whose rollout is in progress.
     pub active: Option<PlanId>,
-    /// The most recently started plan. It is the only rolled-back plan whose intent can still be reverted.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub started: Option<PlanId>,
+    /// The values that the pending changes replaced.
+    pub undo: UndoLog,
+    /// Nodes of discarded plans that are no longer in the topology but must still leave the Redis cluster.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub leaving: Vec<Node>,
     /// Tombstones of removed nodes, oldest first. Recorded only if the driver observes nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<NodeId>,
@@ -112,9 +112,12 @@ pub struct PlanRecord {
     pub sequence: u64,
     /// Starts at 1 and increases with each change to the record.
     pub revision: u64,
-    /// The desired-state changes submitted with the plan.
-    #[serde(default, skip_serializing_if = "StagedChanges::is_empty")]
-    pub staged: Arc<StagedChanges>,
+    /// The pending changes at the time of the proposal. Empty for a repair.
+    pub changes: Arc<Vec<PendingChange>>,
+    /// The principals that proposed the plan or made one of its changes.
+    pub authors: BTreeSet<PrincipalName>,
+    /// The changes that were undone when the plan ended.
+    pub discarded: Arc<Vec<PendingChange>>,
     /// The current state.
     pub state: PlanState,
     /// The approvals given so far.
@@ -149,12 +152,6 @@ pub struct PlanClosure {
     pub at: Instant,
     /// The reason.
     pub reason: Option<String>,
-    /// The desired-state changes that were reverted.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub reverted: Vec<AuditEvent>,
-    /// The changes that could not be reverted, with reasons.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub kept: Vec<AuditEvent>,
 }
 
 /// An API token. Only the hash of its secret is stored.
@@ -187,6 +184,12 @@ impl Cluster {
         self.plans.get(self.active.as_ref()?)
     }
 
+    /// The plan that is proposed or approved.
+    #[must_use]
+    pub fn open_plan(&self) -> Option<&Arc<PlanRecord>> {
+        self.plans.values().find(|record| matches!(record.state, PlanState::Proposed | PlanState::Approved))
+    }
+
     /// The shard a node belongs to.
     #[must_use]
     pub fn shard_of(&self, node: &NodeId) -> Option<&Versioned<Shard>> {
@@ -206,6 +209,32 @@ impl Cluster {
 }
 
 impl PlanRecord {
+    /// Creates the record of a plan that is proposed for `cluster`.
+    #[must_use]
+    pub fn new(cluster: &Cluster, plan: Arc<Plan>) -> Self {
+        let (changes, mut authors) = if plan.body.is_repair() {
+            (Vec::new(), BTreeSet::new())
+        } else {
+            (cluster.pending_changes(), cluster.undo.authors.clone())
+        };
+        authors.insert(plan.author.name.clone());
+        Self {
+            digest: Digest::of_plan(&plan),
+            plan,
+            sequence: cluster.plans_proposed,
+            revision: 1,
+            changes: Arc::new(changes),
+            authors,
+            discarded: Arc::default(),
+            state: PlanState::Proposed,
+            approvals: Vec::new(),
+            acks: BTreeSet::new(),
+            ended: None,
+            superseded_by: None,
+            rollout: None,
+        }
+    }
+
     /// Returns the acknowledged checks and lost nodes. Checks are given by name, because codes differ between plans.
     #[must_use]
     pub fn acknowledged(&self) -> BTreeSet<String> {

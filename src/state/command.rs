@@ -73,7 +73,7 @@ pub enum Op {
         /// The expected revision, from `If-Match`.
         if_match: Option<u64>,
     },
-    /// Atomically change a cluster's desired state and optionally propose a plan.
+    /// Atomically make pending changes to a cluster's desired state and optionally propose a plan.
     Change {
         /// The cluster name.
         cluster: ClusterName,
@@ -81,6 +81,23 @@ pub enum Op {
         changes: Vec<Change>,
         /// The plan, computed from the state after the changes.
         plan: Option<Arc<Plan>>,
+    },
+    /// Make changes after which the cluster needs no plan. All pending changes become final, and an open plan that
+    /// this makes stale is withdrawn.
+    Settle {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The changes, applied in order.
+        changes: Vec<Change>,
+        /// The version that the planner examined, before the changes.
+        base: Version,
+    },
+    /// Record that a node of a discarded plan has left the Redis cluster.
+    NodeLeft {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The node id.
+        node: NodeId,
     },
     /// Approve a plan by its digest.
     Approve {
@@ -93,23 +110,19 @@ pub enum Op {
         /// Codes or names of the warnings acknowledged.
         acks: BTreeSet<String>,
     },
-    /// Reject a plan.
+    /// Reject a plan and discard its changes.
     Reject {
         /// The cluster name.
         cluster: ClusterName,
         /// The plan id.
         plan: PlanId,
-        /// Whether to also revert the plan's desired-state changes, unless another open plan needs them.
-        revert_intent: bool,
     },
-    /// Withdraw a plan.
+    /// Withdraw a plan and discard its changes.
     Withdraw {
         /// The cluster name.
         cluster: ClusterName,
         /// The plan id.
         plan: PlanId,
-        /// As in `Reject`.
-        revert_intent: bool,
     },
     /// Start an approved plan.
     Start {
@@ -379,6 +392,9 @@ pub enum Change {
         /// New zone; `Some(None)` clears it.
         #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "double_option::deserialize")]
         zone: Option<Option<Zone>>,
+        /// Whether the driver found the same server at the new address.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        verified: bool,
     },
     /// Mark a node as draining. Draining the last active node also drains its shard.
     DrainNode {
@@ -454,8 +470,9 @@ impl Op {
             Self::CreateCluster { .. } => "cluster.create",
             Self::ConfigureCluster { .. } => "cluster.configure",
             Self::DeleteCluster { .. } => "cluster.delete",
-            Self::Change { changes, plan, .. } => match changes.as_slice() {
-                [] if plan.is_some() => "plan.propose",
+            Self::NodeLeft { .. } => "node.leave",
+            Self::Change { changes, plan: Some(_), .. } if changes.is_empty() => "plan.propose",
+            Self::Change { changes, .. } | Self::Settle { changes, .. } => match changes.as_slice() {
                 [change] => change.name(),
                 _ => "cluster.change",
             },
@@ -508,10 +525,13 @@ impl Op {
             | Self::Note { .. }
             | Self::CreateToken { .. }
             | Self::RevokeToken { .. } => Some(Permission::Administer),
-            Self::Change { changes, .. } if changes.iter().any(|c| matches!(c, Change::Import { .. })) => {
+            Self::Change { changes, .. } | Self::Settle { changes, .. }
+                if changes.iter().any(|c| matches!(c, Change::Import { .. })) =>
+            {
                 Some(Permission::Administer)
             }
             Self::Change { .. }
+            | Self::Settle { .. }
             | Self::Withdraw { .. }
             | Self::Start { .. }
             | Self::Steer { .. }
@@ -525,6 +545,7 @@ impl Op {
             | Self::ReportDataLoss { .. }
             | Self::Complete { .. }
             | Self::Observe { .. }
+            | Self::NodeLeft { .. }
             | Self::Expire
             | Self::Lead { .. } => None,
         }

@@ -8,9 +8,7 @@ mod incremental;
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use super::cluster::{
-    CLUSTERS_MAX, FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX, NODES_MAX, OPEN_PLANS_MAX, SHARDS_MAX, TOKENS_MAX,
-};
+use super::cluster::{CLUSTERS_MAX, FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX, NODES_MAX, SHARDS_MAX, TOKENS_MAX};
 use super::{Cluster, PlanRecord, State};
 use crate::domain::{
     Action, ActionKind, ActionState, ClusterName, Moving, Node, NodeId, NodeState, PlanId, PlanState, Rollout,
@@ -75,6 +73,7 @@ pub(super) fn assert_cluster(cluster: &Cluster) {
     assert_table(cluster);
     assert_shards(cluster);
     assert_plans(cluster);
+    assert_undo_log(cluster);
     assert_moving(cluster);
     if let Some(record) = cluster.active_plan() {
         assert_actions(cluster, record);
@@ -140,6 +139,13 @@ fn assert_node(cluster: &Cluster, id: &NodeId, node: &Node) {
     assert!(node.id == *id && node.port > 0, "node {id} of {} is malformed", cluster.name);
 }
 
+fn assert_undo_log(cluster: &Cluster) {
+    let undo = &cluster.undo;
+    let has_nodes = undo.added.keys().chain(undo.states.keys()).all(|node| cluster.nodes.contains_key(node));
+    let has_shards = undo.settings.keys().all(|shard| cluster.shards.contains_key(shard));
+    assert!(has_nodes && has_shards, "a pending change of {} refers to a removed node or shard", cluster.name);
+}
+
 fn assert_plans(cluster: &Cluster) {
     for (id, record) in &cluster.plans {
         assert_record(cluster, id, record);
@@ -176,7 +182,7 @@ fn assert_plan_counts(cluster: &Cluster) {
     let name = &cluster.name;
     let finished = cluster.plans.values().filter(|record| record.state.is_final()).count();
     let open = cluster.plans.len() - finished;
-    assert!(open <= OPEN_PLANS_MAX, "more than {OPEN_PLANS_MAX} open plans in {name}");
+    assert!(open <= 1, "more than one unfinished plan in {name}");
     assert!(finished <= FINISHED_PLANS_MAX, "more than {FINISHED_PLANS_MAX} finished plans in {name}");
     if let Some(active) = &cluster.active {
         assert!(cluster.plans.contains_key(active), "the active plan {active} of {name} does not exist");

@@ -12,18 +12,17 @@ pub(crate) mod fixture;
 mod indexed;
 mod invariants;
 mod members;
+mod pending;
 mod restore;
-mod staged;
 mod text;
 mod view;
 
 pub use audit::{
-    ActionBatch, AuditEvent, AuditHead, AuditRecord, BrokenChain, KeepReason, KeptItem, ProposedPlan, RemovalBlocker,
-    RestoreSource, SettingChange, ShardSettingsError,
+    ActionBatch, AuditEvent, AuditHead, AuditRecord, BrokenChain, ProposedPlan, RestoreSource, SettingChange,
 };
 pub use cluster::{
     Approval, CLUSTERS_MAX, Cluster, FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_TTL_MS, NODES_MAX,
-    OPEN_PLANS_MAX, PlanClosure, PlanRecord, REMOVED_MAX, SHARDS_MAX, State, TOKENS_MAX, Token,
+    PlanClosure, PlanRecord, REMOVED_MAX, SHARDS_MAX, State, TOKENS_MAX, Token,
 };
 pub use command::{
     AuditOnlyOp, COMMAND_VERSION, Change, Command, Failover, Idempotency, MemberChange, Op, Place, SteerVerb,
@@ -31,5 +30,5 @@ pub use command::{
 pub use event::{Applied, Event, Receipt};
 pub use indexed::{IdempotencyCache, IdempotencyRecord, Nodes, Shards, Versioned};
 pub use members::{Invited, Members};
+pub use pending::{PendingChange, ShardSettings, UndoLog};
 pub use restore::Restoration;
-pub use staged::{BeforeAfter, StagedChanges, StagedSettings};

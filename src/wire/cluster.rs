@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{CauseView, LimitsPatch, PolicyBody, PolicyPatch, Revision, Text, Timestamp, schema};
-use crate::domain::{ClusterId, ClusterName, DriverKind, PlanId, RolloutState};
+use crate::domain::{Address, ClusterId, ClusterName, DriverKind, PlanId, RolloutState};
 
 /// A cluster: a named slot table with its shards and nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -37,6 +37,13 @@ pub struct ClusterView {
     /// ID of the plan being rolled out, if any.
     #[schema(value_type = Option<schema::Name>)]
     pub active_plan: Option<PlanId>,
+    /// Changes that belong to the unfinished plan, or else to the next plan.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pending_changes: Vec<String>,
+    /// Servers of discarded plans that have not left the Redis cluster yet, as `host:port`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>)]
+    pub leaving_nodes: Vec<Address>,
     /// Status of the active rollout, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollout: Option<RolloutBrief>,

@@ -54,7 +54,7 @@ pub use plan_ref::PlanRef;
 pub use policy::{LimitsPatch, PolicyBody, PolicyPatch};
 pub use problem::{FieldError, PROBLEM_TYPE_PREFIX, Problem};
 pub use propose::{PlanItem, PlanRequest, PlanResponse};
-pub use review::{ApprovalRequest, EndRequest};
+pub use review::ApprovalRequest;
 pub use revision::Revision;
 pub use rollout::{
     ActionStatus, DoneRequest, FailedRequest, ProgressBody, ReasonRequest, RolloutAction, RolloutResponse, RolloutView,

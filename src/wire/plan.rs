@@ -126,10 +126,16 @@ pub struct PlanView {
     /// Details of the rejection or withdrawal, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended: Option<EndedView>,
-    /// Desired-state changes that remain after this plan was rolled back. The next plan includes them unless this one
-    /// is withdrawn with `revert_intent`. Omitted once another plan has started.
+    /// Principals that proposed the plan or made one of its changes. Omitted for offline plans.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub still_wanted: Vec<String>,
+    #[schema(value_type = Vec<String>)]
+    pub authors: Vec<PrincipalName>,
+    /// Changes to nodes and shards that the plan includes, also from the plans that it superseded.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub changes: Vec<String>,
+    /// Changes that were undone when the plan ended.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub discarded: Vec<String>,
     /// Rollout state. Omitted until the plan is started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(schema_with = schema::rollout_state)]
@@ -158,8 +164,12 @@ pub struct PlanStatus {
     pub acks: Vec<String>,
     /// Details of the rejection or withdrawal, if any.
     pub ended: Option<EndedView>,
-    /// Desired-state changes that remain after a rollback.
-    pub still_wanted: Vec<String>,
+    /// Principals that proposed the plan or made one of its changes.
+    pub authors: Vec<PrincipalName>,
+    /// Changes to nodes and shards that the plan includes.
+    pub changes: Vec<String>,
+    /// Changes that were undone when the plan ended.
+    pub discarded: Vec<String>,
     /// The plan that replaced this one.
     pub superseded_by: Option<PlanId>,
     /// Rollout state, once started.
@@ -182,7 +192,9 @@ impl PlanStatus {
             approvals: Vec::new(),
             acks: Vec::new(),
             ended: None,
-            still_wanted: Vec::new(),
+            authors: Vec::new(),
+            changes: Vec::new(),
+            discarded: Vec::new(),
             superseded_by: None,
             rollout_state: None,
             revision: None,
@@ -239,7 +251,9 @@ impl PlanView {
             created_at: Timestamp(plan.created_at),
             expires_at: Timestamp(plan.expires_at),
             ended: status.ended,
-            still_wanted: status.still_wanted,
+            authors: status.authors,
+            changes: status.changes,
+            discarded: status.discarded,
             rollout_state: status.rollout_state,
             revision: status.revision.map(Revision),
         }

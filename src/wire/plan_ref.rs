@@ -20,4 +20,7 @@ pub struct PlanRef {
     pub href: String,
     /// Number of slots that change owner.
     pub slots: u32,
+    /// The plan that this one replaces. Its changes are included, but its approvals are not.
+    #[schema(value_type = Option<schema::Name>)]
+    pub supersedes: Option<PlanId>,
 }

@@ -21,18 +21,3 @@ pub struct ApprovalRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<Text>,
 }
-
-/// Rejects or withdraws a plan.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct EndRequest {
-    /// Also revert the plan's desired-state changes. A change is kept if it was modified later, if another open plan
-    /// needs it, or if it is a completed drain. `ended` in the response lists the reverted and kept changes.
-    ///
-    /// A rolled-back plan accepts this option once, until another plan starts.
-    #[serde(default)]
-    pub revert_intent: bool,
-    /// Reason to record in the audit log.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reason: Option<Text>,
-}

@@ -73,7 +73,7 @@ pub struct AddArgs {
     /// Add as a replica of this shard, given by id or by a node's HOST:PORT
     #[arg(long, value_name = "SHARD")]
     pub replica_of: Option<String>,
-    /// Do not propose a plan
+    /// Leave the change pending for the next plan
     #[arg(long)]
     pub no_propose: bool,
     #[command(flatten)]
@@ -88,7 +88,7 @@ pub struct DrainArgs {
     /// Treat the node as permanently lost: reassign its slots without migrating keys
     #[arg(long)]
     pub lost: bool,
-    /// Do not propose a plan
+    /// Leave the change pending for the next plan
     #[arg(long)]
     pub no_propose: bool,
     #[command(flatten)]

@@ -54,7 +54,7 @@ pub struct SetArgs {
     /// Slots that must stay on the shard, such as 0-99,4000; none removes all pins
     #[arg(long, value_name = "RANGES|none")]
     pub pin: Option<String>,
-    /// Do not propose a plan
+    /// Leave the change pending for the next plan
     #[arg(long)]
     pub no_propose: bool,
     #[command(flatten)]
@@ -66,7 +66,7 @@ pub struct DrainArgs {
     /// Shard id or unique id prefix
     #[arg(value_name = "SHARD")]
     pub shard: String,
-    /// Do not propose a plan
+    /// Leave the change pending for the next plan
     #[arg(long)]
     pub no_propose: bool,
     #[command(flatten)]

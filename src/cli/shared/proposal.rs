@@ -14,9 +14,12 @@ use crate::wire::plan::CheckView;
 pub fn summary(plan: Option<&PlanRef>, no_plan_reason: Option<&str>, settings: &Settings) -> String {
     match (plan, no_plan_reason) {
         (Some(plan), _) => format!(
-            "Plan {} is proposed: {}.\n{}Next: slotkeeper{} plan show {}\n",
+            "Plan {} is proposed: {}.\n{}{}Next: slotkeeper{} plan show {}\n",
             plan.id,
             moves(plan.slots),
+            plan.supersedes.as_ref().map_or_else(String::new, |old| {
+                format!("It supersedes {old} and includes its changes. Approvals do not carry over.\n")
+            }),
             failing(&checks(plan, settings), settings.output.format),
             settings.global_flags(),
             plan.id

@@ -4,8 +4,8 @@ use super::{Cluster, Request};
 use crate::client::ClientError;
 use crate::domain::{ActionId, PlanId, ShardId, Slot};
 use crate::wire::{
-    ApprovalRequest, DoneRequest, EndRequest, FailedRequest, PlanDiff, PlanExplainView, PlanResponse, PlanView,
-    ReasonRequest, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest,
+    ApprovalRequest, DoneRequest, FailedRequest, PlanDiff, PlanExplainView, PlanResponse, PlanView, ReasonRequest,
+    RolloutResponse, RolloutView, SteerRequest, ThrottleRequest,
 };
 
 /// A handle for requests to one plan.
@@ -90,7 +90,7 @@ impl PlanHandle {
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn reject(&self, body: &EndRequest) -> Result<PlanResponse, ClientError> {
+    pub async fn reject(&self, body: &ReasonRequest) -> Result<PlanResponse, ClientError> {
         self.cluster.client.call(Request::post(self.path("/rejection"), body)).await
     }
 
@@ -98,7 +98,7 @@ impl PlanHandle {
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn withdraw(&self, body: &EndRequest) -> Result<PlanResponse, ClientError> {
+    pub async fn withdraw(&self, body: &ReasonRequest) -> Result<PlanResponse, ClientError> {
         self.cluster.client.call(Request::post(self.path("/withdrawal"), body)).await
     }
 

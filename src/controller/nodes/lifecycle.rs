@@ -35,6 +35,8 @@ enum NodeOp {
     Admit { changes: Vec<Change>, candidates: Vec<Candidate> },
     /// Makes all other nodes forget a node.
     Forget { node: NodeId, if_match: Option<u64> },
+    /// Removes the servers of discarded plans without waiting for the background task.
+    RemoveLeaving,
 }
 
 /// The leader's response: notes for the operator, or an error.
@@ -99,6 +101,13 @@ impl Controller {
         }
         if let Some(other) = current.nodes.at(&address.host, address.port) {
             return Err(Rejection::Exists { what: "address".to_owned(), id: format!("{address} ({other})") }.into());
+        }
+        // A new server would learn of a leaving one through gossip, or may be that server itself.
+        if !current.leaving.is_empty()
+            && let Err(error) = self.call_leader(caller, cluster, NodeOp::RemoveLeaving).await
+            && current.leaving.iter().any(|node| Address::from(node) == *address)
+        {
+            return Err(error);
         }
         Ok(Some(inspector.nodes().inspect(&current.topology(), address, together).await?))
     }
@@ -203,12 +212,13 @@ impl Controller {
         let current = self.cluster(&cluster)?;
         let inspector = self.require_inspector(&current)?;
         let caller = Caller { principal: by, reason: None, idempotency: None };
+        let guard = LeaseGuard { cluster: cluster.clone(), lease: self.lease(term) };
         let changes = match &op {
             NodeOp::Admit { changes, .. } => changes.clone(),
             NodeOp::Forget { node, if_match } => vec![Change::RemoveNode { node: node.clone(), if_match: *if_match }],
+            NodeOp::RemoveLeaving => return self.remove_leaving(term, &cluster).await.map(|()| Vec::new()),
         };
-        self.dry_run_op(&caller, Op::Change { cluster: cluster.clone(), changes, plan: None })?;
-        let guard = LeaseGuard { cluster, lease: self.lease(term) };
+        self.dry_run_op(&caller, Op::Change { cluster, changes, plan: None })?;
         guard.confirm().await?;
         inspector.fence(&guard, &current.topology()).await?;
         match op {
@@ -226,13 +236,14 @@ impl Controller {
             NodeOp::Forget { node, .. } => {
                 Ok(inspector.nodes().forget(&guard, &current.topology(), &node).await?.notes)
             }
+            NodeOp::RemoveLeaving => unreachable!("handled above"),
         }
     }
 }
 
 impl NodeInspector {
     /// Fences former leaders, if the driver supports fencing.
-    async fn fence(&self, guard: &LeaseGuard, topology: &Topology) -> Result<(), ControlError> {
+    pub(super) async fn fence(&self, guard: &LeaseGuard, topology: &Topology) -> Result<(), ControlError> {
         let fenced = self.driver().fence(&guard.cluster, topology, &guard.lease).await;
         fenced.map_err(|error| match error {
             DriverError::Retry(reason) => ControlError::NodeUnreachable(reason.to_string()),

@@ -143,9 +143,7 @@ impl Controller {
         let inspector = self.inspector(before.driver)?;
         // Errors are ignored here, because the real planning pass reports them.
         let mut changes = changes.to_vec();
-        if let Some(reverts) = &propose.reverts {
-            changes.extend(draft::undrains(before, reverts).ok()?);
-        }
+        changes.extend(draft::implied_changes(before, propose).ok()?);
         let after = before.with_changes(&changes).ok()?;
         let first = draft::draft(&after, &changes, propose, caller, self.now(), &*self.inner.random, None);
         let first = first.ok().and_then(|draft| draft.plan);

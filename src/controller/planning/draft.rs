@@ -13,6 +13,7 @@ use crate::domain::{
     PlanState, Rejection, Shard, ShardId, ShardState, Slot, Statistics, Weight,
 };
 use crate::plan::{self, Facts, Input, PlacementInput, PlanError, ReviewInput};
+use crate::state::PendingChange;
 
 /// Maximum size of a plan as JSON, so that it fits in one Raft entry.
 const PLAN_BYTES_MAX: usize = 512 * 1024;
@@ -80,7 +81,7 @@ pub fn draft(
     let auto_approved = cluster.policy.is_small(&body) && !checks.iter().any(|check| check.needs_ack);
     let plan = Plan {
         id: new_plan_id(cluster, changes, random),
-        supersedes: propose.supersedes.clone(),
+        supersedes: propose.supersedes.clone().or_else(|| Some(cluster.open_plan()?.plan.id.clone())),
         reverts: propose.reverts.clone(),
         intent: intent(cluster, changes, propose),
         base: Base {
@@ -303,9 +304,35 @@ fn missing_primary_reason(cluster: &Cluster, record: &PlanRecord) -> Option<Stri
     })
 }
 
+/// Returns the changes that a proposal makes in addition to the requested ones. Refreshing an aborted plan restores
+/// what the abort discarded, and a revert undrains what the original plan drained.
+pub fn implied_changes(cluster: &Cluster, propose: &Propose) -> Result<Vec<Change>, Rejection> {
+    let mut changes = Vec::new();
+    if let Some(id) = &propose.supersedes {
+        let record = cluster.plans.get(id).ok_or_else(|| Rejection::not_found("plan", id))?;
+        match (record.state, cluster.open_plan()) {
+            (PlanState::Proposed | PlanState::Approved, _) => {}
+            (PlanState::Aborted, None) => changes = cluster.remaining_changes(record),
+            (PlanState::Aborted, Some(open)) => {
+                let open = &open.plan.id;
+                let reason = format!("cannot continue plan {id} while plan {open} is open: run or withdraw it first");
+                return Err(Rejection::conflict(reason));
+            }
+            (state, _) => {
+                let (plan, state) = (id.to_string(), state.as_str().to_owned());
+                return Err(Rejection::PlanState { plan, state, verb: "refresh".to_owned() });
+            }
+        }
+    }
+    if let Some(reverted) = &propose.reverts {
+        changes.extend(undrains(cluster, reverted)?);
+    }
+    Ok(changes)
+}
+
 /// Returns the changes that undrain the shards and primaries that a plan drained. Shards whose nodes are all lost are
 /// skipped.
-pub fn undrains(cluster: &Cluster, reverted: &PlanId) -> Result<Vec<Change>, Rejection> {
+fn undrains(cluster: &Cluster, reverted: &PlanId) -> Result<Vec<Change>, Rejection> {
     let record = revertible_record(cluster, reverted)?;
     let drained = &record.plan.intent.drain;
     let shards = drained.iter().filter_map(|id| cluster.shards.get(id)).map(|shard| &shard.value);
@@ -313,7 +340,10 @@ pub fn undrains(cluster: &Cluster, reverted: &PlanId) -> Result<Vec<Change>, Rej
         |shard: &&Shard| shard.state == ShardState::Draining && shard.nodes().any(|node| rank(cluster, node) > 0);
     let shards = shards.filter(can_return).map(|shard| Change::UndrainShard { shard: shard.id.clone() });
     // Placement plans also promote without a drain. Their old primaries may have been drained by a later request.
-    let was_drained = |node: &NodeId| record.plan.intent.placement.is_none() || record.staged.states.contains_key(node);
+    let was_drained = |id: &NodeId| {
+        let drains = |change: &PendingChange| matches!(change, PendingChange::SetState { node, .. } if node == id);
+        record.plan.intent.placement.is_none() || record.changes.iter().any(drains)
+    };
     let primaries = current_promotions(cluster, record).map(|(_, from, _)| from);
     let primaries = primaries.filter(|&node| rank(cluster, node) == 1 && was_drained(node));
     Ok(shards.chain(primaries.map(|node| Change::UndrainNode { node: node.clone() })).collect())
@@ -326,14 +356,7 @@ fn revertible_record<'a>(cluster: &'a Cluster, id: &PlanId) -> Result<&'a PlanRe
         Ok(record)
     } else {
         let (plan, state) = (id.to_string(), record.state.as_str().to_owned());
-        let verb = match record.state {
-            PlanState::RolledBack => {
-                "revert it: its slots have already returned; to revert its desired-state changes, run plan withdraw \
-                 PLAN --revert-intent before another plan starts"
-            }
-            _ => "revert",
-        };
-        Err(Rejection::PlanState { plan, state, verb: verb.to_owned() })
+        Err(Rejection::PlanState { plan, state, verb: "revert".to_owned() })
     }
 }
 
@@ -395,18 +418,18 @@ fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose) -> Intent {
         })
     };
     let leaving = |shard: &&Shard| shard.state == ShardState::Draining && slots(shard) > 0;
-    // A refreshed plan inherits its predecessor's weight changes if they are still in effect.
-    let inherited = propose.supersedes.as_ref().and_then(|id| cluster.plans.get(id));
-    let inherited = inherited.into_iter().flat_map(|record| record.plan.intent.reweight.iter().cloned());
-    let still = |(id, weight): &(ShardId, Weight)| cluster.shards.get(id).is_some_and(|s| s.value.weight == *weight);
+    let inherited = cluster.pending_changes().into_iter().filter_map(|change| match change {
+        PendingChange::SetShard { shard, from, to } if from.weight != to.weight => Some((shard, to.weight)),
+        _ => None,
+    });
     let requested = changes.iter().filter_map(|change| match change {
         Change::SetShard { shard, weight: Some(weight), .. } => Some((shard.clone(), *weight)),
         _ => None,
     });
-    let reweight: BTreeMap<ShardId, Weight> = inherited.filter(still).chain(requested).collect();
+    let reweight: BTreeMap<ShardId, Weight> = inherited.chain(requested).collect();
     Intent {
         goal: propose.goal,
-        // A revert or an undrain fills existing shards. Withdrawing the plan must not remove them.
+        // A revert or an undrain fills existing shards.
         add: shards()
             .filter(|shard| propose.reverts.is_none() && empty(shard) && !existed(shard))
             .map(|shard| (shard.id.clone(), shard.weight))

@@ -2,7 +2,7 @@
 
 use super::history;
 use crate::controller::{Cluster, ControlError, Controller, Explanation, PlanRecord};
-use crate::domain::{ActionState, ClusterName, PlanId, PlanState, Rejection, Serving, ShardId, Slot};
+use crate::domain::{ActionState, ClusterName, PlanId, Rejection, Serving, ShardId, Slot};
 use crate::plan::{self, SlotHistory};
 
 /// The part of a plan to explain.
@@ -15,7 +15,7 @@ pub enum Subject {
 }
 
 impl Controller {
-    /// Explains who owns a slot and what the active or newest open plan does with it.
+    /// Explains who owns a slot and what the active or open plan does with it.
     ///
     /// # Errors
     /// Returns [`Rejection::NotFound`] if the cluster does not exist.
@@ -47,7 +47,7 @@ impl Controller {
 
 fn explain(cluster: &Cluster, slot: Slot) -> Explanation {
     let owner = cluster.table.owner(slot).cloned();
-    let record = cluster.active_plan().or_else(|| newest_open(cluster));
+    let record = cluster.active_plan().or_else(|| cluster.open_plan());
     let mut because = vec![match &owner {
         None => format!("slot {slot} has no owner"),
         Some(owner) => {
@@ -76,11 +76,6 @@ fn explain(cluster: &Cluster, slot: Slot) -> Explanation {
         }
     }
     Explanation { slot, owner, plan: record.map(|record| record.plan.id.clone()), because }
-}
-
-fn newest_open(cluster: &Cluster) -> Option<&std::sync::Arc<PlanRecord>> {
-    let open = |record: &&std::sync::Arc<PlanRecord>| matches!(record.state, PlanState::Proposed | PlanState::Approved);
-    cluster.plans.values().filter(open).max_by_key(|record| record.sequence)
 }
 
 /// Explains what a plan does with a slot, including the progress of its action.

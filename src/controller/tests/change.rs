@@ -47,7 +47,9 @@ async fn dry_run_returns_the_same_plan_and_stores_nothing() {
     let real = fixture.change(changes, balance()).await.unwrap();
     assert_eq!(dry_plan.body, real.plan.unwrap().plan.body);
     let epoch = present.epoch;
-    assert_eq!(*dry.cluster, Cluster { plans: SharedMap::new(), plans_proposed: 0, epoch, ..(*real.cluster).clone() });
+    let mut expected = Cluster { plans: SharedMap::new(), plans_proposed: 0, epoch, ..(*real.cluster).clone() };
+    expected.undo.authors.clear();
+    assert_eq!(*dry.cluster, expected);
 }
 
 #[tokio::test]
@@ -168,10 +170,10 @@ async fn repeated_drain_reuses_the_open_plan() {
     assert_eq!(plans(), 4);
     let first = fixture.change(vec![leaving("node-b")], balance()).await.unwrap().plan.unwrap();
     assert_ne!(first.plan.id, other.plan.id);
-    let withdraw = Op::Withdraw { cluster: main(), plan: first.plan.id.clone(), revert_intent: false };
+    let withdraw = Op::Withdraw { cluster: main(), plan: first.plan.id.clone() };
     fixture.submit(withdraw).await.unwrap();
     let after = fixture.change(vec![leaving("node-b")], balance()).await.unwrap();
-    assert!(after.receipt.is_some() && plans() == 5, "{after:?}");
+    assert!(after.receipt.is_some() && plans() == 6, "{after:?}");
 }
 
 /// Simulates another member committing the same request first.
@@ -225,35 +227,24 @@ async fn rejected_plan_is_not_written_to_the_log() {
 }
 
 #[tokio::test]
-async fn plan_is_stale_after_another_plan_reaches_its_goal() {
-    let with_goal = |goal: Goal| Propose { goal, ..balance() };
-    let pin = |ranges| Change::SetShard {
-        shard: id("a"),
-        if_match: None,
-        weight: None,
-        min_slots: None,
-        max_slots: None,
-        pinned: Some(ranges),
-    };
-    // Two plans of 8192 slots would empty shard a. Two plans of 4096 slots together reach the balance.
-    for (goal, stale) in [
-        (Goal::Balance { tolerance: Tolerance(0) }, vec!["shard a went from 16384 to 8192 slots and would end with 0"]),
-        (Goal::Budget { max_moves: 4096 }, vec![]),
-    ] {
-        let fixture = Fixture::of(DriverKind::Flip, &[("a", "0-16383")]).await;
-        let first = fixture.change(vec![add("b", 7300)], with_goal(goal)).await.unwrap().plan.unwrap();
-        let moved = first.plan.body.moved_slots().ranges();
-        fixture.controller.change(&admin(), &main(), vec![pin(moved)], None, false).await.unwrap();
-        let second = fixture.change(Vec::new(), with_goal(goal)).await.unwrap().plan.unwrap();
-        fixture.execute(&second).await;
-        fixture.controller.change(&admin(), &main(), vec![pin(Vec::new())], None, false).await.unwrap();
-        let changes = fixture.cluster().stale_reasons(&first.plan);
-        assert_eq!(changes.iter().take(1).collect::<Vec<_>>(), stale, "{goal:?}");
-        if changes.is_empty() {
-            fixture.execute(&first).await;
-            assert_eq!(fixture.cluster().table.count_of(&id("a")), 8192);
-        }
-    }
+async fn concurrent_proposal_is_superseded() {
+    let fixture = Fixture::of(DriverKind::Flip, &[("a", "0-16383"), ("b", "")]).await;
+    let other = draft::draft(&fixture.cluster(), &[], &balance(), &admin(), Instant(START_MS), &|| [7; 32], None);
+    let other = Arc::new(other.unwrap().plan.unwrap());
+    let propose = Op::Change { cluster: main(), changes: Vec::new(), plan: Some(Arc::clone(&other)) };
+    fixture.group.inject_before_next(command(0, propose));
+    let record = fixture.change(Vec::new(), balance()).await.unwrap().plan.unwrap();
+    assert_eq!(record.plan.supersedes.as_ref(), Some(&other.id));
+    assert_eq!(fixture.cluster().plans[&other.id].state, PlanState::Superseded);
+}
+
+#[tokio::test]
+async fn concurrent_rejection_is_not_included_in_the_new_plan() {
+    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let drain = fixture.change(vec![Change::DrainShard { shard: id("a") }], balance()).await.unwrap().plan.unwrap();
+    fixture.group.inject_before_next(command(0, Op::Reject { cluster: main(), plan: drain.plan.id.clone() }));
+    let record = fixture.change(vec![add("d", 7300)], balance()).await.unwrap().plan.unwrap();
+    assert_eq!((record.plan.body.summary.slots, record.changes.len(), &record.plan.supersedes), (4096, 1, &None));
 }
 
 #[tokio::test]
@@ -298,7 +289,7 @@ async fn withdrawing_an_undrain_keeps_the_node() {
     assert_eq!(fixture.cluster().table.count_of(&id("a")), 0);
     let undrain = Change::UndrainNode { node: id("node-a") };
     let plan = fixture.change(vec![undrain], balance()).await.unwrap().plan.unwrap().plan.id.clone();
-    let withdraw = Op::Withdraw { cluster: main(), plan, revert_intent: true };
+    let withdraw = Op::Withdraw { cluster: main(), plan };
     fixture.submit(withdraw).await.unwrap();
     let cluster = fixture.cluster();
     assert_eq!(cluster.shards[&id("a")].value.state, ShardState::Draining);

@@ -19,6 +19,7 @@ async fn single_zone_shards() -> Fixture {
             host: Some(Host::new(&format!("10.0.0.{number}")).unwrap()),
             port: None,
             zone: Some(Some(zone.clone())),
+            verified: false,
         });
         let host = Host::new(&format!("10.0.1.{number}")).unwrap();
         let node = Node { host, zone: Some(zone), ..node(&format!("replica-{name}"), 7100) };
@@ -109,8 +110,14 @@ async fn placement_is_stale_after_a_zone_change() {
     let fixture = single_zone_shards().await;
     let record = fixture.change(Vec::new(), one_replica()).await.unwrap().plan.unwrap();
     assert_eq!(Vec::<String>::new(), fixture.cluster().stale_reasons(&record.plan));
-    let change =
-        Change::SetNode { node: id("node-a"), if_match: None, host: None, port: None, zone: Some(Some(id("zone-b"))) };
+    let change = Change::SetNode {
+        node: id("node-a"),
+        if_match: None,
+        host: None,
+        port: None,
+        zone: Some(Some(id("zone-b"))),
+        verified: false,
+    };
     fixture.controller.change(&admin(), &main(), vec![change], None, false).await.unwrap();
     assert_eq!(
         vec!["the zone or address of a node in the placement has changed".to_owned()],

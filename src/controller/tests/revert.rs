@@ -1,4 +1,4 @@
-//! Reverting promotions, and reverting the desired-state changes that remain after a rollback.
+//! Reverting promotions, and discarding the changes of a plan that was rolled back or aborted.
 
 use super::*;
 use crate::domain::{ActionKind, PlanState, ShardState};
@@ -19,13 +19,8 @@ impl Fixture {
         plan
     }
 
-    fn still_wanted(&self, plan: &PlanId) -> Vec<String> {
-        let cluster = self.cluster();
-        cluster.still_wanted(&cluster.plans[plan])
-    }
-
-    async fn revert_intent(&self, plan: &PlanId) -> Result<Receipt, ControlError> {
-        self.submit(Op::Withdraw { cluster: main(), plan: plan.clone(), revert_intent: true }).await
+    fn discarded(&self, plan: &PlanId) -> Vec<String> {
+        self.cluster().plans[plan].discarded.iter().map(ToString::to_string).collect()
     }
 }
 
@@ -56,89 +51,49 @@ async fn promotion_reverts_unless_the_old_primary_is_gone() {
 }
 
 #[tokio::test]
-async fn intent_can_be_reverted_once_after_a_rollback() {
+async fn rollback_discards_the_changes() {
     let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let before = fixture.cluster().topology();
     let plan = fixture.rolled_back(vec![add("d", 7300), drain("node-a")]).await;
-    assert_eq!(fixture.cluster().shards[&id("a")].value.state, ShardState::Draining, "the drain remains");
-    assert_eq!(fixture.still_wanted(&plan), ["shard a is active again", "node node-d and its empty shard d removed"]);
+    assert_eq!(fixture.discarded(&plan), ["add node node-d at 10.0.0.1:7300 to shard d", "drain node node-a"]);
+    assert_eq!(fixture.cluster().topology().shards, before.shards);
+    assert!(fixture.change(Vec::new(), balance()).await.unwrap().plan.is_none());
 
     let revert = fixture.change(Vec::new(), Propose { reverts: Some(plan.clone()), ..balance() }).await.unwrap_err();
-    assert!(revert.to_string().contains("plan withdraw PLAN --revert-intent"), "{revert}");
-    let withdraw = Op::Withdraw { cluster: main(), plan: plan.clone(), revert_intent: false };
-    assert!(fixture.submit(withdraw).await.is_err(), "a finished plan cannot be withdrawn");
-    fixture.revert_intent(&plan).await.unwrap();
-    let cluster = fixture.cluster();
-    assert_eq!(cluster.shards[&id("a")].value.state, ShardState::Active);
-    assert!(!cluster.shards.contains_key(&id("d")));
-    assert_eq!(cluster.plans[&plan].state, PlanState::RolledBack);
+    assert!(matches!(revert, ControlError::Rejected(Rejection::PlanState { .. })), "{revert}");
     // A later drain does not belong to this plan.
     fixture.change(vec![drain("node-a")], balance()).await.unwrap();
-    assert_eq!(fixture.still_wanted(&plan), [""; 0]);
-    let twice = fixture.revert_intent(&plan).await.unwrap_err().to_string();
-    assert!(twice.ends_with("cannot revert its changes twice"), "{twice}");
+    assert!(fixture.submit(Op::Withdraw { cluster: main(), plan }).await.is_err());
     assert_eq!(fixture.cluster().shards[&id("a")].value.state, ShardState::Draining);
 }
 
 #[tokio::test]
-async fn intent_cannot_be_reverted_after_another_plan_starts() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
-    // This plan is proposed first but executed second.
-    let drained = fixture.change(vec![drain("node-a")], balance()).await.unwrap().plan.unwrap();
-    let plan = fixture.rolled_back(Vec::new()).await;
-    let started = &drained.plan.id;
-    fixture.begin(&drained, drained.plan.body.actions.len()).await;
-    for completed in [false, true] {
-        if completed {
-            let complete = Op::Complete { cluster: main(), plan: started.clone() };
-            fixture.controller.submit(&Caller::system("executor"), complete).await.unwrap();
-        }
-        assert_eq!(fixture.still_wanted(&plan), [""; 0]);
-        let error = fixture.revert_intent(&plan).await.unwrap_err().to_string();
-        let reason = format!("plan {started} was started after plan {plan} was rolled back; revert the changes");
-        assert!(error.starts_with(&reason), "{error}");
-        assert_eq!(fixture.cluster().shards[&id("a")].value.state, ShardState::Draining, "the drain remains");
-    }
-}
-
-#[tokio::test]
-async fn reverting_intent_keeps_drains_completed_by_another_plan() {
+async fn rollback_keeps_drains_completed_by_an_earlier_plan() {
     let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
     let replica = Change::AddNode { node: node("replica", 7400), place: Place::ReplicaOf { shard: id("b") } };
-    fixture.controller.change(&admin(), &main(), vec![replica], None, false).await.unwrap();
-    let first = fixture.change(vec![drain("node-a"), drain("node-b")], balance()).await.unwrap().plan.unwrap();
-    let second = fixture.change(Vec::new(), balance()).await.unwrap().plan.unwrap();
-    let third = fixture.change(Vec::new(), balance()).await.unwrap().plan.unwrap();
-    fixture.execute(&third).await;
-    // The first plan introduced the drains, and the second also implements them.
-    for (record, emptied) in [(&first, "node node-a"), (&second, "shard a")] {
-        fixture.revert_intent(&record.plan.id).await.unwrap();
-        let cluster = fixture.cluster();
-        let ended = cluster.plans[&record.plan.id].ended.as_ref().unwrap();
-        let emptied = format!("{emptied} stays draining: it is already empty");
-        let kept: Vec<_> = ended.kept.iter().map(ToString::to_string).collect();
-        assert_eq!(kept, [emptied.as_str(), "node node-b stays draining: it was already replaced"]);
-        assert_eq!(ended.reverted, []);
+    let changes = vec![replica, drain("node-a"), drain("node-b")];
+    fixture.execute(&fixture.change(changes, balance()).await.unwrap().plan.unwrap()).await;
+    let before = fixture.cluster().topology();
+    fixture.rolled_back(vec![add("d", 7300), drain("node-a")]).await;
+    assert_eq!(fixture.cluster().topology().shards, before.shards);
+}
+
+#[tokio::test]
+async fn rollback_undrains_a_primary_and_keeps_its_new_replica() {
+    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+    let replica = Change::AddNode { node: node("replica", 7400), place: Place::ReplicaOf { shard: id("a") } };
+    let plan = fixture.rolled_back(vec![replica, drain("node-a")]).await;
+    assert_eq!(fixture.discarded(&plan), ["drain node node-a"]);
+    for node in ["node-a", "replica"] {
+        assert_eq!(fixture.cluster().nodes[&id::<NodeId>(node)].value.state, NodeState::Active);
     }
 }
 
 #[tokio::test]
-async fn any_plan_that_replaces_a_primary_can_revert_its_drain() {
-    let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
-    let replica = Change::AddNode { node: node("replica", 7400), place: Place::ReplicaOf { shard: id("a") } };
-    fixture.controller.change(&admin(), &main(), vec![replica], None, false).await.unwrap();
-    let first = fixture.rolled_back(vec![drain("node-a")]).await;
-    let second = fixture.rolled_back(Vec::new()).await;
-    assert_eq!(fixture.still_wanted(&second), ["node node-a of shard a marked active"]);
-    fixture.revert_intent(&second).await.unwrap();
-    assert_eq!(fixture.cluster().nodes[&id::<NodeId>("node-a")].value.state, NodeState::Active);
-    assert_eq!(fixture.still_wanted(&first), [""; 0]);
-}
-
-#[tokio::test]
-async fn undrain_stays_in_the_desired_state_after_a_rollback() {
+async fn rollback_discards_an_undrain() {
     let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
     let drained = fixture.change(vec![drain("node-a")], balance()).await.unwrap().plan.unwrap();
     fixture.execute(&drained).await;
-    let plan = fixture.rolled_back(vec![Change::UndrainNode { node: id("node-a") }]).await;
-    assert_eq!(fixture.still_wanted(&plan), ["shard a is draining (0 slots)"]);
+    fixture.rolled_back(vec![Change::UndrainNode { node: id("node-a") }]).await;
+    assert_eq!(fixture.cluster().shards[&id("a")].value.state, ShardState::Draining);
 }

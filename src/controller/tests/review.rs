@@ -58,7 +58,14 @@ async fn checks_are_numbered_by_level_and_name_the_shards() {
         (Change::AddNode { node: Node { zone: zone.clone(), ..node("node-r", 7400) }, place }, "node-a"),
         (add("d", 7300), "node-a"),
     ] {
-        let set = Change::SetNode { node: id(zoned), if_match: None, host: None, port: None, zone: Some(zone.clone()) };
+        let set = Change::SetNode {
+            node: id(zoned),
+            if_match: None,
+            host: None,
+            port: None,
+            zone: Some(zone.clone()),
+            verified: false,
+        };
         fixture.controller.change(&admin(), &main(), vec![change, set], None, false).await.unwrap();
     }
     let record = fixture.change(Vec::new(), balance()).await.unwrap().plan.unwrap();

@@ -98,7 +98,7 @@ pub async fn list_nodes(
 /// Add a node.
 ///
 /// The node becomes the primary of a new shard or a replica of an existing one. By default, a rebalancing plan is
-/// proposed.
+/// proposed. It supersedes the open plan and includes that plan's changes.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/nodes", tag = "nodes", params(ClusterPath, WriteHeaders),
     request_body = NodeAdd,
     responses((status = 201, description = "Added; no slot has moved yet.", body = NodeResponse,
@@ -140,6 +140,9 @@ pub async fn show_node(
 }
 
 /// Change a node's address or zone.
+///
+/// If the node's shard serves slots, a new address requires the admin role, unless the driver verifies that it is the
+/// same server.
 #[utoipa::path(patch, path = "/v1/clusters/{cluster}/nodes/{node}", tag = "nodes",
     params(NodePath, ConditionalHeaders), request_body = NodePatch,
     responses(
@@ -160,6 +163,7 @@ pub async fn change_node(
         host: patch.host.clone(),
         port: patch.port.map(std::num::NonZeroU16::get),
         zone: patch.zone.clone(),
+        verified: false,
     };
     let caller = input.caller(patch.reason.as_ref());
     let response = app.change_node(&caller, &cluster, &node, change, None).await?;

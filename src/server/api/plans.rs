@@ -126,9 +126,8 @@ fn build_proposal(request: &PlanRequest, cluster: &Cluster) -> Result<Propose, A
 /// Translates internal field names in a validation error to those of the request.
 fn map_field_name(error: ControlError) -> ControlError {
     match error {
-        ControlError::Rejected(Rejection::Invalid { field, reason }) => {
-            let field = if field == "weight" { "reweight" } else { field.trim_start_matches("plan.") };
-            Rejection::invalid(field, &reason).into()
+        ControlError::Rejected(Rejection::Invalid { field, reason }) if field == "weight" => {
+            Rejection::invalid("reweight", &reason).into()
         }
         other => other,
     }
@@ -165,8 +164,8 @@ pub fn respond(changed: &ChangeResult) -> Response {
 
 /// Propose a plan.
 ///
-/// The desired-state changes in the request are committed together with the plan. No slot moves until the plan is
-/// approved and started.
+/// The plan supersedes the open plan and includes all pending changes. They are discarded if the plan is rejected,
+/// withdrawn, rolled back or expires. No slot moves until the plan is approved and started.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans", tag = "plans",
     params(ClusterPath, ProposeQuery, WriteHeaders), request_body = PlanRequest,
     responses(

@@ -7,12 +7,12 @@ use axum::response::Response;
 use super::plans::respond;
 use super::{PlanPath, WriteHeaders, with_etag};
 use crate::controller::{Caller, Choice, Op, Propose};
-use crate::domain::{ActionKind, ClusterName, PlanId};
+use crate::domain::{ClusterName, PlanId};
 use crate::server::error::ApiError;
 use crate::server::extract::query::PathParams;
 use crate::server::extract::write::{Json as Body, MaybeJson, WriteRequest};
 use crate::server::{App, Shared, views};
-use crate::wire::{ApprovalRequest, EndRequest, PlanResponse, ReasonRequest};
+use crate::wire::{ApprovalRequest, PlanResponse, ReasonRequest};
 
 impl App {
     /// Commits a review operation and returns the updated plan.
@@ -34,11 +34,11 @@ impl App {
     async fn end(
         &self,
         path: &PlanPath,
-        input: &WriteRequest<MaybeJson<EndRequest>>,
-        op: impl FnOnce(ClusterName, PlanId, bool) -> Op,
+        input: &WriteRequest<MaybeJson<ReasonRequest>>,
+        op: impl FnOnce(ClusterName, PlanId) -> Op,
     ) -> Result<Response, ApiError> {
         let MaybeJson(end) = &input.body;
-        let op = op(path.cluster.clone(), path.plan.clone(), end.revert_intent);
+        let op = op(path.cluster.clone(), path.plan.clone());
         self.review(&input.caller(end.reason.as_ref()), path, op).await
     }
 }
@@ -63,33 +63,34 @@ pub async fn approve_plan(
     app.review(&input.caller(approval.reason.as_ref()), &path, op).await
 }
 
-/// Reject a plan.
+/// Reject a plan and discard its changes.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rejection", tag = "review",
-    params(PlanPath, WriteHeaders), request_body = Option<EndRequest>,
+    params(PlanPath, WriteHeaders), request_body = Option<ReasonRequest>,
     responses((status = 200, description = "Rejected.", body = PlanResponse, headers(("ETag" = String)))))]
 pub async fn reject_plan(
     State(app): State<Shared>,
     PathParams(path): PathParams<PlanPath>,
-    input: WriteRequest<MaybeJson<EndRequest>>,
+    input: WriteRequest<MaybeJson<ReasonRequest>>,
 ) -> Result<Response, ApiError> {
-    app.end(&path, &input, |cluster, plan, revert_intent| Op::Reject { cluster, plan, revert_intent }).await
+    app.end(&path, &input, |cluster, plan| Op::Reject { cluster, plan }).await
 }
 
-/// Withdraw a plan.
+/// Withdraw a plan and discard its changes.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/withdrawal", tag = "review",
-    params(PlanPath, WriteHeaders), request_body = Option<EndRequest>,
+    params(PlanPath, WriteHeaders), request_body = Option<ReasonRequest>,
     responses((status = 200, description = "Withdrawn.", body = PlanResponse, headers(("ETag" = String)))))]
 pub async fn withdraw_plan(
     State(app): State<Shared>,
     PathParams(path): PathParams<PlanPath>,
-    input: WriteRequest<MaybeJson<EndRequest>>,
+    input: WriteRequest<MaybeJson<ReasonRequest>>,
 ) -> Result<Response, ApiError> {
-    app.end(&path, &input, |cluster, plan, revert_intent| Op::Withdraw { cluster, plan, revert_intent }).await
+    app.end(&path, &input, |cluster, plan| Op::Withdraw { cluster, plan }).await
 }
 
 /// Refresh a plan.
 ///
-/// Computes a replacement from the current state. Approvals do not carry over.
+/// Computes a replacement from the current state. For an aborted plan, proposes the remaining changes. Approvals do not
+/// carry over.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/refresh", tag = "review",
     params(PlanPath, WriteHeaders), request_body = Option<ReasonRequest>,
     responses(
@@ -117,7 +118,7 @@ pub async fn refresh_plan(
         supersedes: Some(path.plan.clone()),
         reverts: plan.reverts.clone(),
         placement: plan.intent.placement,
-        repair: plan.body.actions.iter().any(|action| matches!(action.kind, ActionKind::RepairSlot { .. })),
+        repair: plan.body.is_repair(),
     };
     let caller = input.caller(request.reason.as_ref());
     let changed = app.controller.change(&caller, &path.cluster, Vec::new(), Some(propose), false).await;

@@ -219,7 +219,7 @@ async fn plans_are_refreshed_compared_and_ended() {
         (diff["only_in_first"].clone(), diff["only_in_second"].clone(), diff["shards"].clone(),)
     );
     let href = format!("{CLUSTER}/plans/{}", successor["id"].as_str().unwrap());
-    let body = r#"{"revert_intent":true,"reason":"no"}"#;
+    let body = r#"{"reason":"no"}"#;
     let rejected = server.as_role(Role::Approver, "POST", &format!("{href}/rejection"), body).await;
     assert_eq!(
         ("rejected", "no"),

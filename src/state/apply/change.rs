@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use super::{ChangeLog, Context, Outcome, import, nodes, propose};
-use crate::domain::{Plan, Rejection, SLOT_COUNT, Shard, ShardState};
+use super::{ChangeLog, Context, Outcome, import, nodes, propose, review};
+use crate::domain::{Permission, Plan, Rejection, SLOT_COUNT, Shard, ShardState, Version};
 use crate::state::cluster::{NODES_MAX, SHARDS_MAX};
-use crate::state::{Change, Cluster, Receipt, StagedChanges};
+use crate::state::{AuditEvent, Change, Cluster, Receipt, UndoLog};
 
 impl Cluster {
     /// Returns a copy of the cluster with `changes` applied, for use as planner input.
@@ -29,14 +29,17 @@ pub(super) fn change(
     if changes.is_empty() && plan.is_none() {
         return Err(Rejection::invalid("changes", &"expected at least one change or a plan"));
     }
-    // A plan is validated against the changed cluster, so the epoch must advance first.
-    let planned = plan.map(|plan| (plan, cluster.clone()));
+    authorize_addresses(cluster, context, changes)?;
+    let before = cluster.clone();
     let mut log = apply_changes(cluster, changes)?;
+    if !cluster.undo.is_empty() && changes.iter().any(|change| needs_review(cluster, change)) {
+        cluster.undo.authors.insert(context.by.name.clone());
+    }
     let mut outcome = Outcome::default();
-    if let Some((plan, before)) = planned {
+    if let Some(plan) = plan {
+        // A plan is validated against the changed cluster, so the epoch must advance first.
         cluster.update_epoch(&before);
-        let staged = StagedChanges::from_changes(changes, &before, cluster);
-        log.audit.push(propose::propose(cluster, context, plan, staged, &mut outcome.events)?);
+        log.audit.push(propose::propose(cluster, context, plan, &mut outcome.events)?);
         outcome.subject = Some(plan.id.to_string());
         outcome.receipt.plan = Some(plan.id.clone());
     }
@@ -50,22 +53,84 @@ pub(super) fn change(
     Ok(outcome)
 }
 
+/// Applies changes after which no plan is needed, and makes all pending changes final.
+pub(super) fn settle(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    changes: &[Change],
+    base: Version,
+) -> Result<Outcome, Rejection> {
+    if base != cluster.version() && !cluster.undo.is_empty() {
+        let changes = vec!["another request changed the cluster".to_owned()];
+        return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes });
+    }
+    let mut outcome = change(cluster, context, changes, None)?;
+    cluster.undo = UndoLog::default();
+    if let Some(open) = cluster.open_plan().filter(|open| !cluster.stale_reasons(&open.plan).is_empty()) {
+        let plan = open.plan.id.clone();
+        let context = Context { reason: Some("a later change made the plan unnecessary"), ..*context };
+        outcome.events.extend(review::end(cluster, &context, &plan, review::Decision::Withdrawn)?.events);
+        outcome.audit.push(AuditEvent::PlanObsolete { plan });
+    }
+    Ok(outcome)
+}
+
+/// Whether the submitter of `change` becomes an author of the plan that includes it.
+fn needs_review(cluster: &Cluster, change: &Change) -> bool {
+    match change {
+        Change::Import { .. } | Change::RemoveNode { .. } => false,
+        Change::SetNode { node, .. } => cluster.undo.added.contains_key(node),
+        _ => true,
+    }
+}
+
+/// Prevents an operator from redirecting clients without a review. The address of a node that is being added is part
+/// of the plan, so changing it requires new approvals instead.
+fn authorize_addresses(cluster: &Cluster, context: &Context<'_>, changes: &[Change]) -> Result<(), Rejection> {
+    if context.by.role.may(Permission::Administer) {
+        return Ok(());
+    }
+    for change in changes {
+        let Change::SetNode { node, host, port, verified: false, .. } = change else { continue };
+        let (Some(current), Some(shard)) = (cluster.nodes.get(node), cluster.shards.containing(node)) else { continue };
+        let moves = host.as_ref().is_some_and(|host| *host != current.value.host)
+            || port.is_some_and(|port| port != current.value.port);
+        let is_target = || {
+            let mut actions = cluster.open_plan().into_iter().flat_map(|open| &open.plan.body.actions);
+            !cluster.undo.added.contains_key(node) && actions.any(|action| action.kind.target() == Some(shard))
+        };
+        if moves && (cluster.table.count_of(shard) > 0 || is_target()) {
+            let action = format!(
+                "change the address of node {node}: its shard serves or is about to serve slots, and the driver could \
+                 not verify that the new address is the same server; propose a plan that adds the new address and \
+                 drains this node, or ask an admin"
+            );
+            return Err(Rejection::Forbidden { role: context.by.role.to_string(), action });
+        }
+    }
+    Ok(())
+}
+
 fn apply_changes(cluster: &mut Cluster, changes: &[Change]) -> Result<ChangeLog, Rejection> {
     let mut log = ChangeLog::default();
     if changes.is_empty() {
         return Ok(log);
     }
     cluster.ensure_no_rollout()?;
+    let mut before = cluster.clone();
     for change in changes {
         match change {
             Change::Import { nodes, shards, table, replaces } => {
                 import::import(cluster, nodes, shards, table, *replaces, &mut log)?;
+                // An import is the new starting point.
+                cluster.undo = UndoLog::default();
+                before.clone_from(cluster);
             }
             Change::AddNode { node, place } => {
                 nodes::add(cluster, node, place, &mut log)?;
                 cluster.removed.retain(|removed| *removed != node.id);
             }
-            Change::SetNode { node, if_match, host, port, zone } => {
+            Change::SetNode { node, if_match, host, port, zone, verified: _ } => {
                 nodes::set(cluster, node, *if_match, host.as_ref(), *port, zone.as_ref(), &mut log)?;
             }
             Change::DrainNode { node, lost } => nodes::drain(cluster, node, *lost, &mut log)?,
@@ -79,7 +144,7 @@ fn apply_changes(cluster: &mut Cluster, changes: &[Change]) -> Result<ChangeLog,
             Change::UndrainShard { shard } => nodes::undrain_shard(cluster, shard, &mut log)?,
         }
     }
-    nodes::prune_staged_changes(cluster, &log);
+    cluster.record_undo(&before);
     check_size_limits(cluster)?;
     check_weights(cluster, changes)?;
     Ok(log)
@@ -120,7 +185,7 @@ fn check_weights(cluster: &Cluster, changes: &[Change]) -> Result<(), Rejection>
     Ok(())
 }
 
-pub(super) fn check_some_active(cluster: &Cluster) -> Result<(), Rejection> {
+fn check_some_active(cluster: &Cluster) -> Result<(), Rejection> {
     if active(cluster).next().is_some() {
         return Ok(());
     }
@@ -130,7 +195,7 @@ pub(super) fn check_some_active(cluster: &Cluster) -> Result<(), Rejection> {
     }
 }
 
-pub(super) fn check_some_weight(cluster: &Cluster) -> Result<(), Rejection> {
+fn check_some_weight(cluster: &Cluster) -> Result<(), Rejection> {
     let mut weights = active(cluster).map(|shard| shard.weight.get()).peekable();
     if weights.peek().is_some() && weights.all(|weight| weight == 0) {
         return Err(Rejection::invalid("weight", &"the weights of all active shards would be zero"));

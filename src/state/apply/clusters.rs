@@ -7,7 +7,7 @@ use serde_json::json;
 use super::{Context, Outcome, check_revision};
 use crate::domain::{ClusterId, ClusterName, DriverKind, Epoch, Generation, Policy, Rejection, SharedMap, SlotTable};
 use crate::state::cluster::CLUSTERS_MAX;
-use crate::state::{AuditEvent, Cluster, Event, Nodes, Receipt, SettingChange, Shards, State, invariants};
+use crate::state::{AuditEvent, Cluster, Event, Nodes, Receipt, SettingChange, Shards, State, UndoLog, invariants};
 
 impl State {
     pub(super) fn create_cluster(
@@ -46,7 +46,8 @@ impl State {
             plans: SharedMap::new(),
             plans_proposed: 0,
             active: None,
-            started: None,
+            undo: UndoLog::default(),
+            leaving: Vec::new(),
             removed: Vec::new(),
         };
         invariants::assert_cluster(&cluster);
@@ -87,14 +88,14 @@ pub(super) fn configure(
     let mut changes = Vec::new();
     if new_driver != cluster.driver {
         cluster.ensure_no_rollout()?;
-        let open = cluster.plans.values().find(|record| !record.state.is_final());
-        if let Some(record) = open {
+        if let Some(record) = cluster.open_plan() {
             return Err(Rejection::conflict(format!(
                 "the driver cannot change while plan {} is {}: withdraw it first",
                 record.plan.id,
                 record.state.as_str()
             )));
         }
+        cluster.leaving.clear();
         changes.push(SettingChange::new("driver", cluster.driver.as_str(), new_driver.as_str()));
     }
     changes.extend(policy_changes(&cluster.policy, &new_policy));

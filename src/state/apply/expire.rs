@@ -1,11 +1,11 @@
 //! Expiry of open plans and idempotency keys. Expired tokens remain listed until the leader revokes them.
 
-use std::sync::Arc;
-
 use super::Outcome;
+use super::discard::resolve_pending;
+use super::review::plan_outcome;
 use crate::domain::PlanVerb;
 use crate::state::cluster::IDEMPOTENCY_TTL_MS;
-use crate::state::{AuditEvent, Cluster, State, invariants};
+use crate::state::{AuditEvent, State};
 
 impl State {
     pub(super) fn expire(&mut self) -> Outcome {
@@ -17,31 +17,27 @@ impl State {
             self.idempotency.remove(&key);
         }
         let mut outcome = Outcome::default();
-        let mut expired = Vec::new();
-        for (name, before) in &mut self.clusters {
-            let is_expired = |record: &&Arc<super::PlanRecord>| {
-                record.plan.expires_at <= now && record.state.after(PlanVerb::Expire).is_some()
-            };
-            let ids: Vec<_> = before.plans.values().filter(is_expired).map(|record| record.plan.id.clone()).collect();
-            if ids.is_empty() {
-                continue;
-            }
-            let mut after = Cluster::clone(before);
-            for id in ids {
-                let record = after.record_mut(&id).expect("listed above");
-                record.state = record.state.after(PlanVerb::Expire).expect("filtered above");
-                outcome.events.push(after.plan_changed(&id));
-                expired.push((name.clone(), id));
-            }
-            after.bump_plan_revisions(before);
-            after.evict_finished_plans(before);
-            invariants::assert_cluster_after(before, &after);
-            *before = Arc::new(after);
+        let open = self.clusters.iter().filter_map(|(name, cluster)| Some((name, &cluster.open_plan()?.plan)));
+        let expired: Vec<_> = open
+            .filter(|(_, plan)| plan.expires_at <= now)
+            .map(|(name, plan)| (name.clone(), plan.id.clone()))
+            .collect();
+        for (name, id) in &expired {
+            let ended = self.update_cluster(name, |cluster| {
+                let record = cluster.record_mut(id)?;
+                record.state = record.state.after(PlanVerb::Expire).expect("open plans can expire");
+                let mut audit = vec![AuditEvent::PlanExpired { cluster: name.clone(), plan: id.clone() }];
+                audit.extend(resolve_pending(cluster, id));
+                Ok(plan_outcome(cluster, id, audit))
+            });
+            let ended = ended.expect("the cluster and the plan exist");
+            outcome.events.extend(ended.events);
+            // A record for several clusters only names the plans, which list what they discarded.
+            outcome.audit.extend(ended.audit.into_iter().take(if expired.len() == 1 { usize::MAX } else { 1 }));
         }
         if let [(cluster, plan)] = expired.as_slice() {
             (outcome.cluster, outcome.subject) = (Some(cluster.clone()), Some(plan.to_string()));
         }
-        outcome.audit = expired.into_iter().map(|(cluster, plan)| AuditEvent::PlanExpired { cluster, plan }).collect();
         outcome
     }
 }

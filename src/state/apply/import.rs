@@ -56,8 +56,7 @@ pub(super) fn import(
     // Invalidate ETags that were issued before the import.
     cluster.revision += 1;
     carry_over_revisions(cluster, &before);
-    log.removed_nodes.extend(before.0.keys().filter(|id| !cluster.nodes.contains_key(*id)).cloned());
-    log.removed_shards.extend(before.1.keys().filter(|id| !cluster.shards.contains_key(*id)).cloned());
+    cluster.leaving.retain(|node| !cluster.nodes.contains_key(&node.id));
     let unassigned = table.unassigned_count();
     log.audit.push(AuditEvent::ClusterImported { shards: shards.len(), nodes: nodes.len(), unassigned, replaces });
     Ok(())

@@ -8,6 +8,7 @@
 mod actions;
 mod change;
 mod clusters;
+mod discard;
 mod effect;
 mod expire;
 mod import;
@@ -16,18 +17,15 @@ mod nodes;
 mod observe;
 mod policy;
 mod propose;
-mod revert;
 mod review;
 mod roles;
 mod rollout;
-mod staging;
 mod staleness;
 mod tokens;
 
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::cluster::{FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX};
@@ -36,7 +34,7 @@ use super::{
     Applied, AuditEvent, AuditRecord, COMMAND_VERSION, Cluster, Command, Event, Idempotency, IdempotencyRecord, Op,
     PlanRecord, Receipt, State, invariants,
 };
-use crate::domain::{ClusterName, Instant, NodeId, PlanId, Principal, Rejection, Role, ShardId};
+use crate::domain::{ClusterName, Instant, NodeId, PlanId, PlanState, Principal, Rejection, Role, ShardId};
 
 /// Maximum length of free text. Longer reasons are rejected. Longer errors are truncated, because the failure must
 /// still be recorded.
@@ -69,8 +67,6 @@ struct ChangeLog {
     shard: Option<ShardId>,
     revision: Option<u64>,
     audit: Vec<AuditEvent>,
-    removed_nodes: BTreeSet<NodeId>,
-    removed_shards: BTreeSet<ShardId>,
 }
 
 impl State {
@@ -133,12 +129,18 @@ impl State {
             Op::Approve { cluster, plan, digest, acks } => {
                 self.update_cluster(cluster, |cluster| review::approve(cluster, context, plan, *digest, acks))
             }
-            Op::Reject { cluster, plan, revert_intent } => self.update_cluster(cluster, |cluster| {
-                review::end(cluster, context, plan, review::Decision::Rejected, *revert_intent)
-            }),
-            Op::Withdraw { cluster, plan, revert_intent } => self.update_cluster(cluster, |cluster| {
-                review::end(cluster, context, plan, review::Decision::Withdrawn, *revert_intent)
-            }),
+            Op::Settle { cluster, changes, base } => {
+                self.update_cluster(cluster, |cluster| change::settle(cluster, context, changes, *base))
+            }
+            Op::NodeLeft { cluster, node } => {
+                self.update_cluster(cluster, |cluster| Ok(discard::node_left(cluster, node)))
+            }
+            Op::Reject { cluster, plan } => {
+                self.update_cluster(cluster, |cluster| review::end(cluster, context, plan, review::Decision::Rejected))
+            }
+            Op::Withdraw { cluster, plan } => {
+                self.update_cluster(cluster, |cluster| review::end(cluster, context, plan, review::Decision::Withdrawn))
+            }
             Op::Start { cluster, plan } => {
                 self.update_cluster(cluster, |cluster| rollout::start(cluster, context, plan))
             }
@@ -328,7 +330,8 @@ impl Cluster {
         }
     }
 
-    /// Drops the oldest finished plans above the limit, except for those finished by the current command.
+    /// Drops the oldest finished plans above the limit, except for those finished by the current command. Superseded
+    /// plans go first, so that a series of requests does not evict the history of rollouts.
     fn evict_finished_plans(&mut self, before: &Self) {
         if self.plans.is_same(&before.plans) {
             return;
@@ -338,10 +341,9 @@ impl Cluster {
         if surplus == 0 {
             return;
         }
-        let mut old: Vec<_> =
-            before.plans.values().filter(|r| r.state.is_final()).map(|r| (r.sequence, r.plan.id.clone())).collect();
-        old.sort();
-        for (_, id) in old.iter().take(surplus) {
+        let mut old: Vec<_> = before.plans.values().filter(|record| record.state.is_final()).collect();
+        old.sort_by_key(|record| (record.state != PlanState::Superseded, record.sequence));
+        for id in old.iter().take(surplus).map(|record| &record.plan.id) {
             self.plans.remove(id);
         }
     }

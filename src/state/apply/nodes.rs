@@ -1,20 +1,18 @@
 //! Changes to individual nodes and shards. A shard is draining if and only if none of its nodes is active.
 
-use std::sync::Arc;
-
-use super::{ChangeLog, check_revision};
+use super::{ChangeLog, check_revision, pluralize};
 use crate::domain::{
-    Host, Node, NodeId, NodeState, PlanState, Rejection, SLOT_COUNT, Shard, ShardId, ShardState, SlotSet, SlotTable,
-    Zone,
+    Host, Node, NodeId, NodeState, Rejection, SLOT_COUNT, Shard, ShardId, ShardState, SlotSet, SlotTable, Zone,
 };
 use crate::state::cluster::REMOVED_MAX;
-use crate::state::{
-    AuditEvent, Change, Cluster, Place, PlanRecord, RemovalBlocker, SettingChange, ShardSettingsError, Versioned,
-};
+use crate::state::{AuditEvent, Change, Cluster, Place, SettingChange, Versioned};
 
 pub(super) fn add(cluster: &mut Cluster, node: &Node, place: &Place, log: &mut ChangeLog) -> Result<(), Rejection> {
     if cluster.nodes.contains_key(&node.id) {
         return Err(Rejection::Exists { what: "node".to_owned(), id: node.id.to_string() });
+    }
+    if cluster.leaving.iter().any(|leaving| leaving.id == node.id) {
+        return Err(Rejection::conflict(format!("node {} is still leaving the cluster; retry later", node.id)));
     }
     check_address(cluster, &node.id, &node.host, node.port)?;
     if node.state != NodeState::Active {
@@ -109,6 +107,7 @@ pub(super) fn undrain(cluster: &mut Cluster, id: &NodeId, log: &mut ChangeLog) -
     Ok(())
 }
 
+/// Removes a node. If it is the only node of an empty shard, also removes the shard.
 pub(super) fn remove(
     cluster: &mut Cluster,
     id: &NodeId,
@@ -116,40 +115,33 @@ pub(super) fn remove(
     log: &mut ChangeLog,
 ) -> Result<(), Rejection> {
     check_revision("node", id, node_of(cluster, id)?.revision, if_match)?;
-    try_remove(cluster, id, log).map_err(|blocker| Rejection::InUse {
-        what: "node".to_owned(),
-        id: id.to_string(),
-        reason: blocker.to_string(),
-    })
-}
-
-/// Removes an existing node. If it is the only node of an empty shard, also removes the shard.
-pub(super) fn try_remove(cluster: &mut Cluster, id: &NodeId, log: &mut ChangeLog) -> Result<(), RemovalBlocker> {
+    let in_use = |reason: String| Err(Rejection::InUse { what: "node".to_owned(), id: id.to_string(), reason });
+    let drain_first = "run `node drain` and roll out the plan first";
     let shard = cluster.shard_of(id).expect("every node is in a shard").value.clone();
     let slots = cluster.table.count_of(&shard.id) as usize;
+    let (name, owned) = (&shard.id, pluralize(slots, "slot"));
     if shard.primary != *id {
         let mut remaining = shard.clone();
         remaining.replicas.retain(|replica| replica != id);
         if shard.state == ShardState::Active && !has_active_node(cluster, &remaining) {
-            return Err(RemovalBlocker::LastActiveNode { shard: shard.id });
+            return in_use(format!("it is the last active node of shard {name}"));
         }
         let is_lost = |node: &NodeId| cluster.nodes[node].value.state == NodeState::Lost;
         if slots > 0 && remaining.nodes().all(is_lost) {
-            return Err(RemovalBlocker::OtherNodesLost { shard: shard.id, slots });
+            return in_use(format!(
+                "every other node of shard {name}, which owns {owned}, is lost; run `plan create` first"
+            ));
         }
         cluster.shards.set(remaining);
     } else if !shard.replicas.is_empty() {
         // Draining again would not help an already drained shard: it has no active replica to promote.
-        return Err(if shard.state == ShardState::Draining && slots == 0 {
-            RemovalBlocker::HasReplicas { shard: shard.id }
-        } else {
-            RemovalBlocker::IsPrimary { shard: shard.id }
-        });
+        let is_drained = shard.state == ShardState::Draining && slots == 0;
+        let hint = if is_drained { "remove its replicas first" } else { drain_first };
+        return in_use(format!("it is the primary of shard {name}; {hint}"));
     } else if slots > 0 {
-        return Err(RemovalBlocker::OwnsSlots { shard: shard.id, slots });
+        return in_use(format!("its shard {name} owns {owned}; {drain_first}"));
     } else {
         cluster.remove_shard(&shard.id);
-        log.removed_shards.insert(shard.id.clone());
     }
     log.audit.push(AuditEvent::NodeRemoved {
         node: id.clone(),
@@ -157,7 +149,6 @@ pub(super) fn try_remove(cluster: &mut Cluster, id: &NodeId, log: &mut ChangeLog
         shard_removed: shard.primary == *id,
     });
     cluster.remove_node(id);
-    log.removed_nodes.insert(id.clone());
     (log.node, log.shard, log.revision) = (Some(id.clone()), Some(shard.id), None);
     Ok(())
 }
@@ -170,25 +161,6 @@ pub(super) fn add_tombstone(cluster: &mut Cluster, node: &NodeId) {
     cluster.removed.push(node.clone());
     let surplus = cluster.removed.len().saturating_sub(REMOVED_MAX);
     cluster.removed.drain(..surplus);
-}
-
-/// Drops removed nodes and shards from the staged changes of all plans. Scans every plan, so call it once per command.
-pub(super) fn prune_staged_changes(cluster: &mut Cluster, log: &ChangeLog) {
-    let (nodes, shards) = (&log.removed_nodes, &log.removed_shards);
-    if nodes.is_empty() && shards.is_empty() {
-        return;
-    }
-    let is_revertible = |record: &&Arc<PlanRecord>| {
-        matches!(record.state, PlanState::Proposed | PlanState::Approved | PlanState::RolledBack)
-    };
-    let remaining = |record: &Arc<PlanRecord>| {
-        let staged = record.staged.without(nodes, shards, &record.plan.intent)?;
-        Some((record.plan.id.clone(), Arc::new(staged)))
-    };
-    let plans: Vec<_> = cluster.plans.values().filter(is_revertible).filter_map(remaining).collect();
-    for (plan, staged) in plans {
-        cluster.record_mut(&plan).expect("the plan exists").staged = staged;
-    }
 }
 
 pub(super) fn set_shard(cluster: &mut Cluster, change: &Change, log: &mut ChangeLog) -> Result<(), Rejection> {
@@ -207,7 +179,8 @@ pub(super) fn set_shard(cluster: &mut Cluster, change: &Change, log: &mut Change
         check_pins(&value, &cluster.table)?;
     }
     check_bounds(&value)?;
-    log.audit.push(shard_settings_event(&cluster.shards[id].value, &value));
+    let changes = SettingChange::between(&(&current.value).into(), &(&value).into());
+    log.audit.push(AuditEvent::ShardConfigured { shard: id.clone(), changes });
     let revision = cluster.shards.set(value);
     set_subject(log, None, Some(id), revision);
     Ok(())
@@ -265,27 +238,29 @@ fn check_address(cluster: &Cluster, id: &NodeId, host: &Host, port: u16) -> Resu
     }
 }
 
-pub(super) fn check_shard_settings(shard: &Shard, table: &SlotTable) -> Result<(), ShardSettingsError> {
+pub(super) fn check_shard_settings(shard: &Shard, table: &SlotTable) -> Result<(), Rejection> {
     check_bounds(shard)?;
     check_pins(shard, table)
 }
 
-fn check_bounds(shard: &Shard) -> Result<(), ShardSettingsError> {
+fn check_bounds(shard: &Shard) -> Result<(), Rejection> {
     for (field, bound) in [("min_slots", shard.min_slots), ("max_slots", shard.max_slots)] {
         if let Some(bound) = bound.filter(|&bound| usize::from(bound) > SLOT_COUNT) {
-            return Err(ShardSettingsError::OutOfRange { field: field.to_owned(), value: bound });
+            return Err(Rejection::invalid(field, &format!("{bound} is not in 0..={SLOT_COUNT}")));
         }
     }
     match (shard.min_slots, shard.max_slots) {
-        (Some(min), Some(max)) if min > max => Err(ShardSettingsError::MinAboveMax { min, max }),
+        (Some(min), Some(max)) if min > max => {
+            Err(Rejection::invalid("min_slots", &format!("{min} is above max_slots {max}")))
+        }
         _ => Ok(()),
     }
 }
 
-fn check_pins(shard: &Shard, table: &SlotTable) -> Result<(), ShardSettingsError> {
+fn check_pins(shard: &Shard, table: &SlotTable) -> Result<(), Rejection> {
     match shard.pinned.iter().find(|slot| table.owner(*slot) != Some(&shard.id)) {
         None => Ok(()),
-        Some(slot) => Err(ShardSettingsError::PinNotOwned { slot, shard: shard.id.clone() }),
+        Some(slot) => Err(Rejection::invalid("pinned", &format!("slot {slot} is not owned by shard {}", shard.id))),
     }
 }
 
@@ -315,26 +290,13 @@ pub(super) fn sync_shard_state(cluster: &mut Cluster, node: &NodeId) -> Shard {
     shard
 }
 
-pub(super) fn shard_state_event(cluster: &Cluster, id: &ShardId) -> AuditEvent {
+fn shard_state_event(cluster: &Cluster, id: &ShardId) -> AuditEvent {
     match cluster.shards[id].value.state {
         ShardState::Active => AuditEvent::ShardReactivated { shard: id.clone() },
         ShardState::Draining => {
             AuditEvent::ShardDraining { shard: id.clone(), slots: cluster.table.count_of(id) as usize }
         }
     }
-}
-
-pub(super) fn shard_settings_event(before: &Shard, after: &Shard) -> AuditEvent {
-    let mut changes = vec![
-        SettingChange::new("weight", before.weight.get(), after.weight.get()),
-        SettingChange::new("min_slots", before.min_slots, after.min_slots),
-        SettingChange::new("max_slots", before.max_slots, after.max_slots),
-    ];
-    changes.retain(|change| change.from != change.to);
-    if before.pinned != after.pinned {
-        changes.push(SettingChange::new("pinned_slots", before.pinned.len(), after.pinned.len()));
-    }
-    AuditEvent::ShardConfigured { shard: after.id.clone(), changes }
 }
 
 fn set_subject(log: &mut ChangeLog, node: Option<&NodeId>, shard: Option<&ShardId>, revision: u64) {

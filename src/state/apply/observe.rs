@@ -53,6 +53,11 @@ fn clear_lost(cluster: &mut Cluster, id: &NodeId) {
     let is_draining = |node: &NodeId| cluster.nodes[node].value.state == NodeState::Draining;
     let drains = shard.state == ShardState::Draining && shard.nodes().any(is_draining);
     set_node_state(cluster, id, if drains { NodeState::Draining } else { NodeState::Active });
+    // The node is alive, so discarding a plan must not mark it as lost again.
+    let current = cluster.nodes[id].value.state;
+    if cluster.undo.states.get(id).is_some_and(|from| [current, NodeState::Lost].contains(from)) {
+        cluster.undo.states.remove(id);
+    }
 }
 
 /// Describes an in-flight action that changes the role of one of `nodes`.

@@ -11,16 +11,16 @@ pub(super) fn check_policy(cluster: &Cluster, plan: &Plan) -> Result<bool, Rejec
     let small = policy.is_small(&plan.body) && !plan.checks.iter().any(|check| check.needs_ack);
     if plan.approvals_required > 2 || (plan.approvals_required < policy.approvals && !small) {
         let reason = format!("is {}, but the policy requires {}", plan.approvals_required, policy.approvals);
-        return Err(Rejection::invalid("plan.approvals_required", &reason));
+        return Err(Rejection::invalid("approvals_required", &reason));
     }
     if plan.author_may_approve && !policy.author_may_approve {
-        return Err(Rejection::invalid("plan.author_may_approve", &"the policy does not allow it"));
+        return Err(Rejection::invalid("author_may_approve", &"the policy does not allow it"));
     }
     Ok(clean && (plan.approvals_required == 0 || small))
 }
 
 fn check_limits(limits: &Limits, policy: &Limits) -> Result<(), Rejection> {
-    let field = |name: &str| format!("plan.limits.{name}");
+    let field = |name: &str| format!("limits.{name}");
     limits.validate().map_err(|invalid| Rejection::invalid(&field(invalid.what), &invalid.reason))?;
     let bounds = [
         ("moves_per_source", Some(limits.moves_per_source.into()), Some(policy.moves_per_source.into())),

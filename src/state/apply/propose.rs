@@ -6,16 +6,14 @@ use std::sync::Arc;
 use super::Context;
 use super::policy::check_policy;
 use super::staleness::invalid_plan_state;
-use crate::domain::{Action, ActionKind, Digest, Plan, PlanId, PlanState, PlanVerb, Rejection, SlotSet};
-use crate::state::cluster::OPEN_PLANS_MAX;
-use crate::state::{AuditEvent, Cluster, Event, PlanRecord, ProposedPlan, StagedChanges};
+use crate::domain::{Action, ActionKind, Plan, PlanState, PlanVerb, Rejection, SlotSet};
+use crate::state::{AuditEvent, Cluster, Event, PlanRecord, ProposedPlan};
 
-/// Validates and stores a plan.
+/// Validates and stores a plan. It replaces the open plan and takes over the pending changes.
 pub(super) fn propose(
     cluster: &mut Cluster,
     context: &Context<'_>,
     plan: &Arc<Plan>,
-    mut staged: StagedChanges,
     events: &mut Vec<Event>,
 ) -> Result<AuditEvent, Rejection> {
     cluster.ensure_no_rollout()?;
@@ -39,27 +37,10 @@ pub(super) fn propose(
             return Err(invalid_plan_state(reverts, state, "revert"));
         }
     }
-    if let Some(old) = &plan.supersedes {
-        staged = staged.merge(supersede(cluster, old, &plan.id)?);
-        events.push(cluster.plan_changed(old));
-    }
-    if cluster.plans.values().filter(|record| !record.state.is_final()).count() >= OPEN_PLANS_MAX {
-        return Err(Rejection::TooManyOpenPlans { limit: OPEN_PLANS_MAX as u64 });
-    }
-    let digest = Digest::of_plan(plan);
-    let record = PlanRecord {
-        plan: Arc::clone(plan),
-        digest,
-        sequence: cluster.plans_proposed,
-        revision: 1,
-        staged: Arc::new(staged),
-        state: if approved { PlanState::Approved } else { PlanState::Proposed },
-        approvals: Vec::new(),
-        acks: BTreeSet::new(),
-        ended: None,
-        superseded_by: None,
-        rollout: None,
-    };
+    supersede(cluster, plan, events)?;
+    let state = if approved { PlanState::Approved } else { PlanState::Proposed };
+    let record = PlanRecord { state, ..PlanRecord::new(cluster, Arc::clone(plan)) };
+    let digest = record.digest;
     cluster.plans_proposed += 1;
     cluster.plans.insert(plan.id.clone(), Arc::new(record));
     events.push(cluster.plan_changed(&plan.id));
@@ -74,13 +55,24 @@ pub(super) fn propose(
     }))
 }
 
-/// Marks `old` as superseded and returns its staged changes, which the new plan inherits.
-fn supersede(cluster: &mut Cluster, old: &PlanId, by: &PlanId) -> Result<StagedChanges, Rejection> {
+/// Replaces the plan's predecessor, which must be the open plan if there is one, and may otherwise be an aborted plan.
+fn supersede(cluster: &mut Cluster, plan: &Plan, events: &mut Vec<Event>) -> Result<(), Rejection> {
+    if let Some(open) = cluster.open_plan().filter(|open| plan.supersedes.as_ref() != Some(&open.plan.id)) {
+        let changes = vec![format!("plan {} was proposed first", open.plan.id)];
+        return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes });
+    }
+    let Some(old) = &plan.supersedes else { return Ok(()) };
+    let record = Arc::clone(cluster.record(old)?);
+    if record.state == PlanState::Aborted {
+        cluster.undo.authors.extend(record.authors.iter().cloned());
+        return Ok(());
+    }
+    let state = record.state.after(PlanVerb::Supersede);
+    let state = state.ok_or_else(|| invalid_plan_state(old, record.state, "supersede"))?;
     let record = cluster.record_mut(old)?;
-    record.state =
-        record.state.after(PlanVerb::Supersede).ok_or_else(|| invalid_plan_state(old, record.state, "supersede"))?;
-    record.superseded_by = Some(by.clone());
-    Ok(StagedChanges::clone(&record.staged))
+    (record.state, record.superseded_by) = (state, Some(plan.id.clone()));
+    events.push(cluster.plan_changed(old));
+    Ok(())
 }
 
 /// Checks the plan's structure: consecutive action ids, action sizes, no repeated slots and one wave per action.

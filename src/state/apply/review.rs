@@ -1,13 +1,12 @@
 //! Approving, rejecting and withdrawing plans.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
-use super::revert::{RevertReport, revert};
+use super::discard::resolve_pending;
 use super::staleness::{check_startable, invalid_plan_state};
 use super::{Context, Outcome};
 use crate::domain::{Digest, Plan, PlanId, PlanState, PlanVerb, Rejection};
-use crate::state::{Approval, AuditEvent, Cluster, PlanClosure, PlanRecord, Receipt};
+use crate::state::{Approval, AuditEvent, Cluster, PlanClosure, Receipt};
 
 /// The decision that closes a plan.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -36,7 +35,7 @@ pub(super) fn approve(
         let reason = "already approved by this principal".to_owned();
         return Err(Rejection::ApprovalRefused { plan: id.to_string(), who: who.to_string(), reason });
     }
-    if plan.author.name == *who && !plan.author_may_approve {
+    if record.authors.contains(who) && !plan.author_may_approve {
         return Err(Rejection::SelfApproval { plan: id.to_string(), author: who.to_string() });
     }
     check_startable(cluster, plan, context.now, "approve")?;
@@ -76,72 +75,22 @@ fn check_acks(plan: &Plan, acks: &BTreeSet<String>) -> Result<(), Rejection> {
     }
 }
 
-impl Cluster {
-    /// Describes the desired-state changes that withdrawing a rolled-back plan would revert.
-    #[must_use]
-    pub fn still_wanted(&self, record: &PlanRecord) -> Vec<String> {
-        if record.state != PlanState::RolledBack || self.check_revertible(record).is_err() {
-            return Vec::new();
-        }
-        let report = revert(&mut self.clone(), &record.plan).unwrap_or_default();
-        report.reverted.iter().map(ToString::to_string).collect()
-    }
-
-    /// The intent of a rolled-back plan can be reverted once, and only until another rollout starts, because that
-    /// rollout implements the current desired state.
-    fn check_revertible(&self, record: &PlanRecord) -> Result<(), Rejection> {
-        let id = &record.plan.id;
-        if record.ended.is_some() {
-            return Err(invalid_plan_state(id, record.state, "revert its changes twice"));
-        }
-        match self.started.as_ref().filter(|started| *started != id) {
-            None => Ok(()),
-            Some(started) => Err(Rejection::conflict(format!(
-                "plan {started} was started after plan {id} was rolled back; revert the changes manually with \
-                 `node undrain`, `shard undrain`, `shard set` or `node remove`"
-            ))),
-        }
-    }
-}
-
-/// Rejects or withdraws a plan. With `revert_intent`, also calls [`revert`]; that is allowed for rolled-back plans too.
+/// Rejects or withdraws a plan and discards its changes.
 pub(super) fn end(
     cluster: &mut Cluster,
     context: &Context<'_>,
     id: &PlanId,
     decision: Decision,
-    revert_intent: bool,
 ) -> Result<Outcome, Rejection> {
     let (verb, name, event) = match decision {
         Decision::Rejected => (PlanVerb::Reject, "reject", AuditEvent::PlanRejected),
         Decision::Withdrawn => (PlanVerb::Withdraw, "withdraw", AuditEvent::PlanWithdrawn),
     };
-    let record = cluster.record(id)?;
-    let state = match record.state {
-        // A rollback restores slot ownership but leaves the desired state unchanged.
-        PlanState::RolledBack if revert_intent => {
-            cluster.check_revertible(record)?;
-            Some(PlanState::RolledBack)
-        }
-        now => now.after(verb),
-    };
-    let state = state.ok_or_else(|| invalid_plan_state(id, record.state, name))?;
-    let plan = Arc::clone(&record.plan);
-    let mut report = RevertReport::default();
-    if revert_intent {
-        cluster.ensure_no_rollout()?;
-        report = revert(cluster, &plan)?;
-    }
-    let audit = std::iter::once(event).chain(report.reverted.iter().chain(&report.kept).cloned()).collect();
     let record = cluster.record_mut(id)?;
-    record.state = state;
-    record.ended = Some(PlanClosure {
-        by: context.by.clone(),
-        at: context.now,
-        reason: context.reason.map(str::to_owned),
-        reverted: report.reverted,
-        kept: report.kept,
-    });
+    record.state = record.state.after(verb).ok_or_else(|| invalid_plan_state(id, record.state, name))?;
+    let reason = context.reason.map(str::to_owned);
+    record.ended = Some(PlanClosure { by: context.by.clone(), at: context.now, reason });
+    let audit = std::iter::once(event).chain(resolve_pending(cluster, id)).collect();
     Ok(plan_outcome(cluster, id, audit))
 }
 

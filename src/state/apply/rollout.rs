@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::discard::resolve_pending;
 use super::policy::check_policy;
 use super::review::plan_outcome;
 use super::staleness::{check_startable, invalid_plan_state};
@@ -32,7 +33,6 @@ pub(super) fn start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
     let body = &record.plan.body;
     let event = AuditEvent::RolloutStarted { actions: body.actions.len(), slots: body.touched() };
     cluster.active = Some(id.clone());
-    cluster.started = Some(id.clone());
     let mut outcome = rollout_outcome(cluster, id, vec![event]);
     outcome.events.insert(0, cluster.plan_changed(id));
     Ok(outcome)
@@ -204,9 +204,9 @@ pub(super) fn warn(cluster: &mut Cluster, id: &PlanId, warning: &Cause) -> Resul
 /// Ends a rollout. Success requires that all actions are done and all slots have their planned owners.
 pub(super) fn complete(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Outcome, Rejection> {
     let rollout = active_rollout(cluster, id, "complete")?;
-    if let Some((verb, plan_verb, event)) = final_transition(rollout) {
-        finish_rollout(cluster, context, id, verb, plan_verb);
-        return Ok(rollout_outcome(cluster, id, vec![event]));
+    if let Some(transition) = final_transition(rollout) {
+        let audit = finish_rollout(cluster, context, id, transition);
+        return Ok(rollout_outcome(cluster, id, audit));
     }
     if rollout.state.after(RolloutVerb::Succeed).is_none() {
         return Err(invalid_rollout_state(rollout, "complete"));
@@ -231,12 +231,13 @@ pub(super) fn complete(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId
         }
     }
     let event = AuditEvent::RolloutCompleted { actions: actions.len(), data_loss: !rollout.data_loss.is_empty() };
-    if rollout.data_loss.is_empty() {
-        finish_rollout(cluster, context, id, RolloutVerb::Succeed, PlanVerb::Succeed);
+    let transition = if rollout.data_loss.is_empty() {
+        (RolloutVerb::Succeed, PlanVerb::Succeed, event)
     } else {
-        finish_rollout(cluster, context, id, RolloutVerb::CompleteWithDataLoss, PlanVerb::CompleteWithDataLoss);
-    }
-    Ok(rollout_outcome(cluster, id, vec![event]))
+        (RolloutVerb::CompleteWithDataLoss, PlanVerb::CompleteWithDataLoss, event)
+    };
+    let audit = finish_rollout(cluster, context, id, transition);
+    Ok(rollout_outcome(cluster, id, audit))
 }
 
 /// Ends an abort or rollback that has no work left. If the driver observes nodes, the executor ends it instead, after
@@ -249,10 +250,9 @@ pub(super) fn end_when_idle(
 ) -> Outcome {
     let rollout = cluster.plans[id].rollout.as_ref().expect("the plan has a rollout");
     if !cluster.driver.capabilities().observes_nodes
-        && let Some((verb, plan_verb, event)) = final_transition(rollout)
+        && let Some(transition) = final_transition(rollout)
     {
-        finish_rollout(cluster, context, id, verb, plan_verb);
-        audit.push(event);
+        audit.extend(finish_rollout(cluster, context, id, transition));
     }
     rollout_outcome(cluster, id, audit)
 }
@@ -270,7 +270,12 @@ fn final_transition(rollout: &Rollout) -> Option<(RolloutVerb, PlanVerb, AuditEv
     }
 }
 
-fn finish_rollout(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId, verb: RolloutVerb, plan_verb: PlanVerb) {
+fn finish_rollout(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    id: &PlanId,
+    (verb, plan_verb, event): (RolloutVerb, PlanVerb, AuditEvent),
+) -> Vec<AuditEvent> {
     let record = cluster.record_mut(id).expect("checked by the caller");
     record.state = record.state.after(plan_verb).expect("the plan is running");
     let rollout = record.rollout.as_mut().expect("the plan is running");
@@ -278,6 +283,7 @@ fn finish_rollout(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId, ver
     rollout.ended_at = Some(context.now);
     (rollout.restored, rollout.cause) = (false, None);
     cluster.active = None;
+    std::iter::once(event).chain(resolve_pending(cluster, id)).collect()
 }
 
 /// Returns the plan's rollout. Fails if it has not started or has ended.

@@ -5,8 +5,8 @@
 use super::policy::check_policy;
 use super::roles::RoleSimulator;
 use crate::domain::{
-    Action, ActionKind, CheckLevel, Fingerprint, Goal, Instant, NodeState, Plan, PlanId, PlanState, Rejection,
-    ShardBounds, ShardChange, ShardId, ShardState, SlotRange, SlotSet,
+    Action, ActionKind, CheckLevel, Fingerprint, Instant, NodeState, Plan, PlanId, PlanState, Rejection, ShardBounds,
+    ShardChange, ShardId, ShardState, SlotRange, SlotSet,
 };
 use crate::state::Cluster;
 
@@ -19,11 +19,12 @@ impl Cluster {
     #[must_use]
     pub fn stale_reasons(&self, plan: &Plan) -> Vec<String> {
         let mut changes = self.base_changes(plan);
+        let reviewed = self.plans.get(&plan.id).filter(|_| changes.is_empty() && !plan.body.is_repair());
+        if reviewed.is_some_and(|record| *record.changes != self.pending_changes()) {
+            changes.push("a node or shard was changed after the proposal".to_owned());
+        }
         // A stricter policy also applies to plans that were proposed earlier.
-        changes.extend(check_policy(self, plan).err().map(|rejection| {
-            let reason = rejection.to_string();
-            format!("the policy is stricter now: {}", reason.trim_start_matches("plan."))
-        }));
+        changes.extend(check_policy(self, plan).err().map(|reason| format!("the policy is stricter now: {reason}")));
         changes
     }
 
@@ -42,10 +43,6 @@ impl Cluster {
         changes.extend(self.action_conflicts(plan));
         if !same && changes.is_empty() {
             changes.push("a shard's primary or the set of shards has changed".to_owned());
-        }
-        // Slot counts are irrelevant to revert plans and to plans that move no slots.
-        if changes.is_empty() && plan.reverts.is_none() && !moved.is_empty() {
-            changes.extend(self.overshoots(plan));
         }
         changes.truncate(REASONS_MAX);
         changes
@@ -90,24 +87,6 @@ impl Cluster {
             .into_iter()
             .find(|(_, planned, now)| planned != now)
             .map(|(name, old, new)| format!("{name} of shard {id} changed from {} to {}", shown(old), shown(new)))
-    }
-
-    /// Finds shards that the plan would push past their target because another rollout has already moved other slots.
-    /// Falling short of the target is allowed.
-    fn overshoots(&self, plan: &Plan) -> impl Iterator<Item = String> {
-        // Slot quotas and bands do not apply to load plans.
-        let by_load = matches!(plan.intent.goal, Goal::BalanceLoad { .. });
-        plan.body.shards.iter().zip(&plan.body.certificate.bands).filter_map(move |(planned, band)| {
-            let (before, after, now) = (planned.before, planned.after, self.table.count_of(&planned.id));
-            let (mut min, mut max) = (u64::from(after), u64::from(after));
-            if !by_load {
-                min = min.min(band.lo.into()).min(planned.quota.floor());
-                max = max.max(band.hi.into()).max(planned.quota.ceil());
-            }
-            let end = u64::from((now + after).saturating_sub(before));
-            (after < before && end < min || after > before && end > max)
-                .then(|| format!("shard {} went from {before} to {now} slots and would end with {end}", planned.id))
-        })
     }
 
     /// Simulates the role changes among `kinds` in order and describes the first one that is impossible.

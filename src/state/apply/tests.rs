@@ -153,66 +153,39 @@ fn abort_reason_survives_blocking() {
 }
 
 #[test]
-fn reverting_a_redis_shard_warns_that_its_nodes_remain() {
-    let message = "node node-c is still a member of the Redis cluster: ";
-    for (driver, kept) in [(DriverKind::Manual, None), (DriverKind::Redis, Some(message))] {
-        let mut fixture = Fixture::new();
-        fixture.accept(create("main", driver));
-        fixture.accept(import("main", &[("a", "0-8191"), ("b", "8192-16383"), ("c", "")]));
-        let cluster = &fixture.state.clusters[&id::<crate::domain::ClusterName>("main")];
-        let mut plan = plan(cluster, "p-1", &[("a", "c", "0-9")]);
-        plan.intent.add = vec![(id("c"), Weight::ONE)];
-        fixture.accept(Op::Change { cluster: id("main"), changes: Vec::new(), plan: Some(Arc::new(plan)) });
-        fixture.accept(Op::Withdraw { cluster: id("main"), plan: id("p-1"), revert_intent: true });
-        let cluster = &fixture.state.clusters[&id::<crate::domain::ClusterName>("main")];
-        let ended = cluster.plans[&id::<crate::domain::PlanId>("p-1")].ended.as_ref().unwrap();
-        assert_eq!(ended.reverted, [crate::state::AuditEvent::EmptyShardRemoved { shard: id("c") }]);
-        assert_eq!(ended.kept.len(), usize::from(kept.is_some()), "{ended:?}");
-        assert!(kept.is_none_or(|kept| ended.kept[0].to_string().starts_with(kept)), "{ended:?}");
-    }
+fn withdrawal_keeps_an_empty_shard_that_the_plan_did_not_add() {
+    let mut fixture = Fixture::new();
+    fixture.accept(create("main", DriverKind::Redis));
+    fixture.accept(import("main", &[("a", "0-8191"), ("b", "8192-16383"), ("c", "")]));
+    let cluster = &fixture.state.clusters[&id::<crate::domain::ClusterName>("main")];
+    let mut plan = plan(cluster, "p-1", &[("a", "c", "0-9")]);
+    plan.intent.add = vec![(id("c"), Weight::ONE)];
+    fixture.accept(Op::Change { cluster: id("main"), changes: Vec::new(), plan: Some(Arc::new(plan)) });
+    fixture.accept(Op::Withdraw { cluster: id("main"), plan: id("p-1") });
+    let cluster = &fixture.state.clusters[&id::<crate::domain::ClusterName>("main")];
+    assert_eq!((cluster.shards.len(), cluster.leaving.len()), (3, 0));
 }
 
-/// Adds a node with a plan and rolls the plan back. Then applies `removal`, adds the node again and asserts that
-/// withdrawing the plan keeps it.
-fn added_again_after(removal: impl Fn(&Cluster) -> Change) {
+#[test]
+fn import_adopts_a_leaving_node() {
     let mut fixture = Fixture::new();
-    fixture.accept(create("main", DriverKind::Flip));
-    fixture.accept(import("main", &[("a", "0-8191"), ("b", "8192-16383")]));
+    fixture.accept(create("main", DriverKind::Redis));
+    fixture.accept(import("main", &[("a", "0-16383")]));
+    let cluster = |fixture: &Fixture| Cluster::clone(fixture.state.clusters.values().next().unwrap());
     let host = Host::new("127.0.0.1").unwrap();
     let node = Node { id: id("node-c"), host, port: 7002, zone: None, state: NodeState::Active };
-    let add = vec![Change::AddNode { node, place: Place::NewShard { shard: id("c"), weight: Weight::ONE } }];
-    let preview = fixture.state.clusters[&id::<crate::domain::ClusterName>("main")].with_changes(&add).unwrap();
-    let mut plan = plan(&preview, "p-1", &[("a", "c", "0-9")]);
-    plan.intent.add = vec![(id("c"), Weight::ONE)];
-    fixture.accept(Op::Change { cluster: id("main"), changes: add.clone(), plan: Some(Arc::new(plan)) });
-    fixture.accept(Op::Start { cluster: id("main"), plan: id("p-1") });
-    let verb = SteerVerb::RollBack;
-    fixture.accept(Op::Steer { cluster: id("main"), plan: id("p-1"), verb, acks: [].into() });
+    let changes = vec![Change::AddNode { node, place: Place::NewShard { shard: id("c"), weight: Weight::ONE } }];
+    let plan = plan(&cluster(&fixture).with_changes(&changes).unwrap(), "p-1", &[("a", "c", "0-9")]);
+    fixture.accept(Op::Change { cluster: id("main"), changes, plan: Some(Arc::new(plan)) });
+    fixture.accept(Op::Withdraw { cluster: id("main"), plan: id("p-1") });
+    assert_eq!(cluster(&fixture).leaving.len(), 1);
 
-    let removal = vec![removal(&fixture.state.clusters[&id::<crate::domain::ClusterName>("main")])];
-    fixture.accept(Op::Change { cluster: id("main"), changes: [removal, add].concat(), plan: None });
-    fixture.accept(Op::Withdraw { cluster: id("main"), plan: id("p-1"), revert_intent: true });
-    let cluster = &fixture.state.clusters[&id::<crate::domain::ClusterName>("main")];
-    assert!(cluster.nodes.contains_key(&id::<crate::domain::NodeId>("node-c")));
-    let ended = cluster.plans[&id::<crate::domain::PlanId>("p-1")].ended.as_ref().unwrap();
-    assert!(ended.reverted.is_empty() && ended.kept.is_empty(), "{ended:?}");
-}
-
-#[test]
-fn withdraw_keeps_node_added_again_after_removal() {
-    added_again_after(|_| Change::RemoveNode { node: id("node-c"), if_match: None });
-}
-
-#[test]
-fn withdraw_keeps_node_added_again_after_import() {
-    added_again_after(|cluster| {
-        let Op::Change { mut changes, .. } = import("main", &[("a", "0-8191"), ("b", "8192-16383")]) else {
-            unreachable!("an import is a change")
-        };
-        let Change::Import { replaces, .. } = &mut changes[0] else { unreachable!("expected an import") };
-        *replaces = Some(cluster.version());
-        changes.remove(0)
-    });
+    let mut op = import("main", &[("a", "0-16383"), ("c", "")]);
+    let Op::Change { changes, .. } = &mut op else { unreachable!("an import is a change") };
+    let Change::Import { replaces, .. } = &mut changes[0] else { unreachable!("expected an import") };
+    *replaces = Some(cluster(&fixture).version());
+    fixture.accept(op);
+    assert!(cluster(&fixture).leaving.is_empty() && cluster(&fixture).undo.is_empty());
 }
 
 #[test]

@@ -13,9 +13,9 @@ use serde_json::Value;
 
 use crate::domain::{
     Action, ActionId, Address, Cause, ClusterName, DataLossReport, Digest, DriverKind, Epoch, Generation, MemberId,
-    NodeId, NodeState, PlanId, PrincipalName, Role, ShardId, Slot, Version, Weight, Zone,
+    NodeId, NodeState, PlanId, PrincipalName, Role, ShardId, Version, Weight, Zone,
 };
-use crate::state::SteerVerb;
+use crate::state::{PendingChange, ShardSettings, SteerVerb};
 
 /// One effect of a command. The `Display` implementation renders it for operators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,12 +31,11 @@ pub enum AuditEvent {
     NodeStateChanged { node: NodeId, shard: ShardId, state: NodeState },
     NodeRecovered { node: NodeId },
     NodeRemoved { node: NodeId, shard: ShardId, shard_removed: bool },
-    NodeNotForgotten { node: NodeId },
+    NodeLeft { node: NodeId, address: Address },
 
     ShardConfigured { shard: ShardId, changes: Vec<SettingChange> },
     ShardDraining { shard: ShardId, slots: usize },
     ShardReactivated { shard: ShardId },
-    EmptyShardRemoved { shard: ShardId },
     FailoverObserved { shard: ShardId, from: NodeId, to: NodeId },
 
     PlanProposed(ProposedPlan),
@@ -44,7 +43,8 @@ pub enum AuditEvent {
     PlanRejected,
     PlanWithdrawn,
     PlanExpired { cluster: ClusterName, plan: PlanId },
-    ChangeKept { item: KeptItem, reason: KeepReason },
+    PlanObsolete { plan: PlanId },
+    ChangeDiscarded { change: PendingChange },
 
     RolloutStarted { actions: usize, slots: usize },
     RolloutControlled { command: SteerVerb, in_flight: usize },
@@ -104,6 +104,21 @@ impl SettingChange {
     pub(in crate::state) fn new<T: Into<Value>>(name: &str, from: T, to: T) -> Self {
         Self { name: name.to_owned(), from: from.into(), to: to.into() }
     }
+
+    /// Lists the settings that differ.
+    pub(in crate::state) fn between(before: &ShardSettings, after: &ShardSettings) -> Vec<Self> {
+        let mut changes = vec![
+            Self::new("weight", before.weight.get(), after.weight.get()),
+            Self::new("min_slots", before.min_slots, after.min_slots),
+            Self::new("max_slots", before.max_slots, after.max_slots),
+        ];
+        changes.retain(|change| change.from != change.to);
+        if before.pinned != after.pinned {
+            let count = |settings: &ShardSettings| settings.pinned.iter().map(|range| range.count()).sum::<usize>();
+            changes.push(Self::new("pinned_slots", count(before), count(after)));
+        }
+        changes
+    }
 }
 
 /// The identity and size of a newly proposed plan.
@@ -137,53 +152,6 @@ impl ActionBatch {
             reverting,
         }
     }
-}
-
-/// A part of the desired state that was not reverted with its plan.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum KeptItem {
-    Node(NodeId),
-    NodeState { node: NodeId, state: NodeState },
-    Shard(ShardId),
-    ShardDrain(ShardId),
-    ShardSetting { shard: ShardId, name: String },
-    ShardSettings(ShardId),
-}
-
-/// The reason why a [`KeptItem`] was not reverted.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum KeepReason {
-    ChangedLater,
-    RequiredBy(PlanId),
-    NodeLost,
-    ShardLost,
-    AlreadyEmpty,
-    AlreadyReplaced,
-    OwnsSlots,
-    NotRemovable(RemovalBlocker),
-    InvalidSettings(ShardSettingsError),
-}
-
-/// The reason why a node cannot be removed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum RemovalBlocker {
-    LastActiveNode { shard: ShardId },
-    OtherNodesLost { shard: ShardId, slots: usize },
-    HasReplicas { shard: ShardId },
-    IsPrimary { shard: ShardId },
-    OwnsSlots { shard: ShardId, slots: usize },
-}
-
-/// An invalid slot bound or pin.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ShardSettingsError {
-    OutOfRange { field: String, value: u16 },
-    MinAboveMax { min: u16, max: u16 },
-    PinNotOwned { slot: Slot, shard: ShardId },
 }
 
 /// The origin of a restored state. `group` and `index` are the old group's id and last log index.

@@ -4,13 +4,10 @@ use std::fmt::{self, Display, Formatter};
 
 use serde_json::Value;
 
-use super::{
-    ActionBatch, AuditEvent, KeepReason, KeptItem, ProposedPlan, RemovalBlocker, RestoreSource, SettingChange,
-    ShardSettingsError,
-};
-use crate::domain::{NodeState, Rejection, SLOT_COUNT, Zone};
-use crate::state::SteerVerb;
+use super::{ActionBatch, AuditEvent, ProposedPlan, RestoreSource, SettingChange};
+use crate::domain::{NodeState, SLOT_COUNT, Zone};
 use crate::state::text::pluralize;
+use crate::state::{PendingChange, SteerVerb};
 
 impl Display for AuditEvent {
     #[expect(clippy::too_many_lines, reason = "one match arm per event")]
@@ -49,11 +46,7 @@ impl Display for AuditEvent {
                 write!(f, "node {node} and its empty shard {shard} removed")
             }
             Self::NodeRemoved { node, shard, .. } => write!(f, "replica {node} removed from shard {shard}"),
-            Self::NodeNotForgotten { node } => write!(
-                f,
-                "node {node} is still a member of the Redis cluster: run CLUSTER FORGET on the other nodes, \
-                 or add it again"
-            ),
+            Self::NodeLeft { node, address } => write!(f, "node {node} at {address} left the Redis cluster"),
 
             Self::ShardConfigured { shard, changes } if changes.is_empty() => write!(f, "shard {shard}: unchanged"),
             Self::ShardConfigured { shard, changes } => write!(f, "shard {shard}: {}", join(changes, ", ")),
@@ -61,7 +54,6 @@ impl Display for AuditEvent {
                 write!(f, "shard {shard} is draining ({})", pluralize(*slots, "slot"))
             }
             Self::ShardReactivated { shard } => write!(f, "shard {shard} is active again"),
-            Self::EmptyShardRemoved { shard } => write!(f, "empty shard {shard} removed with its nodes"),
             Self::FailoverObserved { shard, from, to } => write!(f, "shard {shard} failed over from {from} to {to}"),
 
             Self::PlanProposed(plan) => plan.fmt(f),
@@ -75,7 +67,8 @@ impl Display for AuditEvent {
             Self::PlanRejected => f.write_str("rejected"),
             Self::PlanWithdrawn => f.write_str("withdrawn"),
             Self::PlanExpired { cluster, plan } => write!(f, "plan {cluster}/{plan} expired"),
-            Self::ChangeKept { item, reason } => write!(f, "{item}: {reason}"),
+            Self::PlanObsolete { plan } => write!(f, "plan {plan} withdrawn: it is no longer needed"),
+            Self::ChangeDiscarded { change } => write!(f, "discarded: {change}"),
 
             Self::RolloutStarted { actions, slots } => {
                 write!(f, "rollout started: {}, {}", pluralize(*actions, "action"), pluralize(*slots, "slot"))
@@ -167,64 +160,15 @@ impl Display for ActionBatch {
     }
 }
 
-impl Display for KeptItem {
+impl Display for PendingChange {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Node(node) => write!(f, "node {node} not removed"),
-            Self::NodeState { node, state } => write!(f, "node {node} stays {}", state_name(*state)),
-            Self::Shard(shard) => write!(f, "shard {shard} not removed"),
-            Self::ShardDrain(shard) => write!(f, "shard {shard} stays draining"),
-            Self::ShardSetting { shard, name } => write!(f, "`{name}` of shard {shard} not reverted"),
-            Self::ShardSettings(shard) => write!(f, "settings of shard {shard} not reverted"),
-        }
-    }
-}
-
-impl Display for KeepReason {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::ChangedLater => f.write_str("it was changed after the plan"),
-            Self::RequiredBy(plan) => write!(f, "open plan {plan} depends on it"),
-            Self::NodeLost => f.write_str("run `node undrain` once it has recovered"),
-            Self::ShardLost => f.write_str("all of its nodes are lost"),
-            Self::AlreadyEmpty => f.write_str("it is already empty"),
-            Self::AlreadyReplaced => f.write_str("it was already replaced"),
-            Self::OwnsSlots => f.write_str("it owns slots"),
-            Self::NotRemovable(blocker) => blocker.fmt(f),
-            Self::InvalidSettings(error) => Rejection::from(error.clone()).fmt(f),
-        }
-    }
-}
-
-impl Display for RemovalBlocker {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        const DRAIN_FIRST: &str = "run `node drain` and roll out the plan first";
-        match self {
-            Self::LastActiveNode { shard } => write!(f, "it is the last active node of shard {shard}"),
-            Self::OtherNodesLost { shard, slots } => {
-                let slots = pluralize(*slots, "slot");
-                write!(f, "every other node of shard {shard}, which owns {slots}, is lost; run `plan create` first")
-            }
-            Self::HasReplicas { shard } => write!(f, "it is the primary of shard {shard}; remove its replicas first"),
-            Self::IsPrimary { shard } => write!(f, "it is the primary of shard {shard}; {DRAIN_FIRST}"),
-            Self::OwnsSlots { shard, slots } => {
-                write!(f, "its shard {shard} owns {}; {DRAIN_FIRST}", pluralize(*slots, "slot"))
-            }
-        }
-    }
-}
-
-impl From<ShardSettingsError> for Rejection {
-    fn from(error: ShardSettingsError) -> Self {
-        match error {
-            ShardSettingsError::OutOfRange { field, value } => {
-                Self::invalid(&field, &format!("{value} is not in 0..={SLOT_COUNT}"))
-            }
-            ShardSettingsError::MinAboveMax { min, max } => {
-                Self::invalid("min_slots", &format!("{min} is above max_slots {max}"))
-            }
-            ShardSettingsError::PinNotOwned { slot, shard } => {
-                Self::invalid("pinned", &format!("slot {slot} is not owned by shard {shard}"))
+            Self::AddNode { node, address, shard } => write!(f, "add node {node} at {address} to shard {shard}"),
+            Self::SetState { node, to: NodeState::Active, .. } => write!(f, "undrain node {node}"),
+            Self::SetState { node, to: NodeState::Draining, .. } => write!(f, "drain node {node}"),
+            Self::SetState { node, to: NodeState::Lost, .. } => write!(f, "mark node {node} as lost"),
+            Self::SetShard { shard, from, to } => {
+                write!(f, "set shard {shard}: {}", join(SettingChange::between(from, to), ", "))
             }
         }
     }

@@ -381,13 +381,4 @@ pub struct EndedView {
     pub at: Timestamp,
     /// Reason given, if any.
     pub reason: Option<String>,
-    /// Desired-state changes that `revert_intent` reverted.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub reverted: Vec<String>,
-    /// Desired-state changes that `revert_intent` kept, with the reason for each.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub kept: Vec<String>,
-    /// Whether the plan's desired-state changes, such as a drain, remain in effect and will be part of the next plan.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub still_desired: bool,
 }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use slotkeeper::client::{Client, ClientError};
 use slotkeeper::domain::{ClusterName, NodeId, PlanId, ShardId};
 use slotkeeper::wire::{
-    DrainRequest, EndRequest, ImportRequest, PlanRequest, ReasonRequest, Revision, ShardDrainRequest, ShardPatch, Text,
+    DrainRequest, ImportRequest, PlanRequest, ReasonRequest, Revision, ShardDrainRequest, ShardPatch, Text,
 };
 use tokio::time::Instant;
 
@@ -25,7 +25,7 @@ async fn conflict_response_is_not_retried() {
     let (mut first, mut second) = (MockServer::start().await, MockServer::start().await);
     let client = Client::new([&*first.address, &*second.address]).unwrap();
     let plan = client.cluster(&default()).plan(&PlanId::new("p-1").unwrap());
-    let call = tokio::spawn(async move { plan.withdraw(&EndRequest::default()).await });
+    let call = tokio::spawn(async move { plan.withdraw(&ReasonRequest::default()).await });
     let request = first.next_request().await;
     assert_eq!((request.method.as_str(), &*request.target), ("POST", "/v1/clusters/default/plans/p-1/withdrawal"));
     assert_eq!(request.header("content-type"), "application/json");
@@ -181,7 +181,7 @@ async fn node_queries_default_to_a_60_second_timeout() {
     assert_eq!(
         [
             seconds_until_timeout(cluster.show()).await,
-            seconds_until_timeout(plan.withdraw(&EndRequest::default())).await
+            seconds_until_timeout(plan.withdraw(&ReasonRequest::default())).await
         ],
         [10; 2]
     );

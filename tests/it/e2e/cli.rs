@@ -328,9 +328,8 @@ async fn plans_are_proposed_compared_and_reviewed() {
     let last = text(&other, "id");
     assert!(assert_exit(m, &["plan", "approve", last, "--digest", &wrong], 3).contains("digest"));
     assert_eq!(cli_json(m, &["plan", "show", last])["state"], "proposed");
-    let stdout =
-        assert_prints(m, &["plan", "reject", last, "--revert-intent", "--reason", "not now"], &["is rejected"]);
-    assert!(stdout.contains("Reverted: ") || stdout.contains("Kept: "), "{stdout}");
+    let discarded = ["is rejected", "Discarded: add node new-1", "Discarded: drain node"];
+    assert_prints(m, &["plan", "reject", last, "--reason", "not now"], &discarded);
     assert_eq!(cli_json(m, &["shard", "show", LAST])["state"], "active");
     assert!(assert_exit(m, &["plan", "start", last, "--yes"], 3).contains(last));
     let plans = cli_json(m, &["plan", "list", "--state", "rejected"]);
@@ -411,15 +410,11 @@ async fn rollouts_are_watched_and_controlled() {
     assert_eq!(undo["reverts"], plan["id"]);
     assert_prints(m, &["plan", "withdraw", text(&undo, "id")], &["is withdrawn"]);
 
-    // Withdrawing a plan keeps its changes to desired state, including an undrain.
+    // Withdrawing a plan discards its changes, including an undrain.
     let drain = cli_json(m, &["node", "drain", "new-1", "--yes"])["plan"].clone();
     approve(m, &cli_json(m, &["plan", "show", text(&drain, "id")]));
     m.cli_ok(&["plan", "start", text(&drain, "id"), "--yes", "--watch"]);
     let fill = cli_json(m, &["node", "undrain", "new-1"])["plan"].clone();
-    assert_prints(
-        m,
-        &["plan", "withdraw", text(&fill, "id")],
-        &["is withdrawn", "staged changes remain", "node drain"],
-    );
-    assert_eq!(cli_json(m, &["plan", "show", text(&fill, "id")])["ended"]["still_desired"], true);
+    assert_prints(m, &["plan", "withdraw", text(&fill, "id")], &["is withdrawn", "Discarded: undrain node new-1"]);
+    assert_eq!(cli_json(m, &["node", "show", "new-1"])["state"], "draining");
 }

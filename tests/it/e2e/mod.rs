@@ -16,6 +16,7 @@ mod membership;
 mod on_call;
 mod peer_address;
 mod peer_auth;
+mod pending_changes;
 mod placement;
 mod removal;
 mod smoke;

@@ -102,10 +102,8 @@ async fn obsolete_plan_hints_lead_to_refresh_and_withdrawal() {
     let member = Member::dev(temp_dir.path());
     member.ready().await;
     import(&member, "01-3m3r.nodes.txt").await;
-    member.cli_ok(&["cluster", "configure", "--slots-per-second", "4000"]);
     let first = cli_json(&member, &["plan", "create", "--add", "127.0.0.1:21003,name=new-1"])["plan"].clone();
-    let second = cli_json(&member, &["plan", "create"])["plan"].clone();
-    approve_and_execute(&member, &second);
+    member.cli_ok(&["node", "remove", "new-1", "--yes"]);
 
     let (id, digest) = (first["id"].as_str().unwrap(), first["digest"].as_str().unwrap());
     let (code, _, err) = run_cli(&member, &["plan", "approve", id, "--digest", digest]);
@@ -126,13 +124,14 @@ async fn repeated_rollout_commands_succeed() {
     import(&member, "01-3m3r.nodes.txt").await;
     // Keep the rollout running for more than a minute.
     member.cli_ok(&["cluster", "configure", "--slots-per-second", "50"]);
-    let first = cli_json(&member, &["plan", "create", "--add", "127.0.0.1:21003,name=new-1"])["plan"].clone();
-    let second = cli_json(&member, &["plan", "create"])["plan"].clone();
-    let ids = [&first, &second].map(|plan| plan["id"].as_str().unwrap());
-    for plan in [&first, &second] {
-        let (id, digest) = (plan["id"].as_str().unwrap(), plan["digest"].as_str().unwrap());
-        member.cli_ok(&["plan", "approve", id, "--digest", digest]);
-    }
+    let [superseded, open] =
+        [&["plan", "create", "--add", "127.0.0.1:21003,name=new-1"][..], &["plan", "create"]].map(|args| {
+            let plan = cli_json(&member, args)["plan"].clone();
+            let (id, digest) = (plan["id"].as_str().unwrap(), plan["digest"].as_str().unwrap());
+            member.cli_ok(&["plan", "approve", id, "--digest", digest]);
+            id.to_owned()
+        });
+    let ids = [open.as_str(), superseded.as_str()];
     let run_twice = |args: &[&str], state: &str| {
         member.cli_ok(args);
         let (code, out, err) = run_cli(&member, args);

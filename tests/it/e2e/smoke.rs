@@ -78,9 +78,7 @@ async fn pause_resume_and_rollback_leave_no_slot_open() {
     wait_for_state(&member, &plan, "rolled_back").await;
     let end = topology(&member).await;
     assert_eq!(end["moving"], json!([]));
-    let mut expected = original;
-    expected.insert("new-1".into(), 0);
-    assert_eq!(slot_counts_in(&end), expected);
+    assert_eq!(slot_counts_in(&end), original, "the added shard is removed");
 }
 
 #[tokio::test(flavor = "multi_thread")]

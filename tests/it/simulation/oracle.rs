@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use serde::{Deserialize, Serialize};
-use slotkeeper::domain::{ActionId, ActionState, Digest, MemberId, PlanId, SLOT_COUNT, UNASSIGNED, Version};
+use slotkeeper::domain::{
+    ActionId, ActionState, Digest, MemberId, PlanId, PlanState, SLOT_COUNT, ShardState, UNASSIGNED, Version,
+};
 use slotkeeper::driver::Direction;
 use slotkeeper::raft::Status;
 use slotkeeper::state::{AuditHead, AuditRecord, Cluster, State};
@@ -202,6 +204,7 @@ impl Oracle {
         for (name, cluster) in &state.clusters {
             if name.as_str() == "default" {
                 self.check_open_slots(cluster);
+                self.check_discarded(cluster);
             }
             let owners = cluster.table.owners();
             let shards = cluster.shards.len();
@@ -228,6 +231,17 @@ impl Oracle {
                     self.check(executed, || format!("{action} of {id} is {:?} but was not executed", progress.state));
                 }
             }
+        }
+    }
+
+    /// Checks that a plan that was closed or rolled back left none of the shards that it drained or added.
+    fn check_discarded(&mut self, cluster: &Cluster) {
+        let Some(last) = cluster.plans.values().max_by_key(|record| record.sequence) else { return };
+        if matches!(last.state, PlanState::Rejected | PlanState::Withdrawn | PlanState::RolledBack) {
+            let intent = &last.plan.intent;
+            let drains = intent.drain.iter().any(|id| cluster.shards[id].value.state == ShardState::Draining);
+            let adds = intent.add.iter().any(|(id, _)| cluster.shards.contains_key(id));
+            self.check(!drains && !adds, || format!("the changes of plan {} were not discarded", last.plan.id));
         }
     }
 

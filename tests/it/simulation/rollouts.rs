@@ -1,4 +1,4 @@
-//! A simulated operator that proposes and approves plans and starts, pauses, aborts and rolls back rollouts.
+//! A simulated operator that proposes and reviews plans and starts, pauses, aborts and rolls back rollouts.
 
 use std::sync::atomic::Ordering;
 
@@ -44,6 +44,12 @@ impl Client {
         let digest = response.json["plan"]["digest"].as_str()?.to_owned();
         self.shared.with_oracle(|oracle| oracle.record_proposal(&plan, &digest));
         let path = format!("/v1/clusters/default/plans/{plan}");
+        if self.rng.random_bool(0.15) {
+            // Close the plan, or leave it for the next one to supersede.
+            let verb = ["rejection", "withdrawal"].get(self.rng.random_range(0..3))?;
+            self.send_with_retries(Method::POST, &format!("{path}/{verb}"), &[], "").await;
+            return None;
+        }
         if self.rng.random_bool(0.3) {
             let wrong = json!({"digest": format!("sha256:{}", "0".repeat(64))}).to_string();
             let response = self.send_with_retries(Method::POST, &format!("{path}/approvals"), &[], &wrong).await;

@@ -2,7 +2,7 @@
 
 use slotkeeper::domain::{ClusterName, Instant, PlanId, Rejection};
 use slotkeeper::state::{
-    Applied, CLUSTERS_MAX, Change, FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX, OPEN_PLANS_MAX, Op, State, TOKENS_MAX,
+    Applied, CLUSTERS_MAX, Change, FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX, Op, State, TOKENS_MAX,
 };
 
 use super::script_parser::{command, id};
@@ -32,7 +32,7 @@ impl Fixture {
 
     fn limit(&mut self, line: &str) -> u64 {
         match self.submit(line).outcome {
-            Err(Rejection::LimitExceeded { limit, .. } | Rejection::TooManyOpenPlans { limit }) => limit,
+            Err(Rejection::LimitExceeded { limit, .. }) => limit,
             other => panic!("{line}: {other:?}"),
         }
     }
@@ -49,11 +49,10 @@ fn every_collection_has_a_bound() {
         fixture.ok(&format!("token t-{number} ci viewer"));
     }
     assert_eq!(fixture.limit("token one-more ci viewer"), 1024);
-    for number in 0..OPEN_PLANS_MAX {
+    for number in 0..200 {
         fixture.ok(&format!("plan main p-{number} a>b:{number}"));
     }
-    assert_eq!(fixture.limit("plan main p-32 a>b:40"), 32);
-    fixture.ok("plan main p-32 a>b:40 supersedes=p-7");
+    assert_eq!(fixture.0.clusters[&id::<ClusterName>("main")].plans.len(), 101);
     let many: Vec<_> = (0..4097).map(|number| format!("s-{number}=")).collect();
     assert_eq!(fixture.limit(&format!("change c-1 import {}", many.join(" "))), 4096);
     let many: Vec<_> = (0..8192).map(|number| format!("+r-{number}")).collect();
@@ -61,9 +60,8 @@ fn every_collection_has_a_bound() {
 }
 
 #[test]
-fn oldest_finished_plan_is_evicted_unless_just_finished() {
+fn superseded_plans_are_evicted_before_the_oldest() {
     let mut fixture = Fixture::new();
-    fixture.ok("plan main old a>b:0");
     for number in 0..=FINISHED_PLANS_MAX {
         fixture.ok(&format!("plan main p-{number} a>b:1"));
         fixture.ok(&format!("withdraw main p-{number}"));
@@ -71,12 +69,12 @@ fn oldest_finished_plan_is_evicted_unless_just_finished() {
     let kept = |fixture: &Fixture, plan: &str| {
         fixture.0.clusters[&id::<ClusterName>("main")].plans.contains_key(&id::<PlanId>(plan))
     };
-    assert!(!kept(&fixture, "p-0") && kept(&fixture, "p-1") && kept(&fixture, "old"));
-    fixture.ok("withdraw main old");
-    assert!(kept(&fixture, "old") && !kept(&fixture, "p-1") && kept(&fixture, "p-2"));
-    fixture.ok("plan main next a>b:2");
-    fixture.ok("withdraw main next");
-    assert!(!kept(&fixture, "old"), "plans are evicted in proposal order");
+    assert!(!kept(&fixture, "p-0") && kept(&fixture, "p-1"));
+    fixture.ok("plan main first a>b:2");
+    fixture.ok("plan main second a>b:2");
+    assert!(kept(&fixture, "first") && !kept(&fixture, "p-1"), "a plan that just finished is kept");
+    fixture.ok("plan main third a>b:2");
+    assert!(!kept(&fixture, "first") && kept(&fixture, "second") && kept(&fixture, "p-2"));
 }
 
 #[test]
@@ -115,7 +113,7 @@ fn clearing_a_field_survives_the_encoding() {
             let (shard, node) = (id("a"), id("node-a"));
             let (min_slots, max_slots) = (bound, bound);
             let changes = vec![
-                Change::SetNode { node, if_match: None, host: None, port: None, zone: zone.clone() },
+                Change::SetNode { node, if_match: None, host: None, port: None, zone: zone.clone(), verified: false },
                 Change::SetShard { shard, if_match: None, weight: None, min_slots, max_slots, pinned: None },
             ];
             let op = Op::Change { cluster: id("main"), changes, plan: None };

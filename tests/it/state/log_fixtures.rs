@@ -167,6 +167,8 @@ kinds!(
         ConfigureCluster,
         DeleteCluster,
         Change,
+        Settle,
+        NodeLeft,
         Approve,
         Reject,
         Withdraw,

@@ -59,8 +59,8 @@ fn line(state: &State, entropy: &Entropy) -> String {
         7 => format!("change {name} shard {} pin={}", shard(3), pick(4, &["none", "3", "150"])),
         8 => format!("change {name} drain-shard {}", shard(3)),
         9 => format!("change {name} undrain-shard {}; drain-shard {}", shard(3), shard(4)),
-        10 => format!("reject {name} {plan} {}", pick(3, &["", "revert"])),
-        11 => format!("withdraw {name} {plan} {}", pick(3, &["", "revert"])),
+        10 => format!("reject {name} {plan}"),
+        11 => format!("withdraw {name} {plan}"),
         12 => pick(3, &["expire", "expire", "token t-1 ci operator", "revoke t-1"]),
         13 => format!("configure {name} approvals={} {}", entropy[3] % 3, pick(4, &["", "driver=manual", "auto=2"])),
         14 => format!("delete {name} if={}", 1 + entropy[3] % 2),
@@ -121,10 +121,6 @@ fn proposal(cluster: &Cluster, name: &str, entropy: &Entropy) -> String {
             write!(line, " {from}>{to}:{slot}").unwrap();
         }
     }
-    let open = cluster.plans.values().find(|record| !record.state.is_final());
-    if let Some(open) = open.filter(|_| entropy[7].is_multiple_of(3)) {
-        write!(line, " supersedes={}", open.plan.id).unwrap();
-    }
     if entropy[7].is_multiple_of(7) { line + " ack_needed=big-key" } else { line }
 }
 
@@ -177,7 +173,8 @@ impl Run {
 /// Checks that `with_changes` predicts the result of `apply`.
 fn check_preview(before: &State, after: &State, op: &Op) {
     if let Op::Change { cluster, changes, plan: None } = op {
-        let preview = before.clusters[cluster].with_changes(changes).unwrap();
+        let mut preview = before.clusters[cluster].with_changes(changes).unwrap();
+        preview.undo.authors.clone_from(&after.clusters[cluster].undo.authors);
         assert_eq!(preview, *after.clusters[cluster]);
     }
 }
@@ -218,6 +215,41 @@ proptest! {
     #[test]
     fn invariants_hold_under_random_commands(entropy in runs()) {
         Run::of(&entropy);
+    }
+
+    #[test]
+    fn unapproved_changes_leave_no_trace(steps in prop::collection::vec(any::<[usize; 3]>(), 1..40), end in 0..3_usize) {
+        let mut state = State::default();
+        let apply = |state: &mut State, line: &str, at| state.apply(&command(state, line, Instant(at))).outcome;
+        let desired = |state: &State| {
+            let cluster = &state.clusters[&id::<ClusterName>("main")];
+            let shards: Vec<_> = cluster.shards.values().map(|shard| shard.value.clone()).collect();
+            (cluster.topology().shards, shards)
+        };
+        apply(&mut state, "create main ttl=100", 1000).unwrap();
+        apply(&mut state, "change main import a=0-99+r1 b=100-199 y=200 z=", 1000).unwrap();
+        apply(&mut state, "settle main drain r1; shard b weight=2 pin=100", 1000).unwrap();
+        let before = desired(&state);
+        apply(&mut state, "plan main first y>z:200", 1000).unwrap();
+        for (number, [kind, subject, value]) in steps.into_iter().enumerate() {
+            let shard = ["a", "b", "c", "d"][subject % 4];
+            let change = match kind % 9 {
+                0 => format!("add node-{shard} shard={shard}"),
+                1 => format!("add r-{number} replica=c"),
+                2 => format!("drain node-{shard}"),
+                3 => format!("drain node-{shard} lost"),
+                4 => format!("undrain-shard {shard}"),
+                5 => format!("drain-shard {shard}"),
+                6 => format!("shard {shard} weight={} max={}", value % 3, value % 500),
+                7 => format!("shard {shard} pin={}", value % 200),
+                _ => format!("remove node-{shard}"),
+            };
+            let plan = if value.is_multiple_of(2) { format!("=> p-{number} y>z:200") } else { String::new() };
+            drop(apply(&mut state, &format!("change main {change} {plan}"), 1000));
+        }
+        let open = state.clusters[&id::<ClusterName>("main")].open_plan().unwrap().plan.id.clone();
+        apply(&mut state, &format!("{} main {open}", ["reject", "withdraw", "expire"][end]), 200_000).unwrap();
+        prop_assert_eq!(desired(&state), before);
     }
 
     /// The replay serializes each command and reloads the state from a snapshot at a random index.

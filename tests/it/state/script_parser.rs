@@ -67,7 +67,7 @@ pub fn principal(name: &str, role: Role) -> Principal {
 /// Parses a command. Every command accepts `by=NAME:ROLE[:TOKEN]`, `reason=A_B`, `key=K` and `version=N`.
 pub fn command(state: &State, line: &str, at: Instant) -> Command {
     let words = Words::of(line);
-    let system = matches!(words.word(0), "block" | "complete" | "observe" | "expire");
+    let system = matches!(words.word(0), "block" | "complete" | "observe" | "expire" | "left");
     let by = words.get::<String>("by").map_or_else(
         || if system { Principal::system("executor") } else { principal("root", Role::Admin) },
         |by| {
@@ -111,7 +111,8 @@ fn op(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
             Op::ConfigureCluster { name: name(), if_match: words.get("if"), driver, policy }
         }
         "delete" => Op::DeleteCluster { name: name(), if_match: words.get("if") },
-        "change" | "plan" => change(state, words, by, at),
+        "change" | "plan" | "settle" => change(state, words, by, at),
+        "left" => Op::NodeLeft { cluster: name(), node: id(words.word(2)) },
         "approve" => {
             let digest = words.get("digest").unwrap_or_else(|| {
                 let cluster = state.clusters.get::<slotkeeper::domain::ClusterName>(&name());
@@ -120,8 +121,8 @@ fn op(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
             });
             Op::Approve { cluster: name(), plan: plan(), digest, acks: words.list("ack") }
         }
-        "reject" => Op::Reject { cluster: name(), plan: plan(), revert_intent: words.has("revert") },
-        "withdraw" => Op::Withdraw { cluster: name(), plan: plan(), revert_intent: words.has("revert") },
+        "reject" => Op::Reject { cluster: name(), plan: plan() },
+        "withdraw" => Op::Withdraw { cluster: name(), plan: plan() },
         "start" => Op::Start { cluster: name(), plan: plan() },
         "pause" => steer(SteerVerb::Pause),
         "resume" => steer(SteerVerb::Resume),
@@ -197,7 +198,7 @@ fn limits(words: &Words<'_>, base: &Limits) -> Limits {
     }
 }
 
-/// `change C SPEC; SPEC… [=> P ACTION…]`, `plan C P ACTION…`.
+/// `change C SPEC; SPEC… [=> P ACTION…]`, `settle C SPEC; SPEC…`, `plan C P ACTION…`.
 fn change(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
     let cluster = id(words.word(1));
     let rest = words.line.split_once(words.word(1)).unwrap().1;
@@ -213,6 +214,10 @@ fn change(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
         let after = before.with_changes(&changes).unwrap_or_else(|_| Cluster::clone(before));
         Some(Arc::new(parse_plan(&after, &Words::of(line), by, at)))
     });
+    if words.word(0) == "settle" {
+        let base = words.get("base").unwrap_or_else(|| state.clusters[&cluster].version());
+        return Op::Settle { cluster, changes, base };
+    }
     Op::Change { cluster, changes, plan }
 }
 
@@ -237,6 +242,7 @@ fn parse_change(words: &Words<'_>) -> Change {
             host: words.get("host").map(|host: String| Host::new(&host).unwrap()),
             port: words.get("port"),
             zone: words.clearable("zone"),
+            verified: words.get("verified").unwrap_or(false),
         },
         "drain" => Change::DrainNode { node: node(), lost: words.has("lost") },
         "undrain" => Change::UndrainNode { node: node() },
@@ -289,7 +295,7 @@ pub fn node_at(name: &str, host: Option<String>, port: Option<u16>) -> Node {
 fn parse_plan(cluster: &Cluster, words: &Words<'_>, by: &Principal, at: Instant) -> Plan {
     let kinds = words.bare[1..].iter().map(|word| action(cluster, word)).collect();
     let mut plan = plan(cluster, words.word(0), kinds, by, at);
-    plan.supersedes = words.get("supersedes");
+    plan.supersedes = words.clearable("supersedes").unwrap_or_else(|| Some(cluster.open_plan()?.plan.id.clone()));
     plan.reverts = words.get("reverts");
     plan.limits = limits(words, &plan.limits);
     plan.approvals_required = words.get("required").unwrap_or(plan.approvals_required);

@@ -155,6 +155,9 @@ fn show(cluster: &Cluster) -> String {
         let removed: Vec<&str> = cluster.removed.iter().map(slotkeeper::domain::NodeId::as_str).collect();
         writeln!(text, "  removed {}", removed.join(" ")).unwrap();
     }
+    for node in &cluster.leaving {
+        writeln!(text, "  leaving {}", node.id).unwrap();
+    }
     for (plan, record) in &cluster.plans {
         show_plan(&mut text, cluster, plan, record);
     }

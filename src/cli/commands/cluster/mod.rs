@@ -298,6 +298,8 @@ mod tests {
 
     fn cluster(name: &str, driver: DriverKind) -> ClusterView {
         ClusterView {
+            pending_changes: Vec::new(),
+            leaving_nodes: Vec::new(),
             name: name.parse().unwrap(),
             id: "c-1".parse().unwrap(),
             generation: 1,

@@ -39,11 +39,11 @@ pub enum PlanCommand {
     Check(CheckArgs),
     /// Approve a plan by its digest
     Approve(ApproveArgs),
-    /// Reject a plan
+    /// Reject a plan and discard its changes
     Reject(EndArgs),
-    /// Withdraw a plan
+    /// Withdraw a plan and discard its changes
     Withdraw(EndArgs),
-    /// Recompute a plan against the current topology
+    /// Recompute an open plan, or propose the rest of an aborted one
     Refresh(PlanArgs),
     /// Start the rollout of an approved plan
     Start(StartArgs),
@@ -310,9 +310,6 @@ pub struct EndArgs {
     /// Plan id
     #[arg(value_name = "PLAN")]
     pub plan: String,
-    /// Also revert the plan's staged changes: drain flags, weights and added nodes without slots
-    #[arg(long)]
-    pub revert_intent: bool,
     /// Reason, shown to the author and recorded in the audit log
     #[arg(long, value_name = "TEXT")]
     pub reason: Option<String>,

@@ -19,8 +19,7 @@ use crate::client::{ClientError, PlanHandle};
 use crate::domain::{Address, Digest, PlanId, PlanState, Slot};
 use crate::wire::plan::GoalView;
 use crate::wire::{
-    ApprovalRequest, EndRequest, NodeSpec, PlanItem, PlanRequest, PlanResponse, ReasonRequest, StatisticsView, Text,
-    Timestamp,
+    ApprovalRequest, NodeSpec, PlanItem, PlanRequest, PlanResponse, ReasonRequest, StatisticsView, Text, Timestamp,
 };
 
 const REASON_SHOWN: usize = 30;
@@ -58,9 +57,7 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
     body.drain_shards = args.drain_shard.iter().map(|text| api.shard(text)).collect::<Result<_, _>>()?;
     body.reweight = reweight(&args.weight, &api)?;
     body.validate().map_err(|error| CliError::invalid(error.to_string()))?;
-    let response = api.wait(api.cluster.propose(&body, args.dry_run));
-    let has_changes = |plan: &PlanId| has_staged_changes(&api, plan);
-    let response = response.map_err(|error| revert_error(error, body.revert.as_ref(), has_changes, settings))?;
+    let response = api.call(api.cluster.propose(&body, args.dry_run))?;
     let not_empty = response.plan.as_ref().is_some_and(|plan| !plan.actions.is_empty());
     // Show the plan even with `--curve`: it is now stored and needs review.
     show_response(&response, args.full, !args.dry_run, settings)?;
@@ -184,7 +181,7 @@ pub fn approve(args: &ApproveArgs, settings: &Settings) -> Result<(), CliError> 
     let api = Api::open(settings)?;
     let plan = api.cluster.plan(&PlanId::new(&args.plan)?);
     let response = api.wait(plan.approve(&body)).map_err(|error| review_error(error, &plan, settings))?;
-    show_state(&response, false, settings)
+    show_state(&response, settings)
 }
 
 /// Converts a failed approval or start into an error with a follow-up command.
@@ -209,37 +206,16 @@ fn review_error(error: ClientError, plan: &PlanHandle, settings: &Settings) -> C
     })
 }
 
-/// Converts a failed revert, rejection or withdrawal. If the plan was rolled back and its staged changes remain, points
-/// to the command that lists them.
-fn revert_error(
-    error: ClientError,
-    plan: Option<&PlanId>,
-    has_changes: impl FnOnce(&PlanId) -> bool,
-    settings: &Settings,
-) -> CliError {
-    api::with_next_command(error, settings, |problem| {
-        let is_rolled_back = problem.code == "invalid-plan-state" && problem.state.as_deref() == Some("rolled_back");
-        let plan = plan.filter(|&plan| is_rolled_back && has_changes(plan))?;
-        Some(format!("rollout show {plan}    # lists the remaining staged changes and how to revert them"))
-    })
-}
-
-fn has_staged_changes(api: &Api, plan: &PlanId) -> bool {
-    api.wait(api.cluster.plan(plan).show()).is_ok_and(|plan| !plan.still_wanted.is_empty())
-}
-
 pub fn end(args: &EndArgs, withdraw: bool, settings: &Settings) -> Result<(), CliError> {
-    let body = EndRequest { revert_intent: args.revert_intent, reason: parse_reason(args.reason.as_deref())? };
+    let body = ReasonRequest { reason: parse_reason(args.reason.as_deref())? };
     let api = Api::open(settings)?;
     let plan = api.cluster.plan(&PlanId::new(&args.plan)?);
-    let response = if withdraw { api.wait(plan.withdraw(&body)) } else { api.wait(plan.reject(&body)) };
-    let has_changes = |plan: &PlanId| has_staged_changes(&api, plan);
-    let response = response.map_err(|error| revert_error(error, Some(plan.id()), has_changes, settings))?;
-    show_state(&response, args.revert_intent, settings)
+    let response = if withdraw { api.call(plan.withdraw(&body)) } else { api.call(plan.reject(&body)) }?;
+    show_state(&response, settings)
 }
 
 /// Prints a plan's state after a review, and the next command.
-fn show_state(response: &PlanResponse, reverting: bool, settings: &Settings) -> Result<(), CliError> {
+fn show_state(response: &PlanResponse, settings: &Settings) -> Result<(), CliError> {
     if !settings.output.is_human_readable() {
         return settings.output.json(response);
     }
@@ -249,20 +225,8 @@ fn show_state(response: &PlanResponse, reverting: bool, settings: &Settings) -> 
         let _ = write!(text, " ({} of {} approvals)", plan.approvals.len(), plan.approvals_required);
     }
     text += ".\n";
-    if let Some(ended) = &plan.ended {
-        for (title, changes) in [("Reverted", &ended.reverted), ("Kept", &ended.kept)] {
-            for change in changes {
-                let _ = writeln!(text, "{title}: {}.", escape(&settings.output.shorten_ids(change)));
-            }
-        }
-        if reverting && ended.reverted.is_empty() && ended.kept.is_empty() {
-            text += "The plan had no staged changes to revert.\n";
-        }
-        if !reverting && ended.still_desired {
-            text += "warning: the plan's staged changes remain and the next plan will include them. Revert them with \
-             node drain/undrain/remove or shard drain/undrain/set; --revert-intent does this when ending a \
-             plan.\n";
-        }
+    for change in &plan.discarded {
+        let _ = writeln!(text, "Discarded: {}.", escape(&settings.output.shorten_ids(change)));
     }
     for line in super::screen::next(plan, &settings.global_flags()) {
         let _ = writeln!(text, "{line}");
@@ -310,33 +274,4 @@ pub fn start(args: &StartArgs, settings: &Settings) -> Result<(), CliError> {
         "The rollout of {plan} is {}.\nNext: slotkeeper{global_flags} rollout watch {plan}",
         response.rollout.state.as_str()
     ))
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-    use crate::cli::settings::GlobalArgs;
-
-    #[test]
-    fn revert_after_rollback_points_to_staged_changes() {
-        let settings = Settings::resolve_offline(&GlobalArgs::default()).unwrap();
-        let error_for = |state: &str, has_changes: bool| {
-            let problem = serde_json::from_value(json!({
-                "type": "urn:slotkeeper:problem:invalid-plan-state", "title": "t", "status": 409, "code": "invalid-plan-state",
-                "detail": "no", "request_id": "r", "plan": "p-1", "state": state,
-            }));
-            let error = ClientError::Problem(Box::new(problem.unwrap()));
-            let plan = PlanId::new("p-1").unwrap();
-            match revert_error(error, Some(&plan), |_| has_changes, &settings) {
-                CliError::Exit(_, message) => message,
-                other @ CliError::ClosedPipe => panic!("{other:?}"),
-            }
-        };
-        let text = error_for("rolled_back", true);
-        assert!(text.contains("\n  next: slotkeeper rollout show p-1 "), "{text}");
-        assert!(!error_for("rolled_back", false).contains("next:"), "no staged changes remain");
-        assert!(!error_for("proposed", true).contains("next:"));
-    }
 }

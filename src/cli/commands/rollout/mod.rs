@@ -2,13 +2,13 @@
 
 pub mod retry;
 mod pause;
-mod rollback_hint;
 mod watch;
 
 use std::fmt::Write as _;
 
 use clap::{Args, Subcommand};
 
+pub use self::watch::watch;
 use crate::cli::api::{self, Api};
 use crate::cli::error::{CliError, Exit};
 use crate::cli::settings::Settings;
@@ -99,8 +99,7 @@ pub fn run(command: RolloutCommand, settings: &Settings) -> Result<(), CliError>
         RolloutCommand::Show(args) => {
             let handle = handle(&api, args.plan)?;
             let rollout = if args.full { api.call(handle.rollout_in_full())? } else { api.call(handle.rollout())? };
-            show(&rollout, args.full, settings)?;
-            warn_staged_changes(&api, &handle, &rollout, settings)
+            show(&rollout, args.full, settings)
         }
         RolloutCommand::Watch(args) => watch(&api, &handle(&api, args.plan)?, settings),
         RolloutCommand::Pause(args) if args.all => pause::all(&api, &args.one.body()?, settings),
@@ -123,27 +122,6 @@ impl SteerArgs {
         let acks = self.ack.iter().map(|ack| Text::new(ack)).collect::<Result<_, _>>()?;
         Ok(SteerRequest { acks, reason: self.reason.text()? })
     }
-}
-
-/// Watches a rollout until it ends or is blocked. After a rollback, warns about remaining staged changes.
-pub fn watch(api: &Api, handle: &PlanHandle, settings: &Settings) -> Result<(), CliError> {
-    let ended = watch::watch(api, handle, settings);
-    if matches!(ended, Err(CliError::Exit(Exit::RolloutStopped, _))) && settings.output.is_human_readable() {
-        api.wait(rollback_hint::print(handle, settings))?;
-    }
-    ended
-}
-
-fn warn_staged_changes(
-    api: &Api,
-    handle: &PlanHandle,
-    rollout: &RolloutView,
-    settings: &Settings,
-) -> Result<(), CliError> {
-    if rollout.state != RolloutState::RolledBack || !settings.output.is_human_readable() {
-        return Ok(());
-    }
-    api.wait(rollback_hint::print(handle, settings))
 }
 
 /// Returns a handle to `plan`, or to the cluster's active plan.
@@ -183,7 +161,11 @@ fn steer(api: &Api, args: SteerArgs, verb: Steer, settings: &Settings) -> Result
             .ok_or_else(|| steer_error(error, verb, plan, settings))
     })?;
     show_response(&response, settings)?;
-    warn_staged_changes(api, &handle, &response.rollout, settings)
+    if matches!(verb, Steer::Abort) && settings.output.is_human_readable() {
+        let flags = settings.global_flags();
+        settings.output.text(&format!("To continue later: slotkeeper{flags} plan refresh {plan}"))?;
+    }
+    Ok(())
 }
 
 /// Converts a rejected rollout command into an error with a follow-up command.

@@ -181,5 +181,5 @@ async fn moving_aborted_slots_needs_an_ack_on_affected_versions() {
     wait_for_state(&fixture, &path, "blocked").await;
     fixture.member.post(&format!("{path}/abort"), json!({})).await.expect(200);
     wait_for_state(&fixture, &path, "aborted").await;
-    assert_eq!(needs_ack(&fixture.propose(json!({})).await), affected.then_some(true));
+    assert_eq!(needs_ack(&propose_drain(&fixture).await), affected.then_some(true));
 }

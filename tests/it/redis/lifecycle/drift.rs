@@ -63,7 +63,7 @@ async fn open_and_uncovered_slots_are_reported_and_repaired() {
     assert_eq!(failing["level"], "fail", "{failing}");
     fixture
         .member
-        .post(&format!("{CLUSTER}/plans/{}/withdrawal", plan["id"].as_str().unwrap()), json!({"revert_intent": true}))
+        .post(&format!("{CLUSTER}/plans/{}/withdrawal", plan["id"].as_str().unwrap()), json!({}))
         .await
         .expect(200);
     let plan = fixture.propose(json!({"repair": true})).await;

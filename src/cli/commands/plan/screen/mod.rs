@@ -16,6 +16,9 @@ use crate::domain::{CheckLevel, Instant, PlanState};
 use crate::plan::METHOD_CHECK;
 use crate::wire::plan::PlanView;
 
+/// Maximum number of changes listed without `--full`.
+const CHANGES_SHOWN: usize = 10;
+
 #[derive(Clone, Copy, Debug)]
 pub struct Screen<'a> {
     pub plan: &'a PlanView,
@@ -39,6 +42,7 @@ impl Screen<'_> {
     pub fn render(&self) -> String {
         let names = if self.wide { ShortIds::full() } else { ShortIds::of_plan(self.plan) };
         let mut text = self.header(&names);
+        text += &self.changes();
         text.push('\n');
         text += &self.summary(&names);
         if !self.plan.shards.is_empty() {
@@ -100,13 +104,6 @@ impl Screen<'_> {
             let reason = ended.reason.as_deref().map(|reason| format!(": {}", escape(reason))).unwrap_or_default();
             let _ = writeln!(text, "ended by {} {}{reason}", ended.by, sections::minute(ended.at));
         }
-        if let Some(ended) = &plan.ended {
-            let lines = ended.reverted.iter().map(|message| ("reverted", message));
-            for (label, message) in lines.chain(ended.kept.iter().map(|message| ("kept", message))) {
-                let message = names.shorten(&escape(message));
-                let _ = writeln!(text, "  {label}: {}", fit(&message, WIDTH - label.len() - 4));
-            }
-        }
         if !plan.limits.windows.is_empty() {
             let windows: Vec<String> = plan.limits.windows.iter().map(ToString::to_string).collect();
             let message = format!("maintenance windows: {} UTC", windows.join(", "));
@@ -122,6 +119,26 @@ impl Screen<'_> {
         for change in freshness.changes.iter().filter(|_| !freshness.fresh) {
             let message = format!("changed since: {}", escape(change));
             let _ = writeln!(text, "  {}", wrap(&message, WIDTH - 4).join("\n    "));
+        }
+        text
+    }
+
+    fn changes(&self) -> String {
+        let (plan, mut text) = (self.plan, String::new());
+        if plan.authors.len() > 1 {
+            let authors: Vec<String> = plan.authors.iter().map(ToString::to_string).collect();
+            let _ = writeln!(text, "{}", wrap(&format!("authors: {}", authors.join(", ")), WIDTH).join("\n"));
+        }
+        for (label, changes) in [("change", &plan.changes), ("discarded", &plan.discarded)] {
+            let names = if self.wide { ShortIds::full() } else { ShortIds::within(changes.iter().map(String::as_str)) };
+            let shown = if self.full || self.wide { changes.len() } else { CHANGES_SHOWN };
+            for change in changes.iter().take(shown) {
+                let line = format!("{label}: {}", names.shorten(&escape(change)));
+                let _ = writeln!(text, "{}", wrap(&line, WIDTH - 2).join("\n  "));
+            }
+            if changes.len() > shown {
+                let _ = writeln!(text, "{label}: {} more (--full lists them)", changes.len() - shown);
+            }
         }
         text
     }

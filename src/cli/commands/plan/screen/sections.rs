@@ -377,8 +377,8 @@ pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
             vec![
                 format!("Next: slotkeeper{global_flags} plan approve {id}{acks} \\"),
                 format!("        --digest {}", plan.digest),
-                "To reject the plan and revert its staged changes (operators: use withdraw):".to_owned(),
-                format!("      slotkeeper{global_flags} plan reject {id} --revert-intent"),
+                "To reject the plan and discard its changes (operators: use withdraw):".to_owned(),
+                format!("      slotkeeper{global_flags} plan reject {id}"),
             ]
         }
         PlanState::Approved => vec![format!("Next: slotkeeper{global_flags} plan start {id}")],
@@ -386,7 +386,12 @@ pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
         PlanState::Superseded => {
             plan.superseded_by.iter().map(|other| format!("Next: slotkeeper{global_flags} plan show {other}")).collect()
         }
-        PlanState::Succeeded | PlanState::CompletedWithDataLoss | PlanState::Aborted if can_be_undone(plan) => {
+        PlanState::Aborted => {
+            let undo =
+                can_be_undone(plan).then(|| format!("To undo: slotkeeper{global_flags} plan create --revert {id}"));
+            std::iter::once(format!("To continue: slotkeeper{global_flags} plan refresh {id}")).chain(undo).collect()
+        }
+        PlanState::Succeeded | PlanState::CompletedWithDataLoss if can_be_undone(plan) => {
             vec![format!("To undo: slotkeeper{global_flags} plan create --revert {id}")]
         }
         _ => Vec::new(),

@@ -1,0 +1,88 @@
+//! Takes the servers of discarded plans out of their Redis cluster.
+//!
+//! The state machine removes such a node from the topology and lists it in [`Cluster::leaving`]. The leader works
+//! through that list, so the removal survives node outages and leader changes.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use crate::controller::{Caller, Cluster, ControlError, Controller, Op};
+use crate::domain::{ClusterName, Node, NodeState, Rejection, ShardId, ShardState, Topology, TopologyShard, Weight};
+use crate::driver::nodes::{Depth, LeaseGuard};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+impl Controller {
+    /// On the leader, removes the leaving servers of all clusters.
+    pub(in crate::controller) async fn departure_loop(&self) {
+        let mut delay = POLL_INTERVAL;
+        loop {
+            sleep(delay).await;
+            delay = POLL_INTERVAL;
+            let Some(term) = *self.leading().borrow() else { continue };
+            for cluster in self.clusters() {
+                if !cluster.leaving.is_empty()
+                    && cluster.active.is_none()
+                    && let Err(error) = self.remove_leaving(term, &cluster.name).await
+                {
+                    warn!(cluster = %cluster.name, %error, "could not remove a server of a discarded plan; retrying");
+                    delay = RETRY_DELAY;
+                }
+            }
+        }
+    }
+
+    /// Tries to remove each leaving server of a cluster and returns the first error.
+    pub(super) async fn remove_leaving(&self, term: u64, name: &ClusterName) -> Result<(), ControlError> {
+        // Without the lock, a second attempt could reset a server that has left and was added again.
+        let _lock = self.inner.departures.lock().await;
+        self.linearize().await?;
+        let mut result = Ok(());
+        for node in &self.cluster(name)?.leaving {
+            result = result.and(self.remove_server(term, name, node).await);
+        }
+        result
+    }
+
+    async fn remove_server(&self, term: u64, name: &ClusterName, node: &Node) -> Result<(), ControlError> {
+        let cluster = self.cluster(name)?;
+        if cluster.active.is_some() || !cluster.leaving.contains(node) {
+            return Ok(());
+        }
+        let inspector = self.require_inspector(&cluster)?;
+        let topology = with_leaving(&cluster, node);
+        let guard = LeaseGuard { cluster: name.clone(), lease: self.lease(term) };
+        guard.confirm().await?;
+        inspector.fence(&guard, &topology).await?;
+        let survey = inspector.nodes().survey(&topology, Depth::Full).await;
+        let report = survey.report(&node.id).filter(|report| report.view.myself().is_some_and(|me| me.id == node.id));
+        // The keys of a replica are copies. The driver checks that they are not the last ones.
+        if let Some(report) = report.filter(|report| report.facts.link_up.is_none() && report.facts.keys > 0) {
+            let keys = report.facts.keys;
+            let reason = format!("{node} cannot leave the cluster: it holds {keys} keys; see cluster check");
+            return Err(Rejection::conflict(reason).into());
+        }
+        let notes = inspector.nodes().forget(&guard, &topology, &node.id).await?.notes;
+        let op = Op::NodeLeft { cluster: name.clone(), node: node.id.clone() };
+        self.submit_in(term, &Caller::system("cleanup"), op).await?;
+        info!(cluster = %name, address = %node, ?notes, "removed a server of a discarded plan");
+        Ok(())
+    }
+}
+
+/// Returns the topology with an empty shard for each leaving node. All but `next` count as lost, so that they do not
+/// block its removal if they are down.
+fn with_leaving(cluster: &Cluster, next: &Node) -> Topology {
+    let mut topology = cluster.topology();
+    topology.shards.extend(cluster.leaving.iter().map(|node| TopologyShard {
+        id: ShardId::new(node.id.as_str()).expect("node and shard ids have the same form"),
+        weight: Weight::ONE,
+        state: ShardState::Draining,
+        primary: Node { state: if node == next { NodeState::Draining } else { NodeState::Lost }, ..node.clone() },
+        replicas: Vec::new(),
+    }));
+    topology
+}

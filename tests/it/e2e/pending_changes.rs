@@ -1,0 +1,131 @@
+//! Adds, drains and shard settings belong to their plan.
+
+use super::*;
+
+/// The shard of slots 0 to 5460 in `01-3m3r.nodes.txt`, and its primary.
+const FIRST: &str = "256f8fad71da49fc9bd8d75955ece32c6c0cd817";
+
+async fn start(dir: &std::path::Path) -> Member {
+    let member = Member::dev(dir);
+    member.ready().await;
+    import(&member, "01-3m3r.nodes.txt").await;
+    member.cli_ok(&["cluster", "configure", "--driver", "manual"]);
+    set_limits(&member, json!({"slots_per_move": 1024})).await;
+    member
+}
+
+fn href(plan: &Value) -> String {
+    format!("{CLUSTER}/plans/{}", plan["id"].as_str().unwrap())
+}
+
+async fn show(member: &Member, plan: &Value) -> Value {
+    member.get(&href(plan)).await.expect(200)
+}
+
+async fn add(member: &Member, port: u16) -> Value {
+    member.post(&format!("{CLUSTER}/nodes"), json!({"host": "cache", "port": port})).await.expect(201)["plan"].clone()
+}
+
+async fn drain(member: &Member) -> Value {
+    member.post(&format!("{CLUSTER}/shards/{FIRST}/drain"), json!({})).await.expect(200)["plan"].clone()
+}
+
+async fn reject(member: &Member, plan: &Value) {
+    member.post(&format!("{}/rejection", href(plan)), json!({})).await.expect(200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hundred_adds_leave_one_open_plan() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = start(dir.path()).await;
+    let before = topology(&member).await;
+    let mut last = Value::Null;
+    for port in 1..=100 {
+        let plan = add(&member, port).await;
+        assert_eq!(plan["supersedes"], last["id"]);
+        last = plan;
+    }
+    let plans = cli_json(&member, &["plan", "list"]);
+    let open = plans.as_array().unwrap().iter().filter(|plan| plan["state"] != "superseded");
+    assert_eq!(open.map(|plan| &plan["id"]).collect::<Vec<_>>(), [&last["id"]]);
+    let plan = show(&member, &last).await;
+    assert_eq!((plan["changes"].as_array().unwrap().len(), &plan["freshness"]["fresh"]), (100, &json!(true)));
+    // 16384 = 103 * 159 + 7, so the three old shards keep 160 slots each.
+    assert_eq!(plan["summary"]["slots"], 16384 - 3 * 160);
+
+    let lost = cli_json(&member, &["node", "drain", FIRST, "--lost", "--yes"]);
+    reject(&member, &lost["plan"]).await;
+    assert_eq!(topology(&member).await["shards"], before["shards"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rejected_drain_is_not_in_the_next_plan() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = start(dir.path()).await;
+    reject(&member, &drain(&member).await).await;
+    let plan = show(&member, &add(&member, 1).await).await;
+    assert_eq!(plan["changes"], json!(["add node node-1 at cache:1 to shard shard-1"]));
+    assert_eq!(target_counts(&plan).into_values().collect::<Vec<_>>(), [4096; 4]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn expiry_publishes_the_topology_without_the_added_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = start(dir.path()).await;
+    let before = topology(&member).await;
+    member.cli_ok(&["cluster", "configure", "--plan-ttl", "10s"]);
+    let plan = add(&member, 1).await;
+    eventually("the plan expires", || async { (show(&member, &plan).await["state"] == "expired").then_some(()) }).await;
+    assert_eq!(topology(&member).await["shards"], before["shards"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_changes_that_need_no_plan_are_final_at_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = start(dir.path()).await;
+    let cancelled = drain(&member).await;
+    member.cli_ok(&["shard", "undrain", FIRST]);
+    assert_eq!(show(&member, &cancelled).await["state"], "withdrawn");
+    member.cli_ok(&["shard", "set", FIRST, "--max-slots", "9000"]);
+    // A goal that ignores weights must not make a weight final.
+    let lenient = json!({"reweight": {FIRST: 2}, "goal": {"kind": "drain_only"}});
+    member.post(&format!("{CLUSTER}/plans"), lenient).await.expect(200);
+    let pending = json!([format!("set shard {FIRST}: weight 1 -> 2")]);
+    assert_eq!(member.get(CLUSTER).await.expect(200)["pending_changes"], pending);
+    reject(&member, &add(&member, 1).await).await;
+    let shard = cli_json(&member, &["shard", "show", FIRST]);
+    assert_eq!((&shard["weight"], &shard["max_slots"]), (&json!(1), &json!(9000)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn aborted_changes_continue_only_after_a_refresh() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = start(dir.path()).await;
+    drain(&member).await;
+    add(&member, 1).await;
+    let plan = show(&member, &propose(&member, json!({"reweight": {"shard-1": 2}})).await).await;
+    approve_and_start(&member, &member, &plan).await;
+    assert!(member.cli_ok(&["rollout", "abort", "--yes"]).contains("plan refresh"));
+    wait_for_state(&member, &plan, "aborted").await;
+    assert_eq!(member.post(&format!("{CLUSTER}/plans"), json!({})).await.expect(200)["plan"], Value::Null);
+
+    let refresh = format!("{}/refresh", href(&plan));
+    let rest = show(&member, &member.post(&refresh, json!({})).await.expect(201)["plan"]).await;
+    assert_eq!((&rest["state"], target_counts(&rest)), (&json!("proposed"), target_counts(&plan)));
+    assert_eq!(member.post(&refresh, json!({})).await.expect(409)["code"], "conflict");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn operator_cannot_redirect_a_serving_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = start(dir.path()).await;
+    let before = topology(&member).await;
+    let token = cli_json(&member, &["token", "create", "ops", "--role", "operator"]);
+    member.token = token["secret"].as_str().unwrap().to_owned();
+    let set = ["node", "set", FIRST, "--host", "elsewhere"];
+    let refused = member.cli(&set);
+    assert_eq!(refused.status.code(), Some(4), "{refused:?}");
+    assert_eq!(topology(&member).await, before);
+    member.token.clear();
+    assert_eq!(cli_json(&member, &set)["node"]["host"], "elsewhere");
+}
