@@ -142,10 +142,11 @@ impl Controller {
             if let plan @ Some(_) = duplicate {
                 return Ok(ChangeResult { receipt: None, cluster: before, version, plan, no_plan_reason: None });
             }
-            let empty = prepared.is_empty();
+            let settles = prepared.draft.plan.is_none() && propose.as_ref().is_some_and(is_exact);
+            let empty = prepared.is_empty() && (!settles || before.undo.is_empty());
             let PreparedChange { changes, after, draft } = prepared;
             let (plan, no_plan_reason) = (draft.plan.map(Arc::new), draft.no_plan_reason);
-            let op = if plan.is_none() && propose.as_ref().is_some_and(is_exact) {
+            let op = if settles {
                 Op::Settle { cluster: cluster.clone(), changes, base: version }
             } else {
                 Op::Change { cluster: cluster.clone(), changes, plan: plan.clone() }

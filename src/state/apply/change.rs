@@ -64,7 +64,12 @@ pub(super) fn settle(
         let changes = vec!["another request changed the cluster".to_owned()];
         return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes });
     }
-    let mut outcome = change(cluster, context, changes, None)?;
+    cluster.ensure_no_rollout()?;
+    let had_pending = !cluster.undo.is_empty();
+    let mut outcome = if changes.is_empty() { Outcome::default() } else { change(cluster, context, changes, None)? };
+    if had_pending && !cluster.undo.is_empty() {
+        outcome.audit.push(AuditEvent::ChangesSettled);
+    }
     cluster.undo = UndoLog::default();
     if let Some(open) = cluster.open_plan().filter(|open| !cluster.stale_reasons(&open.plan).is_empty()) {
         let plan = open.plan.id.clone();

@@ -44,6 +44,7 @@ pub enum AuditEvent {
     PlanWithdrawn,
     PlanExpired { cluster: ClusterName, plan: PlanId },
     PlanObsolete { plan: PlanId },
+    ChangesSettled,
     ChangeDiscarded { change: PendingChange },
 
     RolloutStarted { actions: usize, slots: usize },

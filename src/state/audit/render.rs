@@ -68,6 +68,7 @@ impl Display for AuditEvent {
             Self::PlanWithdrawn => f.write_str("withdrawn"),
             Self::PlanExpired { cluster, plan } => write!(f, "plan {cluster}/{plan} expired"),
             Self::PlanObsolete { plan } => write!(f, "plan {plan} withdrawn: it is no longer needed"),
+            Self::ChangesSettled => f.write_str("the pending changes need no plan and are final"),
             Self::ChangeDiscarded { change } => write!(f, "discarded: {change}"),
 
             Self::RolloutStarted { actions, slots } => {
