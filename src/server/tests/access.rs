@@ -17,6 +17,7 @@ fn fill_path(path: &str) -> String {
         .split('/')
         .map(|part| match part {
             "{cluster}" => "default",
+            "events" => "events?timeout=0s",
             "{slot}" => "7",
             "{action}" => "a-1",
             "{*rest}" => "index.css",
@@ -32,8 +33,8 @@ async fn every_route_admits_exactly_the_permitted_roles() {
     let server = Server::start().await;
     for route in ROUTES {
         for role in Role::OF_TOKENS {
-            // Without a body and `If-Match`, writes stop at validation.
-            let response = server.send(role, route.method, &fill_path(route.path), &[], b"").await;
+            // The invalid `If-Match` stops writes at validation.
+            let response = server.send(role, route.method, &fill_path(route.path), &["if-match: x"], b"").await;
             let admitted = response.status != 403 && response.status != 401;
             let expected = match route.access {
                 Access::Open => true,
@@ -53,7 +54,7 @@ async fn every_route_admits_exactly_the_permitted_roles() {
 async fn only_health_and_docs_are_served_without_a_token() {
     let server = Server::start().await;
     let open: Vec<&str> = ROUTES.iter().filter(|route| route.access == Access::Open).map(|route| route.path).collect();
-    assert_eq!(["/livez", "/readyz", "/openapi.json", "/docs", "/docs/", "/docs/{*rest}"], *open);
+    assert_eq!(["/livez", "/readyz", "/readyz/read", "/openapi.json", "/docs", "/docs/", "/docs/{*rest}"], *open);
     for route in ROUTES {
         let request = format!(
             "{} {} HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: 0\r\n\r\n",

@@ -53,8 +53,8 @@ async fn hundred_adds_leave_one_open_plan() {
     // 16384 = 103 * 159 + 7, so the three old shards keep 160 slots each.
     assert_eq!(plan["summary"]["slots"], 16384 - 3 * 160);
 
-    let lost = cli_json(&member, &["node", "drain", FIRST, "--lost", "--yes"]);
-    reject(&member, &lost["plan"]).await;
+    let drained = cli_json(&member, &["node", "drain", FIRST, "--lost", "--yes"]);
+    reject(&member, &drained["plan"]).await;
     assert_eq!(topology(&member).await["shards"], before["shards"]);
 }
 

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use super::args::{ApproveArgs, CreateArgs, EndArgs, ListArgs, ObjectiveArg, PlanArgs, ShowArgs, StartArgs};
-use super::screen::fit;
 use super::{ShowOptions, curve, detailed_exit, offline, show, statistics};
 use crate::cli::api::{self, Api};
 use crate::cli::commands::rollout;
@@ -17,12 +16,34 @@ use crate::cli::term::output::{Format, escape};
 use crate::cli::term::table::{left, render, right};
 use crate::client::{ClientError, PlanHandle};
 use crate::domain::{Address, Digest, PlanId, PlanState, Slot};
-use crate::wire::plan::GoalView;
+use crate::render::screen::fit;
+use crate::wire::plan::{GoalView, PlanView};
 use crate::wire::{
     ApprovalRequest, NodeSpec, PlanItem, PlanRequest, PlanResponse, ReasonRequest, StatisticsView, Text, Timestamp,
 };
 
 const REASON_SHOWN: usize = 30;
+
+/// A [`PlanResponse`] with the plan document in place of its summary.
+#[derive(serde::Serialize)]
+struct PlanOutput {
+    generation: u64,
+    epoch: u64,
+    plan: Option<PlanView>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    no_plan_reason: Option<String>,
+}
+
+impl PlanOutput {
+    fn fetch(api: &Api, response: PlanResponse) -> Result<Self, CliError> {
+        let PlanResponse { generation, epoch, plan, mut document, no_plan_reason } = response;
+        if let (Some(plan), None) = (plan, &document) {
+            let context = format!("plan {} is {}, but it could not be read back", plan.id, plan.state.as_str());
+            document = Some(api.call(api.cluster.plan(&plan.id).show()).map_err(|error| error.context(context))?);
+        }
+        Ok(Self { generation, epoch, plan: document, no_plan_reason })
+    }
+}
 
 pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
     reject_offline_flags(args)?;
@@ -53,11 +74,11 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
             None => node.replica_of.take().map(|shard| api.shard(shard.as_str()).unwrap_or(shard)),
         };
     }
-    body.drain = args.drain.iter().map(|text| api.node(text)).collect::<Result<_, _>>()?;
+    body.drain = args.drain.iter().map(|text| api.node(text).map(Into::into)).collect::<Result<_, _>>()?;
     body.drain_shards = args.drain_shard.iter().map(|text| api.shard(text)).collect::<Result<_, _>>()?;
     body.reweight = reweight(&args.weight, &api)?;
     body.validate().map_err(|error| CliError::invalid(error.to_string()))?;
-    let response = api.call(api.cluster.propose(&body, args.dry_run))?;
+    let response = PlanOutput::fetch(&api, api.call(api.cluster.propose(&body, args.dry_run))?)?;
     let not_empty = response.plan.as_ref().is_some_and(|plan| !plan.actions.is_empty());
     // Show the plan even with `--curve`: it is now stored and needs review.
     show_response(&response, args.full, !args.dry_run, settings)?;
@@ -102,7 +123,7 @@ fn reweight(values: &[String], api: &Api) -> Result<BTreeMap<crate::domain::Shar
     Ok(weights)
 }
 
-fn show_response(response: &PlanResponse, full: bool, stored: bool, settings: &Settings) -> Result<(), CliError> {
+fn show_response(response: &PlanOutput, full: bool, stored: bool, settings: &Settings) -> Result<(), CliError> {
     if !settings.output.is_human_readable() {
         return settings.output.json(response);
     }
@@ -181,7 +202,7 @@ pub fn approve(args: &ApproveArgs, settings: &Settings) -> Result<(), CliError> 
     let api = Api::open(settings)?;
     let plan = api.cluster.plan(&PlanId::new(&args.plan)?);
     let response = api.wait(plan.approve(&body)).map_err(|error| review_error(error, &plan, settings))?;
-    show_state(&response, settings)
+    show_state(&PlanOutput::fetch(&api, response)?, settings)
 }
 
 /// Converts a failed approval or start into an error with a follow-up command.
@@ -211,11 +232,11 @@ pub fn end(args: &EndArgs, withdraw: bool, settings: &Settings) -> Result<(), Cl
     let api = Api::open(settings)?;
     let plan = api.cluster.plan(&PlanId::new(&args.plan)?);
     let response = if withdraw { api.call(plan.withdraw(&body)) } else { api.call(plan.reject(&body)) }?;
-    show_state(&response, settings)
+    show_state(&PlanOutput::fetch(&api, response)?, settings)
 }
 
 /// Prints a plan's state after a review, and the next command.
-fn show_state(response: &PlanResponse, settings: &Settings) -> Result<(), CliError> {
+fn show_state(response: &PlanOutput, settings: &Settings) -> Result<(), CliError> {
     if !settings.output.is_human_readable() {
         return settings.output.json(response);
     }
@@ -228,7 +249,7 @@ fn show_state(response: &PlanResponse, settings: &Settings) -> Result<(), CliErr
     for change in &plan.discarded {
         let _ = writeln!(text, "Discarded: {}.", escape(&settings.output.shorten_ids(change)));
     }
-    for line in super::screen::next(plan, &settings.global_flags()) {
+    for line in crate::render::screen::next(plan, &settings.global_flags()) {
         let _ = writeln!(text, "{line}");
     }
     settings.output.text(&text)
@@ -237,7 +258,7 @@ fn show_state(response: &PlanResponse, settings: &Settings) -> Result<(), CliErr
 pub fn refresh(args: &PlanArgs, settings: &Settings) -> Result<(), CliError> {
     let api = Api::open(settings)?;
     let plan = api.cluster.plan(&PlanId::new(&args.plan)?);
-    let response = api.call(plan.refresh(&ReasonRequest::default()))?;
+    let response = PlanOutput::fetch(&api, api.call(plan.refresh(&ReasonRequest::default()))?)?;
     show_response(&response, false, true, settings)?;
     if response.plan.is_some() || !settings.output.is_human_readable() {
         return Ok(());
