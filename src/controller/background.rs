@@ -51,6 +51,7 @@ impl Controller {
                 () = controller.publish_loop() => {}
                 () = controller.leader_drift_loop() => {}
                 () = controller.expiry_loop() => {}
+                () = controller.departure_loop() => {}
                 () = controller.finish_member_changes() => {}
             }
         })

@@ -66,6 +66,8 @@ struct Inner {
     drivers: OnceLock<Drivers>,
     /// The drift that the leader last observed in each cluster.
     observed: Mutex<BTreeMap<ClusterName, nodes::monitor::DriftTracker>>,
+    /// Held while the leader removes the servers of discarded plans.
+    departures: tokio::sync::Mutex<()>,
 }
 
 /// The identity and request metadata attached to every write.
@@ -90,7 +92,7 @@ pub struct Propose {
     pub limits: Option<Limits>,
     /// How to select the slots to move.
     pub choice: Choice,
-    /// The plan that this one refreshes and replaces.
+    /// The open or aborted plan to refresh. If `None`, the new plan replaces whichever plan is open.
     pub supersedes: Option<PlanId>,
     /// A finished plan to revert. If set, the goal is ignored.
     pub reverts: Option<PlanId>,
@@ -176,6 +178,7 @@ impl Controller {
                 leader_drift: watch::Sender::default(),
                 drivers: OnceLock::new(),
                 observed: Mutex::default(),
+                departures: tokio::sync::Mutex::default(),
             }),
         }
     }

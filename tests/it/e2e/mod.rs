@@ -21,6 +21,7 @@ mod membership;
 mod on_call;
 mod peer_address;
 mod peer_auth;
+mod pending_changes;
 mod placement;
 mod removal;
 mod rest_guide;
