@@ -112,6 +112,11 @@ bless: ## Regenerate snapshots, script output and the OpenAPI document; review t
 bench: ## Run all benchmarks of docs/benchmarks.md
 	cargo bench $(CARGO_FLAGS)
 
+.PHONY: bench-large
+bench-large: ## Measure proposals and elections with 4096 shards on three members
+	cargo build $(CARGO_FLAGS) --release
+	benches/large_cluster.py target/release/slotkeeper
+
 .PHONY: bench-etcd
 bench-etcd: ## Compare with etcd 3.4, or measure only slotkeeper if etcd is not installed
 	cargo bench $(CARGO_FLAGS) --bench etcd

@@ -8,9 +8,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use slotkeeper::domain::{
-    Action, ActionId, ActionKind, Base, Certificate, ClusterId, ClusterName, DriverKind, Goal, Host, Instant as Time,
-    Intent, Limits, Node, NodeId, NodeState, Plan, PlanBody, PlanId, Policy, Principal, PrincipalName, Quota, Role,
-    Shard, ShardBounds, ShardChange, ShardId, Slot, SlotRange, SlotTable, Summary, TokenId, Tolerance, Weight,
+    Action, ActionId, ActionKind, Base, Certificate, ClusterId, ClusterName, ClusterScope, DriverKind, Goal, Host,
+    Instant as Time, Intent, Limits, Node, NodeId, NodeState, Plan, PlanBody, PlanId, Policy, Principal, PrincipalName,
+    Quota, Role, Shard, ShardBounds, ShardChange, ShardId, Slot, SlotRange, SlotTable, Summary, TokenId, Tolerance,
+    Weight,
 };
 use slotkeeper::state::{COMMAND_VERSION, Change, Cluster, Command, Op, State};
 
@@ -181,7 +182,7 @@ fn tokens(_: &State, _: usize) -> Vec<Command> {
             let id = TokenId::new(&format!("t-{}", number / 2 % 64)).unwrap();
             let (name, role, secret_sha256) = (PrincipalName::new("ci").unwrap(), Role::Viewer, "0".repeat(64));
             command(if number % 2 == 0 {
-                Op::CreateToken { id, name, role, secret_sha256, expires_at: None }
+                Op::CreateToken { id, name, role, clusters: ClusterScope::ALL, secret_sha256, expires_at: None }
             } else {
                 Op::RevokeToken { id, may_be_last: true }
             })

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use slotkeeper::domain::{Instant as At, Principal, PrincipalName, Role, TokenId};
+use slotkeeper::domain::{ClusterScope, Instant as At, Principal, PrincipalName, Role, TokenId};
 use slotkeeper::raft::{Config, Raft};
 use slotkeeper::state::{COMMAND_VERSION, Command, Op};
 
@@ -21,7 +21,14 @@ fn command(client: usize, turn: u64) -> Command {
     let id = TokenId::new(&format!("t-{client}")).expect("a valid name");
     let op = if turn.is_multiple_of(2) {
         let name = PrincipalName::new(&format!("client-{client}")).expect("a valid name");
-        Op::CreateToken { id, name, role: Role::Viewer, secret_sha256: "0".repeat(64), expires_at: None }
+        Op::CreateToken {
+            id,
+            name,
+            role: Role::Viewer,
+            clusters: ClusterScope::ALL,
+            secret_sha256: "0".repeat(64),
+            expires_at: None,
+        }
     } else {
         Op::RevokeToken { id, may_be_last: true }
     };

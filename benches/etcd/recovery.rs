@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use slotkeeper::client::Client as Sdk;
-use slotkeeper::domain::{PrincipalName, Role};
+use slotkeeper::domain::{ClusterScope, PrincipalName, Role};
 use slotkeeper::wire::TokenCreate;
 use tokio::time::sleep;
 
@@ -126,7 +126,7 @@ async fn measure_shutdown(group: &mut Group, rounds: usize) -> [Vec<Duration>; 3
 /// Creates and revokes tokens until `end`. Returns the highest latency, including retries.
 async fn write(client: Sdk, end: Instant) -> Duration {
     let name = PrincipalName::new("bench").expect("a name");
-    let token = TokenCreate { name, role: Role::Viewer, expires_at: None, reason: None };
+    let token = TokenCreate { name, role: Role::Viewer, clusters: ClusterScope::ALL, expires_at: None, reason: None };
     let (mut created, mut longest) = (None, Duration::ZERO);
     while created.is_some() || Instant::now() < end {
         let started = Instant::now();

@@ -19,7 +19,7 @@ pub use self::commands::snapshot::{
 pub use self::settings::GlobalArgs;
 
 use self::commands::{
-    audit, cluster, compare, config, member, node, plan, rollout, shard, slot, status, token, topology,
+    audit, cluster, compare, config, member, node, plan, rollout, shard, slot, status, token, topology, whoami,
 };
 use self::error::CliError;
 use self::settings::Settings;
@@ -59,6 +59,8 @@ pub enum Command {
     /// Manage bearer tokens
     #[command(subcommand)]
     Token(token::TokenCommand),
+    /// Show the name, role and clusters of the configured token
+    Whoami,
     /// Read the audit log
     #[command(subcommand)]
     Audit(audit::AuditCommand),
@@ -101,6 +103,7 @@ fn dispatch(command: Command, settings: &Settings, program: clap::Command) -> Re
         Command::Compare(args) => compare::run(&args, settings),
         Command::Member(command) => member::run(command, settings),
         Command::Token(command) => token::run(command, settings),
+        Command::Whoami => whoami::run(settings),
         Command::Audit(command) => audit::run(&command, settings),
         Command::Config(command) => config::run(&command, settings),
         Command::Completions { shell } => completions(shell, program, settings),

@@ -8,7 +8,9 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::{Caller, ControlError, Controller, Op};
-use crate::domain::{ClusterName, DriverKind, PlanState, Policy, PrincipalName, Rejection, Role, TokenId};
+use crate::domain::{
+    ClusterName, ClusterScope, DriverKind, PlanState, Policy, PrincipalName, Rejection, Role, TokenId,
+};
 use crate::raft::off_thread;
 use crate::state::{IDEMPOTENCY_TTL_MS, State};
 
@@ -115,7 +117,7 @@ impl Controller {
             self.submit_in(term, &caller, Op::RevokeToken { id: id.clone(), may_be_last: true }).await?;
         }
         let name = PrincipalName::new("admin").expect("a valid name");
-        let (token, bearer) = self.new_token(id, name, Role::Admin, None);
+        let (token, bearer) = self.new_token(id, name, Role::Admin, ClusterScope::ALL, None);
         self.submit_in(term, &caller, token).await?;
         announce(&bearer);
         let cluster = Op::CreateCluster {

@@ -20,8 +20,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::sync::watch;
 
 use crate::domain::{
-    ClusterId, ClusterName, Goal, Instant, Limits, NodeId, Objective, PlacementGoal, PlanId, Principal, Rejection,
-    ShardId, Slot, Statistics, TokenId, Version,
+    ClusterId, ClusterName, ClusterScope, Goal, Instant, Limits, NodeId, Objective, PlacementGoal, PlanId, Principal,
+    Rejection, ShardId, Slot, Statistics, TokenId, Version,
 };
 use crate::driver::Lease;
 use crate::publish::Publisher;
@@ -213,6 +213,12 @@ impl Controller {
         self.read(|state| state.clusters.values().cloned().collect())
     }
 
+    /// Returns the clusters in `scope`, sorted by name.
+    #[must_use]
+    pub fn clusters_in(&self, scope: &ClusterScope) -> Vec<Arc<Cluster>> {
+        self.read(|state| state.clusters.values().filter(|cluster| scope.allows(&cluster.name)).cloned().collect())
+    }
+
     /// Returns a cluster from the locally applied state.
     ///
     /// # Errors
@@ -234,6 +240,32 @@ impl Controller {
     /// [`ControlError::Unavailable`] when the store cannot be read.
     pub async fn audit(&self, after: u64, limit: usize) -> Result<Vec<AuditRecord>, ControlError> {
         Ok(self.inner.group.audit(after, limit).await?)
+    }
+
+    /// Like [`Self::audit`], but skips the records outside `scope`.
+    ///
+    /// # Errors
+    /// Fails like [`Self::audit`].
+    pub async fn audit_in(
+        &self,
+        scope: &ClusterScope,
+        mut after: u64,
+        limit: usize,
+    ) -> Result<Vec<AuditRecord>, ControlError> {
+        const SCAN_BATCH_SIZE: usize = 1000;
+        if scope.is_all() {
+            return self.audit(after, limit).await;
+        }
+        let mut records = Vec::new();
+        while records.len() < limit {
+            let batch = self.audit(after, SCAN_BATCH_SIZE).await?;
+            let next = batch.get(SCAN_BATCH_SIZE - 1).map(|last| last.seq);
+            records.extend(batch.into_iter().filter(|record| scope.allows_resource(record.cluster.as_ref())));
+            let Some(next) = next else { break };
+            after = next;
+        }
+        records.truncate(limit);
+        Ok(records)
     }
 
     /// Returns this member's status. A leader is omitted after [`LEADER_SILENCE_MAX_MS`] without contact.

@@ -6,7 +6,7 @@ use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq as _;
 
 use super::{Caller, ControlError, Controller, Op, Receipt, ids};
-use crate::domain::{Instant, Principal, PrincipalName, Rejection, Role, TokenId, hex};
+use crate::domain::{ClusterScope, Instant, Principal, PrincipalName, Rejection, Role, TokenId, hex};
 use crate::raft::RaftError;
 use crate::state::Token;
 
@@ -60,6 +60,13 @@ impl Controller {
             let token = token.filter(|token| same && token.expires_at.is_none_or(|end| now() < end))?;
             Some(Principal { name: token.name.clone(), role: token.role, token: Some(token.id.clone()) })
         })
+    }
+
+    /// Returns the clusters that `principal` may access. A revoked token may access none.
+    #[must_use]
+    pub fn scope(&self, principal: &Principal) -> ClusterScope {
+        let Some(id) = &principal.token else { return ClusterScope::ALL };
+        self.read(|state| state.tokens.get(id).map_or_else(|| ClusterScope::only([]), |token| token.clusters.clone()))
     }
 
     /// Returns whether the token's id exists locally. Does not check the secret.
@@ -138,7 +145,7 @@ impl Controller {
         });
     }
 
-    /// Creates a token and returns it as `sk_<id>_<secret>`. Only the hash of the secret is stored.
+    /// Creates a token for all clusters and returns it as `sk_<id>_<secret>`. Only the hash of the secret is stored.
     ///
     /// # Errors
     /// Fails like [`Self::submit`]. A retry with the same idempotency key fails, because the secret is not stored.
@@ -149,7 +156,22 @@ impl Controller {
         role: Role,
         expires_at: Option<Instant>,
     ) -> Result<(Receipt, String), ControlError> {
-        let (op, bearer) = self.new_token(ids::token_id(&self.random()), name, role, expires_at);
+        self.create_scoped_token(caller, name, role, ClusterScope::ALL, expires_at).await
+    }
+
+    /// Creates a token that may access only `clusters`.
+    ///
+    /// # Errors
+    /// Fails like [`Self::create_token`], and if `clusters` is empty.
+    pub async fn create_scoped_token(
+        &self,
+        caller: &Caller,
+        name: PrincipalName,
+        role: Role,
+        clusters: ClusterScope,
+        expires_at: Option<Instant>,
+    ) -> Result<(Receipt, String), ControlError> {
+        let (op, bearer) = self.new_token(ids::token_id(&self.random()), name, role, clusters, expires_at);
         let receipt = self.submit(caller, op).await?;
         if receipt.repeated {
             let id = receipt.token.map_or_else(String::new, |id| format!(" {id}"));
@@ -168,11 +190,12 @@ impl Controller {
         id: TokenId,
         name: PrincipalName,
         role: Role,
+        clusters: ClusterScope,
         expires_at: Option<Instant>,
     ) -> (Op, String) {
         let secret = ids::secret(&self.random());
         let bearer = format!("sk_{id}_{secret}");
-        (Op::CreateToken { id, name, role, secret_sha256: sha256(&secret), expires_at }, bearer)
+        (Op::CreateToken { id, name, role, clusters, secret_sha256: sha256(&secret), expires_at }, bearer)
     }
 }
 

@@ -194,10 +194,8 @@ impl SlotTable {
     #[must_use]
     pub fn count_of(&self, shard: &ShardId) -> u32 {
         let Some(index) = self.index_of(shard) else { return 0 };
-        let count = match self.by_shard.get() {
-            Some(by_shard) => by_shard.of(index).iter().map(|range| range.count()).sum(),
-            None => self.owners.iter().filter(|&&owner| owner == index).count(),
-        };
+        let ranges = self.by_shard.get_or_init(|| self.by_shard()).of(index);
+        let count: usize = ranges.iter().map(|range| range.count()).sum();
         u32::try_from(count).expect("at most 16384")
     }
 

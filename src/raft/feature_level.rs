@@ -11,6 +11,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::AppendEntriesRequest;
 use serde::Deserialize;
 
+use super::request::parse_message;
 use super::state_machine::Core;
 use super::store::codec::{BASE_LEVEL, required_level};
 use super::types::Types;
@@ -58,7 +59,7 @@ pub(crate) fn read_entries(body: &[u8], own: u16) -> Result<AppendEntriesRequest
     let newer = |found: u16| {
         format!("the leader sent an entry of version {found}, but this member supports up to {own}; upgrade it")
     };
-    match serde_json::from_slice::<AppendEntriesRequest<Types>>(body) {
+    match parse_message::<AppendEntriesRequest<Types>>(body) {
         Ok(request) => match request.entries.iter().map(required_level).find(|&needs| needs > own) {
             Some(found) => Err(newer(found)),
             None => Ok(request),

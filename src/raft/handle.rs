@@ -26,8 +26,8 @@ use super::peer::client::{PeerClient, PeerError};
 use super::rpc::RpcState;
 use super::state_machine::{AppliedState, Core};
 use super::status::{LeaderContact, MemberStatus, list, members, millis, successors};
-use super::store::{Store, codec};
-use super::types::{Freshness, Types};
+use super::store::Store;
+use super::types::{Freshness, Request, Types};
 use super::{COMMAND_MAX_BYTES, Committed, FatalHook, LeaderCallFn, LeaderStatus, RaftError, Status};
 use crate::domain::MemberId;
 use crate::state::{Applied, AuditRecord, Command, State};
@@ -87,15 +87,15 @@ impl Raft {
     /// Returns [`RaftError`] if the command was not committed or its outcome is unknown. A state machine
     /// [`Rejection`](crate::domain::Rejection) is returned in [`Committed::applied`].
     pub async fn submit(&self, command: Command) -> Result<Committed, RaftError> {
-        let bytes = codec::bytes(&command).map_err(|error| RaftError::Fatal(error.to_string()))?;
+        let request = Request::new(command);
+        let bytes = request.bytes();
         if bytes > COMMAND_MAX_BYTES {
             return Err(RaftError::TooLarge { bytes });
         }
-        let command = Arc::new(command);
         let deadline = Instant::now() + REQUEST_TIMEOUT;
         loop {
-            match self.submit_once(&command, deadline).await? {
-                SubmitOutcome::Committed { index, applied } => return self.committed(index, *applied).await,
+            match self.submit_once(&request, deadline).await? {
+                SubmitOutcome::Committed { index, applied } => return self.committed(&request, index, *applied).await,
                 SubmitOutcome::Unknown => return Err(RaftError::Timeout),
                 SubmitOutcome::UnsupportedLevel { needs, group } => {
                     return Err(RaftError::UnsupportedLevel { needs, group });
@@ -114,16 +114,11 @@ impl Raft {
         if self.inner.leader_term.term() != Some(term) {
             return Err(RaftError::NoLeader);
         }
-        match requests::write(
-            &self.inner.core,
-            &self.inner.peers.levels,
-            Some(term),
-            Arc::new(command),
-            REQUEST_TIMEOUT,
-        )
-        .await
+        let request = Request::new(command);
+        match requests::write(&self.inner.core, &self.inner.peers.levels, Some(term), request.clone(), REQUEST_TIMEOUT)
+            .await
         {
-            SubmitOutcome::Committed { index, applied } => self.committed(index, *applied).await,
+            SubmitOutcome::Committed { index, applied } => self.committed(&request, index, *applied).await,
             SubmitOutcome::NotLeader => Err(RaftError::NoLeader),
             SubmitOutcome::Unknown => Err(RaftError::Timeout),
             SubmitOutcome::UnsupportedLevel { needs, group } => Err(RaftError::UnsupportedLevel { needs, group }),
@@ -305,14 +300,15 @@ impl Raft {
         self.inner.tasks.lock().expect("lock poisoned").push(tokio::spawn(task));
     }
 
-    async fn submit_once(&self, command: &Arc<Command>, deadline: Instant) -> Result<SubmitOutcome, RaftError> {
+    async fn submit_once(&self, request: &Request, deadline: Instant) -> Result<SubmitOutcome, RaftError> {
         let time_limit = deadline - Instant::now();
         match self.leader()? {
             Some((id, _)) if id == self.id() => {
-                Ok(requests::write(&self.inner.core, &self.inner.peers.levels, None, command.clone(), time_limit).await)
+                Ok(requests::write(&self.inner.core, &self.inner.peers.levels, None, request.clone(), time_limit).await)
             }
             Some((id, address)) => {
-                match self.inner.peers.forward((id, &address), "submit", command, time_limit).await {
+                let time_limit = request.scale_timeout(time_limit);
+                match self.inner.peers.forward((id, &address), "submit", request, time_limit).await {
                     Ok(response) => Ok(response),
                     Err(PeerError::Connect(_) | PeerError::Refused { .. }) => Ok(SubmitOutcome::NotLeader),
                     Err(PeerError::Unknown(reason) | PeerError::Unauthenticated(reason)) => {
@@ -370,8 +366,9 @@ impl Raft {
     }
 
     /// Waits for the entry to be applied locally, so that the client can read its own write from this member.
-    async fn committed(&self, index: u64, applied: Applied) -> Result<Committed, RaftError> {
-        let caught_up = timeout_at(Instant::now() + REQUEST_TIMEOUT, self.wait_applied(index)).await;
+    async fn committed(&self, request: &Request, index: u64, applied: Applied) -> Result<Committed, RaftError> {
+        let deadline = Instant::now() + request.scale_timeout(REQUEST_TIMEOUT);
+        let caught_up = timeout_at(deadline, self.wait_applied(index)).await;
         caught_up.map(|()| Committed { index, applied }).map_err(|_| RaftError::Timeout)
     }
 

@@ -12,6 +12,7 @@ mod lifecycle;
 mod open;
 mod peer;
 mod recovery;
+mod request;
 mod rpc;
 mod runtime;
 #[cfg(feature = "test-util")]
@@ -35,7 +36,7 @@ pub use leader::membership::{GroupChange, GroupError};
 pub use peer::transport::{Lane, Transport, TransportError};
 pub use recovery::backup::Backup;
 pub use recovery::restore::{RestoreContext, RestoreReport, SnapshotSummary, force_new_group, inspect, restore};
-pub use runtime::off_thread;
+pub use runtime::{off_thread, run_blocking};
 #[cfg(feature = "test-util")]
 pub use seeding::seeded;
 pub use status::MemberStatus;
@@ -47,8 +48,8 @@ pub use types::Freshness;
 use crate::domain::MemberId;
 use crate::state::Applied;
 
-/// Maximum encoded size of a command.
-pub const COMMAND_MAX_BYTES: usize = 512 << 10;
+/// Maximum encoded size of a command. Importing 8192 nodes with 40-character ids takes about 2 MiB.
+pub const COMMAND_MAX_BYTES: usize = 16 << 20;
 
 /// After this long without contact, the leader is presumed lost. This is over three default election timeouts.
 pub const LEADER_SILENCE_MAX_MS: u64 = 2_000;

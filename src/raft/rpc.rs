@@ -16,6 +16,7 @@ use openraft::raft::AppendEntriesResponse;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::COMMAND_MAX_BYTES;
 use super::config::ENTRIES_MAX_BYTES;
 use super::feature_level::{self, LEVEL_HEADER};
 use super::leader::call::LeaderCallHandler;
@@ -27,6 +28,7 @@ use super::peer::signature::{Scope, signature_of};
 use super::peer::snapshot::{
     CHUNK_REQUEST_MAX_BYTES, ChunkHeader, ChunkResponse, IncomingSlot, IncomingSnapshot, SNAPSHOT_MAX_BYTES,
 };
+use super::request::parse_message;
 use super::state_machine::{AppliedState, Core, ReceivedSnapshot, Snapshot, SnapshotContent};
 use super::status::{self, LeaderContact};
 use super::types::Freshness;
@@ -34,7 +36,6 @@ use crate::domain::MemberId;
 
 /// Request body limits.
 const SMALL_MAX_BYTES: usize = 64 << 10;
-const COMMAND_MAX_BYTES: usize = 1 << 20;
 const FORWARDED_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// State shared by the handlers.
@@ -177,7 +178,7 @@ fn status(code: u16) -> StatusCode {
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, (StatusCode, String)> {
-    serde_json::from_slice(body).map_err(|error| (StatusCode::BAD_REQUEST, error.to_string()))
+    parse_message(body).map_err(|error| (StatusCode::BAD_REQUEST, error.to_string()))
 }
 
 async fn append(

@@ -10,7 +10,7 @@ use std::time::Duration;
 use openraft::{AsyncRuntime, Instant as _, OptionalSend, TokioRuntime};
 use rand::Rng as _;
 use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::task::spawn_blocking;
+use tokio::task::{block_in_place, spawn_blocking};
 use tokio::time::{Instant, Sleep, sleep_until};
 
 #[cfg(feature = "test-util")]
@@ -33,6 +33,15 @@ pub async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'st
         return Ok(work());
     }
     spawn_blocking(work).await.map_err(io::Error::other)
+}
+
+/// Runs CPU-heavy work while another thread takes over this thread's other tasks. Unlike with [`off_thread`], the work
+/// can borrow.
+pub fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
+    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => block_in_place(work),
+        _ => work(),
+    }
 }
 
 /// Tokio with [`ExtendableTimeout`] and, with the `test-util` feature, seedable randomness.

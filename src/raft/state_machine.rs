@@ -12,10 +12,14 @@ use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::watch;
 
 use super::FatalHook;
+use super::runtime::run_blocking;
 use super::store::Store;
 use super::store::snapshot_format::SnapshotFile;
-use super::types::{Entry, LogId, Response, SnapshotMeta, StoredMembership, Types};
+use super::types::{Entry, LogId, Request, Response, SnapshotMeta, StoredMembership, Types};
 use crate::state::{Applied, State};
+
+/// On a cluster with more nodes, even a small command such as an approval can take milliseconds to apply.
+const LARGE_CLUSTER_NODES: usize = 1024;
 
 pub(crate) type Snapshot = openraft::alias::SnapshotOf<Types, SnapshotContent>;
 pub(crate) type Core = openraft::Raft<Types, StateMachine>;
@@ -82,11 +86,26 @@ impl AppliedState {
         self.inner.read().expect("state lock poisoned by an invariant violation")
     }
 
+    fn is_slow_to_apply(&self, request: &Request) -> bool {
+        let inner = self.inner();
+        let cluster = request.command().op.cluster().and_then(|name| inner.state.clusters.get(name));
+        request.is_large() || cluster.is_some_and(|cluster| cluster.nodes.len() > LARGE_CLUSTER_NODES)
+    }
+
     fn apply(&self, entry: &Entry) -> Option<Applied> {
+        if let EntryPayload::Normal(request) = &entry.payload
+            && self.is_slow_to_apply(request)
+        {
+            // Work on a copy, so that neither heartbeats nor readers wait. This task is the only writer.
+            let (meta, mut state) = self.snapshot();
+            let applied = run_blocking(|| state.apply(request.command()));
+            self.replace(&SnapshotMeta { last_log_id: Some(entry.log_id), ..meta }, state);
+            return Some(applied);
+        }
         let mut inner = self.inner.write().expect("state lock poisoned by an invariant violation");
         let applied = match &entry.payload {
             EntryPayload::Blank => None,
-            EntryPayload::Normal(request) => Some(inner.state.apply(&request.0)),
+            EntryPayload::Normal(request) => Some(inner.state.apply(request.command())),
             EntryPayload::Membership(_) => {
                 inner.membership = StoredMembership::new(Some(entry.log_id), entry.payload.get_membership()?);
                 None

@@ -1,23 +1,10 @@
 //! The openraft type configuration and shared types.
 
-use std::fmt;
-use std::sync::Arc;
-
 use serde::{Deserialize, Serialize};
 
+pub(crate) use super::request::Request;
 use super::runtime::Runtime;
-use crate::state::{Applied, Command};
-
-/// A command in a log entry, shared by the log, the network and the state machine.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(transparent)]
-pub(crate) struct Request(pub(crate) Arc<Command>);
-
-impl fmt::Display for Request {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "command of {} at {}", self.0.by.name, self.0.at.0)
-    }
-}
+use crate::state::Applied;
 
 /// The result of applying an entry. `None` for blank and membership entries.
 #[derive(Clone, Debug, Serialize, Deserialize)]

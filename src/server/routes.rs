@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use axum::http::Method;
 
-use crate::domain::Permission;
+use crate::domain::{ClusterName, ClusterScope, Permission};
 
 /// The access rule of a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,6 +27,25 @@ pub struct Route {
     pub access: Access,
     /// Maximum request body size.
     pub body_max_bytes: usize,
+}
+
+impl Route {
+    /// Returns whether a token with `scope` may request `path`, which must match this route.
+    ///
+    /// Reads without a cluster in the path are allowed, and their handlers filter the response.
+    #[must_use]
+    pub fn is_in_scope(&self, scope: &ClusterScope, path: &str) -> bool {
+        if scope.is_all() {
+            return true;
+        }
+        let mut segments = self.path.split('/').zip(path.split('/'));
+        match segments.find(|(template, _)| *template == "{cluster}") {
+            // No valid name needs percent-encoding, so an encoded name is denied.
+            Some((_, name)) => ClusterName::new(name).is_ok_and(|name| scope.allows(&name)),
+            // The name of a new cluster is in the body. The state machine checks it.
+            None => matches!(self.access, Access::Needs(Read | ReadTopology)) || self.path == "/v1/clusters",
+        }
+    }
 }
 
 const SMALL: usize = 256 * 1024;

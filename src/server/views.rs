@@ -216,6 +216,7 @@ pub fn token(token: &Token) -> TokenView {
         id: token.id.clone(),
         name: token.name.clone(),
         role: token.role,
+        clusters: token.clusters.clone(),
         created_at: token.created_at.into(),
         expires_at: token.expires_at.map(Into::into),
     }

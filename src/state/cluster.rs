@@ -7,15 +7,17 @@ use serde::{Deserialize, Serialize};
 
 use super::{AuditEvent, AuditHead, IdempotencyCache, Members, Nodes, Shards, StagedChanges, Versioned};
 use crate::domain::{
-    ActionId, Check, ClusterId, ClusterName, Digest, DriverKind, Epoch, Generation, Instant, LOST_NODE_ACK, Moving,
-    NodeId, Plan, PlanId, PlanState, Policy, Principal, PrincipalName, Role, Rollout, Shard, ShardId, SharedMap,
-    SlotTable, TokenId, Version,
+    ActionId, Check, ClusterId, ClusterName, ClusterScope, Digest, DriverKind, Epoch, Generation, Instant,
+    LOST_NODE_ACK, Moving, NodeId, Plan, PlanId, PlanState, Policy, Principal, PrincipalName, Role, Rollout, Shard,
+    ShardId, SharedMap, SlotTable, TokenId, Version,
 };
 
 /// Maximum number of clusters.
 pub const CLUSTERS_MAX: usize = 256;
 /// Maximum finished plans per cluster. The oldest are dropped first.
 pub const FINISHED_PLANS_MAX: usize = 100;
+/// Every plan lists all shards, so a large cluster keeps only as many finished plans as list this many shards in total.
+pub const FINISHED_PLAN_SHARDS_MAX: usize = 100_000;
 /// Maximum open plans per cluster.
 pub const OPEN_PLANS_MAX: usize = 32;
 /// Maximum shards per cluster.
@@ -166,6 +168,9 @@ pub struct Token {
     pub name: PrincipalName,
     /// The granted role.
     pub role: Role,
+    /// The clusters that the token may access.
+    #[serde(default, skip_serializing_if = "ClusterScope::is_all")]
+    pub clusters: ClusterScope,
     /// SHA-256 (hex) of the secret.
     pub secret_sha256: String,
     /// Creation time.

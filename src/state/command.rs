@@ -6,9 +6,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::domain::{
-    ActionId, Cause, ClusterId, ClusterName, DataLossReport, Digest, DriverKind, Host, Instant, MemberId, Node, NodeId,
-    Permission, Plan, PlanId, Policy, Principal, PrincipalName, Role, Shard, ShardId, SlotRange, SlotTable, TokenId,
-    Version, Weight, Zone, double_option,
+    ActionId, Cause, ClusterId, ClusterName, ClusterScope, DataLossReport, Digest, DriverKind, Host, Instant, MemberId,
+    Node, NodeId, Permission, Plan, PlanId, Policy, Principal, PrincipalName, Role, Shard, ShardId, SlotRange,
+    SlotTable, TokenId, Version, Weight, Zone, double_option,
 };
 
 /// The command version that this build writes. The behavior of a released version must never change.
@@ -252,6 +252,9 @@ pub enum Op {
         name: PrincipalName,
         /// The granted role.
         role: Role,
+        /// The clusters that the token may access.
+        #[serde(default, skip_serializing_if = "ClusterScope::is_all")]
+        clusters: ClusterScope,
         /// SHA-256 (hex) of the secret.
         secret_sha256: String,
         /// Expiry time.
@@ -494,6 +497,39 @@ impl Op {
             Self::InTerm { what, .. } => what.name(),
             Self::CreateToken { .. } => "token.create",
             Self::RevokeToken { .. } => "token.revoke",
+        }
+    }
+
+    /// Returns the cluster that the operation changes, or `None` for an operation on the group.
+    #[must_use]
+    pub fn cluster(&self) -> Option<&ClusterName> {
+        match self {
+            Self::CreateCluster { name, .. }
+            | Self::ConfigureCluster { name, .. }
+            | Self::DeleteCluster { name, .. } => Some(name),
+            Self::Change { cluster, .. }
+            | Self::Approve { cluster, .. }
+            | Self::Reject { cluster, .. }
+            | Self::Withdraw { cluster, .. }
+            | Self::Start { cluster, .. }
+            | Self::Steer { cluster, .. }
+            | Self::Throttle { cluster, .. }
+            | Self::Begin { cluster, .. }
+            | Self::Finish { cluster, .. }
+            | Self::Fail { cluster, .. }
+            | Self::SetCause { cluster, .. }
+            | Self::Warn { cluster, .. }
+            | Self::ReportDataLoss { cluster, .. }
+            | Self::Block { cluster, .. }
+            | Self::Complete { cluster, .. }
+            | Self::Observe { cluster, .. } => Some(cluster),
+            Self::InTerm { what, .. } => what.cluster(),
+            Self::Expire
+            | Self::Member { .. }
+            | Self::Note { .. }
+            | Self::Lead { .. }
+            | Self::CreateToken { .. }
+            | Self::RevokeToken { .. } => None,
         }
     }
 

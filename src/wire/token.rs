@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{FieldError, Text, Timestamp, schema};
-use crate::domain::{PrincipalName, Role, TokenId};
+use crate::domain::{ClusterScope, PrincipalName, Role, TokenId};
 
 /// A token, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -18,6 +18,10 @@ pub struct TokenView {
     /// Role that the token grants.
     #[schema(schema_with = schema::role)]
     pub role: Role,
+    /// Clusters that the token may access, or `null` for all clusters.
+    #[serde(default)]
+    #[schema(value_type = Option<Vec<schema::Name>>)]
+    pub clusters: ClusterScope,
     /// Creation time.
     pub created_at: Timestamp,
     /// Expiry time, or `null` if the token does not expire.
@@ -34,6 +38,11 @@ pub struct TokenCreate {
     /// Role to grant. `system` and `joiner` are not allowed.
     #[schema(schema_with = schema::role)]
     pub role: Role,
+    /// Limits the token to 1 to 256 clusters, which need not exist yet. A limited token cannot manage tokens, members
+    /// or snapshots. If omitted, the token may access all clusters.
+    #[serde(default, skip_serializing_if = "ClusterScope::is_all")]
+    #[schema(value_type = Option<Vec<schema::Name>>)]
+    pub clusters: ClusterScope,
     /// Expiry time. If omitted, the token does not expire.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<Timestamp>,
@@ -71,6 +80,10 @@ pub struct WhoAmI {
     /// Token ID, or `null` for unauthenticated requests in development mode.
     #[schema(value_type = Option<schema::Name>)]
     pub token: Option<TokenId>,
+    /// Clusters that the caller may access, or `null` for all clusters.
+    #[serde(default)]
+    #[schema(value_type = Option<Vec<schema::Name>>)]
+    pub clusters: ClusterScope,
     /// Permissions that the role grants.
     pub permissions: Vec<String>,
 }

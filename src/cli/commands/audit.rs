@@ -68,6 +68,7 @@ pub fn run(command: &AuditCommand, settings: &Settings) -> Result<(), CliError> 
     }
     if settings.output.is_human_readable()
         && let Some(first @ 2..) = reader.first
+        && api.call(api.client.whoami())?.clusters.is_all()
     {
         settings.output.note(&format!("records 1 to {} are no longer retained; the log starts at {first}", first - 1));
     }

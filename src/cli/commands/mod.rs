@@ -14,3 +14,4 @@ pub mod snapshot;
 pub mod status;
 pub mod token;
 pub mod topology;
+pub mod whoami;

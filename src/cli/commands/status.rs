@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use crate::cli::api::Api;
-use crate::cli::commands::cluster;
+use crate::cli::commands::{cluster, whoami};
 use crate::cli::error::CliError;
 use crate::cli::settings::Settings;
 use crate::cli::term::output::escape;
@@ -35,7 +35,7 @@ pub fn run(settings: &Settings) -> Result<(), CliError> {
         escape(status.state_hash.get(..19).unwrap_or(&status.state_hash)),
         status.state_hash_index
     );
-    let _ = writeln!(text, "authenticated as {} ({})\n", principal.name, principal.role);
+    let _ = writeln!(text, "authenticated as {}\n", whoami::describe(&principal));
     if !status.ready {
         text += "warning: no contact with a leader; the following local state may be stale\n";
     }

@@ -10,7 +10,7 @@ use crate::cli::settings::{Settings, duration};
 use crate::cli::shared::args::ReasonArgs;
 use crate::cli::shared::prompt::confirm;
 use crate::cli::term::table::{left, render};
-use crate::domain::{Instant, PrincipalName, Role, TokenId};
+use crate::domain::{ClusterName, ClusterScope, Instant, PrincipalName, Role, TokenId};
 use crate::wire::{Timestamp, TokenCreate, TokenView};
 
 #[derive(Subcommand, Clone, Debug)]
@@ -32,6 +32,9 @@ pub struct CreateArgs {
     /// client, mover, viewer, operator, approver or admin
     #[arg(long, value_name = "ROLE")]
     pub role: Role,
+    /// Limit the token to these clusters [default: all clusters]
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    pub clusters: Option<Vec<ClusterName>>,
     /// Token lifetime, such as 720h [default: no expiry]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub expires_in: Option<Duration>,
@@ -51,8 +54,14 @@ pub fn run(command: TokenCommand, settings: &Settings) -> Result<(), CliError> {
     let output = settings.output;
     match command {
         TokenCommand::Create(args) => {
+            // Ignoring the flag would grant more access than the user expects.
+            if let (Some(name), None) = (&settings.cluster_flag, &args.clusters) {
+                return Err(CliError::invalid(format!("--cluster does not limit a token; use --clusters {name}")));
+            }
             let expires_at = args.expires_in.map(|after| Timestamp(Instant(now_ms()).plus_ms(ms(after))));
-            let body = TokenCreate { name: args.name, role: args.role, expires_at, reason: args.reason.text()? };
+            let clusters = args.clusters.map_or(ClusterScope::ALL, ClusterScope::only);
+            let body =
+                TokenCreate { name: args.name, role: args.role, clusters, expires_at, reason: args.reason.text()? };
             let created = api.call(api.client.create_token(&body))?;
             if !output.is_human_readable() {
                 return output.json(&created);
@@ -73,11 +82,13 @@ pub fn run(command: TokenCommand, settings: &Settings) -> Result<(), CliError> {
                     token.id.to_string(),
                     token.name.to_string(),
                     token.role.to_string(),
+                    token.clusters.to_string(),
                     token.created_at.to_string(),
                     token.expires_at.map_or_else(|| "never".to_owned(), |at| at.to_string()),
                 ]
             };
-            let columns = [left("TOKEN"), left("NAME"), left("ROLE"), left("CREATED"), left("EXPIRES")];
+            let columns =
+                [left("TOKEN"), left("NAME"), left("ROLE"), left("CLUSTERS"), left("CREATED"), left("EXPIRES")];
             output.text(&render(&columns, &tokens.iter().map(row).collect::<Vec<_>>()))
         }
         TokenCommand::Revoke(args) => {

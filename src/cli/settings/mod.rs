@@ -119,6 +119,8 @@ pub struct Settings {
     file: Option<PathBuf>,
     /// The file or variable that supplied the token.
     token_from: Option<String>,
+    /// The value of `--cluster`, unless it comes from the environment.
+    pub cluster_flag: Option<String>,
     /// The cluster that a command without flags would use.
     implied_cluster: String,
     /// The endpoints that a command without flags would use.
@@ -197,6 +199,7 @@ impl Settings {
         let explicit = args.client_config.as_ref().map(|path| path.as_os_str().to_owned());
         let is_read = explicit.is_none() || explicit == std::env::var_os("SLOTKEEPER_CLIENT_CONFIG");
         let from_env = std::env::var("SLOTKEEPER_CLUSTER").ok();
+        let cluster_flag = args.cluster.clone().filter(|_| args.cluster != from_env);
         let implied_cluster =
             from_env.or(file.cluster.filter(|_| is_read)).unwrap_or_else(|| DEFAULT_CLUSTER.to_owned());
         let from_env = std::env::var("SLOTKEEPER_ENDPOINT").ok().filter(|text| !text.is_empty());
@@ -215,6 +218,7 @@ impl Settings {
             verbose: args.verbose,
             file: path,
             token_from,
+            cluster_flag,
             implied_cluster,
             implied_endpoints,
         })

@@ -1,5 +1,6 @@
 //! Imports a running cluster from `CLUSTER NODES` output or from a seed node.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::cluster_nodes::{self, ImportedCluster, ParseError};
@@ -122,10 +123,10 @@ impl Controller {
         // An empty table is replaced by any import.
         let before = before.filter(|before| !before.shards.is_empty());
         if let Some(before) = &before {
-            self.check_same_cluster(before, &nodes, &shards, &table)?;
+            self.check_same_cluster(caller, before, &nodes, &shards, &table)?;
         }
         notes.extend(options.zones.assign(&mut nodes, &names));
-        notes.extend(self.overlap_warnings(cluster, &nodes));
+        notes.extend(self.overlap_warnings(caller, cluster, &nodes));
         if before.is_some() {
             // Read the cluster again, because bounds can change without a new version.
             notes.extend(preserve_settings(&*self.cluster(cluster)?, &mut nodes, &mut shards));
@@ -140,13 +141,14 @@ impl Controller {
     /// Rejects a replacement table from a different Redis cluster, which would send clients to the wrong servers.
     fn check_same_cluster(
         &self,
+        caller: &Caller,
         before: &Cluster,
         nodes: &[Node],
         shards: &[Shard],
         table: &SlotTable,
     ) -> Result<(), Rejection> {
         let known = |to: &Cluster| shards.iter().filter(|shard| to.nodes.contains_key(&shard.primary)).count();
-        let others = self.clusters();
+        let others = self.clusters_in(&self.scope(&caller.principal));
         let other = others.iter().find(|other| other.name != before.name && known(other) > known(before));
         if other.is_none() && is_same_cluster(before, nodes, shards, table) {
             return Ok(());
@@ -164,9 +166,9 @@ impl Controller {
     }
 
     /// Warns about other clusters that manage any of these nodes.
-    fn overlap_warnings(&self, cluster: &ClusterName, nodes: &[Node]) -> Vec<String> {
+    fn overlap_warnings(&self, caller: &Caller, cluster: &ClusterName, nodes: &[Node]) -> Vec<String> {
         let overlaps = |other: &Cluster| nodes.iter().any(|node| other.nodes.contains_key(&node.id));
-        let others = self.clusters();
+        let others = self.clusters_in(&self.scope(&caller.principal));
         let others = others.iter().filter(|other| other.name != *cluster && overlaps(other));
         others
             .map(|other| {
@@ -187,7 +189,8 @@ fn is_same_cluster(before: &Cluster, nodes: &[Node], shards: &[Shard], table: &S
     let owned = |shard: &ShardId| owned_nothing || before.table.count_of(shard) > 0;
     let old = before.shards.values().map(|shard| &shard.value).filter(|shard| owned(&shard.id));
     let new = shards.iter().filter(|shard| table.count_of(&shard.id) > 0);
-    at_least_half(old.map(|shard| &shard.primary), |id| nodes.iter().any(|node| node.id == *id))
+    let imported: BTreeSet<&NodeId> = nodes.iter().map(|node| &node.id).collect();
+    at_least_half(old.map(|shard| &shard.primary), |id| imported.contains(id))
         || at_least_half(new.map(|shard| &shard.primary), |id| before.shards.containing(id).is_some())
 }
 

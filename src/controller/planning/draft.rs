@@ -3,8 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sha2::{Digest as _, Sha256};
-use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::task::block_in_place;
 
 use super::history;
 use crate::controller::{Caller, Change, Cluster, ControlError, PlanRecord, Propose, ids};
@@ -13,9 +11,12 @@ use crate::domain::{
     PlanState, Rejection, Shard, ShardId, ShardState, Slot, Statistics, Weight,
 };
 use crate::plan::{self, Facts, Input, PlacementInput, PlanError, ReviewInput};
+use crate::raft::run_blocking;
 
-/// Maximum size of a plan as JSON, so that it fits in one Raft entry.
-const PLAN_BYTES_MAX: usize = 512 * 1024;
+/// A plan's JSON may take this many bytes, plus [`PLAN_BYTES_PER_NODE`] for each node. This bounds the state's size.
+const PLAN_BASE_BYTES: usize = 512 * 1024;
+/// Enough for a shard's slot counts and several actions, with ids of the maximum length.
+const PLAN_BYTES_PER_NODE: usize = 1024;
 
 /// Live node data collected for a plan.
 #[derive(Debug, Default)]
@@ -97,7 +98,7 @@ pub fn draft(
         created_at: now,
         expires_at: now.plus_ms(cluster.policy.ttl_ms),
     };
-    check_size(&plan)?;
+    check_size(&plan, cluster.nodes.len())?;
     Ok(Draft { plan: Some(plan), no_plan_reason: None })
 }
 
@@ -113,14 +114,6 @@ fn check_statistics_age(statistics: Option<&Statistics>, now: Instant) -> Result
         return Ok(());
     };
     Err(Rejection::invalid("statistics.taken_at", &Invalid::new("statistics", reason)))
-}
-
-/// Runs CPU-heavy work without stalling other tasks. Load balancing can take up to a second.
-fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
-    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => block_in_place(work),
-        _ => work(),
-    }
 }
 
 /// Plans the role changes and slot moves for a goal, and verifies the result.
@@ -152,7 +145,7 @@ fn plan_goal(
     Ok(body)
 }
 
-/// Maximum slots in a repair plan. Each needs its own action, and the plan must fit in one Raft entry.
+/// Maximum slots in a repair plan. Each needs its own action, and a plan's size is limited.
 const REPAIRED_MAX: usize = 4_096;
 
 /// Plans the repair of slots on which the nodes disagree with the table, including slots unassigned in the table.
@@ -441,11 +434,12 @@ fn new_plan_id(cluster: &Cluster, changes: &[Change], random: &dyn Fn() -> ids::
     candidates.find(|id| !cluster.plans.contains_key(id)).expect("ids do not run out")
 }
 
-fn check_size(plan: &Plan) -> Result<(), Rejection> {
+fn check_size(plan: &Plan, nodes: usize) -> Result<(), Rejection> {
     let bytes = serde_json::to_vec(plan).expect("a plan has string keys only").len();
-    if bytes <= PLAN_BYTES_MAX {
+    let limit = PLAN_BASE_BYTES + nodes * PLAN_BYTES_PER_NODE;
+    if bytes <= limit {
         return Ok(());
     }
     let what = format!("bytes in one plan (this plan has {bytes}; raise slots_per_move or set a move budget)");
-    Err(Rejection::LimitExceeded { what, limit: PLAN_BYTES_MAX as u64 })
+    Err(Rejection::LimitExceeded { what, limit: limit as u64 })
 }

@@ -141,7 +141,7 @@ async fn interrupted_bootstrap_replaces_the_token() {
     let fixture = Fixture::empty();
     let (caller, id) = (Caller::system("first-start"), TokenId::new("first").unwrap());
     let name = PrincipalName::new("admin").unwrap();
-    let (token, old) = fixture.controller.new_token(id, name, Role::Admin, None);
+    let (token, old) = fixture.controller.new_token(id, name, Role::Admin, crate::domain::ClusterScope::ALL, None);
     fixture.controller.submit(&caller, token).await.unwrap();
     let mut announced = String::new();
     fixture.controller.bootstrap(&bootstrap_config(), |bearer| announced = bearer.to_owned()).await.unwrap();

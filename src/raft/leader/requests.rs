@@ -1,6 +1,5 @@
 //! Writes and read index requests on the leader, both local and forwarded.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -16,7 +15,7 @@ use crate::raft::feature_level::FeatureLevels;
 use crate::raft::state_machine::Core;
 use crate::raft::status::millis;
 use crate::raft::types::{Freshness, Request, Types};
-use crate::state::{Applied, Command};
+use crate::state::Applied;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -48,10 +47,10 @@ pub(crate) async fn write(
     core: &Core,
     levels: &FeatureLevels,
     term: Option<u64>,
-    command: Arc<Command>,
+    request: Request,
     time_limit: Duration,
 ) -> SubmitOutcome {
-    let (needs, group) = (command.version, levels.group_level(core));
+    let (needs, group) = (request.command().version, levels.group_level(core));
     if needs > group {
         return SubmitOutcome::UnsupportedLevel { needs, group };
     }
@@ -59,9 +58,10 @@ pub(crate) async fn write(
     if term.is_none() && unconfirmed.is_some_and(|ms| ms > LEADER_SILENCE_MAX_MS) {
         return SubmitOutcome::NotLeader;
     }
+    let time_limit = request.scale_timeout(time_limit);
     let written = async {
         let (responder, result) = ProgressResponder::complete_only();
-        let mut proposal = core.write(Request(command)).responder(responder);
+        let mut proposal = core.write(request).responder(responder);
         if let Some(term) = term {
             proposal = proposal.with_leader(term);
         }
@@ -108,6 +108,7 @@ pub(crate) fn unconfirmed_ms(metrics: &RaftMetrics<Types>, lease_ms: u64) -> Opt
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
+    use std::sync::Arc;
 
     use openraft::type_config::TypeConfigExt as _;
     use openraft::{BasicNode, Membership};

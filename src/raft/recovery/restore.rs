@@ -184,7 +184,7 @@ pub fn force_new_group(
         }
         match &entry.payload {
             EntryPayload::Blank => {}
-            EntryPayload::Normal(request) => added.extend(state.apply(&request.0).audit),
+            EntryPayload::Normal(request) => added.extend(state.apply(request.command()).audit),
             EntryPayload::Membership(found) => membership = StoredMembership::new(Some(entry.log_id), found.clone()),
         }
         position = Some(entry.log_id);

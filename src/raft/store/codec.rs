@@ -31,23 +31,6 @@ struct VersionOnly {
     v: u16,
 }
 
-/// Returns the encoded size in bytes.
-pub(crate) fn bytes<T: Serialize>(body: &T) -> Result<usize, CodecError> {
-    struct Count(usize);
-    impl std::io::Write for Count {
-        fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-            self.0 += bytes.len();
-            Ok(bytes.len())
-        }
-        fn flush(&mut self) -> std::io::Result<()> {
-            Ok(())
-        }
-    }
-    let mut count = Count(0);
-    write(&mut count, body)?;
-    Ok(count.0)
-}
-
 /// Encodes an entry with its command's version, so that an older binary reports a version error instead of a parse
 /// error.
 pub(crate) fn encode_entry(entry: &Entry) -> Result<String, CodecError> {
@@ -73,7 +56,7 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError>
 /// The feature level required to apply `entry`.
 pub(crate) fn required_level(entry: &Entry) -> u16 {
     match &entry.payload {
-        EntryPayload::Normal(request) => request.0.version.max(BASE_LEVEL),
+        EntryPayload::Normal(request) => request.command().version.max(BASE_LEVEL),
         EntryPayload::Blank | EntryPayload::Membership(_) => BASE_LEVEL,
     }
 }
@@ -93,7 +76,6 @@ mod tests {
         write(&mut text, &vec![1, 2]).unwrap();
         assert_eq!(text, br#"{"v":1,"body":[1,2]}"#);
         assert_eq!(decode::<Vec<u8>>(&text).unwrap(), [1, 2]);
-        assert_eq!(bytes(&vec![1, 2]).unwrap(), text.len());
     }
 
     #[test]

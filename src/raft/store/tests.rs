@@ -130,7 +130,7 @@ fn entry(index: u64) -> Entry {
     };
     let by = Principal::system("test");
     let command = Command { version: COMMAND_VERSION, at: Instant(index), by, reason: None, idempotency: None, op };
-    Entry { log_id: log_id(index), payload: EntryPayload::Normal(Request(Arc::new(command))) }
+    Entry { log_id: log_id(index), payload: EntryPayload::Normal(Request::new(command)) }
 }
 
 async fn append(store: &mut Store, indexes: std::ops::Range<u64>) {
@@ -401,7 +401,7 @@ async fn stored_entry_with_newer_version_is_rejected() {
     let unknown = r#"{"v":2,"body":{"log_id":{},"payload":{"Normal":{"version":2,"op":{"op":"teleport"}}}}}"#;
     let mut newer = entry(20);
     let EntryPayload::Normal(request) = &mut newer.payload else { panic!("a command") };
-    request.0 = Arc::new(Command { version: 2, ..Command::clone(&request.0) });
+    *request = Request::new(Command { version: 2, ..request.command().clone() });
     for text in [unknown, &codec::encode_entry(&newer).unwrap()] {
         let dir = filled().await;
         let crc = codec::checksum(&20_i64.to_le_bytes(), text.as_bytes());

@@ -5,7 +5,7 @@ use axum::extract::State;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use crate::domain::is_plain_number;
+use crate::domain::{ClusterScope, is_plain_number};
 use crate::server::error::ApiError;
 use crate::server::extract::pagination;
 use crate::server::extract::query::{Consistency, HasConsistency, Read, number};
@@ -39,10 +39,13 @@ impl HasConsistency for AuditQuery {
 }
 
 /// List audit records.
+///
+/// A token that is limited to clusters receives only their records, so sequence numbers have gaps.
 #[utoipa::path(get, path = "/v1/audit", tag = "audit", params(AuditQuery),
     responses((status = 200, description = "Records, oldest first.", body = Page<AuditView>)))]
 pub async fn list_audit(
     State(app): State<Shared>,
+    scope: ClusterScope,
     Read(query): Read<AuditQuery>,
 ) -> Result<Json<Page<AuditView>>, ApiError> {
     let AuditQuery { after, limit, cursor, consistency } = query;
@@ -56,7 +59,7 @@ pub async fn list_audit(
         (None, after) => after.unwrap_or(0),
     };
     // Fetch one extra record to detect whether there is another page.
-    let mut records = app.controller.audit(after, limit + 1).await?;
+    let mut records = app.controller.audit_in(&scope, after, limit + 1).await?;
     let more = records.len() > limit;
     records.truncate(limit);
     let next = records.last().filter(|_| more).map(|record| pagination::cursor(&record.seq.to_string()));

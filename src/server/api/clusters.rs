@@ -9,7 +9,7 @@ use utoipa::IntoParams;
 
 use super::{ClusterPath, ConditionalHeaders, ListQuery, ReadQuery, WriteHeaders, missing_resource, with_etag};
 use crate::controller::Op;
-use crate::domain::Policy;
+use crate::domain::{ClusterScope, Policy};
 use crate::server::Shared;
 use crate::server::error::ApiError;
 use crate::server::extract::pagination::page;
@@ -33,9 +33,10 @@ pub struct RemovalQuery {
     responses((status = 200, description = "Clusters, sorted by name.", body = Page<ClusterView>)))]
 pub async fn list_clusters(
     State(app): State<Shared>,
+    scope: ClusterScope,
     Read(query): Read<ListQuery>,
 ) -> Result<Json<Page<ClusterView>>, ApiError> {
-    let clusters = app.controller.clusters();
+    let clusters = app.controller.clusters_in(&scope);
     page(&query, &clusters, |cluster| cluster.name.as_str(), |cluster| views::cluster(cluster)).map(Json)
 }
 

@@ -9,7 +9,7 @@ use utoipa::IntoParams;
 
 use super::WriteHeaders;
 use crate::controller::Removal;
-use crate::domain::{ClusterName, MemberId, Rejection, is_peer_address, is_plain_number};
+use crate::domain::{ClusterName, ClusterScope, MemberId, Rejection, is_peer_address, is_plain_number};
 use crate::server::error::ApiError;
 use crate::server::extract::query::{PathParams, Query};
 use crate::server::extract::write::{Json as Body, MaybeJson, NoBody, WriteRequest};
@@ -21,11 +21,13 @@ use crate::wire::{
 /// Show this member's status.
 #[utoipa::path(get, path = "/v1/status", tag = "members",
     responses((status = 200, description = "The status of the responding member.", body = StatusView)))]
-pub async fn status(State(app): State<Shared>, _: Query) -> Result<Json<StatusView>, ApiError> {
+pub async fn status(State(app): State<Shared>, scope: ClusterScope, _: Query) -> Result<Json<StatusView>, ApiError> {
     let status = app.controller.status();
     let leader = status.leader;
     let (state_hash_index, state_hash) = app.controller.state_hash_off_thread().await;
     let size = |cluster: &ClusterName| Some(app.controller.cluster(cluster).ok()?.nodes.len());
+    let mut drift = app.controller.observed();
+    drift.retain(|(cluster, _), _| scope.allows(cluster));
     Ok(Json(StatusView {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         member_id: status.id,
@@ -41,8 +43,8 @@ pub async fn status(State(app): State<Shared>, _: Query) -> Result<Json<StatusVi
         stale_ms: status.stale_ms,
         ready: app.controller.ready().is_ok() && leader.is_some(),
         waiting: app.controller.publisher().waiting() as u64,
-        clusters: views::count(app.controller.clusters().len()),
-        nodes: views::nodes(app.controller.observed(), size),
+        clusters: views::count(app.controller.clusters_in(&scope).len()),
+        nodes: views::nodes(drift, size),
     }))
 }
 

@@ -53,7 +53,8 @@ pub async fn create_token(
         return Err(ApiError::invalid("expires_at", "must be in the future"));
     }
     let caller = input.caller(create.reason.as_ref());
-    let created = app.controller.create_token(&caller, create.name.clone(), create.role, expires_at).await;
+    let (name, clusters) = (create.name.clone(), create.clusters.clone());
+    let created = app.controller.create_scoped_token(&caller, name, create.role, clusters, expires_at).await;
     let (receipt, secret) = created?;
     let id = receipt.token.ok_or_else(|| ApiError::internal("a token was created without an id"))?;
     let token = app.controller.token(&id).ok_or_else(|| Rejection::not_found("token", &id))?;

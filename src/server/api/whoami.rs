@@ -14,11 +14,13 @@ use crate::wire::WhoAmI;
 pub async fn whoami(Extension(context): Extension<Context>, _: Query) -> Result<Json<WhoAmI>, ApiError> {
     let principal = context.principal.ok_or_else(|| ApiError::internal("request has no principal"))?;
     let granted = Permission::ALL.into_iter().filter(|permission| principal.role.may(*permission));
+    let granted = granted.filter(|permission| context.scope.is_all() || *permission != Permission::Join);
     Ok(Json(WhoAmI {
         permissions: granted.map(|permission| name(permission).to_owned()).collect(),
         name: principal.name,
         role: principal.role,
         token: principal.token,
+        clusters: context.scope,
     }))
 }
 

@@ -6,7 +6,7 @@ use axum::http::{HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 
 use crate::controller::Bearer;
-use crate::domain::{Principal, PrincipalName, Role};
+use crate::domain::{ClusterScope, Principal, PrincipalName, Role};
 use crate::server::App;
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
@@ -20,7 +20,7 @@ pub enum Admission {
     Unlisted(MatchedPath),
 }
 
-/// Checks the route's permission and stores the principal in the request's [`Context`].
+/// Checks the route's permission and the token's scope, and stores the principal and the scope in the request's [`Context`].
 pub fn authorize(app: &App, request: &mut Request) -> Result<Admission, ApiError> {
     // No route matched, so the fallback responds with 404.
     let Some(path) = request.extensions().get::<MatchedPath>() else { return Ok(Admission::Granted(None)) };
@@ -30,8 +30,13 @@ pub fn authorize(app: &App, request: &mut Request) -> Result<Admission, ApiError
         return if is_listed { Ok(Admission::Unlisted(path.clone())) } else { Err(missing_route_error(path.as_str())) };
     };
     let principal = admit(app, route, request)?;
+    let scope = principal.as_ref().map_or(ClusterScope::ALL, |principal| app.controller.scope(principal));
+    if !route.is_in_scope(&scope, request.uri().path()) {
+        let detail = format!("the token is limited to clusters {scope} and may not access this resource");
+        return Err(ApiError::new(StatusCode::FORBIDDEN, "forbidden", detail));
+    }
     let context = request.extensions_mut().get_or_insert_default::<Context>();
-    (context.principal, context.route) = (principal, Some(route));
+    (context.principal, context.scope, context.route) = (principal, scope, Some(route));
     Ok(Admission::Granted(Some(route)))
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::Outcome;
-use crate::domain::{MemberId, PrincipalName, Rejection, Role, is_peer_address};
+use crate::domain::{ClusterScope, MemberId, PrincipalName, Rejection, Role, is_peer_address};
 use crate::state::{AuditEvent, AuditOnlyOp, Invited, MemberChange, Receipt, State, Token};
 
 /// Maximum member id. Bounds the set of removed members.
@@ -51,6 +51,7 @@ impl State {
             id: token.clone(),
             name,
             role: Role::Joiner,
+            clusters: ClusterScope::ALL,
             secret_sha256: secret_sha256.clone(),
             created_at: self.now,
             expires_at: Some(*expires_at),

@@ -20,6 +20,7 @@ mod revert;
 mod review;
 mod roles;
 mod rollout;
+mod scope;
 mod staging;
 mod staleness;
 mod tokens;
@@ -30,7 +31,7 @@ mod tests;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::cluster::{FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX};
+use super::cluster::{FINISHED_PLAN_SHARDS_MAX, FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX};
 use super::text::pluralize;
 use super::{
     Applied, AuditEvent, AuditRecord, COMMAND_VERSION, Cluster, Command, Event, Idempotency, IdempotencyRecord, Op,
@@ -183,8 +184,8 @@ impl State {
                 self.check_term(*term)?;
                 self.dispatch(context, what)
             }
-            Op::CreateToken { id, name, role, secret_sha256, expires_at } => {
-                self.create_token(id, name, *role, secret_sha256, *expires_at)
+            Op::CreateToken { id, name, role, clusters, secret_sha256, expires_at } => {
+                self.create_token(id, name, *role, clusters, secret_sha256, *expires_at)
             }
             Op::RevokeToken { id, may_be_last } => self.revoke_token(id, *may_be_last),
         }
@@ -230,7 +231,9 @@ impl State {
         }
         let Some(id) = &by.token else { return Ok(()) };
         match self.tokens.get(id) {
-            Some(token) if token.role == by.role && token.expires_at.is_none_or(|end| self.now < end) => Ok(()),
+            Some(token) if token.role == by.role && token.expires_at.is_none_or(|end| self.now < end) => {
+                self.check_scope(token, op)
+            }
             _ => forbidden(format!("{}: token {id} is revoked or expired", op.name())),
         }
     }
@@ -334,7 +337,8 @@ impl Cluster {
             return;
         }
         let finished = self.plans.values().filter(|record| record.state.is_final()).count();
-        let surplus = finished.saturating_sub(FINISHED_PLANS_MAX);
+        let limit = FINISHED_PLANS_MAX.min(FINISHED_PLAN_SHARDS_MAX / self.shards.len().max(1));
+        let surplus = finished.saturating_sub(limit);
         if surplus == 0 {
             return;
         }

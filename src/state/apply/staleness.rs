@@ -76,7 +76,7 @@ impl Cluster {
                 }
             }
         }
-        let known = |id: &ShardId| plan.body.shards.iter().any(|planned| planned.id == *id);
+        let known = |id: &ShardId| plan.body.shards.binary_search_by(|planned| planned.id.cmp(id)).is_ok();
         changes.extend(self.shards.keys().filter(|id| !known(id)).map(|id| format!("shard {id} was added")));
         changes
     }

@@ -1,8 +1,8 @@
 //! Creating and revoking tokens. Only the hash of a secret is stored.
 
 use super::Outcome;
-use crate::domain::{Instant, PrincipalName, Rejection, Role, TokenId};
-use crate::state::cluster::TOKENS_MAX;
+use crate::domain::{ClusterScope, Instant, PrincipalName, Rejection, Role, TokenId};
+use crate::state::cluster::{CLUSTERS_MAX, TOKENS_MAX};
 use crate::state::{AuditEvent, Receipt, State, Token};
 
 impl State {
@@ -11,6 +11,7 @@ impl State {
         id: &TokenId,
         name: &PrincipalName,
         role: Role,
+        clusters: &ClusterScope,
         secret_sha256: &str,
         expires_at: Option<Instant>,
     ) -> Result<Outcome, Rejection> {
@@ -23,15 +24,24 @@ impl State {
         if expires_at.is_some_and(|end| end <= self.now) {
             return Err(Rejection::invalid("expires_at", &"must be in the future"));
         }
+        if clusters.names().is_some_and(|names| !(1..=CLUSTERS_MAX).contains(&names.len())) {
+            let reason = format!("expected 1 to {CLUSTERS_MAX} cluster names; omit the field to allow all clusters");
+            return Err(Rejection::invalid("clusters", &reason));
+        }
         self.insert_token(Token {
             id: id.clone(),
             name: name.clone(),
             role,
+            clusters: clusters.clone(),
             secret_sha256: secret_sha256.to_owned(),
             created_at: self.now,
             expires_at,
         })?;
-        Ok(outcome(id, AuditEvent::TokenCreated { name: name.clone(), role }))
+        let mut created = outcome(id, AuditEvent::TokenCreated { name: name.clone(), role });
+        if !clusters.is_all() {
+            created.audit.push(AuditEvent::TokenLimited { clusters: clusters.clone() });
+        }
+        Ok(created)
     }
 
     /// Stores a token. The caller must validate its role.
@@ -52,8 +62,10 @@ impl State {
 
     pub(super) fn revoke_token(&mut self, id: &TokenId, may_be_last: bool) -> Result<Outcome, Rejection> {
         let token = self.tokens.get(id).cloned().ok_or_else(|| Rejection::not_found("token", id))?;
-        let is_valid_admin =
-            |token: &Token| token.role == Role::Admin && token.expires_at.is_none_or(|end| self.now < end);
+        // A scoped admin cannot create tokens, so it does not count.
+        let is_valid_admin = |token: &Token| {
+            token.role == Role::Admin && token.clusters.is_all() && token.expires_at.is_none_or(|end| self.now < end)
+        };
         let is_permanent_admin = |token: &Token| is_valid_admin(token) && token.expires_at.is_none();
         let others = |kind: &dyn Fn(&Token) -> bool| self.tokens.values().any(|other| other.id != *id && kind(other));
         // An expiring token cannot replace a permanent one: administrators would be locked out when it expires.

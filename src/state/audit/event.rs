@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::domain::{
-    Action, ActionId, Address, Cause, ClusterName, DataLossReport, Digest, DriverKind, Epoch, Generation, MemberId,
-    NodeId, NodeState, PlanId, PrincipalName, Role, ShardId, Slot, Version, Weight, Zone,
+    Action, ActionId, Address, Cause, ClusterName, ClusterScope, DataLossReport, Digest, DriverKind, Epoch, Generation,
+    MemberId, NodeId, NodeState, PlanId, PrincipalName, Role, ShardId, Slot, Version, Weight, Zone,
 };
 use crate::state::SteerVerb;
 
@@ -64,6 +64,7 @@ pub enum AuditEvent {
     ActionFailed { action: ActionId, slots: usize, reverting: bool, error: Cause },
 
     TokenCreated { name: PrincipalName, role: Role },
+    TokenLimited { clusters: ClusterScope },
     TokenRevoked { name: PrincipalName, role: Role },
 
     MemberAdded { member: MemberId, address: String },

@@ -118,6 +118,7 @@ impl Display for AuditEvent {
                 write!(f, "{action} {result} ({}): {}", pluralize(*slots, "slot"), error.message)
             }
 
+            Self::TokenLimited { clusters } => write!(f, "limited to clusters {clusters}"),
             Self::TokenCreated { name, role } => write!(f, "token created for {name}, role {role}"),
             Self::TokenRevoked { name, role } => write!(f, "token revoked for {name}, role {role}"),
 

@@ -12,12 +12,14 @@ mod faults;
 mod group;
 mod import;
 mod joining;
+mod large_cluster;
 mod membership;
 mod on_call;
 mod peer_address;
 mod peer_auth;
 mod placement;
 mod removal;
+mod scoped_tokens;
 mod smoke;
 mod store_identity;
 

@@ -53,7 +53,7 @@ async fn peer_listener_rejects_non_members_and_invalid_requests() {
     assert_eq!(post("/raft/v1/1/vote", &group, "first", vec![b' '; 65 << 10]).await.0, 413);
     assert_eq!(post("/raft/v1/1/append", &group, "first", vec![b' '; (64 << 20) + 1]).await.0, 413);
 
-    let large = Command { reason: Some("x".repeat(512 << 10)), ..create("b") };
+    let large = Command { reason: Some("x".repeat(16 << 20)), ..create("b") };
     assert!(matches!(member.raft.submit(large).await, Err(RaftError::TooLarge { .. })));
     member.stop().await;
 }

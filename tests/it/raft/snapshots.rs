@@ -1,17 +1,20 @@
-//! Slow snapshot transfers to a joining member during writes.
+//! Slow and large snapshot transfers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use slotkeeper::cluster_nodes::{ImportedCluster, adopt};
 use slotkeeper::domain::MemberId;
 use slotkeeper::raft::{Config, GroupChange, Join, Raft, Tuning};
-use slotkeeper::state::Command;
+use slotkeeper::state::{Change, Command, Op};
 use tempfile::TempDir;
 
 use super::{
-    Member, churn, config, create, eventually, fast_tuning, first_entry, leader_of, must_submit, wait_for_same_state,
+    GroupConfig, Member, churn, config, create, eventually, fast_tuning, first_entry, leader_of, must_submit,
+    wait_for_same_state,
 };
 use crate::support::network::Network;
+use crate::support::nodes_text;
 
 /// Enough audit records for a snapshot of more than two 1 MiB chunks.
 const WRITES: usize = 1_600;
@@ -171,4 +174,32 @@ async fn purge_during_snapshot_transfer_blocks_no_learner_or_write() {
         assert!(Instant::now() < deadline, "the learner does not catch up");
     }
     fixture.finish(learner).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cluster_of_4096_shards_is_transferred_in_a_snapshot() {
+    let group = GroupConfig::new(Tuning { snapshot_every: 10, entries_kept: 2, ..Tuning::default() }).await;
+    let mut members = group.start_all().await;
+    must_submit(&members[0].raft, &create("large")).await;
+    wait_for_same_state(&members).await;
+    members.pop().unwrap().stop().await;
+
+    let ImportedCluster { nodes, shards, table, .. } = adopt(nodes_text::generate(4096).as_bytes(), None).unwrap();
+    let changes = vec![Change::Import { nodes, shards, table, replaces: None }];
+    let op = Op::Change { cluster: "large".parse().unwrap(), changes, plan: None };
+    let index = must_submit(&members[0].raft, &Command { op, ..create("large") }).await.index;
+    let is_purged = |config: &Config| first_entry(&config.data_dir).is_some_and(|first| first > index);
+    eventually("the import is purged from both logs", || async {
+        must_submit(&members[0].raft, &create("large")).await;
+        group.configs[..2].iter().all(is_purged)
+    })
+    .await;
+
+    members.push(group.start(2).await);
+    members[2].recovered().await;
+    wait_for_same_state(&members).await;
+    assert_eq!(members[2].raft.read(|state| state.clusters.values().next().unwrap().nodes.len()), 8192);
+    for member in members {
+        member.stop().await;
+    }
 }

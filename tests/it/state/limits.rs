@@ -80,6 +80,21 @@ fn oldest_finished_plan_is_evicted_unless_just_finished() {
 }
 
 #[test]
+fn large_cluster_keeps_fewer_finished_plans() {
+    let mut fixture = Fixture::new();
+    for number in 0..30 {
+        fixture.ok(&format!("plan main p-{number} a>b:1"));
+        fixture.ok(&format!("withdraw main p-{number}"));
+    }
+    let empty: Vec<_> = (0..4094).map(|number| format!("s-{number}=")).collect();
+    let version = fixture.0.clusters[&id::<ClusterName>("main")].version();
+    fixture.ok(&format!("change main import replaces={version} a=0-8191 b=8192-16383 {}", empty.join(" ")));
+    fixture.ok("plan main last a>b:1");
+    fixture.ok("withdraw main last");
+    assert_eq!(fixture.0.clusters[&id::<ClusterName>("main")].plans.len(), 24);
+}
+
+#[test]
 fn oldest_idempotency_key_is_evicted_first() {
     let mut fixture = Fixture::new();
     for number in 0..=IDEMPOTENCY_KEYS_MAX {

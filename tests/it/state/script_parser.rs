@@ -7,9 +7,9 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use slotkeeper::domain::{
-    Action, ActionId, ActionKind, Base, Cause, CauseCode, Certificate, Check, CheckLevel, DriverKind, Goal, Host,
-    Instant, Intent, Limits, Node, NodeState, Plan, PlanBody, PlanMetrics, Policy, Principal, PrincipalName, Quota,
-    Role, Shard, ShardBounds, ShardChange, ShardId, SlotTable, Summary, Tolerance, Weight,
+    Action, ActionId, ActionKind, Base, Cause, CauseCode, Certificate, Check, CheckLevel, ClusterScope, DriverKind,
+    Goal, Host, Instant, Intent, Limits, Node, NodeState, Plan, PlanBody, PlanMetrics, Policy, Principal,
+    PrincipalName, Quota, Role, Shard, ShardBounds, ShardChange, ShardId, SlotTable, Summary, Tolerance, Weight,
 };
 use slotkeeper::state::{
     COMMAND_VERSION, Change, Cluster, Command, Failover, Idempotency, Op, Place, State, SteerVerb,
@@ -155,6 +155,9 @@ fn op(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
             id: id(words.word(1)),
             name: id(words.word(2)),
             role: id(words.word(3)),
+            clusters: words
+                .get("clusters")
+                .map_or(ClusterScope::ALL, |names: String| ClusterScope::only(names.split(',').map(id))),
             secret_sha256: words.get("secret").unwrap_or_else(|| "ab".repeat(32)),
             expires_at: words.get("expires").map(|seconds: u64| Instant(seconds * 1000)),
         },

@@ -61,9 +61,9 @@ async fn purged_rows_are_ignored_before_deletion() {
 /// An entry slightly larger than `bytes`.
 fn large(index: u64, bytes: usize) -> Entry {
     let Entry { log_id, payload } = entry(index);
-    let EntryPayload::Normal(Request(command)) = payload else { unreachable!("it is a command") };
-    let command = Command { reason: Some("x".repeat(bytes)), ..Command::clone(&command) };
-    Entry { log_id, payload: EntryPayload::Normal(Request(Arc::new(command))) }
+    let EntryPayload::Normal(request) = payload else { unreachable!("it is a command") };
+    let command = Command { reason: Some("x".repeat(bytes)), ..request.command().clone() };
+    Entry { log_id, payload: EntryPayload::Normal(Request::new(command)) }
 }
 
 #[tokio::test]

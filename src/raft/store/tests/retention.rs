@@ -13,7 +13,7 @@ fn note(index: u64) -> Entry {
     let by = Principal { role: crate::domain::Role::Admin, ..by };
     let op = Op::Note { what: AuditOnlyOp::Backup };
     let command = Command { version: COMMAND_VERSION, at: Instant(index), by, reason: None, idempotency: None, op };
-    Entry { log_id: log_id(index), payload: EntryPayload::Normal(Request(Arc::new(command))) }
+    Entry { log_id: log_id(index), payload: EntryPayload::Normal(Request::new(command)) }
 }
 
 async fn apply_notes(machine: &mut StateMachine, indexes: std::ops::Range<u64>) {

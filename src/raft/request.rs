@@ -1,0 +1,100 @@
+//! The payload of a log entry: a command and its JSON encoding.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::value::{RawValue, to_raw_value};
+
+use super::peer::client::transfer_time;
+use super::runtime::run_blocking;
+use crate::state::Command;
+
+/// A command above this size takes long enough to parse and apply that it could delay heartbeats.
+const LARGE_BYTES: usize = 64 << 10;
+
+/// A command, shared by the log, the network and the state machine.
+///
+/// The submitter encodes the command once. The Raft thread only copies that encoding to the store and to followers.
+#[derive(Clone, Debug)]
+pub(crate) struct Request {
+    command: Arc<Command>,
+    json: Arc<RawValue>,
+}
+
+impl Request {
+    pub(crate) fn new(command: Command) -> Self {
+        let json = to_raw_value(&command).expect("all map keys are strings or numbers");
+        Self { command: Arc::new(command), json: json.into() }
+    }
+
+    pub(crate) fn command(&self) -> &Command {
+        &self.command
+    }
+
+    /// Returns the encoded size.
+    pub(crate) fn bytes(&self) -> usize {
+        self.json.get().len()
+    }
+
+    pub(crate) fn is_large(&self) -> bool {
+        self.bytes() > LARGE_BYTES
+    }
+
+    /// Extends a timeout that suits a small command by the time needed to send this one to a peer.
+    pub(crate) fn scale_timeout(&self, timeout: Duration) -> Duration {
+        timeout + transfer_time(self.bytes().saturating_sub(LARGE_BYTES))
+    }
+}
+
+/// Parses a peer message that contains commands. A large message does not block the other Raft tasks.
+pub(crate) fn parse_message<'a, T: Deserialize<'a>>(body: &'a [u8]) -> serde_json::Result<T> {
+    let parse = || serde_json::from_slice(body);
+    if body.len() > LARGE_BYTES { run_blocking(parse) } else { parse() }
+}
+
+impl Serialize for Request {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.json.serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Request {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let json = Box::<RawValue>::deserialize(deserializer)?;
+        let command = serde_json::from_str(json.get()).map_err(D::Error::custom)?;
+        Ok(Self { command, json: json.into() })
+    }
+}
+
+impl PartialEq for Request {
+    fn eq(&self, other: &Self) -> bool {
+        self.command == other.command
+    }
+}
+
+impl Eq for Request {}
+
+impl fmt::Display for Request {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "command of {} at {}", self.command.by.name, self.command.at.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::Op;
+    use crate::state::fixture::command;
+
+    #[test]
+    fn request_has_the_encoding_and_size_of_its_command() {
+        let command = command(1, Op::Expire);
+        let (text, request) = (serde_json::to_vec(&command).unwrap(), Request::new(command));
+        assert_eq!(serde_json::to_vec(&request).unwrap(), text);
+        assert_eq!(request.bytes(), text.len());
+        assert_eq!(parse_message::<Request>(&text).unwrap(), request);
+    }
+}
