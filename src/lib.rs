@@ -39,6 +39,9 @@ pub mod controller;
 pub mod executor;
 #[cfg(feature = "server")]
 #[doc(hidden)]
+pub mod monitor;
+#[cfg(feature = "server")]
+#[doc(hidden)]
 pub mod server;
 pub mod client;
 #[cfg(feature = "server")]

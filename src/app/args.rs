@@ -52,6 +52,15 @@ pub struct ServeArgs {
     /// Write the first admin token to this file (mode 0600) instead of printing it
     #[arg(long, env = "SLOTKEEPER_ADMIN_TOKEN_FILE", value_name = "FILE")]
     pub admin_token_file: Option<PathBuf>,
+    /// URL to notify when a plan awaits review or a rollout is blocked or finished
+    #[arg(long, value_name = "URL", hide_env_values = true)]
+    pub webhook_url: Option<String>,
+    /// File with the secret that signs notifications; required with --webhook-url
+    #[arg(long, value_name = "FILE")]
+    pub webhook_secret_file: Option<PathBuf>,
+    /// How long to retry a notification; defaults to 1h
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    pub webhook_retry_period: Option<std::time::Duration>,
     /// Format of the log on stderr
     #[arg(long, value_enum, default_value_t)]
     pub log_format: LogFormat,

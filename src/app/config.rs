@@ -8,6 +8,7 @@ use serde::Deserialize;
 
 use crate::domain::{Address, MemberId, is_peer_address, is_plain_number};
 use crate::driver::redis::Secret;
+use crate::monitor::WebhookConfig;
 use crate::raft;
 
 use super::args::{DevArgs, LogFormat, ServeArgs};
@@ -47,6 +48,8 @@ pub struct Config {
     pub seed: Option<Address>,
     /// Connection settings for Redis and Valkey.
     pub redis: RedisTable,
+    /// Where to send notifications.
+    pub webhook: Option<WebhookConfig>,
 }
 
 /// How to join a group.
@@ -93,6 +96,7 @@ impl Config {
     /// Returns [`ConfigError`] if the file is invalid or settings are missing or in conflict.
     pub fn from_serve_args(args: ServeArgs) -> Result<Self, ConfigError> {
         let file = args.config.as_deref().map(read).transpose()?.unwrap_or_default();
+        let webhook = super::webhook::resolve(&args)?;
         let inconsistent = |reason: &str| ConfigError::Inconsistent(reason.to_owned());
         let data_dir = args.data_dir.or(file.data_dir).ok_or_else(|| inconsistent("--data-dir is required"))?;
         let listen = args.listen.or(file.listen).unwrap_or(DEFAULT_LISTEN.parse().expect("a socket address"));
@@ -165,6 +169,7 @@ impl Config {
             admin_token_file,
             log_format: args.log_format,
             seed: None,
+            webhook,
             redis: file.redis,
         })
     }

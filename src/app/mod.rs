@@ -11,6 +11,7 @@ mod run;
 mod telemetry;
 mod validation;
 mod runtimes;
+mod webhook;
 
 pub use args::{DevArgs, LogFormat, ServeArgs, TetherArgs};
 pub use config::{Config, JoinConfig};

@@ -20,6 +20,7 @@ use crate::domain::{Address, ClusterName, DriverKind, Policy};
 use crate::driver::redis::{ConnectionPool, Redis};
 use crate::driver::{Driver, Flip, Manual};
 use crate::executor;
+use crate::monitor::{self, Webhook};
 use crate::raft::{self, OpenError, Raft, Tuning};
 use crate::server::listener::{self, Limits};
 use crate::server::{self, ServerConfig};
@@ -115,6 +116,7 @@ async fn run_controller(
     // Bind first so that a second process on the same ports fails before it opens the store.
     let listener = bind(config.listen).await?;
     let address = listener.local_addr()?;
+    let webhook = webhook(&config, address)?;
     let peer_listener = match config.peer_listen {
         Some(address) => Some(runtimes.raft.spawn(bind(address)).await??),
         None => None,
@@ -135,6 +137,7 @@ async fn run_controller(
     };
     let drivers = executor::drivers([Arc::new(Flip) as Arc<dyn Driver>, Arc::new(Manual), Arc::new(Redis::new(links))]);
     let mut tasks = vec![controller.spawn_background(stopping.clone())];
+    tasks.push(monitor::spawn(controller.clone(), webhook, stopping.clone()));
     {
         let _guard = runtimes.executor.enter();
         controller.set_drivers(drivers.clone());
@@ -223,6 +226,12 @@ enum ExitReason {
 
 async fn bind(address: SocketAddr) -> anyhow::Result<TcpListener> {
     TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address}"))
+}
+
+fn webhook(config: &Config, address: SocketAddr) -> anyhow::Result<Option<Webhook>> {
+    let public_url = format!("http://{address}");
+    let webhook = config.webhook.clone().map(|webhook| Webhook::new(webhook, public_url));
+    webhook.transpose().context("cannot create the webhook client")
 }
 
 fn raft_config(config: &Config, join: Option<raft::Join>) -> raft::Config {

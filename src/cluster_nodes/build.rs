@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::line::{self, Health, Line, Role, quote};
 use super::{ImportedCluster, NodeEntry, ParseError, TEXT_MAX_BYTES, View};
-use crate::domain::{Host, Node, NodeId, NodeState, Shard, ShardId, Slot, SlotRange, SlotTable, Weight};
+use crate::domain::{
+    Host, Node, NodeId, NodeState, Shard, ShardId, Slot, SlotRange, SlotTable, Weight, inflect, plural,
+};
 
 /// The lines and their line numbers, by node ID.
 type Lines = BTreeMap<NodeId, (usize, Line)>;
@@ -39,7 +41,7 @@ pub(super) fn adopt(
     let table = table(&shards, &members).map_err(|reason| malformed(0, reason))?;
     let uncovered = table.unassigned_count();
     if uncovered > 0 {
-        notes.push(format!("{uncovered} slots are unassigned: {}", table.unassigned()));
+        notes.push(format!("{} unassigned: {}", inflect(uncovered, "slot is", "slots are"), table.unassigned()));
     }
     let name = |member: &Member<'_>| Some((member.node.id.clone(), member.line.name.clone()?));
     let names = members.values().filter_map(name).collect();
@@ -244,7 +246,7 @@ fn members(lines: &Lines, is_live: bool) -> Result<(BTreeMap<&NodeId, Member<'_>
             }
             (Role::Master, Health::Good) => NodeState::Active,
             (Role::Master, Health::Addressless) if owned > 0 => {
-                let reason = format!("primary {id} has no address (noaddr) but owns {owned} slots");
+                let reason = format!("primary {id} has no address (noaddr) but owns {}", plural(owned, "slot"));
                 return Err(malformed(*number, reason));
             }
             (Role::Master, _) if owned == 0 => {
@@ -253,8 +255,9 @@ fn members(lines: &Lines, is_live: bool) -> Result<(BTreeMap<&NodeId, Member<'_>
             }
             (Role::Master, _) => {
                 notes.push(format!(
-                    "primary {id} is marked {flag} and owns {owned} slots: imported with max_slots {owned}; its \
-                     slots cannot move until it recovers or fails over; remove the limit afterwards"
+                    "primary {id} is marked {flag} and owns {}: imported with max_slots {owned}; its \
+                     slots cannot move until it recovers or fails over; remove the limit afterwards",
+                    plural(owned, "slot")
                 ));
                 NodeState::Active
             }

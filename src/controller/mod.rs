@@ -9,6 +9,7 @@ mod ids;
 mod members;
 mod nodes;
 mod planning;
+mod telemetry;
 #[cfg(feature = "test-util")]
 mod testing;
 mod tokens;
@@ -36,14 +37,15 @@ pub use self::nodes::import::{ImportOptions, ImportResult};
 pub use self::nodes::slot_stats::{LiveSlotStats, SlotStats};
 pub use self::nodes::survey::{DriftReport, Drivers};
 pub use self::planning::explain::Subject;
+pub use self::telemetry::Counters;
 #[cfg(feature = "test-util")]
 pub use self::testing::InMemoryGroup;
 pub use self::tokens::Bearer;
 pub use crate::driver::nodes::Candidate;
 pub use crate::raft::{BOUNDS_US, Backup, CommitLatency, Freshness, LEADER_SILENCE_MAX_MS, LeaderStatus, Status};
 pub use crate::state::{
-    Approval, AuditRecord, Change, Cluster, Failover, Idempotency, Op, Place, PlanRecord, Receipt, SteerVerb, Token,
-    Versioned,
+    Approval, AuditRecord, Change, Cluster, Failover, Idempotency, Op, Place, PlanRecord, Receipt, StateChange,
+    SteerVerb, Token, Transition, Versioned,
 };
 
 /// One member's handle to the controller. Cheap to clone.
@@ -60,6 +62,7 @@ struct Inner {
     /// The current token ids, watched to detect revocations.
     tokens: watch::Sender<Vec<TokenId>>,
     drivers: OnceLock<Drivers>,
+    counters: Counters,
     /// The drift that the leader last observed in each cluster.
     observed: Mutex<BTreeMap<ClusterName, nodes::monitor::DriftTracker>>,
 }
@@ -170,6 +173,7 @@ impl Controller {
                 random,
                 tokens,
                 drivers: OnceLock::new(),
+                counters: Counters::default(),
                 observed: Mutex::default(),
             }),
         }

@@ -57,6 +57,19 @@ pub enum RolloutVerb {
 }
 
 impl RolloutState {
+    /// All states.
+    pub const ALL: [Self; 9] = [
+        Self::Running,
+        Self::Paused,
+        Self::Blocked,
+        Self::Aborting,
+        Self::RollingBack,
+        Self::Succeeded,
+        Self::CompletedWithDataLoss,
+        Self::Aborted,
+        Self::RolledBack,
+    ];
+
     /// All valid transitions as `(from, verb, to)`.
     pub const TRANSITIONS: [(Self, RolloutVerb, Self); 19] = [
         (Self::Running, RolloutVerb::Pause, Self::Paused),

@@ -28,7 +28,7 @@ pub use self::flip::Flip;
 pub use self::lease::Lease;
 pub use self::manual::Manual;
 pub use self::nodes::{LeaseGuard, NodeAdmin};
-pub use self::progress::ProgressReporter;
+pub use self::progress::{MigrationCounters, ProgressReporter};
 pub use self::reason::{Hint, Reason};
 #[cfg(feature = "test-util")]
 pub use self::scripted::{Script, Scripted};

@@ -1,6 +1,7 @@
-//! Reports from running actions to the executor: wait reasons, warnings and data loss.
+//! Reports from running actions to the executor: wait reasons, warnings, data loss and migrated keys.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::{Notify, watch};
@@ -18,6 +19,16 @@ struct Inner {
     reports: Mutex<Reports>,
     changed: Notify,
     ending: watch::Sender<bool>,
+    migrated: Arc<MigrationCounters>,
+}
+
+/// The data moved between the nodes of one cluster, including rollbacks.
+#[derive(Debug, Default)]
+pub struct MigrationCounters {
+    /// Number of keys.
+    pub keys: AtomicU64,
+    /// Estimated memory usage of those keys.
+    pub bytes: AtomicU64,
 }
 
 /// Permanent reports, and how many of them the executor has committed.
@@ -31,6 +42,18 @@ struct Reports {
 }
 
 impl ProgressReporter {
+    /// Creates a reporter that counts migrated keys in `migrated`.
+    #[must_use]
+    pub fn new(migrated: Arc<MigrationCounters>) -> Self {
+        Self(Arc::new(Inner { migrated, ..Inner::default() }))
+    }
+
+    /// Counts keys that have reached their target.
+    pub fn record_migrated(&self, keys: u64, bytes: u64) {
+        self.0.migrated.keys.fetch_add(keys, Ordering::Relaxed);
+        self.0.migrated.bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
     /// Sets or clears the reason why an action is waiting.
     pub fn set_waiting(&self, action: ActionId, reason: Option<Reason>) {
         let mut waiting = self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner);

@@ -17,11 +17,11 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
-use tracing::{info, warn};
+use tracing::{debug, warn};
 
+pub use self::leadership::run_while_leader;
 pub use self::observer::observe;
 
-use self::leadership::run_while_leader;
 use self::runner::RolloutRunner;
 use crate::controller::{Caller, ControlError, Controller, Op};
 use crate::domain::{ClusterName, DriverKind};
@@ -62,7 +62,7 @@ async fn run_term(controller: &Controller, drivers: &Arc<Drivers>, term: u64) {
         warn!(term, %error, "could not confirm leadership; retrying");
         sleep(TERM_RETRY_DELAY).await;
     }
-    info!(term, "became leader");
+    debug!(term, "executor started");
     let mut applied = controller.applied();
     let mut running: BTreeSet<ClusterName> = BTreeSet::new();
     let mut tasks = JoinSet::new();

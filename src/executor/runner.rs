@@ -97,7 +97,7 @@ impl RolloutRunner {
                 info!(cluster = %self.cluster, plan = %record.plan.id, term = self.term, "executing rollout");
                 self.plan = Some(record.plan.id.clone());
                 (local, calls) = (LocalProgress::new(self.now_ms()), InFlightCalls::new());
-                self.progress = ProgressReporter::default();
+                self.progress = ProgressReporter::new(self.controller.counters().migration(&self.cluster));
             }
             let Some(driver) = self.drivers.get(&cluster.driver).cloned() else {
                 return self.block_without_driver(&cluster, record).await;

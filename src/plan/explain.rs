@@ -2,7 +2,7 @@
 
 use crate::domain::{
     Action, ActionKind, Band, Goal, HotSlot, LoadReport, Objective, PlacementGoal, Plan, ShardChange, ShardId,
-    ShardLoad, ShardState, Slot, SlotSet, Tolerance,
+    ShardLoad, ShardState, Slot, SlotSet, Tolerance, inflect, plural,
 };
 
 /// A slot's ownership at the time the plan was created.
@@ -334,7 +334,7 @@ impl<'a> Explainer<'a> {
             let more = match more {
                 0 => String::new(),
                 1 => " and another shard".to_owned(),
-                more => format!(" and {more} other shards"),
+                more => format!(" and {}", plural(more, "other shard")),
             };
             let shown = others.iter().take(SHOWN).cloned().collect::<Vec<_>>().join(", ");
             (!others.is_empty()).then(|| format!("it {activity}: {shown}{more}"))
@@ -369,12 +369,12 @@ impl<'a> Explainer<'a> {
         let more = if more > 0 { format!(" and {more} more") } else { String::new() };
         lines.push(format!("{shard} will have primary {} and replicas {}{more}", placed.primary, names.join(", ")));
         lines.push(format!(
-            "{} nodes change shard and {} shards fail over in total; no placement of {replicas} replicas spread by {} \
-             changes fewer than {} nodes",
-            placement.changes,
-            placement.failovers,
+            "{} shard and {} over in total; no placement of {} spread by {} changes fewer than {}",
+            inflect(placement.changes, "node changes", "nodes change"),
+            inflect(placement.failovers, "shard fails", "shards fail"),
+            plural(replicas, "replica"),
             spread.as_str(),
-            placement.lower_bound
+            plural(placement.lower_bound, "node")
         ));
         lines
     }
@@ -383,14 +383,17 @@ impl<'a> Explainer<'a> {
     fn bound(&self) -> String {
         let (summary, certificate) = (&self.plan.body.summary, &self.plan.body.certificate);
         if let Some(reverted) = &self.plan.reverts {
-            return format!("the plan reverts {reverted}: {} slots move back, regardless of balance", summary.slots);
+            return format!(
+                "the plan reverts {reverted}: {} back, regardless of balance",
+                inflect(summary.slots, "slot moves", "slots move")
+            );
         }
         if self.repairs() > 0 {
             let changes = match summary.assigned {
                 0 => "changes no owner".to_owned(),
                 adopted => format!("assigns {adopted} previously unassigned"),
             };
-            return format!("the plan repairs {} slots and {changes}, regardless of balance", self.repairs());
+            return format!("the plan repairs {} and {changes}, regardless of balance", plural(self.repairs(), "slot"));
         }
         let goal = goal(self.plan.intent.goal);
         if let Some(load) = &self.plan.body.figures.load {
@@ -398,12 +401,17 @@ impl<'a> Explainer<'a> {
             let none = if load.total == 0 { no_load_message(load) + "; " } else { String::new() };
             let qualifier = hot_slot_qualifier(Some(load));
             return format!(
-                "{none}{slots} slots move in total; no plan for {goal}{qualifier} moves fewer than {bound}"
+                "{none}{} in total; no plan for {goal}{qualifier} moves fewer than {bound}",
+                inflect(slots, "slot moves", "slots move")
             );
         }
         format!(
-            "{} slots move in total; no plan for {goal} moves fewer than {} (surplus {}, deficit {}, unassigned {})",
-            summary.slots, summary.lower_bound, certificate.surplus, certificate.deficit, certificate.unassigned
+            "{} in total; no plan for {goal} moves fewer than {} (surplus {}, deficit {}, unassigned {})",
+            inflect(summary.slots, "slot moves", "slots move"),
+            summary.lower_bound,
+            certificate.surplus,
+            certificate.deficit,
+            certificate.unassigned
         )
     }
 
@@ -491,7 +499,7 @@ fn goal(goal: Goal) -> String {
         Goal::Balance { tolerance } => format!("balance within {} %", tolerance.percent()),
         Goal::BalanceAbove { trigger } => format!("balance above {} %", trigger.percent()),
         Goal::DrainOnly => "drain_only".to_owned(),
-        Goal::Budget { max_moves } => format!("these counts (the best reachable in {max_moves} moves)"),
+        Goal::Budget { max_moves } => format!("these counts (the best reachable in {})", plural(max_moves, "move")),
         Goal::BalanceLoad { metric, tolerance } => {
             format!("balance of {} within {} %", metric.as_str(), tolerance.percent())
         }

@@ -14,7 +14,7 @@
 use std::collections::BTreeSet;
 
 use crate::domain::{
-    Goal, Limits, LoadMetric, Objective, PlanBody, Shard, ShardId, Slot, SlotTable, Statistics, Tolerance,
+    Goal, Limits, LoadMetric, Objective, PlanBody, Shard, ShardId, Slot, SlotTable, Statistics, Tolerance, plural,
 };
 
 use model::goal::{self, TargetCounts};
@@ -144,9 +144,10 @@ fn empty_reason(goal: Goal, indexed: &IndexedInput<'_>) -> String {
             let exact = Bands::exact(&indexed.shares).lower_bound(&indexed.counts, indexed.unassigned).moves;
             match (exact, max_moves) {
                 (0, _) => "every shard already owns its exact share".to_owned(),
-                (moves, 0) => format!("max_moves is 0; {moves} moves would reach exact balance"),
+                (moves, 0) => format!("max_moves is 0; {} would reach exact balance", plural(moves, "move")),
                 (moves, most) => format!(
-                    "the balance cannot be improved within max_moves {most}; {moves} moves would reach exact balance"
+                    "the balance cannot be improved within max_moves {most}; {} would reach exact balance",
+                    plural(moves, "move")
                 ),
             }
         }

@@ -506,11 +506,17 @@ impl Raft {
 /// Publishes leadership changes and calls `on_fatal` if the Raft core stops unexpectedly.
 async fn watch_core(weak: std::sync::Weak<Inner>, core: Core, on_fatal: FatalHook) {
     let mut metrics = core.metrics();
+    let mut last_leader = None;
     loop {
-        let (term, running) = {
+        let (term, leader, running) = {
             let now = metrics.borrow_watched();
-            (current_leader_term(&now), now.running_state.clone())
+            let leader = now.current_leader.map(|id| (id, now.current_term));
+            (current_leader_term(&now), leader, now.running_state.clone())
         };
+        if let Some((leader, term)) = leader.filter(|_| leader != last_leader) {
+            let previous = last_leader.replace((leader, term)).map(|(id, _)| id);
+            tracing::info!(leader, previous, term, "leader changed");
+        }
         let Some(inner) = weak.upgrade() else { return };
         inner.leader_term.publish(term);
         if let Err(error) = running {

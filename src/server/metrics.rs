@@ -1,14 +1,19 @@
-//! HTTP, Raft, cluster and process metrics in the `OpenMetrics` text format.
+//! HTTP, Raft, cluster and process metrics.
 
-use std::collections::{BTreeMap, HashMap};
+mod clusters;
+
+use std::collections::HashMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{fmt, fs};
 
-use axum::http::{Method, StatusCode};
+use axum::http::header::ACCEPT;
+use axum::http::{HeaderMap, Method, StatusCode};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{
-    DescriptorEncoder, EncodeLabelSet, EncodeLabelValue, EncodeMetric, LabelValueEncoder, NoLabelSet,
+    DescriptorEncoder, EncodeLabelSet, EncodeLabelValue, EncodeMetric, LabelValueEncoder, NoLabelSet, prometheus_text,
+    text,
 };
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
@@ -17,14 +22,36 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 
+use self::clusters::ClusterCollector;
 use super::routes::ROUTES;
 use crate::controller::{BOUNDS_US, CommitLatency, Controller};
+use crate::domain::ClusterScope;
 
-/// The media type of [`Metrics::render`].
-pub const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+/// A text exposition format.
+#[derive(Clone, Copy)]
+pub enum Format {
+    Prometheus,
+    OpenMetrics,
+}
+
+impl Format {
+    /// Selects `OpenMetrics` only on request, because tools such as `promtool` cannot read it.
+    pub fn negotiate(headers: &HeaderMap) -> Self {
+        let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
+        if accept.contains("application/openmetrics-text") { Self::OpenMetrics } else { Self::Prometheus }
+    }
+
+    pub const fn media_type(self) -> &'static str {
+        match self {
+            Self::Prometheus => prometheus_text::CONTENT_TYPE,
+            Self::OpenMetrics => "application/openmetrics-text; version=1.0.0; charset=utf-8",
+        }
+    }
+}
 
 /// The server's metrics and their registry.
 pub struct Metrics {
+    controller: Controller,
     registry: Registry,
     requests: Family<RequestLabels, Counter>,
     duration: Family<RouteLabels, Histogram>,
@@ -93,11 +120,11 @@ impl Metrics {
         registry.register_with_unit("http_request_duration", help, Unit::Seconds, duration.clone());
         let panics = Counter::default();
         registry.register("http_panics", "Requests whose handler panicked", panics.clone());
-        registry.register_collector(Box::new(ControllerCollector { controller }));
+        registry.register_collector(Box::new(ControllerCollector { controller: controller.clone() }));
         let route =
             |path| (path, RouteMetrics { label: Arc::from(path), duration: OnceLock::new(), get_ok: OnceLock::new() });
         let routes = ROUTES.iter().map(|listed| route(listed.path)).chain([route("none")]).collect();
-        Self { registry: root, requests, duration, panics, routes }
+        Self { controller, registry: root, requests, duration, panics, routes }
     }
 
     pub fn record_request(&self, method: &Method, route: &str, status: StatusCode, elapsed: Duration) {
@@ -129,12 +156,23 @@ impl Metrics {
         self.panics.inc();
     }
 
-    /// Encodes all metrics.
+    /// Encodes all metrics except those of clusters outside `scope`.
     #[must_use]
-    pub fn render(&self) -> String {
-        let mut text = String::new();
-        prometheus_client::encoding::text::encode(&mut text, &self.registry).expect("writing to a String cannot fail");
-        text
+    pub fn render(&self, scope: &ClusterScope, format: Format) -> String {
+        let mut clusters = self.controller.clusters();
+        clusters.retain(|cluster| scope.allows(&cluster.name));
+        let mut scoped = Registry::with_prefix("slotkeeper");
+        scoped.register_collector(Box::new(ClusterCollector { controller: self.controller.clone(), clusters }));
+        let mut out = String::new();
+        let encoded = match format {
+            Format::Prometheus => prometheus_text::encode(&mut out, &self.registry)
+                .and_then(|()| prometheus_text::encode(&mut out, &scoped)),
+            Format::OpenMetrics => {
+                text::encode_registry(&mut out, &self.registry).and_then(|()| text::encode(&mut out, &scoped))
+            }
+        };
+        encoded.expect("writing to a String cannot fail");
+        out
     }
 }
 
@@ -168,31 +206,15 @@ impl Collector for ControllerCollector {
         commit_times(&mut encoder, &status.commit_times)?;
         let roles = [(vec![("role", status.role.to_owned())], 1)];
         gauges(&mut encoder, "raft_role", "1 for the role of this member", roles)?;
-
-        let clusters = self.controller.clusters();
-        let name = |cluster: &crate::controller::Cluster| vec![("cluster", cluster.name.to_string())];
-        let each = |value: fn(&crate::controller::Cluster) -> u64| {
-            clusters.iter().map(move |cluster| (name(cluster), value(cluster))).collect::<Vec<_>>()
-        };
-        gauges(&mut encoder, "cluster_epoch", "Current topology epoch", each(|c| c.epoch.0))?;
-        gauges(&mut encoder, "cluster_generation", "Generation of the cluster", each(|c| c.generation.0))?;
-        gauges(&mut encoder, "cluster_shards", "Shards", each(|c| c.shards.len() as u64))?;
-        gauges(&mut encoder, "cluster_nodes", "Nodes", each(|c| c.nodes.len() as u64))?;
-        let drift = self.controller.observed().into_iter();
-        let drift = drift
-            .map(|((cluster, kind), count)| (vec![("cluster", cluster.to_string()), ("kind", kind.to_owned())], count));
-        let help = "Topology drift observed by the leader, by kind";
-        gauges(&mut encoder, "cluster_drift", help, drift)?;
-        let mut rollouts: BTreeMap<(String, &'static str), u64> = BTreeMap::new();
-        for cluster in &clusters {
-            for rollout in cluster.plans.values().filter_map(|record| record.rollout.as_ref()) {
-                *rollouts.entry((cluster.name.to_string(), rollout.state.as_str())).or_default() += 1;
-            }
+        let counters = self.controller.counters();
+        for (name, help, count) in [
+            ("webhook_delivered", "Notifications that the receiver accepted", &counters.webhook_delivered),
+            ("webhook_failures", "Failed attempts to deliver a notification", &counters.webhook_failures),
+            ("webhook_dropped", "Notifications that were abandoned", &counters.webhook_dropped),
+        ] {
+            counter(&mut encoder, name, help, count.load(Ordering::Relaxed) as f64)?;
         }
-        let rollouts = rollouts
-            .into_iter()
-            .map(|((cluster, state), count)| (vec![("cluster", cluster), ("state", state.to_owned())], count));
-        gauges(&mut encoder, "rollouts", "Retained rollouts, by state", rollouts)
+        Ok(())
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{AuditEvent, AuditHead, IdempotencyCache, Members, Nodes, Shards, StagedChanges, Versioned};
+use super::{AuditEvent, AuditHead, IdempotencyCache, Members, Nodes, Shards, StagedChanges, Transitions, Versioned};
 use crate::domain::{
     ActionId, Check, ClusterId, ClusterName, Digest, DriverKind, Epoch, Generation, Instant, LOST_NODE_ACK, Moving,
     NodeId, Plan, PlanId, PlanState, Policy, Principal, PrincipalName, Role, Rollout, Shard, ShardId, SharedMap,
@@ -55,6 +55,8 @@ pub struct State {
     /// The term of the latest executor. Commands from earlier terms are rejected.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub executor_term: u64,
+    /// Recent state changes of plans and rollouts.
+    pub transitions: Transitions,
 }
 
 /// A managed cluster. Cloning is cheap because clones share unchanged data.

@@ -232,6 +232,11 @@ pub enum Op {
         /// The audited operation.
         what: AuditOnlyOp,
     },
+    /// Record that the webhook has processed all transitions up to `seq`.
+    AdvanceWebhook {
+        /// The sequence number of a transition.
+        seq: u64,
+    },
     /// Fence the executors of all earlier terms.
     Lead {
         /// The term of the new leader.
@@ -490,6 +495,7 @@ impl Op {
                 AuditOnlyOp::Move { .. } => "member.update",
                 AuditOnlyOp::Backup => "snapshot.save",
             },
+            Self::AdvanceWebhook { .. } => "webhook.advance",
             Self::Lead { .. } => "lead",
             Self::InTerm { what, .. } => what.name(),
             Self::CreateToken { .. } => "token.create",
@@ -526,6 +532,7 @@ impl Op {
             | Self::Complete { .. }
             | Self::Observe { .. }
             | Self::Expire
+            | Self::AdvanceWebhook { .. }
             | Self::Lead { .. } => None,
         }
     }

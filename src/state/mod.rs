@@ -14,7 +14,7 @@ mod invariants;
 mod members;
 mod restore;
 mod staged;
-mod text;
+mod transitions;
 mod view;
 
 pub use audit::{
@@ -33,3 +33,4 @@ pub use indexed::{IdempotencyCache, IdempotencyRecord, Nodes, Shards, Versioned}
 pub use members::{Invited, Members};
 pub use restore::Restoration;
 pub use staged::{BeforeAfter, StagedChanges, StagedSettings};
+pub use transitions::{StateChange, Transition, Transitions};

@@ -16,10 +16,11 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("raft", &["domain", "state"]),
     ("controller", &["domain", "plan", "state", "raft", "publish", "cluster_nodes", "driver"]),
     ("executor", &["domain", "driver", "controller"]),
+    ("monitor", &["domain", "wire", "controller", "executor"]),
     ("server", &["domain", "wire", "controller", "publish", "hashing"]),
     ("client", &["domain", "wire"]),
     ("cli", &["domain", "cluster_nodes", "plan", "hashing", "wire", "client"]),
-    ("app", &["domain", "raft", "controller", "executor", "driver", "server", "publish", "client"]),
+    ("app", &["domain", "raft", "controller", "executor", "monitor", "driver", "server", "publish", "client"]),
 ];
 
 /// Forbidden in pure modules: I/O, clocks and other sources of nondeterminism.

@@ -1,12 +1,14 @@
 //! Formats hints from the controller so that the commands in them can be pasted into a shell.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::sync::LazyLock;
 
 use clap::Subcommand as _;
 
 use crate::cli::settings::Settings;
-use crate::cli::term::output::escape;
+use crate::cli::term::output::{Format, Output, escape};
+use crate::cli::term::short_ids::ShortIds;
 use crate::wire::CauseView;
 
 /// All two-word commands, such as `rollout resume`.
@@ -32,6 +34,60 @@ pub fn line(hint: Option<&str>, settings: &Settings) -> String {
     })
 }
 
+/// Text interleaved with hints. Operators paste hints, so only the other text is abbreviated or wrapped.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Report(Vec<Part>);
+
+#[derive(Debug, PartialEq, Eq)]
+enum Part {
+    Text(String),
+    Hint(String),
+}
+
+impl Report {
+    /// Creates a report of one line and its hint.
+    #[must_use]
+    pub fn entry(text: &str, hint: Option<&str>, settings: &Settings) -> Self {
+        Self(vec![Part::Text(format!("{text}\n")), Part::Hint(line(hint, settings))])
+    }
+
+    pub fn push_str(&mut self, text: &str) {
+        match self.0.last_mut() {
+            Some(Part::Text(last)) => last.push_str(text),
+            _ => self.0.push(Part::Text(text.to_owned())),
+        }
+    }
+
+    pub fn append(&mut self, other: Self) {
+        self.0.extend(other.0);
+    }
+
+    /// Joins the parts, abbreviating long ids unless the format is wide.
+    #[must_use]
+    pub fn render(&self, output: Output) -> String {
+        self.render_with(output, str::to_owned)
+    }
+
+    /// Like [`Self::render`], and applies `layout` to the text between hints.
+    #[must_use]
+    pub fn render_with(&self, output: Output, layout: impl Fn(&str) -> String) -> String {
+        let texts = self.0.iter().map(|(Part::Text(text) | Part::Hint(text))| text.as_str());
+        let ids = if output.format == Format::Wide { ShortIds::full() } else { ShortIds::within(texts) };
+        let parts = self.0.iter().map(|part| match part {
+            Part::Text(text) => layout(&ids.shorten(text)),
+            Part::Hint(hint) => hint.clone(),
+        });
+        parts.collect()
+    }
+}
+
+impl fmt::Write for Report {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        self.push_str(text);
+        Ok(())
+    }
+}
+
 /// Prefixes each CLI command in `hint` with the program name and the global flags.
 fn qualify_commands(hint: &str, global_flags: &str) -> String {
     let words: Vec<&str> = hint.split(' ').collect();
@@ -50,7 +106,15 @@ fn qualify_commands(hint: &str, global_flags: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::qualify_commands;
+    use super::*;
+    use crate::cli::settings::GlobalArgs;
+
+    #[test]
+    fn ids_are_abbreviated_except_in_hints() {
+        let (settings, id) = (Settings::resolve_offline(&GlobalArgs::default()).unwrap(), "ab".repeat(20));
+        let report = Report::entry(&format!("hint: {id}"), Some(&id), &settings);
+        assert_eq!(report.render(settings.output), format!("hint: abababab\n      hint: {id}\n"));
+    }
 
     #[test]
     fn only_cli_commands_get_the_global_flags() {

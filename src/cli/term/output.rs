@@ -8,6 +8,7 @@ use serde::Serialize;
 
 use crate::cli::error::CliError;
 use crate::cli::term::short_ids::ShortIds;
+pub use crate::domain::plural;
 
 /// Maximum line width of human-readable output.
 pub const WIDTH: usize = 94;
@@ -77,16 +78,13 @@ impl Output {
         self.text(&self.shorten_ids(text))
     }
 
-    /// Abbreviates long ids unless the format is wide. Hint lines keep full ids because operators paste them.
+    /// Abbreviates long ids unless the format is wide.
     #[must_use]
     pub fn shorten_ids(self, text: &str) -> String {
         if self.format == Format::Wide {
             return text.to_owned();
         }
-        let names = ShortIds::within([text]);
-        let line =
-            |line: &str| if line.trim_start().starts_with("hint: ") { line.to_owned() } else { names.shorten(line) };
-        text.split_inclusive('\n').map(line).collect()
+        ShortIds::within([text]).shorten(text)
     }
 
     pub fn json(self, value: &impl Serialize) -> Result<(), CliError> {
@@ -167,13 +165,6 @@ pub fn format_explanation(explanation: &[String], output: Output) -> String {
         }
     }
     text
-}
-
-/// Formats a count with its noun: `1 shard`, `3 shards`.
-#[must_use]
-pub fn plural(number: impl Into<u64>, noun: &str) -> String {
-    let number: u64 = number.into();
-    if number == 1 { format!("1 {noun}") } else { format!("{number} {noun}s") }
 }
 
 /// Escapes control, formatting and bidirectional characters so that untrusted text is safe to print on one line.

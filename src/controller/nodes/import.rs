@@ -6,6 +6,7 @@ use crate::cluster_nodes::{self, ImportedCluster, ParseError};
 use crate::controller::{Caller, Change, Cluster, ControlError, Controller, Op, Receipt, Versioned};
 use crate::domain::{
     Address, ClusterName, DriverKind, Host, Node, NodeId, NodeState, Rejection, Shard, ShardId, SlotTable, Zones,
+    plural,
 };
 use crate::driver::nodes::Discovery;
 
@@ -76,8 +77,10 @@ impl Controller {
         let before = self.cluster(cluster)?;
         let (name, shards, driver) = (&before.name, before.shards.len(), before.driver);
         if shards > 0 && !options.replace {
-            let reason =
-                format!("cluster {name} already has {shards} shards: import into an empty cluster or use --replace");
+            let reason = format!(
+                "cluster {name} already has {}: import into an empty cluster or use --replace",
+                plural(shards, "shard")
+            );
             return Err(Rejection::conflict(reason).into());
         }
         if shards > 0 && !driver.capabilities().observes_nodes {
@@ -89,7 +92,7 @@ impl Controller {
             return Err(Rejection::conflict("cannot import from a seed: the redis driver is not available").into());
         };
         let Discovery { mut imported, keys } = inspector.nodes().discover(seed).await?;
-        imported.notes.push(format!("the primaries hold {keys} keys"));
+        imported.notes.push(format!("the primaries hold {}", plural(keys, "key")));
         if before.driver != DriverKind::Redis {
             imported.notes.push(format!("changed the driver from {} to redis", before.driver.as_str()));
             let caller = Caller { idempotency: None, ..caller.clone() };

@@ -22,6 +22,8 @@ pub(in crate::controller) struct DriftTracker {
     last: BTreeSet<DriftKey>,
     /// The items that appeared in two consecutive surveys and were logged.
     reported: BTreeMap<DriftKey, String>,
+    /// Whether each node replied to the last survey.
+    health: Vec<(NodeId, bool)>,
 }
 
 impl Controller {
@@ -40,13 +42,14 @@ impl Controller {
         let Ok(after) = self.cluster(cluster) else { return Ok(()) };
         let topology = after.topology();
         let expected_changes = survey::expected_changes_between(&before, &after);
+        let health = survey.nodes.iter().map(|(id, node)| (id.clone(), node.report.is_ok())).collect();
         let compared = off_thread(move || {
             let drift = drift::drift(&topology, &survey, &expected_changes);
             (drift, drift::failovers(&topology, &survey, &expected_changes))
         });
         // The task is only cancelled at shutdown.
         let Ok((drift, failovers)) = compared.await else { return Ok(()) };
-        self.log_drift(cluster, &drift);
+        self.record_survey(cluster, &drift, health);
         let failovers: Vec<Failover> = failovers
             .into_iter()
             .map(|failover| Failover { shard: failover.shard, from: failover.from, to: failover.to })
@@ -80,13 +83,20 @@ impl Controller {
         counts
     }
 
+    /// Returns whether each node replied to the last survey. The result is empty unless this member is the leader.
+    #[must_use]
+    pub fn node_health(&self, cluster: &ClusterName) -> Vec<(NodeId, bool)> {
+        let observed = self.inner.observed.lock().unwrap_or_else(PoisonError::into_inner);
+        observed.get(cluster).map(|tracker| tracker.health.clone()).unwrap_or_default()
+    }
+
     /// Discards the tracked drift of every cluster for which `keep` returns false.
     pub fn forget_observed(&self, keep: impl Fn(&ClusterName) -> bool) {
         self.inner.observed.lock().unwrap_or_else(PoisonError::into_inner).retain(|cluster, _| keep(cluster));
     }
 
-    /// Logs drift that has become persistent or has been resolved.
-    fn log_drift(&self, cluster: &ClusterName, drift: &[Drift]) {
+    /// Stores node health, and logs drift that has become persistent or has been resolved.
+    fn record_survey(&self, cluster: &ClusterName, drift: &[Drift], health: Vec<(NodeId, bool)>) {
         let key = |drift: &Drift| (drift.kind, drift.shard.clone(), drift.node.clone());
         let mut observed = self.inner.observed.lock().unwrap_or_else(PoisonError::into_inner);
         let observed = observed.entry(cluster.clone()).or_default();
@@ -105,5 +115,6 @@ impl Controller {
             }
         }
         observed.last = current;
+        observed.health = health;
     }
 }

@@ -190,7 +190,11 @@ impl Redis {
                 busy: &self.busy,
                 loss_check,
             };
-            migration.run(slots).await
+            let outcome = migration.run(slots).await;
+            if outcome == Ok(Outcome::Migrated) {
+                migration.record_migrated().await;
+            }
+            outcome
         } else {
             Ok(Outcome::Classic)
         };

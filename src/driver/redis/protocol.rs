@@ -9,6 +9,7 @@
 use std::fmt::{self, Display};
 
 use crate::cluster_nodes::Flag;
+use crate::domain::plural;
 
 /// The state of a slot on one node. `N` identifies nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -150,9 +151,15 @@ impl<N: Display> Display for Obstacle<N> {
             Self::OwnedElsewhere { node, owner } => write!(f, "{node} reports that {owner} owns the slot"),
             Self::Unowned { node } => write!(f, "{node} reports the slot as unassigned"),
             Self::Imported { node, keys } => {
-                write!(f, "{node} has imported {keys} keys, but neither the source nor the target owns the slot")
+                write!(
+                    f,
+                    "{node} has imported {}, but neither the source nor the target owns the slot",
+                    plural(keys, "key")
+                )
             }
-            Self::Stray { node, keys } => write!(f, "{node} no longer owns the slot but still holds {keys} keys"),
+            Self::Stray { node, keys } => {
+                write!(f, "{node} no longer owns the slot but still holds {}", plural(keys, "key"))
+            }
         }
     }
 }

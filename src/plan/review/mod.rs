@@ -12,7 +12,7 @@ use self::facts::Facts;
 use super::Input;
 use crate::domain::{
     ActionId, ActionKind, Check, CheckLevel, DriverKind, Goal, Limits, Node, NodeId, PlacedShard, PlanBody, Shard,
-    ShardChange, ShardId, ShardState, SlotSet,
+    ShardChange, ShardId, ShardState, SlotSet, inflect, plural,
 };
 
 /// The maximum number of names in one message.
@@ -135,26 +135,28 @@ fn minimal(review: &ReviewInput<'_>) -> Finding {
         // Hot slots make the tolerance unreachable, so the bound then covers only the remaining slots.
         let detail = if load.hot.is_empty() {
             format!(
-                "reaching the tolerance takes at least {bound} moves; this plan does not reach it and moves {slots}"
+                "reaching the tolerance takes at least {}; this plan does not reach it and moves {slots}",
+                plural(bound, "move")
             )
         } else {
             format!(
-                "with the hot slots on the same shards, balancing the rest takes at least {bound} moves; this plan \
-                 moves {slots}"
+                "with the hot slots on the same shards, balancing the rest takes at least {}; this plan \
+                 moves {slots}",
+                plural(bound, "move")
             )
         };
-        Finding::ok("checked", format!("the independent checker agrees: {detail}"))
+        Finding::ok("checked", format!("the independent verifier agrees: {detail}"))
     } else if matches!(review.goal, Goal::BalanceLoad { .. }) && slots != bound {
         Finding::ok(
             "checked",
-            format!("the independent checker agrees: no plan moves fewer than {bound}; this plan moves {slots}"),
+            format!("the independent verifier agrees: no plan moves fewer than {bound}; this plan moves {slots}"),
         )
     } else if slots > bound {
         Finding::warn("not-minimal", format!("{slots} slots move, but the lower bound is {bound}"))
     } else {
         Finding::ok(
             "checked",
-            format!("the independent checker agrees: no plan for this goal moves fewer than {bound}"),
+            format!("the independent verifier agrees: no plan for this goal moves fewer than {bound}"),
         )
     }
 }
@@ -163,9 +165,11 @@ fn placement(review: &ReviewInput<'_>) -> Option<Finding> {
     let placement = review.body.placement.as_ref()?;
     let (changes, failovers) = (placement.changes, placement.failovers);
     let text = format!(
-        "the independent checker agrees: no placement of {} replicas changes fewer than {changes} nodes, and \
-         spreading its primaries as evenly takes at least {failovers} failovers",
-        placement.goal.replicas
+        "the independent verifier agrees: no placement of {} changes fewer than {}, and \
+         spreading its primaries as evenly takes at least {}",
+        plural(placement.goal.replicas, "replica"),
+        plural(changes, "node"),
+        plural(failovers, "failover")
     );
     Some(Finding::ok("placement", text))
 }
@@ -283,7 +287,7 @@ fn all_replicas_replaced(review: &ReviewInput<'_>) -> Option<Finding> {
             "{}: all replicas are replaced, so none is in sync until a full resync completes",
             format_list(names.iter().copied())
         );
-        Finding::warn("no-replica-meanwhile", text)
+        Finding::warn("temporarily-unreplicated", text)
     })
 }
 
@@ -325,7 +329,11 @@ fn repairs(review: &ReviewInput<'_>) -> Option<Finding> {
         0 => String::new(),
         slots => format!("; {slots} unassigned slots are assigned to the shards that have them"),
     };
-    let text = format!("{repaired} slots are closed and returned, with their keys, to their recorded owners{assigned}");
+    let text = inflect(
+        repaired,
+        "slot is closed and returned, with its keys, to its recorded owner",
+        "slots are closed and returned, with their keys, to their recorded owners",
+    ) + &assigned;
     (repaired > 0).then(|| Finding::ok("repair", text))
 }
 
@@ -343,8 +351,11 @@ fn one_way(review: &ReviewInput<'_>) -> Option<Finding> {
         }
     }
     let parts = [(assigned, "assigned without a move"), (repaired, "repaired")];
-    let parts: Vec<String> =
-        parts.iter().filter(|(slots, _)| *slots > 0).map(|(slots, how)| format!("{slots} slots are {how}")).collect();
+    let parts: Vec<String> = parts
+        .iter()
+        .filter(|(slots, _)| *slots > 0)
+        .map(|(slots, how)| format!("{} {how}", inflect(slots, "slot is", "slots are")))
+        .collect();
     let text = format!("{}: a rollback does not undo that", parts.join(", and "));
     (!parts.is_empty()).then(|| Finding::warn("one-way", text))
 }
@@ -362,7 +373,11 @@ fn coverage(review: &ReviewInput<'_>) -> Finding {
     if remaining.is_empty() {
         return Finding::ok("coverage", "every slot has an owner afterwards");
     }
-    let text = format!("{} slots remain unassigned after this plan: {}", remaining.len(), ranges(&remaining));
+    let text = format!(
+        "{} unassigned after this plan: {}",
+        inflect(remaining.len(), "slot remains", "slots remain"),
+        ranges(&remaining)
+    );
     Finding::warn("unassigned", text)
 }
 
@@ -379,7 +394,10 @@ fn open_slots(review: &ReviewInput<'_>) -> Option<Finding> {
         // The preflight checks report slots that are open on the nodes.
         0 if at_nodes => None,
         0 => Some(Finding::ok("open-slots", "no slot is open")),
-        moving => Some(Finding::warn("open-slots", format!("{moving} ranges are still being migrated"))),
+        moving => Some(Finding::warn(
+            "open-slots",
+            format!("{} still being migrated", inflect(moving, "range is", "ranges are")),
+        )),
     }
 }
 

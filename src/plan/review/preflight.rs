@@ -138,7 +138,7 @@ fn alive(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Finding> {
              it without --lost; if another server now has its address, use node set to give it an unused address",
             format_list(names.iter().copied())
         );
-        Finding::fail("lost-node-runs", text)
+        Finding::fail("lost-node-running", text)
     })
 }
 
@@ -198,7 +198,7 @@ fn unready_replicas(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<
     (!messages.is_empty()).then(|| {
         let hint = "wait for the initial sync or restore replication, then run plan refresh; or drain the replica \
             too (with --lost if the primary is lost), which moves the slots to other shards";
-        Finding::fail("replica-out-of-step", format!("{}: {hint}", summarize(&messages)))
+        Finding::fail("replica-not-in-sync", format!("{}: {hint}", summarize(&messages)))
     })
 }
 

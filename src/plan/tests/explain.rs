@@ -296,7 +296,7 @@ fn explains_repair_plan() {
     let cluster = example();
     let body = repair(&cluster.input(), &BTreeMap::from([(Slot::at(5000), id(1))]), &limits()).unwrap();
     let plan = plan_of(&cluster, body);
-    let bound = "the plan repairs 1 slots and changes no owner, regardless of balance";
+    let bound = "the plan repairs 1 slot and changes no owner, regardless of balance";
     let reason = "slot 5000 is repaired with owner s-0001 in action a-1 (wave 1 of 1): the nodes disagreed with the \
         slot table";
     assert_eq!([reason, bound], slot(&cluster, &plan, 5000)[..]);
@@ -308,7 +308,7 @@ fn explains_repair_plan() {
     let body = repair(&cluster.input(), &BTreeMap::from([(Slot::at(5000), id(1))]), &limits()).unwrap();
     let lines = slot(&cluster, &plan_of(&cluster, body), 5000);
     assert!(lines[0].ends_with("the nodes report this owner, but the slot table had none"), "{lines:?}");
-    assert_eq!(lines[1], "the plan repairs 1 slots and assigns 1 previously unassigned, regardless of balance");
+    assert_eq!(lines[1], "the plan repairs 1 slot and assigns 1 previously unassigned, regardless of balance");
 }
 
 /// Odd slots have no load, so they can satisfy `min_slots` without affecting the balance.
@@ -397,7 +397,7 @@ fn explains_placement_and_its_bound() {
         [
             "r1 becomes a replica of s-0000 in action a-1",
             "s-0000 will have primary s-0000 and replicas r1",
-            "2 nodes change shard and 0 shards fail over in total; no placement of 1 replicas spread by zone changes \
+            "2 nodes change shard and 0 shards fail over in total; no placement of 1 replica spread by zone changes \
              fewer than 2 nodes"
         ],
         lines[2..5]

@@ -206,7 +206,7 @@ fn review_qualifies_bound_when_tolerance_is_missed() {
     let bound = body.summary.lower_bound;
     assert!(body.summary.slots == 0 && bound > 0, "{:?}", body.summary);
     let expected = format!(
-        "the independent checker agrees: reaching the tolerance takes at least {bound} moves; this plan does \
+        "the independent verifier agrees: reaching the tolerance takes at least {bound} moves; this plan does \
          not reach it and moves 0"
     );
     assert_eq!(cluster.review_check(goal("5"), &body, "checked").unwrap().text, expected);

@@ -4,16 +4,18 @@ use std::sync::LazyLock;
 
 use axum::Json;
 use axum::extract::State;
+use axum::http::HeaderMap;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use crate::domain::ClusterScope;
 use crate::server::Shared;
 use crate::server::error::ApiError;
 use crate::server::extract::query::Query;
-use crate::server::metrics::OPENMETRICS;
+use crate::server::metrics::Format;
 
 /// The result of a successful health check.
 #[derive(Debug, Serialize, ToSchema)]
@@ -113,11 +115,15 @@ pub async fn readyz(State(app): State<Shared>, Query(query): Query<ReadyQuery>) 
     Err(ApiError::unavailable(failures.join("; ")))
 }
 
-/// Export metrics in the `OpenMetrics` text format.
+/// Export metrics.
+///
+/// The response uses the Prometheus text format, or `OpenMetrics` if the `Accept` header lists it.
 #[utoipa::path(get, path = "/metrics", tag = "health",
-    responses((status = 200, description = "Metrics.", body = String, content_type = "application/openmetrics-text")))]
-pub async fn metrics(State(app): State<Shared>, _: Query) -> Response {
-    ([(CONTENT_TYPE, OPENMETRICS)], app.metrics.render()).into_response()
+    responses((status = 200, description = "Metrics.",
+        content((String = "text/plain"), (String = "application/openmetrics-text")))))]
+pub async fn metrics(State(app): State<Shared>, scope: ClusterScope, headers: HeaderMap, _: Query) -> Response {
+    let format = Format::negotiate(&headers);
+    ([(CONTENT_TYPE, format.media_type())], app.metrics.render(&scope, format)).into_response()
 }
 
 /// Rendered on first use, because rendering it eagerly would double the startup time.

@@ -25,5 +25,6 @@ async fn handler_panic_returns_500_and_is_counted() {
     let problem: crate::wire::Problem = serde_json::from_slice(&body).unwrap();
     assert_eq!(("internal", 500, 16), (problem.code.as_str(), problem.status, problem.request_id.len()));
     assert!(!problem.detail.contains("injected panic"), "the panic message must not reach the client");
-    assert!(app.metrics.render().contains("slotkeeper_http_panics_total 1\n"));
+    let metrics = app.metrics.render(&crate::domain::ClusterScope::ALL, crate::server::metrics::Format::Prometheus);
+    assert!(metrics.contains("slotkeeper_http_panics_total 1\n"));
 }

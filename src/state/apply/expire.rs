@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use super::Outcome;
-use crate::domain::PlanVerb;
+use crate::domain::{PlanVerb, Principal};
 use crate::state::cluster::IDEMPOTENCY_TTL_MS;
 use crate::state::{AuditEvent, Cluster, State, invariants};
 
 impl State {
-    pub(super) fn expire(&mut self) -> Outcome {
+    pub(super) fn expire(&mut self, by: &Principal) -> Outcome {
         let now = self.now;
         while let Some((at, key)) = self.idempotency.oldest()
             && at.plus_ms(IDEMPOTENCY_TTL_MS) <= now
@@ -36,6 +36,7 @@ impl State {
             after.bump_plan_revisions(before);
             after.evict_finished_plans(before);
             invariants::assert_cluster_after(before, &after);
+            self.transitions.record(before, &after, now, &by.name);
             *before = Arc::new(after);
         }
         if let [(cluster, plan)] = expired.as_slice() {

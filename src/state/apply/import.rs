@@ -5,7 +5,7 @@ use std::mem::take;
 
 use super::ChangeLog;
 use super::nodes::{check_port, check_shard_settings};
-use crate::domain::{Node, NodeId, NodeState, Rejection, Shard, ShardId, ShardState, SlotTable, Version};
+use crate::domain::{Node, NodeId, NodeState, Rejection, Shard, ShardId, ShardState, SlotTable, Version, plural};
 use crate::state::{AuditEvent, Cluster, Nodes, Shards, Versioned};
 
 /// Sets the cluster's nodes, shards and slot table. The cluster must be empty or at version `replaces`. It keeps its
@@ -67,7 +67,8 @@ pub(super) fn import(
 fn clear(cluster: &mut Cluster, replaces: Option<Version>) -> Result<(Nodes, Shards), Rejection> {
     let (name, shards, current) = (&cluster.name, cluster.shards.len(), cluster.version());
     if replaces.is_none() && shards > 0 {
-        let reason = format!("cluster {name} already has {shards} shards; import requires an empty cluster");
+        let reason =
+            format!("cluster {name} already has {}; import requires an empty cluster", plural(shards, "shard"));
         return Err(Rejection::conflict(reason));
     }
     if let Some(version) = replaces.filter(|version| *version != current) {

@@ -31,11 +31,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::cluster::{FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX};
-use super::text::pluralize;
 use super::{
     Applied, AuditEvent, AuditRecord, COMMAND_VERSION, Cluster, Command, Event, Idempotency, IdempotencyRecord, Op,
     PlanRecord, Receipt, State, invariants,
 };
+use crate::domain::plural as pluralize;
 use crate::domain::{ClusterName, Instant, NodeId, PlanId, Principal, Rejection, Role, ShardId};
 
 /// Maximum length of free text. Longer reasons are rejected. Longer errors are truncated, because the failure must
@@ -123,61 +123,63 @@ impl State {
     fn dispatch(&mut self, context: &Context<'_>, op: &Op) -> Result<Outcome, Rejection> {
         match op {
             Op::CreateCluster { name, id, driver, policy } => self.create_cluster(context, name, id, *driver, policy),
-            Op::ConfigureCluster { name, if_match, driver, policy } => {
-                self.update_cluster(name, |cluster| clusters::configure(cluster, *if_match, *driver, policy.as_ref()))
-            }
+            Op::ConfigureCluster { name, if_match, driver, policy } => self.update_cluster(context, name, |cluster| {
+                clusters::configure(cluster, *if_match, *driver, policy.as_ref())
+            }),
             Op::DeleteCluster { name, if_match } => self.delete_cluster(name, *if_match),
-            Op::Change { cluster, changes, plan } => {
-                self.update_cluster(cluster, |cluster| change::change(cluster, context, changes, plan.as_ref()))
-            }
+            Op::Change { cluster, changes, plan } => self
+                .update_cluster(context, cluster, |cluster| change::change(cluster, context, changes, plan.as_ref())),
             Op::Approve { cluster, plan, digest, acks } => {
-                self.update_cluster(cluster, |cluster| review::approve(cluster, context, plan, *digest, acks))
+                self.update_cluster(context, cluster, |cluster| review::approve(cluster, context, plan, *digest, acks))
             }
-            Op::Reject { cluster, plan, revert_intent } => self.update_cluster(cluster, |cluster| {
+            Op::Reject { cluster, plan, revert_intent } => self.update_cluster(context, cluster, |cluster| {
                 review::end(cluster, context, plan, review::Decision::Rejected, *revert_intent)
             }),
-            Op::Withdraw { cluster, plan, revert_intent } => self.update_cluster(cluster, |cluster| {
+            Op::Withdraw { cluster, plan, revert_intent } => self.update_cluster(context, cluster, |cluster| {
                 review::end(cluster, context, plan, review::Decision::Withdrawn, *revert_intent)
             }),
             Op::Start { cluster, plan } => {
-                self.update_cluster(cluster, |cluster| rollout::start(cluster, context, plan))
+                self.update_cluster(context, cluster, |cluster| rollout::start(cluster, context, plan))
             }
             Op::Steer { cluster, plan, verb, acks } => {
-                self.update_cluster(cluster, |cluster| rollout::steer(cluster, context, plan, *verb, acks))
+                self.update_cluster(context, cluster, |cluster| rollout::steer(cluster, context, plan, *verb, acks))
             }
             Op::Throttle { cluster, plan, slots_per_second } => {
-                self.update_cluster(cluster, |cluster| rollout::throttle(cluster, plan, *slots_per_second))
+                self.update_cluster(context, cluster, |cluster| rollout::throttle(cluster, plan, *slots_per_second))
             }
             Op::Begin { cluster, plan, actions } => {
-                self.update_cluster(cluster, |cluster| actions::begin(cluster, context, plan, actions))
+                self.update_cluster(context, cluster, |cluster| actions::begin(cluster, context, plan, actions))
             }
-            Op::Finish { cluster, plan, actions, undone } => {
-                self.update_cluster(cluster, |cluster| actions::finish(cluster, context, plan, actions, *undone))
-            }
+            Op::Finish { cluster, plan, actions, undone } => self
+                .update_cluster(context, cluster, |cluster| actions::finish(cluster, context, plan, actions, *undone)),
             Op::Fail { cluster, plan, action, error } => {
-                self.update_cluster(cluster, |cluster| actions::fail(cluster, context, plan, *action, error))
+                self.update_cluster(context, cluster, |cluster| actions::fail(cluster, context, plan, *action, error))
             }
             Op::Block { cluster, plan, cause } => {
-                self.update_cluster(cluster, |cluster| rollout::block(cluster, plan, cause))
+                self.update_cluster(context, cluster, |cluster| rollout::block(cluster, plan, cause))
             }
             Op::SetCause { cluster, plan, cause } => {
-                self.update_cluster(cluster, |cluster| rollout::set_cause(cluster, plan, cause.as_ref()))
+                self.update_cluster(context, cluster, |cluster| rollout::set_cause(cluster, plan, cause.as_ref()))
             }
             Op::Warn { cluster, plan, warning } => {
-                self.update_cluster(cluster, |cluster| rollout::warn(cluster, plan, warning))
+                self.update_cluster(context, cluster, |cluster| rollout::warn(cluster, plan, warning))
             }
             Op::ReportDataLoss { cluster, plan, report } => {
-                self.update_cluster(cluster, |cluster| rollout::report_data_loss(cluster, plan, report))
+                self.update_cluster(context, cluster, |cluster| rollout::report_data_loss(cluster, plan, report))
             }
             Op::Complete { cluster, plan } => {
-                self.update_cluster(cluster, |cluster| rollout::complete(cluster, context, plan))
+                self.update_cluster(context, cluster, |cluster| rollout::complete(cluster, context, plan))
             }
             Op::Observe { cluster, failovers } => {
-                self.update_cluster(cluster, |cluster| observe::observe(cluster, context.now, failovers))
+                self.update_cluster(context, cluster, |cluster| observe::observe(cluster, context.now, failovers))
             }
-            Op::Expire => Ok(self.expire()),
+            Op::Expire => Ok(self.expire(context.by)),
             Op::Member { change } => self.change_members(change),
             Op::Note { what } => Ok(members::note(what)),
+            Op::AdvanceWebhook { seq } => {
+                self.transitions.advance_webhook(*seq);
+                Ok(Outcome::default())
+            }
             Op::Lead { term } => self.fence_executors(*term),
             Op::InTerm { term, what } => {
                 self.check_term(*term)?;
@@ -193,6 +195,7 @@ impl State {
     /// Runs `operation` on a copy of the cluster and stores the copy on success.
     fn update_cluster(
         &mut self,
+        context: &Context<'_>,
         name: &ClusterName,
         operation: impl FnOnce(&mut Cluster) -> Result<Outcome, Rejection>,
     ) -> Result<Outcome, Rejection> {
@@ -214,6 +217,7 @@ impl State {
         }
         outcome.receipt.version = Some(after.version());
         invariants::assert_cluster_after(before, &after);
+        self.transitions.record(before, &after, context.now, &context.by.name);
         *before = Arc::new(after);
         Ok(outcome)
     }

@@ -8,9 +8,9 @@ use super::{
     ActionBatch, AuditEvent, KeepReason, KeptItem, ProposedPlan, RemovalBlocker, RestoreSource, SettingChange,
     ShardSettingsError,
 };
+use crate::domain::plural as pluralize;
 use crate::domain::{NodeState, Rejection, SLOT_COUNT, Zone};
 use crate::state::SteerVerb;
-use crate::state::text::pluralize;
 
 impl Display for AuditEvent {
     #[expect(clippy::too_many_lines, reason = "one match arm per event")]

@@ -62,7 +62,7 @@ async fn placement_spreads_replicas_by_zone_and_primaries_by_host() {
     let path = format!("{CLUSTER}/plans/{plan_id}/explain?shard={shard}");
     let explanation = m.get(&path).await.expect(200)["explanation"].clone();
     let explanation: Vec<&str> = explanation.as_array().unwrap().iter().map(|line| line.as_str().unwrap()).collect();
-    let bound = "2 nodes change shard and 1 shards fail over in total; no placement of 1 replicas spread by zone \
+    let bound = "2 nodes change shard and 1 shard fails over in total; no placement of 1 replica spread by zone \
                  changes fewer than 2 nodes";
     assert!(explanation.contains(&bound), "{explanation:#?}");
     assert!(
@@ -70,7 +70,7 @@ async fn placement_spreads_replicas_by_zone_and_primaries_by_host() {
         "{explanation:#?}"
     );
     let stdout = m.cli_ok(&["plan", "show", plan_id, "--shard", &shard]);
-    assert!(stdout.contains("2 nodes change shard and 1 shards fail over in total"), "{stdout}");
+    assert!(stdout.contains("2 nodes change shard and 1 shard fails over in total"), "{stdout}");
 
     approve_and_execute(m, &plan);
     let topology = topology(m).await;

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use crate::cli::error::{CliError, Exit};
 use crate::cli::settings::Settings;
-use crate::cli::shared::hints;
+use crate::cli::shared::hints::Report;
 use crate::cli::term::output::{Format, escape, plural};
 use crate::domain::{NodeId, Topology, Zone};
 use crate::wire::{DriftItem, DriftView};
@@ -27,8 +27,10 @@ pub fn check(topology: &Topology, drift: Option<&DriftView>, settings: &Settings
         for violation in &violations {
             text.extend(["FAIL  ", &escape(violation), "\n"]);
         }
-        text += &format_drift(topology, items, settings);
-        settings.output.prose(&text)?;
+        let mut report = Report::default();
+        report.push_str(&text);
+        report.append(format_drift(topology, items, settings));
+        settings.output.text(&report.render(settings.output))?;
     } else {
         let ok = violations.is_empty() && items.is_empty();
         settings.output.json(&serde_json::json!({"ok": ok, "violations": violations, "drift": items}))?;
@@ -57,25 +59,25 @@ fn heading(topology: &Topology, drift: Option<&DriftView>, cluster: &str) -> Str
 }
 
 /// Formats drift items with their hints. Long runs of one kind are truncated, or grouped by zone for unreachable nodes.
-fn format_drift(topology: &Topology, items: &[DriftItem], settings: &Settings) -> String {
+fn format_drift(topology: &Topology, items: &[DriftItem], settings: &Settings) -> Report {
     let format_item = |message: &str, item: &DriftItem| {
-        format!("FAIL  {}: {}\n", escape(&item.kind), escape(message)) + &hints::line(Some(&item.hint), settings)
+        Report::entry(&format!("FAIL  {}: {}", escape(&item.kind), escape(message)), Some(&item.hint), settings)
     };
-    let mut text = String::new();
+    let mut text = Report::default();
     for group in
         items.chunk_by(|one, other| (&one.kind, one.ranges.is_empty()) == (&other.kind, other.ranges.is_empty()))
     {
         let all = settings.output.format == Format::Wide || group.len() <= MAX_ITEMS;
         if !all && group[0].kind == UNREACHABLE && group[0].ranges.is_empty() {
             for (message, item) in by_zone(topology, items, group) {
-                text += &format_item(&message, item);
+                text.append(format_item(&message, item));
             }
-            text += "      -o wide lists all\n";
+            text.push_str("      -o wide lists all\n");
             continue;
         }
         let shown = if all { group.len() } else { MAX_ITEMS };
         for item in &group[..shown] {
-            text += &format_item(&item.message, item);
+            text.append(format_item(&item.message, item));
         }
         if shown < group.len() {
             let _ = writeln!(text, "      … and {} more like these (-o wide lists all)", group.len() - shown);
@@ -167,7 +169,7 @@ mod tests {
          200 slots unavailable\n";
         assert_eq!(heading, expected);
 
-        let text = format_drift(&topology, &drift.drift, &settings);
+        let text = format_drift(&topology, &drift.drift, &settings).render(settings.output);
         let hint = "      hint: slotkeeper --cluster prod-07 plan create --repair\n";
         let entry = |kind: &str, message: &str| format!("FAIL  {kind}: {message} is down\n{hint}");
         let mut expected =
@@ -177,7 +179,7 @@ mod tests {
         expected += "      … and 2 more like these (-o wide lists all)\n";
         assert_eq!(text, expected);
         settings.output.format = Format::Wide;
-        let text = format_drift(&topology, &drift.drift, &settings);
+        let text = format_drift(&topology, &drift.drift, &settings).render(settings.output);
         assert_eq!(text.matches("FAIL").count(), 15, "{text}");
     }
 }

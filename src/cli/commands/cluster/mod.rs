@@ -186,7 +186,7 @@ pub fn list(clusters: &[ClusterView], status: &StatusView, settings: &Settings) 
     };
     let causes: String = clusters.iter().map(|cluster| cause(cluster, settings)).collect();
     let text = nodes(clusters, status, settings) + &causes;
-    render(&columns, &clusters.iter().map(row).collect::<Vec<_>>()) + &settings.output.shorten_ids(&text)
+    render(&columns, &clusters.iter().map(row).collect::<Vec<_>>()) + &text
 }
 
 /// Formats node problems with their hints. Only the leader monitors nodes, so other members print a notice instead.
@@ -219,7 +219,7 @@ fn cause(cluster: &ClusterView, settings: &Settings) -> String {
     };
     let settings = settings.for_cluster(&cluster.name);
     let state = rollout.state.as_str().replace('_', " ");
-    let mut text = format!("{}: {state}: {detail}\n", cluster.name);
+    let mut text = format!("{}: {state}: {}\n", cluster.name, settings.output.shorten_ids(&detail));
     text += &hints::line(rollout.cause.as_ref().and_then(|cause| cause.hint.as_deref()), &settings);
     text.extend(["      slotkeeper", &settings.global_flags(), " rollout show\n"]);
     text
@@ -270,7 +270,7 @@ fn show(cluster: &ClusterView, settings: &Settings) -> Result<(), CliError> {
         ("rollout", rollout(cluster).unwrap_or_else(|| "none".to_owned())),
     ];
     let text: Vec<String> = rows.iter().map(|(name, value)| format!("{name:<9}{value}\n")).collect();
-    settings.output.text(&(text.concat() + &settings.output.shorten_ids(&cause(cluster, settings))))
+    settings.output.text(&(text.concat() + &cause(cluster, settings)))
 }
 
 fn windows(windows: &[Window]) -> String {

@@ -13,7 +13,7 @@ use crate::cli::api::{self, Api};
 use crate::cli::error::{CliError, Exit};
 use crate::cli::settings::Settings;
 use crate::cli::shared::args::{Bound, ReasonArgs, number_or_none};
-use crate::cli::shared::hints;
+use crate::cli::shared::hints::{self, Report};
 use crate::cli::shared::prompt::{confirm, require_interactive};
 use crate::cli::term::format::duration;
 use crate::cli::term::output::escape;
@@ -223,17 +223,19 @@ fn show(rollout: &RolloutView, full: bool, settings: &Settings) -> Result<(), Cl
     if !settings.output.is_human_readable() {
         return settings.output.json(rollout);
     }
-    settings.output.prose(&render(rollout, full, settings))
+    settings.output.text(&render(rollout, full, settings))
 }
 
 fn render(rollout: &RolloutView, full: bool, settings: &Settings) -> String {
-    let mut text = format!("Rollout of {} in cluster {}: {}\n", rollout.plan, settings.cluster, line(rollout));
-    text += &hints::line(rollout.hint(), settings);
+    let heading = format!("Rollout of {} in cluster {}: {}", rollout.plan, settings.cluster, line(rollout));
+    let mut text = Report::entry(&heading, rollout.hint(), settings);
     let _ = writeln!(text, "started by {} {}", rollout.started_by.name, rollout.started_at);
     if let Some(ended) = rollout.ended_at {
         let _ = writeln!(text, "ended {ended}");
     }
-    text.extend(format_warnings(rollout, settings));
+    for warning in format_warnings(rollout, settings) {
+        text.append(warning);
+    }
     let rate = |rate: Option<u32>| rate.map_or_else(|| "no limit".to_owned(), |rate| format!("{rate} slots/s"));
     if rollout.slots_per_second.is_some() {
         let _ = writeln!(
@@ -253,16 +255,14 @@ fn render(rollout: &RolloutView, full: bool, settings: &Settings) -> String {
         // Show when the action failed, because the cause may have cleared since.
         let failed_at = action.since.filter(|_| is_failed(action.state));
         let when = failed_at.map(|at| format!(" (at {at})")).unwrap_or_default();
-        let _ = writeln!(text, "  {}{when}", watch::action_line(action));
-        if action.hint() != rollout.hint() {
-            text += &hints::line(action_hint(action, rollout.state), settings);
-        }
+        let hint = action_hint(action, rollout.state).filter(|_| action.hint() != rollout.hint());
+        text.append(Report::entry(&format!("  {}{when}", watch::action_line(action)), hint, settings));
     }
     if shown < actions.len() {
         let (more, global_flags) = (actions.len() - shown, settings.global_flags());
         let _ = writeln!(text, "  … and {more} more (slotkeeper{global_flags} rollout show --full lists all)");
     }
-    text
+    text.render(settings.output)
 }
 
 /// Returns an action's hint, unless the action failed and an abort or rollback means that it will not be retried.
@@ -272,7 +272,7 @@ fn action_hint(action: &RolloutAction, state: RolloutState) -> Option<&str> {
 }
 
 /// Formats each data loss report and each warning, with its hint.
-fn format_warnings(rollout: &RolloutView, settings: &Settings) -> Vec<String> {
+fn format_warnings(rollout: &RolloutView, settings: &Settings) -> Vec<Report> {
     let losses = rollout.data_loss.iter().map(|report| {
         let slots: Vec<String> = report.slots.iter().map(ToString::to_string).collect();
         (format!("data loss in slots {}", slots.join(",")), &report.evidence)
@@ -281,26 +281,32 @@ fn format_warnings(rollout: &RolloutView, settings: &Settings) -> Vec<String> {
     losses
         .chain(warnings)
         .map(|(label, cause)| {
-            format!("{label}: {}\n", escape(&cause.to_string())) + &hints::line(cause.hint.as_deref(), settings)
+            Report::entry(&format!("{label}: {}", escape(&cause.to_string())), cause.hint.as_deref(), settings)
         })
         .collect()
+}
+
+/// Returns the unit of progress and the counts done, in flight and in total. Promotions move no slots.
+const fn progress_counts(rollout: &RolloutView) -> (&'static str, [u32; 3]) {
+    let progress = &rollout.progress;
+    if progress.slots_total == 0 {
+        ("actions", [progress.actions_done, progress.actions_in_flight, progress.actions_total])
+    } else {
+        ("slots", [progress.slots_done, progress.slots_in_flight, progress.slots_total])
+    }
 }
 
 /// Formats state, progress and cause on one line.
 fn line(rollout: &RolloutView) -> String {
     let progress = &rollout.progress;
-    let mut text = format!(
-        "{}, {}/{} slots, {} in flight",
-        rollout.state.as_str().replace('_', " "),
-        progress.slots_done,
-        progress.slots_total,
-        progress.slots_in_flight
-    );
+    let (unit, [done, in_flight, total]) = progress_counts(rollout);
+    let state = rollout.state.as_str().replace('_', " ");
+    let mut text = format!("{state}, {done}/{total} {unit}, {in_flight} in flight");
     if progress.actions_failed > 0 {
         let actions = if progress.actions_failed == 1 { "action" } else { "actions" };
         let _ = write!(text, ", {} {actions} failed", progress.actions_failed);
     }
-    if let Some(rate) = rollout.slots_per_second.or(rollout.slots_per_second_max) {
+    if let Some(rate) = rollout.slots_per_second.or(rollout.slots_per_second_max).filter(|_| progress.slots_total > 0) {
         let _ = write!(text, ", {rate} slots/s");
     }
     if let Some(until) = rollout.next_window_at {
@@ -417,6 +423,7 @@ mod tests {
         }))
         .unwrap();
         let brief = render(&rollout, false, &settings);
+        assert!(brief.contains(": running, 0/30 actions, 28 in flight, 2 actions failed\n"), "{brief}");
         let ids = brief.lines().filter_map(|line| line.strip_prefix("  a-")?.split(' ').next());
         let expected: Vec<String> = [29, 30].into_iter().chain(1..=18).map(|n| n.to_string()).collect();
         assert_eq!(ids.collect::<Vec<_>>(), expected, "{brief}");

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
-use super::{format_warnings, is_failed, line, outcome};
+use super::{format_warnings, is_failed, line, outcome, progress_counts};
 use crate::cli::api::Api;
 use crate::cli::error::{CliError, Exit};
 use crate::cli::settings::Settings;
-use crate::cli::shared::hints;
+use crate::cli::shared::hints::Report;
 use crate::cli::term::output::{Format, Output, escape, warn_line, wrap};
 use crate::client::{ClientError, PlanHandle};
 use crate::domain::RolloutState;
@@ -100,7 +100,7 @@ impl<'a> View<'a> {
         let output = settings.output;
         let on_terminal = output.is_human_readable() && !output.quiet && std::io::stderr().is_terminal();
         let bar = on_terminal.then(|| {
-            let style = ProgressStyle::with_template("{bar:30} {pos}/{len} slots\n{msg}");
+            let style = ProgressStyle::with_template("{bar:30} {pos}/{len} {prefix}\n{msg}");
             let bar = ProgressBar::with_draw_target(Some(0), ProgressDrawTarget::stderr());
             if let Ok(style) = style {
                 bar.set_style(style.progress_chars("=> "));
@@ -122,23 +122,25 @@ impl<'a> View<'a> {
         self.unreachable = false;
         for action in rollout.actions.iter().filter(|action| is_failed(action.state)) {
             if self.reported.insert((action.action.id.0.0, action.attempts)) && self.output.is_human_readable() {
-                self.print(&self.output.shorten_ids(&action_line(action)))?;
                 // Skip the hint if the rollout line repeats it.
-                self.print_hint(action.hint().filter(|_| action.hint() != rollout.hint()))?;
+                let hint = action.hint().filter(|_| action.hint() != rollout.hint());
+                self.print(&Report::entry(&action_line(action), hint, self.settings))?;
             }
         }
         let printed = self.last.as_ref().map(|last| format_warnings(last, self.settings)).unwrap_or_default();
         for warning in format_warnings(rollout, self.settings) {
             if self.output.is_human_readable() && !printed.contains(&warning) {
-                self.print(self.output.shorten_ids(&warning).trim_end())?;
+                self.print(&warning)?;
             }
         }
         let measured = self.estimator.eta_ms(rollout, Instant::now()).map(|ms| ms.div_ceil(1000));
         let eta_seconds = rollout.eta_seconds.or(measured.zip(measured));
         let timed = RolloutView { eta_seconds, ..rollout.clone() };
         if let Some(bar) = &self.bar {
-            bar.set_length(u64::from(rollout.progress.slots_total));
-            bar.set_position(u64::from(rollout.progress.slots_done));
+            let (unit, [done, _, total]) = progress_counts(rollout);
+            bar.set_prefix(unit);
+            bar.set_length(total.into());
+            bar.set_position(done.into());
             bar.set_message(message(&timed));
         }
         if self.last.as_ref().is_some_and(|last| displays_same(last, rollout)) {
@@ -147,14 +149,9 @@ impl<'a> View<'a> {
         match self.output.format {
             Format::Jsonl => self.output.json(rollout)?,
             Format::Json => {}
-            Format::Table | Format::Wide if self.bar.is_none() => {
-                self.output.prose(&line(&timed))?;
-                self.print_hint(rollout.hint())?;
-            }
             Format::Table | Format::Wide => {
-                if should_announce(self.last.as_ref(), rollout) {
-                    self.print(&self.output.shorten_ids(&line(&timed)))?;
-                    self.print_hint(rollout.hint())?;
+                if self.bar.is_none() || should_announce(self.last.as_ref(), rollout) {
+                    self.print(&Report::entry(&line(&timed), rollout.hint(), self.settings))?;
                 }
             }
         }
@@ -163,16 +160,12 @@ impl<'a> View<'a> {
     }
 
     /// Prints above the progress bar, or to stdout if there is none.
-    fn print(&self, text: &str) -> Result<(), CliError> {
+    fn print(&self, report: &Report) -> Result<(), CliError> {
         if let Some(bar) = &self.bar {
-            bar.println(wrap_lines(text));
+            bar.println(report.render_with(self.output, wrap_lines).trim_end());
             return Ok(());
         }
-        self.output.text(text)
-    }
-
-    fn print_hint(&self, advice: Option<&str>) -> Result<(), CliError> {
-        if advice.is_none() { Ok(()) } else { self.print(hints::line(advice, self.settings).trim_end()) }
+        self.output.text(&report.render(self.output))
     }
 
     fn unreachable(&mut self, error: &ClientError) {
@@ -192,8 +185,7 @@ impl<'a> View<'a> {
         match self.output.format {
             Format::Json => self.output.json(rollout),
             Format::Table | Format::Wide if self.bar.is_some() => {
-                let advice = hints::line(rollout.hint(), self.settings);
-                self.output.prose(&(line(rollout) + "\n" + &advice))
+                self.output.text(&Report::entry(&line(rollout), rollout.hint(), self.settings).render(self.output))
             }
             _ => Ok(()),
         }
@@ -239,13 +231,9 @@ fn should_announce(last: Option<&RolloutView>, rollout: &RolloutView) -> bool {
     is_notable && outcome(rollout.state).is_none() && last.is_none_or(differs)
 }
 
-/// Wraps each line, except for hints, which contain commands to paste.
+/// Wraps each line and indents its continuation lines.
 fn wrap_lines(text: &str) -> String {
-    let fitted = |line: &str| {
-        let is_hint = line.trim_start().starts_with("hint: ");
-        if is_hint { line.to_owned() } else { wrap(line, COLUMNS - 4).join("\n    ") }
-    };
-    text.lines().map(fitted).collect::<Vec<_>>().join("\n")
+    text.split('\n').map(|line| wrap(line, COLUMNS - 4).join("\n    ")).collect::<Vec<_>>().join("\n")
 }
 
 /// Formats the status line below the bar, without the slot counts and the cause.
@@ -347,7 +335,9 @@ mod tests {
     #[test]
     fn lines_wrap_at_words_except_for_hints() {
         let (words, hint_line) = ("a-word-of-15-ch ".repeat(9), format!("      hint: {}", "typed ".repeat(30)));
-        let text = wrap_lines(&format!("{}\n{hint_line}", words.trim_end()));
+        let settings = Settings::resolve_offline(&crate::cli::settings::GlobalArgs::default()).unwrap();
+        let report = Report::entry(words.trim_end(), Some(&"typed ".repeat(30)), &settings);
+        let text = report.render_with(settings.output, wrap_lines);
         let lines: Vec<&str> = text.lines().collect();
         // Four words take 63 columns and five take 79. Continuation lines are indented.
         assert_eq!(

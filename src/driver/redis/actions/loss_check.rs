@@ -97,6 +97,11 @@ impl LossCheck {
         Ok(())
     }
 
+    /// Returns the key count of each slot before the action, or nothing if there is no baseline.
+    pub(crate) fn key_counts(&self) -> impl Iterator<Item = (Slot, u64)> {
+        self.0.get().into_iter().flat_map(|baseline| &baseline.keys).map(|(slot, keys)| (*slot, *keys))
+    }
+
     /// Runs [`Self::compare`], waiting for `owner` if it is unreachable.
     pub(crate) async fn verify(
         &self,

@@ -166,7 +166,7 @@ impl KeyMigrator<'_> {
             let (mut unresponsive, mut rejected) = (None, BTreeSet::new());
             let mut unguarded = SlotSet::new();
             for (mut batch, reply) in group.into_iter().zip(replies) {
-                let Err(error_reply) = reply.map(|reply| self.record_progress(&reply)) else { continue };
+                let Err(error_reply) = reply.map(|reply| self.record_progress(&batch, &reply)) else { continue };
                 match self.guard().record_error(batch.slot, batch.names(), &error_reply) {
                     GuardOutcome::InDoubt => {
                         let reason = self.describe_error(&error_reply);
@@ -249,9 +249,10 @@ impl KeyMigrator<'_> {
         Ok(replies)
     }
 
-    fn record_progress(&self, reply: &Value) {
+    fn record_progress(&self, batch: &KeyBatch, reply: &Value) {
         if text(reply) != Some("NOKEY") {
             self.sent.fetch_add(1, Ordering::Relaxed);
+            self.job.progress.record_migrated(batch.keys.len() as u64, batch.bytes());
         }
     }
 
@@ -399,7 +400,7 @@ impl KeyMigrator<'_> {
         let wait = conn.timeout() + Duration::from_millis(4 * migrate_timeout_ms(batch.bytes(), node_timeout_ms));
         Ok(match conn.request(&replace, wait).await? {
             Ok(reply) => {
-                self.record_progress(&reply);
+                self.record_progress(batch, &reply);
                 None
             }
             Err(error_reply) => {

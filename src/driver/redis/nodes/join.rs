@@ -14,7 +14,7 @@ use super::facts::KEYSPACE;
 use super::members::{check_last_copy, has_expected_id, live_shards, members};
 use super::{CONCURRENCY, Servers, nodes_of};
 use crate::cluster_nodes::{Role, View};
-use crate::domain::{Address, NodeId, Topology};
+use crate::domain::{Address, NodeId, Topology, plural};
 use crate::driver::nodes::{Candidate, Depth, Durability, Facts, LeaseGuard, NodeReport, NodesError, Survey};
 
 /// How long the nodes may take to learn of a new node or its role.
@@ -108,7 +108,7 @@ fn check_candidate(
     }
     // A replica may have its primary's keys from an interrupted attempt.
     if me.role == Role::Master && facts.keys > 0 {
-        return refuse(format!("it holds {} keys; run FLUSHALL on it first", facts.keys));
+        return refuse(format!("it holds {}; run FLUSHALL on it first", plural(facts.keys, "key")));
     }
     Ok((me.id.clone(), !others.is_empty()))
 }

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use super::members::{check_last_copy, has_expected_id, is_member};
 use super::{CONCURRENCY, Servers, nodes_of};
 use crate::cluster_nodes::{Flag, Health, NodeEntry, Role};
-use crate::domain::{Address, NodeId, NodeState, Topology};
+use crate::domain::{Address, NodeId, NodeState, Topology, plural};
 use crate::driver::nodes::{Depth, LeaseGuard, NodeReport, NodesError, Removal, Survey};
 
 /// Well below the 60 s for which `CLUSTER FORGET` keeps gossip from adding the node again.
@@ -115,8 +115,10 @@ pub(super) fn check(topology: &Topology, survey: &Survey, id: &NodeId, address: 
         let Some(entry) = report.view.node(id) else { continue };
         let owned: usize = entry.ranges.iter().map(|range| range.count()).sum();
         if owned > 0 {
-            let reason =
-                format!("{address} still owns {owned} slots according to {at}; run plan create --repair first");
+            let reason = format!(
+                "{address} still owns {} according to {at}; run plan create --repair first",
+                plural(owned, "slot")
+            );
             return Err(NodesError::Refused(reason));
         }
         // Removal would silently close the slot and strand imported keys. Flags on replicas may be stale.

@@ -1,7 +1,7 @@
 //! Membership and data safety checks shared by joining and leaving.
 
 use crate::cluster_nodes::{Health, Role, View};
-use crate::domain::{Address, NodeId, Topology};
+use crate::domain::{Address, NodeId, Topology, plural};
 pub(super) use crate::driver::drift::{has_expected_id, live_shards, members};
 use crate::driver::nodes::{NodesError, Survey};
 
@@ -25,7 +25,8 @@ pub(super) fn check_last_copy(survey: &Survey, address: &Address, view: &View) -
         return Ok(());
     }
     Err(NodesError::Refused(format!(
-        "{address} may have the last copy of {slots} slots because its primary {primary} is unreachable; start the \
-         primary or run CLUSTER FAILOVER FORCE at {address}, then retry"
+        "{address} may have the last copy of {} because its primary {primary} is unreachable; start the \
+         primary or run CLUSTER FAILOVER FORCE at {address}, then retry",
+        plural(slots, "slot")
     )))
 }

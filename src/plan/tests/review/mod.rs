@@ -102,7 +102,7 @@ fn running_node_cannot_be_drained_as_lost() {
     node(&mut facts, 1).alive = true;
     let reason = results(&facts);
     assert!(
-        reason.len() == 1 && reason[0].starts_with("lost-node-runs: s-0001 is marked as lost but is running"),
+        reason.len() == 1 && reason[0].starts_with("lost-node-running: s-0001 is marked as lost but is running"),
         "{reason:?}"
     );
 }
@@ -131,7 +131,7 @@ fn promoting_a_stale_replica_requires_acknowledgement() {
     (node(&mut facts, 0).lost, node(&mut facts, 0).alive) = (true, true);
     let reason = obstacles(&body, &cluster.shards, &facts);
     assert!(
-        reason.iter().any(|reason| reason.starts_with("lost-node-runs: s-0000 is marked as lost but is running")),
+        reason.iter().any(|reason| reason.starts_with("lost-node-running: s-0000 is marked as lost but is running")),
         "{reason:?}"
     );
 }
@@ -172,7 +172,7 @@ fn disconnected_replica_cannot_replace_a_running_primary() {
     {
         facts.nodes.insert(to.clone(), state.clone());
         let reason = results(&facts);
-        let expected = format!("replica-out-of-step: r-0 cannot take over from s-0000 because it {phrase}: ");
+        let expected = format!("replica-not-in-sync: r-0 cannot take over from s-0000 because it {phrase}: ");
         assert!(reason.len() == 1 && reason[0].starts_with(&expected), "{reason:?}");
         assert!(
             reason[0].contains("wait for the initial sync") && reason[0].contains("then run plan refresh"),

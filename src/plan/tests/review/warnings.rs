@@ -95,7 +95,7 @@ fn warns_about_replica_gaps_missing_load_and_partial_drains() {
         found(cluster, body, &facts).into_iter().find(|(level, found, ..)| found == name && *level == CheckLevel::Warn)
     };
     let body = cluster.plan(BALANCE);
-    for name in ["not-emptied", "no-load", "no-replica-meanwhile"] {
+    for name in ["not-emptied", "no-load", "temporarily-unreplicated"] {
         assert_eq!(warning(&cluster, &body, name), None);
     }
     let (node, kept) = (|name: &str| NodeId::new(name).unwrap(), cluster.shards[0].primary.clone());
@@ -113,13 +113,15 @@ fn warns_about_replica_gaps_missing_load_and_partial_drains() {
         };
         PlanBody { placement: Some(placement), ..body.clone() }
     };
-    assert_eq!(warning(&cluster, &placed("r-0"), "no-replica-meanwhile"), None, "the replica is unchanged");
-    assert!(warning(&cluster, &placed("r-1"), "no-replica-meanwhile").unwrap().2.starts_with("s-0000: all replicas"));
+    assert_eq!(warning(&cluster, &placed("r-0"), "temporarily-unreplicated"), None, "the replica is unchanged");
+    assert!(
+        warning(&cluster, &placed("r-1"), "temporarily-unreplicated").unwrap().2.starts_with("s-0000: all replicas")
+    );
     let (joins, leaves) = (
         ActionKind::SetReplicaOf { node: node("r-1"), shard: id(0) },
         ActionKind::SetReplicaOf { node: node("r-0"), shard: id(1) },
     );
-    let in_waves = |waves| warning(&cluster, &with_leading_waves(placed("r-1"), waves), "no-replica-meanwhile");
+    let in_waves = |waves| warning(&cluster, &with_leading_waves(placed("r-1"), waves), "temporarily-unreplicated");
     assert_eq!(in_waves(vec![vec![joins.clone()], vec![leaves.clone()]]), None, "the new replica joins first");
     assert!(in_waves(vec![vec![joins.clone(), leaves.clone()]]).is_some());
     assert!(in_waves(vec![vec![leaves], vec![joins]]).is_some());

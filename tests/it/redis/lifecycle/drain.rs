@@ -66,14 +66,14 @@ async fn drain_requires_synced_replica_and_is_idempotent() {
         cli_json(&fixture.member, &["plan", "show", drained["plan"]["id"].as_str().unwrap()])
     };
     let refused = drain(&fixture);
-    let reason = check(&refused, "replica-out-of-step");
+    let reason = check(&refused, "replica-not-in-sync");
     assert_eq!(reason["level"], "fail", "{reason}");
     let (dead, text) = (fixture.cluster.servers[4].address().to_string(), reason["message"].as_str().unwrap());
     assert!(text.starts_with(&dead) && text.contains("is unreachable"), "{text}");
     assert_eq!(drain(&fixture)["id"], refused["id"], "an unchanged plan is reused");
     let output = fixture.member.cli_ok(&["node", "drain", &primary, "--yes", "-o", "wide"]);
     assert!(
-        output.contains("the plan cannot be approved:\n") && output.contains("  replica-out-of-step: "),
+        output.contains("the plan cannot be approved:\n") && output.contains("  replica-not-in-sync: "),
         "{output}"
     );
     let path = format!("{CLUSTER}/plans/{}/approvals", refused["id"].as_str().unwrap());

@@ -106,7 +106,7 @@ async fn preflight_runs_at_plan_creation_and_rollout_start() {
     assert_eq!(check(&plan, "reachable")["level"], "ok");
     assert_eq!(plan["summary"]["keys_est"], 1, "{plan}");
     let output = fixture.verify_plan(dir.path(), &plan).await;
-    assert!(output.contains("note  1 keys and ") && output.contains("estimates, not checked"), "{output}");
+    assert!(output.contains("note  1 key and ") && output.contains("estimates, not checked"), "{output}");
     // If the request has no statistics, the controller collects them from the nodes.
     let by_bytes = json!({"goal": {"kind": "balance_load", "metric": "bytes"}, "reason": "one key"});
     let response = fixture.member.post(&format!("{CLUSTER}/plans?dry_run=true"), by_bytes).await.expect(200);

@@ -16,7 +16,7 @@ use crate::cli::term::input;
 use crate::cli::term::output::{Output, Style, escape, format_explanation};
 use crate::domain::{
     ActionKind, Digest, Fingerprint, NodeState, Plan, PlanBody, PlanId, SLOT_COUNT, Shard, ShardChange, ShardId,
-    ShardState, SlotSet, Spread, Statistics,
+    ShardState, SlotSet, Spread, Statistics, plural,
 };
 use crate::plan::{self, Input, PlacementInput};
 use crate::wire::plan::{MoveView, PlanView};
@@ -48,10 +48,10 @@ pub fn run(args: &CheckArgs, output: Output) -> Result<(), CliError> {
     let (source, found) =
         if source.is_topology() { (source, None) } else { shard_matching::match_shards(&view, source)? };
     let mut verified = vec![format!(
-        "format {}: {} actions in {} waves, no duplicate slots, no self-moves",
+        "format {}: {} in {}, no duplicate slots, no self-moves",
         view.format_version,
-        plan.body.actions.len(),
-        plan.body.waves.len()
+        plural(plan.body.actions.len(), "action"),
+        plural(plan.body.waves.len(), "wave")
     )];
     verified.push(check_digest(&plan, view.digest)?);
     let shards = desired_shards(&plan, &source)?;
@@ -127,7 +127,7 @@ fn without_estimates(body: &PlanBody) -> (PlanBody, Vec<String>) {
     if needs_statistics(&body) {
         return (body, Vec::new());
     }
-    let keys = body.summary.keys_est.take().map(|keys| format!("{keys} keys"));
+    let keys = body.summary.keys_est.take().map(|keys| format!("{}", plural(keys, "key")));
     let bytes = body.summary.bytes_est.take().map(|bytes| format!("{bytes} bytes"));
     let estimates: Vec<String> = keys.into_iter().chain(bytes).collect();
     let note = (!estimates.is_empty()).then(|| format!("{} move: estimates, not checked", estimates.join(" and ")));
@@ -355,10 +355,10 @@ fn claims(plan: &Plan, are_roles_sound: bool) -> Vec<String> {
     };
     let placed = plan.body.placement.as_ref().filter(|_| are_roles_sound).map(|placement| {
         format!(
-            "placement: {} nodes per shard, spread as requested; {} reassignments and {} failovers are the minimum",
-            u32::from(placement.goal.replicas) + 1,
-            placement.changes,
-            placement.failovers
+            "placement: {} per shard, spread as requested; {} and {} are the minimum",
+            plural(u32::from(placement.goal.replicas) + 1, "node"),
+            plural(placement.changes, "reassignment"),
+            plural(placement.failovers, "failover")
         )
     });
     let (slots, bound) = (summary.slots, summary.lower_bound);

@@ -350,7 +350,7 @@ pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
         PlanState::Proposed if plan.author.as_str() == "offline" => {
             vec![format!("Next: add -o json > plan.json, then {}", check(plan, "plan.json"))]
         }
-        PlanState::Proposed | PlanState::Approved if fails(plan, "lost-node-runs") => {
+        PlanState::Proposed | PlanState::Approved if fails(plan, "lost-node-running") => {
             vec![format!("Next: slotkeeper{global_flags} node undrain NODE    # for each lost node that is running")]
         }
         PlanState::Proposed | PlanState::Approved if !plan.freshness.fresh || failed => {

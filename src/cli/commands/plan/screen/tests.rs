@@ -232,7 +232,7 @@ fn displayed_digest_matches_the_plan() {
 fn running_lost_node_suggests_undrain() {
     let mut view = view();
     let text = "10.0.0.2:7000 and [fd00::2]:7000 are running".to_owned();
-    let (name, level) = ("lost-node-runs".to_owned(), CheckLevel::Fail);
+    let (name, level) = ("lost-node-running".to_owned(), CheckLevel::Fail);
     view.checks[1] = CheckView { name, level, message: text, ..view.checks[1].clone() };
     let text = render(&view, Format::Table, false);
     assert!(text.contains("10.0.0.2:7000") && text.contains("[fd00::2]:7000"), "{text}");

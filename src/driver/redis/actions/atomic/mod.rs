@@ -149,7 +149,7 @@ impl From<NodeError> for Interrupt {
 
 impl AtomicMigration<'_> {
     /// Migrates the slots, or determines that classic migration is needed.
-    pub(crate) async fn run(self, slots: &[Slot]) -> Result<Outcome, DriverError> {
+    pub(crate) async fn run(&self, slots: &[Slot]) -> Result<Outcome, DriverError> {
         let slots: SlotSet = slots.iter().copied().collect();
         let task_holder = if self.dialect == Dialect::Valkey { &self.from.primary } else { &self.to.primary };
         let mut state = PollState {
@@ -207,6 +207,23 @@ impl AtomicMigration<'_> {
             let since = state.last.as_ref().map_or(started, |(_, since)| *since);
             sleep((since.elapsed() / 4).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1)).await;
         }
+    }
+
+    /// Counts the keys of a finished migration. The servers do not report the size of a task, so the bytes are
+    /// extrapolated from the keys of one slot.
+    pub(crate) async fn record_migrated(&self) {
+        let Some((slot, _)) = self.loss_check.key_counts().find(|(_, keys)| *keys > 0) else { return };
+        let keys = self.loss_check.key_counts().map(|(_, keys)| keys).fold(0, u64::saturating_add);
+        self.job.lease.held().await;
+        let bytes = keys.saturating_mul(self.mean_key_bytes(slot).await.unwrap_or(0));
+        self.job.progress.record_migrated(keys, bytes);
+    }
+
+    async fn mean_key_bytes(&self, slot: Slot) -> Option<u64> {
+        let conn = self.pool.shared(&self.job.cluster, &self.to.primary).await.ok()?;
+        let listings = list_keys(&conn, &[slot], self.pool.settings().max_block_time, false).await.ok()?;
+        let sample = &listings.get(&slot)?.keys;
+        sample.iter().map(|key| key.bytes).fold(0, u64::saturating_add).checked_div(sample.len() as u64)
     }
 
     /// Executes the next step.

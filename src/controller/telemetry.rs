@@ -1,0 +1,44 @@
+//! The inputs of logs, metrics and the webhook.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use super::Controller;
+use crate::domain::ClusterName;
+use crate::driver::MigrationCounters;
+use crate::state::Transitions;
+
+/// Counts this member's work since the process started.
+#[derive(Debug, Default)]
+pub struct Counters {
+    /// Notifications that the receiver accepted.
+    pub webhook_delivered: AtomicU64,
+    /// Failed delivery attempts.
+    pub webhook_failures: AtomicU64,
+    /// Notifications that will never be delivered.
+    pub webhook_dropped: AtomicU64,
+    migrations: Mutex<BTreeMap<ClusterName, Arc<MigrationCounters>>>,
+}
+
+impl Counters {
+    /// Returns the counters of the keys and bytes moved in `cluster`.
+    #[must_use]
+    pub fn migration(&self, cluster: &ClusterName) -> Arc<MigrationCounters> {
+        Arc::clone(self.migrations.lock().unwrap_or_else(PoisonError::into_inner).entry(cluster.clone()).or_default())
+    }
+}
+
+impl Controller {
+    /// Returns this member's counters.
+    #[must_use]
+    pub fn counters(&self) -> &Counters {
+        &self.inner.counters
+    }
+
+    /// Returns the recent plan and rollout transitions from the locally applied state.
+    #[must_use]
+    pub fn transitions(&self) -> Transitions {
+        self.read(|state| state.transitions.clone())
+    }
+}

@@ -1,0 +1,16 @@
+//! Formatting shared by messages.
+
+use std::fmt::Display;
+
+/// Formats a count with its noun: `1 shard`, `3 shards`.
+#[must_use]
+pub fn plural(count: impl Display, noun: &str) -> String {
+    inflect(count, noun, &format!("{noun}s"))
+}
+
+/// Formats a count with the phrase that agrees with it: `1 slot is`, `3 slots are`.
+#[must_use]
+pub fn inflect(count: impl Display, singular: &str, plural: &str) -> String {
+    let count = count.to_string();
+    format!("{count} {}", if count == "1" { singular } else { plural })
+}

@@ -1,0 +1,81 @@
+//! Reports plan and rollout transitions. Every member logs them, and the leader sends them to the webhook.
+
+mod notification;
+mod webhook;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+pub use self::webhook::{SigningKey, Webhook, WebhookConfig};
+use crate::controller::{Controller, StateChange, Transition};
+use crate::domain::{Instant, PlanState, RolloutState};
+use crate::executor::run_while_leader;
+
+/// Minimum time between two checks for transitions, so that a busy rollout does not wake this task for every entry.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Reports transitions until `stop` becomes true or its sender is dropped.
+#[must_use = "the handle is awaited at shutdown"]
+pub fn spawn(controller: Controller, webhook: Option<Webhook>, mut stop: watch::Receiver<bool>) -> JoinHandle<()> {
+    let started = controller.now();
+    tokio::spawn(async move {
+        let notify = async {
+            let Some(webhook) = &webhook else { return std::future::pending().await };
+            run_while_leader(&controller, |term| webhook.run(&controller, term, started), || {}).await;
+        };
+        tokio::select! {
+            _ = stop.wait_for(|stop| *stop) => {}
+            () = log_transitions(&controller, started) => {}
+            () = notify => {}
+        }
+    })
+}
+
+/// Waits for a transition with a sequence number above `seq`.
+async fn next_transition(controller: &Controller, seq: u64) -> Arc<Transition> {
+    let mut applied = controller.applied();
+    loop {
+        if let Some(transition) = controller.transitions().next_after(seq) {
+            return transition;
+        }
+        // The channel closes only at shutdown, which cancels this future.
+        _ = applied.changed().await;
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn log_transitions(controller: &Controller, started: Instant) {
+    // Replaying the Raft log after a restart must not repeat old lines.
+    while controller.ready().is_err() {
+        sleep(POLL_INTERVAL).await;
+    }
+    let mut seq = controller.transitions().seq_before(started);
+    loop {
+        let transition = next_transition(controller, seq).await;
+        log_transition(&transition);
+        seq = transition.seq;
+    }
+}
+
+fn log_transition(transition: &Transition) {
+    let Transition { seq, by, cluster, plan, change, .. } = transition;
+    match change {
+        StateChange::Plan { from, to } => {
+            info!(%cluster, %plan, from = from.map(PlanState::as_str), to = to.as_str(), %by, seq, "plan state changed");
+        }
+        StateChange::Rollout { from, to, cause } => {
+            let (from, to) = (from.map(RolloutState::as_str), to.as_str());
+            if let Some(cause) = cause {
+                let (hint, cause) = (cause.hint.as_deref(), cause.to_string());
+                warn!(%cluster, %plan, from, to, %by, seq, cause, hint, "rollout state changed");
+            } else {
+                info!(%cluster, %plan, from, to, %by, seq, "rollout state changed");
+            }
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! Delivers notifications in order and at least once, signed as in <https://www.standardwebhooks.com>.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use aws_lc_rs::hmac;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use reqwest::header::CONTENT_TYPE;
+use reqwest::{StatusCode, Url, redirect};
+use tokio::time::sleep;
+use tracing::{debug, error, warn};
+
+use super::next_transition;
+use super::notification::Notification;
+use crate::controller::{Caller, Controller, Op};
+use crate::domain::Instant;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
+
+/// An HMAC-SHA256 key.
+#[derive(Clone, PartialEq, Eq)]
+pub struct SigningKey(Vec<u8>);
+
+impl SigningKey {
+    /// Parses `whsec_` followed by 24 to 64 bytes in Base64.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        let key = BASE64.decode(text.strip_prefix("whsec_")?).ok()?;
+        (24..=64).contains(&key.len()).then_some(Self(key))
+    }
+
+    /// Returns the `webhook-signature` of a message. `timestamp` is in Unix seconds.
+    #[must_use]
+    pub fn sign(&self, id: &str, timestamp: u64, body: &str) -> String {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &self.0);
+        format!("v1,{}", BASE64.encode(hmac::sign(&key, format!("{id}.{timestamp}.{body}").as_bytes())))
+    }
+}
+
+/// The webhook settings.
+#[derive(Clone, PartialEq, Eq)]
+pub struct WebhookConfig {
+    /// The receiver. Chat tools put a secret in the URL, so it is never logged.
+    pub url: Url,
+    /// Each key adds one signature, which allows rotation.
+    pub keys: Vec<SigningKey>,
+    /// How long after a transition its delivery is retried.
+    pub retry_period: Duration,
+}
+
+impl std::fmt::Debug for WebhookConfig {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("WebhookConfig").finish_non_exhaustive()
+    }
+}
+
+/// The sender of notifications.
+pub struct Webhook {
+    config: WebhookConfig,
+    public_url: String,
+    client: reqwest::Client,
+}
+
+impl Webhook {
+    /// Creates a sender whose console links start with `public_url`.
+    ///
+    /// # Errors
+    /// Fails if the URL uses HTTPS and the system's CA certificates cannot be loaded.
+    pub fn new(config: WebhookConfig, public_url: String) -> reqwest::Result<Self> {
+        let mut builder = reqwest::Client::builder()
+            .user_agent(concat!("slotkeeper/", env!("CARGO_PKG_VERSION")))
+            .timeout(REQUEST_TIMEOUT)
+            .redirect(redirect::Policy::none());
+        if config.url.scheme() == "http" {
+            // Plain HTTP must also work on a system without CA certificates.
+            builder = builder.tls_certs_only([]);
+        }
+        Ok(Self { config, public_url, client: builder.build()? })
+    }
+
+    /// Delivers notifications as the leader of `term`. A group's first webhook skips the transitions before `started`.
+    pub(super) async fn run(&self, controller: &Controller, term: u64, started: Instant) {
+        // The previous leader's last cursor must be applied first.
+        while controller.linearize().await.is_err() {
+            sleep(RETRY_DELAY_MIN).await;
+        }
+        let stored = controller.transitions().webhook_cursor;
+        let mut cursor = stored.unwrap_or_else(|| controller.transitions().seq_before(started));
+        if stored.is_none() {
+            commit_cursor(controller, term, cursor).await;
+        }
+        loop {
+            let transition = next_transition(controller, cursor).await;
+            let skipped = transition.seq - cursor - 1;
+            if skipped > 0 {
+                controller.counters().webhook_dropped.fetch_add(1, Relaxed);
+                error!(skipped, "webhook queue overflowed; the oldest transitions were not reported");
+            }
+            cursor = transition.seq;
+            if let Some(notification) = Notification::new(&transition, &self.public_url) {
+                self.deliver(controller, &notification, transition.at).await;
+                commit_cursor(controller, term, cursor).await;
+            }
+        }
+    }
+
+    /// Makes one attempt regardless of the notification's age, then retries until the retry period has passed.
+    async fn deliver(&self, controller: &Controller, notification: &Notification, created: Instant) {
+        let (counters, id) = (controller.counters(), notification.id.as_str());
+        let mut delay = RETRY_DELAY_MIN;
+        loop {
+            let (error, is_permanent) = match self.send(notification, controller.now()).await {
+                Ok(status) if status.is_success() => {
+                    counters.webhook_delivered.fetch_add(1, Relaxed);
+                    return debug!(id, "webhook notification delivered");
+                }
+                // These statuses reject the payload itself, so retrying would only delay later notifications.
+                Ok(status) => (format!("the receiver responded with {status}"), matches!(status.as_u16(), 413 | 422)),
+                Err(error) => (format!("{:#}", anyhow::Error::new(error.without_url())), false),
+            };
+            counters.webhook_failures.fetch_add(1, Relaxed);
+            let age = Duration::from_millis(controller.now().0.saturating_sub(created.0));
+            let remaining = self.config.retry_period.saturating_sub(age);
+            if is_permanent || remaining.is_zero() {
+                counters.webhook_dropped.fetch_add(1, Relaxed);
+                return error!(id, error, "webhook notification dropped");
+            }
+            warn!(id, error, "webhook delivery failed; retrying");
+            sleep(delay.min(remaining.max(RETRY_DELAY_MIN))).await;
+            delay = (2 * delay).min(RETRY_DELAY_MAX);
+        }
+    }
+
+    async fn send(&self, notification: &Notification, now: Instant) -> reqwest::Result<StatusCode> {
+        let (Notification { id, body }, timestamp) = (notification, now.unix_seconds());
+        let signatures: Vec<String> = self.config.keys.iter().map(|key| key.sign(id, timestamp, body)).collect();
+        let request = self
+            .client
+            .post(self.config.url.clone())
+            .header(CONTENT_TYPE, "application/json")
+            .header("webhook-id", id)
+            .header("webhook-timestamp", timestamp)
+            .header("webhook-signature", signatures.join(" "));
+        Ok(request.body(body.clone()).send().await?.status())
+    }
+}
+
+async fn commit_cursor(controller: &Controller, term: u64, seq: u64) {
+    while let Err(error) = controller.submit_in(term, &Caller::system("webhook"), Op::AdvanceWebhook { seq }).await {
+        debug!(%error, "could not commit the webhook cursor; retrying");
+        sleep(RETRY_DELAY_MIN).await;
+    }
+}

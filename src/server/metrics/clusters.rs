@@ -1,0 +1,152 @@
+//! Metrics with a `cluster` label.
+//!
+//! Series from the replicated state are always present, with zero values if necessary, so that alert rules need not
+//! handle missing data. Drift and node health come only from the leader.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::ConstCounter;
+
+use super::{Labels, gauges};
+use crate::controller::{Cluster, Controller};
+use crate::domain::{PlanState, Rollout, RolloutState, opens_at};
+use crate::wire::ProgressBody;
+
+/// Collects the metrics of the clusters that one scrape may read.
+pub(super) struct ClusterCollector {
+    pub controller: Controller,
+    pub clusters: Vec<Arc<Cluster>>,
+}
+
+impl fmt::Debug for ClusterCollector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ClusterCollector").finish_non_exhaustive()
+    }
+}
+
+impl Collector for ClusterCollector {
+    fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
+        self.encode_topology(&mut encoder)?;
+        self.encode_rollouts(&mut encoder)?;
+        self.encode_migrations(&mut encoder)
+    }
+}
+
+impl ClusterCollector {
+    fn encode_topology(&self, encoder: &mut DescriptorEncoder) -> fmt::Result {
+        gauges(encoder, "cluster_epoch", "Current topology epoch", self.series(|c| c.epoch.0))?;
+        gauges(encoder, "cluster_generation", "Generation of the cluster", self.series(|c| c.generation.0))?;
+        gauges(encoder, "cluster_shards", "Shards", self.series(|c| c.shards.len() as u64))?;
+        gauges(encoder, "cluster_nodes", "Nodes", self.series(|c| c.nodes.len() as u64))?;
+        let unassigned = self.series(|c| c.table.unassigned().len() as u64);
+        gauges(encoder, "cluster_unassigned_slots", "Slots without an owner", unassigned)?;
+
+        let observed = self.controller.observed();
+        let drift = self.series_by("kind", |cluster| {
+            let items = observed.iter().filter(|((name, _), _)| *name == cluster.name);
+            items.map(|((_, kind), count)| (*kind, *count)).collect::<Vec<_>>()
+        });
+        gauges(encoder, "cluster_drift", "Topology drift observed by the leader, by kind", drift)?;
+
+        let mut health = Vec::new();
+        for cluster in &self.clusters {
+            for (id, is_up) in self.controller.node_health(&cluster.name) {
+                let Some((node, shard)) = cluster.nodes.get(&id).zip(cluster.shard_of(&id)) else { continue };
+                let role = if shard.value.primary == id { "primary" } else { "replica" };
+                let labels = vec![
+                    ("cluster", cluster.name.to_string()),
+                    ("node", id.to_string()),
+                    ("address", node.value.address().to_string()),
+                    ("role", role.to_owned()),
+                ];
+                health.push((labels, u64::from(is_up)));
+            }
+        }
+        gauges(encoder, "node_up", "1 if the leader's last query of the node succeeded, otherwise 0", health)
+    }
+
+    fn encode_rollouts(&self, encoder: &mut DescriptorEncoder) -> fmt::Result {
+        let proposed = self.series(|c| c.plans.values().filter(|r| r.state == PlanState::Proposed).count() as u64);
+        gauges(encoder, "plans_awaiting_review", "Plans that need an approval", proposed)?;
+        let rollouts = self.series_by("state", |cluster| {
+            let count = |state| rollouts(cluster).filter(|rollout| rollout.state == state).count() as u64;
+            RolloutState::ALL.map(|state| (state.as_str(), count(state)))
+        });
+        gauges(encoder, "rollouts", "Retained rollouts, by state", rollouts)?;
+        let slots = self.series_by("state", |cluster| {
+            let ProgressBody { slots_total, slots_done, slots_in_flight, .. } = progress(cluster);
+            split_progress(slots_total, slots_done, slots_in_flight)
+        });
+        gauges(encoder, "rollout_slots", "Slots of the active rollout, by state", slots)?;
+        let actions = self.series_by("state", |cluster| {
+            let ProgressBody { actions_total, actions_done, actions_in_flight, actions_failed, .. } = progress(cluster);
+            let others = split_progress(actions_total - actions_failed, actions_done, actions_in_flight);
+            others.into_iter().chain([("failed", u64::from(actions_failed))])
+        });
+        gauges(encoder, "rollout_actions", "Actions of the active rollout, by state", actions)?;
+        let now = self.controller.now();
+        let closed =
+            self.series(|c| c.active_plan().and_then(|r| opens_at(&r.plan.limits.windows, now)).is_some().into());
+        gauges(encoder, "rollout_window_closed", "1 if the active rollout is outside its time windows", closed)?;
+        let help = "Reports of lost keys in the retained rollouts";
+        gauges(encoder, "rollout_data_loss_reports", help, self.series(data_loss_reports))
+    }
+
+    fn encode_migrations(&self, encoder: &mut DescriptorEncoder) -> fmt::Result {
+        let counters = self.controller.counters();
+        let keys = self.series(|c| counters.migration(&c.name).keys.load(Relaxed));
+        let bytes = self.series(|c| counters.migration(&c.name).bytes.load(Relaxed));
+        for (name, help, series) in [
+            ("migrated_keys", "Keys that this member moved as the leader", keys),
+            ("migrated_bytes", "Estimated memory usage of the moved keys", bytes),
+        ] {
+            let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+            for (labels, value) in series {
+                ConstCounter::new(value).encode(metric.encode_family(&labels)?)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns one series per cluster.
+    fn series(&self, value: impl Fn(&Cluster) -> u64) -> Vec<(Labels, u64)> {
+        self.clusters.iter().map(|cluster| (vec![("cluster", cluster.name.to_string())], value(cluster))).collect()
+    }
+
+    /// Returns one series per cluster and value of `label`.
+    fn series_by<I: IntoIterator<Item = (&'static str, u64)>>(
+        &self,
+        label: &'static str,
+        values: impl Fn(&Cluster) -> I,
+    ) -> Vec<(Labels, u64)> {
+        let mut series = Vec::new();
+        for cluster in &self.clusters {
+            for (name, value) in values(cluster) {
+                series.push((vec![("cluster", cluster.name.to_string()), (label, name.to_owned())], value));
+            }
+        }
+        series
+    }
+}
+
+fn rollouts(cluster: &Cluster) -> impl Iterator<Item = &Rollout> {
+    cluster.plans.values().filter_map(|record| record.rollout.as_ref())
+}
+
+fn data_loss_reports(cluster: &Cluster) -> u64 {
+    rollouts(cluster).map(|rollout| rollout.data_loss.reports.len() as u64).sum()
+}
+
+fn progress(cluster: &Cluster) -> ProgressBody {
+    let active = cluster.active_plan();
+    active.and_then(|record| Some(ProgressBody::new(&record.plan.body, record.rollout.as_ref()?))).unwrap_or_default()
+}
+
+fn split_progress(total: u32, done: u32, in_flight: u32) -> [(&'static str, u64); 3] {
+    [("pending", (total - done - in_flight).into()), ("in_flight", in_flight.into()), ("done", done.into())]
+}

@@ -1,0 +1,141 @@
+//! The recent state changes of plans and rollouts. They feed the log and the webhook; see decision record 0032.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Cluster, PlanRecord};
+use crate::domain::{Cause, ClusterName, Instant, PlanId, PlanState, PrincipalName, Rollout, RolloutState, SharedMap};
+
+/// Number of transitions retained. A reviewed plan with an uninterrupted rollout has six.
+const RETAINED: u64 = 1024;
+
+/// A state change of a plan or of its rollout.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Transition {
+    /// Consecutive sequence number, starting at 1.
+    pub seq: u64,
+    /// Time of the command.
+    pub at: Instant,
+    /// The principal that submitted the command.
+    pub by: PrincipalName,
+    /// The cluster name.
+    pub cluster: ClusterName,
+    /// The plan id.
+    pub plan: PlanId,
+    /// Number of slots that the plan moves, assigns or repairs.
+    pub slots: usize,
+    /// The old and new state.
+    pub change: StateChange,
+}
+
+/// The states before and after a [`Transition`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum StateChange {
+    /// A plan changed its state.
+    Plan {
+        /// The old state, or `None` for a new plan.
+        from: Option<PlanState>,
+        /// The new state.
+        to: PlanState,
+    },
+    /// A rollout changed its state.
+    Rollout {
+        /// The old state, or `None` for a new rollout.
+        from: Option<RolloutState>,
+        /// The new state.
+        to: RolloutState,
+        /// Why the rollout is blocked, or the latest evidence of data loss.
+        cause: Option<Cause>,
+    },
+}
+
+/// A bounded queue of transitions, and the webhook's position in it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Transitions {
+    entries: SharedMap<u64, Arc<Transition>>,
+    last_seq: u64,
+    /// The last transition that the webhook has processed. `None` until a leader has a webhook.
+    pub webhook_cursor: Option<u64>,
+}
+
+impl Transitions {
+    /// Returns the oldest retained transition with a sequence number above `seq`.
+    #[must_use]
+    pub fn next_after(&self, seq: u64) -> Option<Arc<Transition>> {
+        self.entries.get(&seq.max(self.last_seq.saturating_sub(RETAINED)).checked_add(1)?).cloned()
+    }
+
+    /// Returns the sequence number that precedes the retained transitions at or after `time`.
+    #[must_use]
+    pub fn seq_before(&self, time: Instant) -> u64 {
+        self.entries.values().find(|entry| entry.at >= time).map_or(self.last_seq, |entry| entry.seq - 1)
+    }
+
+    pub(super) fn advance_webhook(&mut self, seq: u64) {
+        self.webhook_cursor = self.webhook_cursor.max(Some(seq.min(self.last_seq)));
+    }
+
+    /// Appends the transitions between two versions of a cluster.
+    pub(super) fn record(&mut self, before: &Cluster, after: &Cluster, at: Instant, by: &PrincipalName) {
+        for (id, old, new) in before.plans.differences(&after.plans, Arc::ptr_eq) {
+            let Some(new) = new else { continue };
+            for change in state_changes(old.map(Arc::as_ref), new).into_iter().flatten() {
+                self.push(Transition {
+                    seq: self.last_seq + 1,
+                    at,
+                    by: by.clone(),
+                    cluster: after.name.clone(),
+                    plan: id.clone(),
+                    slots: new.plan.body.touched(),
+                    change,
+                });
+            }
+        }
+    }
+
+    fn push(&mut self, transition: Transition) {
+        self.last_seq = transition.seq;
+        self.entries.insert(transition.seq, Arc::new(transition));
+        self.entries.remove(&self.last_seq.saturating_sub(RETAINED));
+    }
+}
+
+fn state_changes(old: Option<&PlanRecord>, new: &PlanRecord) -> [Option<StateChange>; 2] {
+    let from = old.map(|old| old.state);
+    let plan = (from != Some(new.state)).then_some(StateChange::Plan { from, to: new.state });
+    let from = old.and_then(|old| old.rollout.as_ref()).map(|rollout| rollout.state);
+    let rollout = new.rollout.as_ref().filter(|rollout| from != Some(rollout.state));
+    [plan, rollout.map(|rollout| StateChange::Rollout { from, to: rollout.state, cause: stored_cause(rollout) })]
+}
+
+/// Unlike [`Rollout::effective_cause`], this composes no text, so the result can be replicated state.
+fn stored_cause(rollout: &Rollout) -> Option<Cause> {
+    let loss = &rollout.data_loss;
+    let report = if rollout.state.is_final() { loss.reports.last() } else { loss.unacknowledged().last() };
+    report.map(|report| &report.evidence).or(rollout.cause.as_ref()).cloned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::fixture::id;
+
+    #[test]
+    fn queue_is_bounded_and_the_cursor_only_advances() {
+        let mut queue = Transitions::default();
+        for seq in 1..=1030 {
+            let (at, change) = (Instant(seq), StateChange::Plan { from: None, to: PlanState::Proposed });
+            queue.push(Transition { seq, at, by: id("ops"), cluster: id("main"), plan: id("p-1"), slots: 1, change });
+        }
+        assert_eq!(queue.entries.len(), 1024);
+        let next = [0, 6, 1029, 1030].map(|seq| queue.next_after(seq).map(|next| next.seq));
+        assert_eq!(next, [Some(7), Some(7), Some(1030), None]);
+        assert_eq!([0, 500, 2000].map(|time| queue.seq_before(Instant(time))), [6, 499, 1030]);
+        for (seq, cursor) in [(9, 9), (8, 9), (5000, 1030)] {
+            queue.advance_webhook(seq);
+            assert_eq!(queue.webhook_cursor, Some(cursor));
+        }
+    }
+}
