@@ -42,9 +42,15 @@ test: servers ## Also 300 seeds, end-to-end tests, and a move, an abort and a cr
 .PHONY: test-remaining
 test-remaining: servers ## The rest of the suite: all other Redis and Valkey tests, the SDK build and API fuzzing
 	scripts/run-tests remaining
+	$(MAKE) test-monitoring
 	cargo check $(CARGO_FLAGS) --no-default-features --lib
 	@scripts/install-tools $(TOOLS) schemathesis
 	PATH="$(CURDIR)/$(TOOLS)/python/bin:$$PATH" tests/fuzz_api.sh
+
+.PHONY: test-monitoring
+test-monitoring: servers build ## Check the metrics, alert rules and dashboard with promtool and Prometheus
+	promtool test rules deploy/monitoring/alerts_test.yml
+	tests/monitoring.py
 
 .PHONY: test-full
 test-full: test test-remaining ## The entire suite

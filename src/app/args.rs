@@ -59,7 +59,7 @@ pub struct ServeArgs {
     #[arg(long, value_name = "FILE")]
     pub webhook_secret_file: Option<PathBuf>,
     /// How long to retry a notification; defaults to 1h
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = crate::domain::parse_duration)]
     pub webhook_retry_period: Option<std::time::Duration>,
     /// Format of the log on stderr
     #[arg(long, value_enum, default_value_t)]

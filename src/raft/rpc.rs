@@ -75,7 +75,10 @@ pub(crate) fn router(member: RpcState) -> Router {
 async fn authenticate(Shared(member): Shared<RpcState>, request: Request, next: Next) -> Reply {
     let (head, body) = request.into_parts();
     let scope = Scope::Request { path: head.uri.path() };
-    member.auth.authenticate(scope, &head.headers).map_err(|rejection| reject(&rejection))?;
+    member.auth.authenticate(scope, &head.headers).map_err(|rejection| {
+        tracing::warn!(target: "slotkeeper::auth", reason = rejection.to_string(), "rejected a peer request");
+        reject(&rejection)
+    })?;
     // This is the largest limit of any route. Other read errors mean that the connection is broken.
     let body = to_bytes(body, ENTRIES_MAX_BYTES).await;
     let body = body.map_err(|error| (StatusCode::PAYLOAD_TOO_LARGE, error.to_string()))?;

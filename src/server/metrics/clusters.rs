@@ -61,7 +61,7 @@ impl ClusterCollector {
                 let labels = vec![
                     ("cluster", cluster.name.to_string()),
                     ("node", id.to_string()),
-                    ("address", node.value.address().to_string()),
+                    ("address", node.value.to_string()),
                     ("role", role.to_owned()),
                 ];
                 health.push((labels, u64::from(is_up)));

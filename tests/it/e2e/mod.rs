@@ -13,6 +13,7 @@ mod group;
 mod import;
 mod joining;
 mod membership;
+mod monitoring;
 mod on_call;
 mod peer_address;
 mod peer_auth;

@@ -1,0 +1,230 @@
+//! Structured logs, metrics and the webhook. `tests/monitoring.py` covers Prometheus and real data nodes.
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+use slotkeeper::monitor::SigningKey;
+
+use super::*;
+use crate::support::harness::{Group, GroupConfig};
+use crate::support::mock_server::{MockServer, PendingRequest, unused_address};
+
+/// The first secret is that of the Standard Webhooks test vector.
+const SECRETS: [&str; 2] = ["whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw", "whsec_AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA"];
+
+fn write_secret(dir: &Path, text: &str, mode: u32) -> String {
+    let path = dir.join("webhook.secret");
+    std::fs::write(&path, text).unwrap();
+    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
+    path.to_str().unwrap().to_owned()
+}
+
+fn webhook_env(dir: &Path, address: &str) -> Vec<(String, String)> {
+    let env = [
+        ("WEBHOOK_URL", format!("http://{address}/secret-path")),
+        ("WEBHOOK_SECRET_FILE", write_secret(dir, &SECRETS.join("\n"), 0o600)),
+        ("PUBLIC_URL", "https://console.example".to_owned()),
+        ("LOG_FORMAT", "json".to_owned()),
+    ];
+    env.map(|(name, value)| (format!("SLOTKEEPER_{name}"), value)).into()
+}
+
+/// Imports three shards and proposes a fourth, which takes 4096 slots.
+async fn propose_growth(member: &Member, driver: &str) -> Value {
+    member.ready().await;
+    let rate = ["--slots-per-second", "16384"];
+    member.cli_ok(&[&["cluster", "configure", "--driver", driver, "--author-may-approve", "true"][..], &rate].concat());
+    import(member, "01-3m3r.nodes.txt").await;
+    cli_json(member, &["plan", "create", "--add", "127.0.0.1:21003,name=new-1"])["plan"].clone()
+}
+
+/// Checks the signatures and returns the payload.
+fn payload(request: &PendingRequest) -> Value {
+    let body = std::str::from_utf8(&request.body).unwrap();
+    let (id, timestamp) = (request.header("webhook-id"), request.header("webhook-timestamp").parse::<u64>().unwrap());
+    assert!(timestamp.abs_diff(std::time::UNIX_EPOCH.elapsed().unwrap().as_secs()) < 300, "{timestamp}");
+    let signatures = SECRETS.map(|secret| SigningKey::parse(secret).unwrap().sign(id, timestamp, body));
+    assert_eq!(request.header("webhook-signature"), signatures.join(" "));
+    serde_json::from_str(body).unwrap()
+}
+
+/// Accepts notifications until one of type `last`, and returns them without repetitions.
+async fn accept_until(receiver: &mut MockServer, last: &str) -> Vec<(String, Value)> {
+    let mut accepted: Vec<(String, Value)> = Vec::new();
+    while accepted.last().is_none_or(|(_, body)| body["type"] != last) {
+        eventually("a notification", || std::future::ready(receiver.has_request().then_some(()))).await;
+        let request = receiver.next_request().await;
+        accepted.push((request.header("webhook-id").to_owned(), payload(&request)));
+        request.reply_text(200, "ok");
+    }
+    accepted.dedup();
+    accepted
+}
+
+/// Waits for at least `count` log lines with this message and returns their fields.
+async fn log_lines(member: &Member, message: &str, count: usize) -> Vec<Value> {
+    eventually(message, || async {
+        let text = member.log_text();
+        let lines = text.lines().filter_map(|line| Some(serde_json::from_str::<Value>(line).ok()?["fields"].clone()));
+        let lines: Vec<Value> = lines.filter(|fields| fields["message"] == message).collect();
+        (lines.len() >= count).then_some(lines)
+    })
+    .await
+}
+
+async fn assert_logged_states(member: &Member, message: &str, expected: &[&str]) {
+    let lines = log_lines(member, message, expected.len()).await;
+    assert_eq!(lines.iter().map(|line| line["to"].as_str().unwrap()).collect::<Vec<_>>(), expected);
+    assert!(lines.windows(2).all(|pair| pair[0]["to"] == pair[1]["from"]), "{lines:?}");
+}
+
+async fn assert_metric(member: &Member, series: &str, value: u64) {
+    let text = member.get("/metrics").await.expect(200);
+    let found = text.as_str().unwrap().lines().find_map(|line| line.strip_prefix(&format!("slotkeeper_{series} ")));
+    assert_eq!(found.map(|found| found.trim_end_matches(".0")), Some(value.to_string().as_str()), "{series}");
+}
+
+#[test]
+fn signature_matches_the_standard_webhooks_vector() {
+    let key = SigningKey::parse(SECRETS[0]).unwrap();
+    let signature = key.sign("msg_p5jXN8AQM9LWM0D4loKWxJek", 1_614_265_330, r#"{"test": 2432232314}"#);
+    assert_eq!(signature, "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_leader_delivers_what_the_killed_leader_could_not() {
+    let (dir, mut receiver) = (tempfile::tempdir().unwrap(), MockServer::start().await);
+    let config = GroupConfig { env: webhook_env(dir.path(), &receiver.address), ..GroupConfig::direct(3) };
+    let mut group = Group::start_with(dir.path(), &[0, 1, 2], &config).await;
+    let plan = propose_growth(&group.members[0], "flip").await;
+    // The rollout finishes although the receiver never responds.
+    let pending = receiver.next_request().await;
+    approve_and_start(&group.members[0], &group.members[0], &plan).await;
+    wait_for_state(&group.members[0], &plan, "succeeded").await;
+    let killed = group.leader().await;
+    group.members[killed].kill_9();
+    while receiver.has_request() {
+        receiver.next_request().await.reply_text(503, "");
+    }
+
+    let leader = group.leader().await;
+    let accepted = accept_until(&mut receiver, "rollout.finished").await;
+    let [(review_id, review), (finished_id, finished)] = &accepted[..] else { panic!("{accepted:?}") };
+    assert_eq!((review_id.as_str(), review), (pending.header("webhook-id"), &payload(&pending)));
+    assert_ne!(review_id, finished_id);
+    let id = plan["id"].as_str().unwrap();
+    let url = format!("https://console.example/ui/clusters/default/plans/{id}");
+    assert_eq!(review["type"], "plan.awaiting_review");
+    assert_eq!(review["text"], format!("Plan {id} in cluster default by admin awaits review (4096 slots)\n{url}"));
+    assert_eq!((&finished["data"]["state"], &finished["data"]["url"]), (&json!("succeeded"), &json!(url)));
+
+    for member in group.members.iter().filter(|member| member.is_running()) {
+        assert_logged_states(member, "plan state changed", &["proposed", "approved", "running", "succeeded"]).await;
+        assert_logged_states(member, "rollout state changed", &["running", "succeeded"]).await;
+        let changes = log_lines(member, "leader changed", 2).await;
+        assert!(changes.windows(2).all(|pair| pair[0]["term"].as_u64() < pair[1]["term"].as_u64()), "{changes:?}");
+    }
+    eventually("the new leader is logged", || async {
+        let changes = log_lines(&group.members[leader], "leader changed", 2).await;
+        changes[1..].iter().any(|line| line["leader"] == leader + 1).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn blocked_rollout_is_reported_and_a_restart_repeats_no_history() {
+    let (dir, mut receiver) = (tempfile::tempdir().unwrap(), MockServer::start().await);
+    let mut member = Member::serve(&dir.path().join("data"), &[], webhook_env(dir.path(), &receiver.address));
+    let plan = propose_growth(&member, "manual").await;
+    assert_metric(&member, r#"plans_awaiting_review{cluster="default"}"#, 1).await;
+    receiver.next_request().await.reply_text(500, "");
+    accept_until(&mut receiver, "plan.awaiting_review").await;
+
+    approve_and_start(&member, &member, &plan).await;
+    assert_metric(&member, r#"plans_awaiting_review{cluster="default"}"#, 0).await;
+    assert_metric(&member, r#"rollout_slots{cluster="default",state="pending"}"#, 4096).await;
+    let path = format!("{CLUSTER}/plans/{}/rollout", plan["id"].as_str().unwrap());
+    let waves = plan["waves"].as_array().unwrap().iter().flat_map(|wave| wave.as_array().unwrap());
+    for (index, action) in waves.rev().enumerate().collect::<Vec<_>>().into_iter().rev() {
+        let action = format!("{path}/actions/{}", action.as_str().unwrap());
+        member.post(&format!("{action}/begin"), json!({})).await.expect(200);
+        let (verb, body) = if index == 0 { ("fail", json!({"error": "<!channel>"})) } else { ("complete", json!({})) };
+        member.post(&format!("{action}/{verb}"), body).await.expect(200);
+    }
+    let (_, blocked) = accept_until(&mut receiver, "rollout.blocked").await.pop().unwrap();
+    assert!(blocked["data"]["cause"]["message"].as_str().unwrap().contains("<!channel>"), "{blocked}");
+    assert!(blocked["text"].as_str().unwrap().contains("&lt;!channel&gt;"), "{blocked}");
+    assert_metric(&member, r#"rollouts{cluster="default",state="blocked"}"#, 1).await;
+    assert_metric(&member, r#"rollout_actions{cluster="default",state="failed"}"#, 1).await;
+    assert!(log_lines(&member, "rollout state changed", 2).await[1]["cause"].is_string());
+
+    member.kill_9();
+    member.start();
+    member.ready().await;
+    member.post(&format!("{path}/abort"), json!({})).await.expect(200);
+    let accepted = accept_until(&mut receiver, "rollout.finished").await;
+    assert!(accepted.iter().all(|(_, body)| body["type"] != "plan.awaiting_review"), "{accepted:?}");
+    assert_logged_states(&member, "rollout state changed", &["running", "blocked", "aborted"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn notification_is_dropped_after_the_retry_period() {
+    let (dir, address) = (tempfile::tempdir().unwrap(), unused_address().await);
+    let env = webhook_env(dir.path(), &address);
+    let member = Member::serve(&dir.path().join("data"), &["--webhook-retry-period", "2s"], env);
+    let plan = propose_growth(&member, "flip").await;
+    log_lines(&member, "webhook notification dropped", 1).await;
+    assert_metric(&member, "webhook_dropped_total", 1).await;
+    assert!(!member.log_text().contains("secret-path"));
+
+    let mut receiver = MockServer::at(&address).await;
+    approve_and_start(&member, &member, &plan).await;
+    assert_eq!(accept_until(&mut receiver, "rollout.finished").await.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn first_webhook_skips_earlier_transitions() {
+    let (dir, mut receiver) = (tempfile::tempdir().unwrap(), MockServer::start().await);
+    let data = dir.path().join("data");
+    let plan = propose_growth(&Member::serve(&data, &[], Vec::new()), "flip").await;
+    let member = Member::serve(&data, &[], webhook_env(dir.path(), &receiver.address));
+    member.ready().await;
+    approve_and_start(&member, &member, &plan).await;
+    assert_eq!(accept_until(&mut receiver, "rollout.finished").await.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn invalid_webhook_options_exit_with_code_2() {
+    for (url, secret, expected) in [
+        (Some("ftp://h"), Some((SECRETS[0], 0o600)), "invalid --webhook-url"),
+        (Some("http://h"), None, "requires --webhook-secret-file"),
+        (None, Some((SECRETS[0], 0o600)), "require --webhook-url"),
+        (Some("http://h"), Some((SECRETS[0], 0o644)), "world-readable"),
+        (Some("http://h"), Some(("whsec_c2hvcnQ=", 0o600)), "24 to 64 bytes"),
+        (Some("http://h"), Some(("", 0o600)), "24 to 64 bytes"),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let file = secret.map(|(text, mode)| write_secret(dir.path(), text, mode));
+        let args = [url.map(|url| ["--webhook-url", url]), file.as_deref().map(|file| ["--webhook-secret-file", file])];
+        let args: Vec<&str> = args.into_iter().flatten().flatten().collect();
+        let mut member = Member::serve(&dir.path().join("data"), &args, Vec::new());
+        assert_eq!(wait_for_exit(&mut member).await, 2);
+        assert!(member.log_text().contains(expected), "{expected}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_authentication_is_logged_with_a_rate_limit() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut member = Member::serve(&dir.path().join("data"), &["--log-format", "json"], Vec::new());
+    member.ready().await;
+    member.token = "wrong-token".to_owned();
+    let started = std::time::Instant::now();
+    for _ in 0..50 {
+        member.get(CLUSTER).await.expect(401);
+    }
+    let lines = log_lines(&member, "authentication failed", 1).await;
+    assert!(lines.len() as u64 <= 1 + started.elapsed().as_secs() / 30, "{lines:?}");
+    assert!(lines[0]["client"].as_str().unwrap().starts_with("127.0.0.1:"), "{lines:?}");
+    assert!(!member.log_text().contains("wrong-token"));
+}

@@ -1,0 +1,201 @@
+#!/usr/bin/env python3
+"""Checks the metrics, alert rules and dashboard against a controller, data nodes and a real Prometheus."""
+
+import contextlib
+import json
+import os
+import re
+import shutil
+import socket
+import ssl
+import subprocess
+import tempfile
+import textwrap
+import time
+from pathlib import Path
+from urllib.parse import urlencode
+from urllib.request import Request, urlopen
+
+ROOT = Path(__file__).resolve().parent.parent
+MONITORING = ROOT / "deploy/monitoring"
+BINARY = os.path.abspath(os.environ.get("SLOTKEEPER", ROOT / "target/debug/slotkeeper"))
+# One cluster per migration method.
+SERVERS = {
+    "classic": "redis-server",
+    "atomic": os.environ.get("SLOTKEEPER_TEST_VALKEY", ROOT / "target/tools/valkey/bin/valkey-server"),
+}
+KEYS, VALUE_BYTES = 2000, 1000
+cleanup = contextlib.ExitStack()
+
+
+def reserve_port():
+    """Keeps the port bound so that the kernel does not reuse it. A server with SO_REUSEADDR can still listen on it."""
+    reservation = cleanup.enter_context(socket.socket())
+    reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    reservation.bind(("127.0.0.1", 0))
+    return reservation.getsockname()[1]
+
+
+def spawn(name, *command):
+    with open(f"{name}.log", "w") as log:
+        process = cleanup.enter_context(subprocess.Popen(list(map(str, command)), stdout=log, stderr=log))
+    cleanup.callback(process.kill)
+    return process
+
+
+def run(*command, stdin=""):
+    result = subprocess.run(list(map(str, command)), input=stdin, text=True, capture_output=True, timeout=300)
+    assert result.returncode == 0, f"{command}: {result.stdout}{result.stderr}"
+    return result.stdout
+
+
+def eventually(condition, poll):
+    deadline, error = time.monotonic() + 120, None
+    while time.monotonic() < deadline:
+        try:
+            if result := poll():
+                return result
+        except (AssertionError, OSError) as caught:
+            error = caught
+        time.sleep(0.2)
+    raise AssertionError(f"timed out waiting for {condition}: {error}\n{Path('controller.log').read_text()}")
+
+
+def cli(*args):
+    return json.loads(run(BINARY, *args, "-o", "json"))
+
+
+def redis(port, *args, stdin=""):
+    return run("redis-cli", "-e", "-p", port, *args, stdin=stdin)
+
+
+def start_controller():
+    address = f"127.0.0.1:{reserve_port()}"
+    run(BINARY, "cert", "generate", "--dir", ".", "--host", "localhost", "--valid-for", "7d")
+    spawn("controller", BINARY, "serve", "--data-dir=data", f"--listen={address}", "--admin-token-file=admin.token",
+          "--tls-cert-file=server.pem", "--tls-key-file=server.key", "--log-format=json")
+    os.environ.update(
+        SLOTKEEPER_ENDPOINT=f"https://{address}", SLOTKEEPER_CACERT="ca.pem", SLOTKEEPER_TOKEN_FILE="admin.token"
+    )
+    eventually("the controller", lambda: cli("cluster", "show"))
+    return address
+
+
+def create_token(name, *args):
+    return re.search(r"sk_[\w-]+", run(BINARY, "token", "create", name, "--role=viewer", *args))[0]
+
+
+class Prometheus:
+    """A Prometheus server with the configuration from the monitoring guide."""
+
+    def __init__(self, target, token):
+        guide = (ROOT / "docs/how-to/monitor.md").read_text()
+        config = textwrap.dedent(re.search(r"```yaml\n(.*?) *```", guide, re.DOTALL)[1])
+        config = re.sub(r"targets: .*", f'targets: ["{target}"]', config)
+        Path("prometheus.yml").write_text(config + "global: {scrape_interval: 2s, evaluation_interval: 2s}\n")
+        Path("slotkeeper.token").write_text(token)
+        shutil.copy(MONITORING / "alerts.yml", ".")
+        self.address = f"127.0.0.1:{reserve_port()}"
+        spawn("prometheus", "prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=tsdb",
+              f"--web.listen-address={self.address}")
+        self.expect("up == 1")
+
+    def get(self, path, **query):
+        with urlopen(f"http://{self.address}/api/v1/{path}?{urlencode(query)}", timeout=60) as response:
+            return json.load(response)["data"]
+
+    def expect(self, query):
+        """Waits until the query returns a number, and returns the labels of that series."""
+        results = lambda: [row for row in self.get("query", query=query)["result"] if row["value"][1] != "NaN"]
+        return eventually(query, results)[0]["metric"]
+
+
+def start_node(cluster):
+    port = reserve_port()
+    process = spawn(port, SERVERS[cluster], "--bind", "127.0.0.1", "--port", port, "--save", "",
+                    "--cluster-enabled", "yes", "--cluster-port", reserve_port(), "--cluster-config-file", f"{port}.conf")
+    eventually("a data node", lambda: redis(port, "PING"))
+    return port, process
+
+
+def check_rollout(prometheus, cluster):
+    """Grows a cluster to two shards, compares the counters with the new node, and then kills that node."""
+    (source, _), (target, process) = start_node(cluster), start_node(cluster)
+    redis(source, "CLUSTER", "ADDSLOTSRANGE", 0, 16383)
+    eventually("a healthy cluster", lambda: "cluster_state:ok" in redis(source, "CLUSTER", "INFO"))
+    redis(source, "--pipe", stdin="".join(f"SET key:{n} {'x' * VALUE_BYTES}\r\n" for n in range(KEYS)))
+    os.environ["SLOTKEEPER_CLUSTER"] = cluster
+    label = f'cluster="{cluster}"'
+    cli("cluster", "create", cluster, "--driver=redis", "--author-may-approve=true")
+    prometheus.expect(f"slotkeeper_cluster_unassigned_slots{{{label}}} == 16384")
+    cli("cluster", "import", f"--seed=127.0.0.1:{source}")
+    plan = cli("plan", "create", f"--add=127.0.0.1:{target}", "--max-moves=512")["plan"]
+    prometheus.expect(f"slotkeeper_plans_awaiting_review{{{label}}} == 1")
+    acks = [f"--ack={check['code']}" for check in plan["checks"] if check.get("needs_ack")]
+    cli("plan", "approve", plan["id"], "--digest", plan["digest"], *acks)
+    run(BINARY, "plan", "start", plan["id"], "--yes", "--watch")
+    assert ("cmdstat_migrate:" in redis(source, "INFO", "commandstats")) == (cluster == "classic")
+
+    moved = int(redis(target, "DBSIZE"))
+    assert moved > 0
+    prometheus.expect(f"slotkeeper_migrated_keys_total{{{label}}} == {moved}")
+    prometheus.expect(f"slotkeeper_migrated_bytes_total{{{label}}} / {moved * VALUE_BYTES} > 1 < 1.5")
+    prometheus.expect(f"slotkeeper_cluster_unassigned_slots{{{label}}} == 0")
+    prometheus.expect(f"sum(slotkeeper_node_up{{{label}}}) == 2")
+    process.kill()
+    prometheus.expect(f'ALERTS{{alertname="SlotkeeperPrimaryDown",address="127.0.0.1:{target}"}}')
+    drift = f'"message":"topology drift detected","cluster":"{cluster}","kind":"unreachable"'
+    eventually("the drift log line", lambda: drift in Path("controller.log").read_text())
+
+
+def check_rules(prometheus):
+    headings = re.findall(r"^#+ (.*)", (ROOT / "docs/troubleshooting.md").read_text(), re.MULTILINE)
+    entries = {"docs/troubleshooting.md#" + heading.lower().replace(" ", "-") for heading in headings}
+    for rule in prometheus.get("rules")["groups"][0]["rules"]:
+        assert rule["health"] == "ok" and rule["annotations"]["runbook"] in entries, rule
+        assert f"alertname: {rule['name']}\n" in (MONITORING / "alerts_test.yml").read_text(), rule
+        for metric in re.findall(r"slotkeeper_\w+", rule["query"]):
+            prometheus.expect(metric)
+    prometheus.expect('ALERTS{alertname="SlotkeeperCertificateExpiring",alertstate="firing"}')
+
+
+def check_dashboard(prometheus):
+    text = (MONITORING / "dashboard.json").read_text()
+    dashboard = json.loads(text.replace("$job", "slotkeeper").replace("$cluster", ".+").replace("$__rate_interval", "1h"))
+    for variable in dashboard["templating"]["list"][1:]:
+        query, label = re.fullmatch(r"label_values\((.*), (\w+)\)", variable["query"]).groups()
+        assert label in prometheus.expect(query), variable
+    for panel in dashboard["panels"]:
+        for target in panel["targets"]:
+            legend = set(re.findall(r"{{(\w+)}}", target.get("legendFormat", "")))
+            assert legend <= prometheus.expect(target["expr"]).keys(), panel["title"]
+
+
+def check_exposition(address, token, clusters):
+    request = Request(f"https://{address}/metrics", headers={"Authorization": f"Bearer {token}"})
+    with urlopen(request, context=ssl.create_default_context(cafile="ca.pem"), timeout=60) as response:
+        text = response.read().decode()
+    run("promtool", "check", "metrics", stdin=text)
+    assert set(re.findall(r'cluster="(\w+)"', text)) == clusters, text
+    reference = (ROOT / "docs/reference/monitoring.md").read_text()
+    for name in re.findall(r"# TYPE slotkeeper_(\w+)", text):
+        assert f"`{name}`" in reference, f"metric {name} is not documented"
+
+
+def main():
+    with cleanup:
+        os.chdir(cleanup.enter_context(tempfile.TemporaryDirectory()))
+        address = start_controller()
+        token = create_token("prometheus")
+        prometheus = Prometheus(address, token)
+        for cluster in SERVERS:
+            check_rollout(prometheus, cluster)
+        check_rules(prometheus)
+        check_dashboard(prometheus)
+        check_exposition(address, token, {"default", *SERVERS})
+        check_exposition(address, create_token("team", "--clusters=classic"), {"classic"})
+    print("monitoring: ok")
+
+
+if __name__ == "__main__":
+    main()
