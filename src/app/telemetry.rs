@@ -13,14 +13,14 @@ use tracing_subscriber::{EnvFilter, Layer};
 use super::args::LogFormat;
 use crate::raft::REPEATING_TARGETS;
 
-/// Minimum interval between openraft warnings from the same call site.
+/// Minimum interval between repeated warnings from the same call site.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Initializes logging. `SLOTKEEPER_LOG` (for example `info,slotkeeper=debug`) replaces the default filter and disables
-/// the suppression of repeated warnings.
+/// the suppression of repeated openraft warnings.
 pub fn start(format: LogFormat, default_filter: &str) {
     let env_filter = EnvFilter::try_from_env("SLOTKEEPER_LOG").ok();
-    let repeats = RepeatFilter { disabled: env_filter.is_some(), last_logged: Mutex::default() };
+    let repeats = RepeatFilter { verbose_raft: env_filter.is_some(), last_logged: Mutex::default() };
     let quiet = || {
         REPEATING_TARGETS.iter().fold(default_filter.to_owned(), |filter, target| format!("{filter},{target}=error"))
     };
@@ -38,16 +38,19 @@ pub fn start(format: LogFormat, default_filter: &str) {
     drop(started);
 }
 
-/// Suppresses repeated openraft warnings, such as one per election while there is no quorum.
+/// Suppresses repeated warnings about authentication, which any client can cause, and from openraft, such as one per
+/// election while there is no quorum.
 struct RepeatFilter {
-    disabled: bool,
+    verbose_raft: bool,
     last_logged: Mutex<HashMap<Identifier, Instant>>,
 }
 
 impl<S: Subscriber> Layer<S> for RepeatFilter {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
         let metadata = event.metadata();
-        if self.disabled || *metadata.level() != Level::WARN || !metadata.target().starts_with("openraft") {
+        let target = metadata.target();
+        let is_limited = target == "slotkeeper::auth" || (!self.verbose_raft && target.starts_with("openraft"));
+        if *metadata.level() != Level::WARN || !is_limited {
             return true;
         }
         let (now, mut last_logged) = (Instant::now(), self.last_logged.lock().unwrap_or_else(PoisonError::into_inner));

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use axum::extract::Request;
+use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::Route;
 use futures::future::BoxFuture;
@@ -80,7 +81,13 @@ impl RouteService {
                     handler.map_ok(move |response| auth::reject_unlisted(response, path.as_str())),
                 ))
             }
-            Err(error) => Dispatch::Ready(error.into_response()),
+            Err(error) => {
+                let response = error.into_response();
+                if response.status() == StatusCode::UNAUTHORIZED {
+                    auth::log_failure(&request);
+                }
+                Dispatch::Ready(response)
+            }
         }
     }
 }

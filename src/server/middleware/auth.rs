@@ -84,6 +84,12 @@ fn authenticate(app: &App, request: &Request) -> Result<Principal, ApiError> {
     }
 }
 
+/// Logs a request that failed authentication. The subscriber limits the rate of this target.
+pub fn log_failure(request: &Request) {
+    let route = request.extensions().get::<MatchedPath>().map(MatchedPath::as_str);
+    tracing::warn!(target: "slotkeeper::auth", route, "authentication failed");
+}
+
 /// Returns whether the token is well-formed but unknown to this member. It may not have been replicated yet.
 pub fn has_unknown_token(app: &App, request: &Request) -> bool {
     let bearer = request.headers().get(AUTHORIZATION).and_then(|value| cached_bearer(request, value));

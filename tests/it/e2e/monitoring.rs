@@ -144,11 +144,12 @@ async fn blocked_rollout_is_reported_and_a_restart_repeats_no_history() {
     assert_metric(&member, r#"plans_awaiting_review{cluster="default"}"#, 0).await;
     assert_metric(&member, r#"rollout_slots{cluster="default",state="pending"}"#, 4096).await;
     let path = format!("{CLUSTER}/plans/{}/rollout", plan["id"].as_str().unwrap());
-    let waves = plan["waves"].as_array().unwrap().iter().flat_map(|wave| wave.as_array().unwrap());
-    for (index, action) in waves.rev().enumerate().collect::<Vec<_>>().into_iter().rev() {
-        let action = format!("{path}/actions/{}", action.as_str().unwrap());
+    let actions: Vec<&Value> = plan["waves"].as_array().unwrap().iter().flat_map(|w| w.as_array().unwrap()).collect();
+    for id in &actions {
+        let action = format!("{path}/actions/{}", id.as_str().unwrap());
         member.post(&format!("{action}/begin"), json!({})).await.expect(200);
-        let (verb, body) = if index == 0 { ("fail", json!({"error": "<!channel>"})) } else { ("complete", json!({})) };
+        let fails = actions.last() == Some(id);
+        let (verb, body) = if fails { ("failed", json!({"error": "<!channel>"})) } else { ("done", json!({})) };
         member.post(&format!("{action}/{verb}"), body).await.expect(200);
     }
     let (_, blocked) = accept_until(&mut receiver, "rollout.blocked").await.pop().unwrap();
