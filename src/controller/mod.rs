@@ -5,6 +5,7 @@ mod background;
 mod change;
 mod consensus;
 mod error;
+mod events;
 mod ids;
 mod members;
 mod nodes;
@@ -32,6 +33,7 @@ use crate::state::{AuditOnlyOp, COMMAND_VERSION, Command, State};
 pub use self::background::BootstrapConfig;
 pub use self::consensus::Group;
 pub use self::error::ControlError;
+pub use self::events::{Event, EventKind};
 pub use self::members::{Invitation, Joined, Member, Membership, Removal};
 pub use self::nodes::import::{ImportOptions, ImportResult};
 pub use self::nodes::slot_stats::{LiveSlotStats, SlotStats};
@@ -61,10 +63,14 @@ struct Inner {
     random: Box<dyn Fn() -> ids::Bits + Send + Sync>,
     /// The current token ids, watched to detect revocations.
     tokens: watch::Sender<Vec<TokenId>>,
+    /// This member's copy of the leader's drift counts, for subscriptions.
+    leader_drift: watch::Sender<events::DriftCounts>,
     drivers: OnceLock<Drivers>,
     counters: Counters,
     /// The drift that the leader last observed in each cluster.
     observed: Mutex<BTreeMap<ClusterName, nodes::monitor::DriftTracker>>,
+    /// Held while the leader removes the servers of discarded plans.
+    departures: tokio::sync::Mutex<()>,
 }
 
 /// The identity and request metadata attached to every write.
@@ -89,7 +95,7 @@ pub struct Propose {
     pub limits: Option<Limits>,
     /// How to select the slots to move.
     pub choice: Choice,
-    /// The plan that this one refreshes and replaces.
+    /// The open or aborted plan to refresh. If `None`, the new plan replaces whichever plan is open.
     pub supersedes: Option<PlanId>,
     /// A finished plan to revert. If set, the goal is ignored.
     pub reverts: Option<PlanId>,
@@ -172,9 +178,11 @@ impl Controller {
                 clock,
                 random,
                 tokens,
+                leader_drift: watch::Sender::default(),
                 drivers: OnceLock::new(),
                 counters: Counters::default(),
                 observed: Mutex::default(),
+                departures: tokio::sync::Mutex::default(),
             }),
         }
     }

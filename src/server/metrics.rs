@@ -26,6 +26,7 @@ use self::clusters::ClusterCollector;
 use super::routes::ROUTES;
 use crate::controller::{BOUNDS_US, CommitLatency, Controller};
 use crate::domain::ClusterScope;
+use crate::tls::Tls;
 
 /// A text exposition format.
 #[derive(Clone, Copy)]
@@ -152,6 +153,11 @@ impl Metrics {
         }
     }
 
+    /// Exports the expiry times of the certificates that are in use.
+    pub fn register_certificates(&mut self, api: Option<Arc<Tls>>, peer: Option<Arc<Tls>>) {
+        self.registry.register_collector(Box::new(CertificateCollector([("api", api), ("peer", peer)])));
+    }
+
     pub fn record_panic(&self) {
         self.panics.inc();
     }
@@ -254,6 +260,20 @@ fn gauges(
         ConstGauge::new(value).encode(metric.encode_family(&labels)?)?;
     }
     Ok(())
+}
+
+/// Collects the certificate expiry time of each listener at scrape time.
+#[derive(Debug)]
+struct CertificateCollector([(&'static str, Option<Arc<Tls>>); 2]);
+
+impl Collector for CertificateCollector {
+    fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
+        let times = self.0.iter().filter_map(|(listener, tls)| {
+            Some((vec![("listener", (*listener).to_owned())], u64::try_from(tls.as_ref()?.expires_at()).ok()?))
+        });
+        let help = "Unix time at which the certificate chain in use expires";
+        gauges(&mut encoder, "slotkeeper_tls_certificate_expiry_timestamp_seconds", help, times)
+    }
 }
 
 /// Collects process metrics from `/proc` at scrape time. Reports nothing on systems without `/proc`.

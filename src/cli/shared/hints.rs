@@ -8,7 +8,7 @@ use clap::Subcommand as _;
 
 use crate::cli::settings::Settings;
 use crate::cli::term::output::{Format, Output, escape};
-use crate::cli::term::short_ids::ShortIds;
+use crate::render::short_ids::ShortIds;
 use crate::wire::CauseView;
 
 /// All two-word commands, such as `rollout resume`.

@@ -4,8 +4,8 @@ use super::{Cluster, Request};
 use crate::client::ClientError;
 use crate::domain::{ActionId, PlanId, ShardId, Slot};
 use crate::wire::{
-    ApprovalRequest, DoneRequest, EndRequest, FailedRequest, PlanDiff, PlanExplainView, PlanResponse, PlanView,
-    ReasonRequest, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest,
+    ApprovalRequest, DoneRequest, FailedRequest, PlanDiff, PlanExplainView, PlanResponse, PlanView, ReasonRequest,
+    RolloutResponse, RolloutView, SteerRequest, ThrottleRequest,
 };
 
 /// A handle for requests to one plan.
@@ -90,7 +90,7 @@ impl PlanHandle {
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn reject(&self, body: &EndRequest) -> Result<PlanResponse, ClientError> {
+    pub async fn reject(&self, body: &ReasonRequest) -> Result<PlanResponse, ClientError> {
         self.cluster.client.call(Request::post(self.path("/rejection"), body)).await
     }
 
@@ -98,7 +98,7 @@ impl PlanHandle {
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
-    pub async fn withdraw(&self, body: &EndRequest) -> Result<PlanResponse, ClientError> {
+    pub async fn withdraw(&self, body: &ReasonRequest) -> Result<PlanResponse, ClientError> {
         self.cluster.client.call(Request::post(self.path("/withdrawal"), body)).await
     }
 
@@ -126,12 +126,13 @@ impl PlanHandle {
         self.cluster.client.call(Request::get(self.path("/rollout"))).await
     }
 
-    /// Fetches the rollout with all actions.
+    /// Fetches the rollout with all actions. The actions are read page by page and can be newer than the counters.
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
     pub async fn rollout_in_full(&self) -> Result<RolloutView, ClientError> {
-        self.cluster.client.call(Request::get(self.path("/rollout")).query("actions", "all")).await
+        let rollout = self.rollout().await?;
+        Ok(RolloutView { actions: self.cluster.client.list(Request::get(self.path("/actions"))).await?, ..rollout })
     }
 
     /// Pauses, resumes, aborts or rolls back the rollout.

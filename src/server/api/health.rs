@@ -14,7 +14,7 @@ use utoipa::{IntoParams, ToSchema};
 use crate::domain::ClusterScope;
 use crate::server::Shared;
 use crate::server::error::ApiError;
-use crate::server::extract::query::Query;
+use crate::server::extract::query::{Query, flag};
 use crate::server::metrics::Format;
 
 /// The result of a successful health check.
@@ -43,8 +43,9 @@ pub struct HealthCheck {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct ReadyQuery {
-    /// Include the individual checks. The value is ignored.
-    pub verbose: Option<String>,
+    /// Include the individual checks.
+    #[serde(default, deserialize_with = "flag")]
+    pub verbose: bool,
 }
 
 /// Links to the API's entry points.
@@ -77,9 +78,21 @@ pub async fn livez(_: Query) -> Json<HealthView> {
     Json(HealthView { status: "ok", checks: Vec::new() })
 }
 
-/// Check readiness.
+/// Check readiness for topology reads.
 ///
-/// A member is ready when it has caught up with its group since startup and knows a leader.
+/// A member serves topology once it has caught up with its group since startup, and continues to do so without a
+/// quorum. Use this check for load balancers.
+#[utoipa::path(get, path = "/readyz/read", tag = "health",
+    responses((status = 200, description = "The member serves topology.", body = HealthView)))]
+pub async fn readyz_read(State(app): State<Shared>, _: Query) -> Result<Json<HealthView>, ApiError> {
+    app.controller.ready()?;
+    Ok(Json(HealthView { status: "ok", checks: Vec::new() }))
+}
+
+/// Check readiness for writes.
+///
+/// A member accepts writes and linearizable reads when it has caught up with its group since startup and knows a
+/// leader.
 #[utoipa::path(get, path = "/readyz", tag = "health", params(ReadyQuery),
     responses((status = 200, description = "The member is ready.", body = HealthView)))]
 pub async fn readyz(State(app): State<Shared>, Query(query): Query<ReadyQuery>) -> Result<Json<HealthView>, ApiError> {
@@ -107,7 +120,7 @@ pub async fn readyz(State(app): State<Shared>, Query(query): Query<ReadyQuery>) 
         },
     ];
     if checks.iter().all(|check| check.ok) {
-        let checks = if query.verbose.is_some() { checks } else { Vec::new() };
+        let checks = if query.verbose { checks } else { Vec::new() };
         return Ok(Json(HealthView { status: "ok", checks }));
     }
     let failures: Vec<String> =

@@ -31,6 +31,9 @@ pub fn authorize(app: &App, request: &mut Request) -> Result<Admission, ApiError
     };
     let principal = admit(app, route, request)?;
     let context = request.extensions_mut().get_or_insert_default::<Context>();
+    if let Some(connection) = context.connection.as_ref().filter(|_| principal.is_some()) {
+        connection.mark_authenticated();
+    }
     (context.principal, context.route) = (principal, Some(route));
     Ok(Admission::Granted(Some(route)))
 }
@@ -87,7 +90,9 @@ fn authenticate(app: &App, request: &Request) -> Result<Principal, ApiError> {
 /// Logs a request that failed authentication. The subscriber limits the rate of this target.
 pub fn log_failure(request: &Request) {
     let route = request.extensions().get::<MatchedPath>().map(MatchedPath::as_str);
-    tracing::warn!(target: "slotkeeper::auth", route, "authentication failed");
+    let connection = request.extensions().get::<Context>().and_then(|context| context.connection.as_ref());
+    let client = connection.map(|connection| tracing::field::display(connection.remote));
+    tracing::warn!(target: "slotkeeper::auth", client, route, "authentication failed");
 }
 
 /// Returns whether the token is well-formed but unknown to this member. It may not have been replicated yet.

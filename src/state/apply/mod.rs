@@ -8,6 +8,7 @@
 mod actions;
 mod change;
 mod clusters;
+mod discard;
 mod effect;
 mod expire;
 mod import;
@@ -16,18 +17,15 @@ mod nodes;
 mod observe;
 mod policy;
 mod propose;
-mod revert;
 mod review;
 mod roles;
 mod rollout;
-mod staging;
 mod staleness;
 mod tokens;
 
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::cluster::{FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX};
@@ -35,8 +33,7 @@ use super::{
     Applied, AuditEvent, AuditRecord, COMMAND_VERSION, Cluster, Command, Event, Idempotency, IdempotencyRecord, Op,
     PlanRecord, Receipt, State, invariants,
 };
-use crate::domain::plural as pluralize;
-use crate::domain::{ClusterName, Instant, NodeId, PlanId, Principal, Rejection, Role, ShardId};
+use crate::domain::{ClusterName, Instant, NodeId, PlanId, PlanState, Principal, Rejection, Role, ShardId};
 
 /// Maximum length of free text. Longer reasons are rejected. Longer errors are truncated, because the failure must
 /// still be recorded.
@@ -69,8 +66,6 @@ struct ChangeLog {
     shard: Option<ShardId>,
     revision: Option<u64>,
     audit: Vec<AuditEvent>,
-    removed_nodes: BTreeSet<NodeId>,
-    removed_shards: BTreeSet<ShardId>,
 }
 
 impl State {
@@ -132,11 +127,17 @@ impl State {
             Op::Approve { cluster, plan, digest, acks } => {
                 self.update_cluster(context, cluster, |cluster| review::approve(cluster, context, plan, *digest, acks))
             }
-            Op::Reject { cluster, plan, revert_intent } => self.update_cluster(context, cluster, |cluster| {
-                review::end(cluster, context, plan, review::Decision::Rejected, *revert_intent)
+            Op::Settle { cluster, changes, base } => {
+                self.update_cluster(context, cluster, |cluster| change::settle(cluster, context, changes, *base))
+            }
+            Op::NodeLeft { cluster, node } => {
+                self.update_cluster(context, cluster, |cluster| Ok(discard::node_left(cluster, node)))
+            }
+            Op::Reject { cluster, plan } => self.update_cluster(context, cluster, |cluster| {
+                review::end(cluster, context, plan, review::Decision::Rejected)
             }),
-            Op::Withdraw { cluster, plan, revert_intent } => self.update_cluster(context, cluster, |cluster| {
-                review::end(cluster, context, plan, review::Decision::Withdrawn, *revert_intent)
+            Op::Withdraw { cluster, plan } => self.update_cluster(context, cluster, |cluster| {
+                review::end(cluster, context, plan, review::Decision::Withdrawn)
             }),
             Op::Start { cluster, plan } => {
                 self.update_cluster(context, cluster, |cluster| rollout::start(cluster, context, plan))
@@ -173,7 +174,7 @@ impl State {
             Op::Observe { cluster, failovers } => {
                 self.update_cluster(context, cluster, |cluster| observe::observe(cluster, context.now, failovers))
             }
-            Op::Expire => Ok(self.expire(context.by)),
+            Op::Expire => Ok(self.expire(context)),
             Op::Member { change } => self.change_members(change),
             Op::Note { what } => Ok(members::note(what)),
             Op::AdvanceWebhook { seq } => {
@@ -332,7 +333,8 @@ impl Cluster {
         }
     }
 
-    /// Drops the oldest finished plans above the limit, except for those finished by the current command.
+    /// Drops the oldest finished plans above the limit, except for those finished by the current command. Superseded
+    /// plans go first, so that a series of requests does not evict the history of rollouts.
     fn evict_finished_plans(&mut self, before: &Self) {
         if self.plans.is_same(&before.plans) {
             return;
@@ -342,10 +344,9 @@ impl Cluster {
         if surplus == 0 {
             return;
         }
-        let mut old: Vec<_> =
-            before.plans.values().filter(|r| r.state.is_final()).map(|r| (r.sequence, r.plan.id.clone())).collect();
-        old.sort();
-        for (_, id) in old.iter().take(surplus) {
+        let mut old: Vec<_> = before.plans.values().filter(|record| record.state.is_final()).collect();
+        old.sort_by_key(|record| (record.state != PlanState::Superseded, record.sequence));
+        for id in old.iter().take(surplus).map(|record| &record.plan.id) {
             self.plans.remove(id);
         }
     }

@@ -347,8 +347,9 @@ pub struct LimitsView {
     /// Byte rate limit across all actions. `null` means unlimited.
     #[schema(minimum = 1)]
     pub bytes_per_second: Option<u64>,
-    /// Milliseconds that a range stays listed in `moving` after the `flip` driver changes its owner.
-    #[schema(maximum = 86_400_000)]
+    /// How long a range stays listed in `moving` after the `flip` driver changes its owner. At most `1d`.
+    #[serde(rename = "overlap", with = "crate::wire::duration")]
+    #[schema(value_type = schema::DurationText)]
     pub overlap_ms: u64,
     /// Weekly UTC time windows in which actions may start. An empty list allows any time.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -381,13 +382,4 @@ pub struct EndedView {
     pub at: Timestamp,
     /// Reason given, if any.
     pub reason: Option<String>,
-    /// Desired-state changes that `revert_intent` reverted.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub reverted: Vec<String>,
-    /// Desired-state changes that `revert_intent` kept, with the reason for each.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub kept: Vec<String>,
-    /// Whether the plan's desired-state changes, such as a drain, remain in effect and will be part of the next plan.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub still_desired: bool,
 }

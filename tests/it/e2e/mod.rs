@@ -2,14 +2,19 @@
 
 mod administration;
 mod backup;
+mod bootstrap;
 mod cli;
+mod clients;
 mod comparisons;
 mod crash;
 mod data_dir;
 mod disk;
+mod events;
 mod explain;
 mod faults;
 mod group;
+mod http_conventions;
+mod idle_connections;
 mod import;
 mod joining;
 mod membership;
@@ -17,10 +22,13 @@ mod monitoring;
 mod on_call;
 mod peer_address;
 mod peer_auth;
+mod pending_changes;
 mod placement;
 mod removal;
+mod rest_guide;
 mod smoke;
 mod store_identity;
+mod tls;
 
 use std::collections::BTreeMap;
 
@@ -46,8 +54,7 @@ async fn set_limits(member: &Member, limits: Value) {
 
 /// Creates a plan and returns it.
 async fn propose(member: &Member, request: Value) -> Value {
-    let response = member.post(&format!("{CLUSTER}/plans"), request).await.expect(201);
-    response["plan"].clone()
+    member.propose(CLUSTER, request).await
 }
 
 /// Approves the plan with all required acknowledgements and starts its rollout.

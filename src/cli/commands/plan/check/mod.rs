@@ -127,7 +127,7 @@ fn without_estimates(body: &PlanBody) -> (PlanBody, Vec<String>) {
     if needs_statistics(&body) {
         return (body, Vec::new());
     }
-    let keys = body.summary.keys_est.take().map(|keys| format!("{}", plural(keys, "key")));
+    let keys = body.summary.keys_est.take().map(|keys| plural(keys, "key"));
     let bytes = body.summary.bytes_est.take().map(|bytes| format!("{bytes} bytes"));
     let estimates: Vec<String> = keys.into_iter().chain(bytes).collect();
     let note = (!estimates.is_empty()).then(|| format!("{} move: estimates, not checked", estimates.join(" and ")));
