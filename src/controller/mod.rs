@@ -5,10 +5,12 @@ mod background;
 mod change;
 mod consensus;
 mod error;
+mod events;
 mod ids;
 mod members;
 mod nodes;
 mod planning;
+mod telemetry;
 #[cfg(feature = "test-util")]
 mod testing;
 mod tokens;
@@ -31,19 +33,21 @@ use crate::state::{AuditOnlyOp, COMMAND_VERSION, Command, State};
 pub use self::background::BootstrapConfig;
 pub use self::consensus::Group;
 pub use self::error::ControlError;
+pub use self::events::{Event, EventKind};
 pub use self::members::{Invitation, Joined, Member, Membership, Removal};
 pub use self::nodes::import::{ImportOptions, ImportResult};
 pub use self::nodes::slot_stats::{LiveSlotStats, SlotStats};
 pub use self::nodes::survey::{DriftReport, Drivers};
 pub use self::planning::explain::Subject;
+pub use self::telemetry::Counters;
 #[cfg(feature = "test-util")]
 pub use self::testing::InMemoryGroup;
 pub use self::tokens::Bearer;
 pub use crate::driver::nodes::Candidate;
 pub use crate::raft::{BOUNDS_US, Backup, CommitLatency, Freshness, LEADER_SILENCE_MAX_MS, LeaderStatus, Status};
 pub use crate::state::{
-    Approval, AuditRecord, Change, Cluster, Failover, Idempotency, Op, Place, PlanRecord, Receipt, SteerVerb, Token,
-    Versioned,
+    Approval, AuditRecord, Change, Cluster, Failover, Idempotency, Op, Place, PlanRecord, Receipt, StateChange,
+    SteerVerb, Token, Transition, Versioned,
 };
 
 /// One member's handle to the controller. Cheap to clone.
@@ -59,9 +63,14 @@ struct Inner {
     random: Box<dyn Fn() -> ids::Bits + Send + Sync>,
     /// The current token ids, watched to detect revocations.
     tokens: watch::Sender<Vec<TokenId>>,
+    /// This member's copy of the leader's drift counts, for subscriptions.
+    leader_drift: watch::Sender<events::DriftCounts>,
     drivers: OnceLock<Drivers>,
+    counters: Counters,
     /// The drift that the leader last observed in each cluster.
     observed: Mutex<BTreeMap<ClusterName, nodes::monitor::DriftTracker>>,
+    /// Held while the leader removes the servers of discarded plans.
+    departures: tokio::sync::Mutex<()>,
 }
 
 /// The identity and request metadata attached to every write.
@@ -86,7 +95,7 @@ pub struct Propose {
     pub limits: Option<Limits>,
     /// How to select the slots to move.
     pub choice: Choice,
-    /// The plan that this one refreshes and replaces.
+    /// The open or aborted plan to refresh. If `None`, the new plan replaces whichever plan is open.
     pub supersedes: Option<PlanId>,
     /// A finished plan to revert. If set, the goal is ignored.
     pub reverts: Option<PlanId>,
@@ -169,8 +178,11 @@ impl Controller {
                 clock,
                 random,
                 tokens,
+                leader_drift: watch::Sender::default(),
                 drivers: OnceLock::new(),
+                counters: Counters::default(),
                 observed: Mutex::default(),
+                departures: tokio::sync::Mutex::default(),
             }),
         }
     }

@@ -35,7 +35,7 @@ pub struct CreateArgs {
     /// Limit the token to these clusters [default: all clusters]
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
     pub clusters: Option<Vec<ClusterName>>,
-    /// Token lifetime, such as 720h [default: no expiry]
+    /// Token lifetime, such as 30d [default: no expiry]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub expires_in: Option<Duration>,
     #[command(flatten)]

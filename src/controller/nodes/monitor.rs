@@ -6,6 +6,7 @@ use std::sync::PoisonError;
 use tracing::{info, warn};
 
 use super::survey;
+use crate::controller::events::DriftCounts;
 use crate::controller::{Caller, ControlError, Controller, Failover, Op};
 use crate::domain::{ClusterName, NodeId, ShardId};
 use crate::driver::drift::{self, Drift, DriftKind};
@@ -18,10 +19,14 @@ type DriftKey = (DriftKind, Option<ShardId>, Option<NodeId>);
 /// Tracks one cluster's drift across surveys.
 #[derive(Debug, Default)]
 pub(in crate::controller) struct DriftTracker {
+    /// The number of surveys in this term.
+    surveys: u64,
     /// The items in the last survey. An item that appears only once is treated as gossip delay.
     last: BTreeSet<DriftKey>,
     /// The items that appeared in two consecutive surveys and were logged.
     reported: BTreeMap<DriftKey, String>,
+    /// Whether each node replied to the last survey.
+    health: Vec<(NodeId, bool)>,
 }
 
 impl Controller {
@@ -40,13 +45,14 @@ impl Controller {
         let Ok(after) = self.cluster(cluster) else { return Ok(()) };
         let topology = after.topology();
         let expected_changes = survey::expected_changes_between(&before, &after);
+        let health = survey.nodes.iter().map(|(id, node)| (id.clone(), node.report.is_ok())).collect();
         let compared = off_thread(move || {
             let drift = drift::drift(&topology, &survey, &expected_changes);
             (drift, drift::failovers(&topology, &survey, &expected_changes))
         });
         // The task is only cancelled at shutdown.
         let Ok((drift, failovers)) = compared.await else { return Ok(()) };
-        self.log_drift(cluster, &drift);
+        self.record_survey(cluster, &drift, health);
         let failovers: Vec<Failover> = failovers
             .into_iter()
             .map(|failover| Failover { shard: failover.shard, from: failover.from, to: failover.to })
@@ -80,13 +86,36 @@ impl Controller {
         counts
     }
 
+    /// Returns whether each node replied to the last survey. The result is empty unless this member is the leader.
+    #[must_use]
+    pub fn node_health(&self, cluster: &ClusterName) -> Vec<(NodeId, bool)> {
+        let observed = self.inner.observed.lock().unwrap_or_else(PoisonError::into_inner);
+        observed.get(cluster).map(|tracker| tracker.health.clone()).unwrap_or_default()
+    }
+
+    /// Like [`Self::observed`], but includes clusters without drift. Omits clusters that this leader has not surveyed
+    /// twice yet, so that a leader change does not look like the end of their drift.
+    pub(in crate::controller) fn drift_counts(&self) -> DriftCounts {
+        let mut clusters = self.clusters();
+        clusters.retain(|cluster| self.inspector(cluster.driver).is_none() || cluster.shards.is_empty());
+        let mut counts: DriftCounts = clusters.iter().map(|cluster| (cluster.name.clone(), BTreeMap::new())).collect();
+        let observed = self.inner.observed.lock().unwrap_or_else(PoisonError::into_inner);
+        for (cluster, tracker) in observed.iter().filter(|(_, tracker)| tracker.surveys >= 2) {
+            let kinds = counts.entry(cluster.clone()).or_default();
+            for (kind, ..) in tracker.reported.keys() {
+                *kinds.entry(kind.as_str().to_owned()).or_default() += 1;
+            }
+        }
+        counts
+    }
+
     /// Discards the tracked drift of every cluster for which `keep` returns false.
     pub fn forget_observed(&self, keep: impl Fn(&ClusterName) -> bool) {
         self.inner.observed.lock().unwrap_or_else(PoisonError::into_inner).retain(|cluster, _| keep(cluster));
     }
 
-    /// Logs drift that has become persistent or has been resolved.
-    fn log_drift(&self, cluster: &ClusterName, drift: &[Drift]) {
+    /// Stores node health, and logs drift that has become persistent or has been resolved.
+    fn record_survey(&self, cluster: &ClusterName, drift: &[Drift], health: Vec<(NodeId, bool)>) {
         let key = |drift: &Drift| (drift.kind, drift.shard.clone(), drift.node.clone());
         let mut observed = self.inner.observed.lock().unwrap_or_else(PoisonError::into_inner);
         let observed = observed.entry(cluster.clone()).or_default();
@@ -105,5 +134,7 @@ impl Controller {
             }
         }
         observed.last = current;
+        observed.health = health;
+        observed.surveys += 1;
     }
 }

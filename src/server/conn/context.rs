@@ -1,5 +1,7 @@
 //! Per-request and per-connection state. It is stored as one request extension to avoid extra map entries.
 
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use axum::http::HeaderValue;
@@ -25,15 +27,28 @@ pub struct Context {
 
 /// State shared by all requests on a connection.
 pub struct Connection {
+    /// The client's address.
+    pub remote: SocketAddr,
     framing: FramingMonitor,
+    authenticated: Arc<AtomicBool>,
     stopping: watch::Receiver<bool>,
     /// The last `Authorization` header and its parsed token. Clients usually repeat the same header.
     bearer: Mutex<Option<(Vec<u8>, Bearer)>>,
 }
 
 impl Connection {
-    pub const fn new(framing: FramingMonitor, stopping: watch::Receiver<bool>) -> Self {
-        Self { framing, stopping, bearer: Mutex::new(None) }
+    pub const fn new(
+        remote: SocketAddr,
+        framing: FramingMonitor,
+        stopping: watch::Receiver<bool>,
+        authenticated: Arc<AtomicBool>,
+    ) -> Self {
+        Self { remote, framing, authenticated, stopping, bearer: Mutex::new(None) }
+    }
+
+    /// Protects the connection from eviction at the connection limit.
+    pub fn mark_authenticated(&self) {
+        self.authenticated.store(true, Ordering::Relaxed);
     }
 
     pub const fn framing(&self) -> &FramingMonitor {

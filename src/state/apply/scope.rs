@@ -17,7 +17,7 @@ impl State {
         if !scope.allows_resource(op.cluster()) {
             return forbidden(op.name());
         }
-        let Op::Change { changes, .. } = op else { return Ok(()) };
+        let (Op::Change { changes, .. } | Op::Settle { changes, .. }) = op else { return Ok(()) };
         // A driver uses the same credentials for all clusters, so importing a server would give control over it.
         let is_protected =
             |other: &&Arc<Cluster>| !scope.allows(&other.name) && other.driver.capabilities().observes_nodes;

@@ -42,7 +42,7 @@ async fn import_add_drain_reweight_and_restart_at_4096_shards() {
         {"name": replica, "host": "10.2.0.2", "port": 6379, "replica_of": primary},
     ]});
     let counts = slot_counts_in(&execute(operator, approver, add).await);
-    assert_eq!(counts.into_values().collect::<Vec<_>>(), [4; 4096]);
+    assert_eq!(counts.into_values().collect::<Vec<_>>(), vec![4; 4096]);
     assert_eq!(read(operator, CLUSTER).await["nodes"], 8192);
     let extra = operator.post(&format!("{CLUSTER}/nodes"), json!({"host": "10.2.0.3", "port": 6379})).await;
     assert_eq!(extra.expect(409)["code"], "limit-exceeded");
@@ -57,7 +57,7 @@ async fn import_add_drain_reweight_and_restart_at_4096_shards() {
     // The weights add up to 4096 again, so each unit of weight is 4 slots.
     let topology = execute(operator, approver, json!({"reweight": {node_id(2): 2}})).await;
     let counts: Vec<_> = slot_counts_in(&topology).into_values().collect();
-    assert_eq!((&counts[..2], &counts[2..]), (&[0, 8][..], &[4; 4094][..]));
+    assert_eq!((&counts[..2], &counts[2..]), (&[0, 8][..], &vec![4; 4094][..]));
 
     group.members[lagging].start();
     group.members[lagging].ready().await;

@@ -112,6 +112,9 @@ async fn shared_routes_show_only_the_clusters_in_scope() {
     assert_eq!((&page["items"][0]["name"], &page["next"]), (&json!(OWN), &Value::Null));
     let metrics = member.get("/metrics").await.expect(200);
     assert!(metrics.as_str().unwrap().contains(r#"cluster="team""#), "{metrics}");
+    let events = member.get("/v1/events?timeout=3s").await.expect(200);
+    assert!(events.as_str().unwrap().contains(r#""cluster":"team""#), "{events}");
+    member.get(&format!("/v1/events?timeout=1s&cluster={HIDDEN}")).await.expect(404);
 
     let first = member.get("/v1/audit?limit=2").await.expect(200);
     let last = member.get(&format!("/v1/audit?limit=2&cursor={}", first["next"].as_str().unwrap())).await.expect(200);

@@ -7,6 +7,7 @@ mod drift;
 mod import;
 mod leadership;
 mod membership;
+mod pending_changes;
 mod stats;
 mod tls;
 mod unassigned_slots;
@@ -59,7 +60,7 @@ impl Fixture {
     }
 
     pub async fn propose(&self, request: Value) -> Value {
-        self.member.post(&format!("{CLUSTER}/plans"), request).await.expect(201)["plan"].clone()
+        self.member.propose(CLUSTER, request).await
     }
 
     /// Verifies the plan offline with `plan check`, which must succeed, and returns the output.
