@@ -80,6 +80,9 @@ pub mod controller;
 pub mod executor;
 #[cfg(feature = "server")]
 #[doc(hidden)]
+pub mod monitor;
+#[cfg(feature = "server")]
+#[doc(hidden)]
 pub mod server;
 #[cfg(feature = "server")]
 mod html;

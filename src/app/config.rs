@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use crate::controller::Bearer;
 use crate::domain::{Address, MemberId, is_peer_address, is_plain_number};
 use crate::driver::redis::Secret;
+use crate::monitor::WebhookConfig;
 use crate::raft;
 use crate::tls::TlsConfig;
 
@@ -59,6 +60,8 @@ pub struct Config {
     pub sample: bool,
     /// Connection settings for Redis and Valkey.
     pub redis: RedisTable,
+    /// Where to send notifications.
+    pub webhook: Option<WebhookConfig>,
 }
 
 /// How to join a group.
@@ -82,6 +85,7 @@ impl Config {
     /// Returns [`ConfigError`] if settings are missing, invalid or in conflict.
     pub fn from_serve_args(args: ServeArgs) -> Result<Self, ConfigError> {
         let data_dir = args.data_dir.clone().ok_or_else(|| inconsistent("--data-dir is required"))?;
+        let webhook = super::webhook::resolve(&args)?;
         let listen = resolve_address("--listen", args.listen.as_deref().unwrap_or(DEFAULT_LISTEN))?;
         let peer_listen = args.peer_listen.as_deref().map(|text| resolve_address("--peer-listen", text)).transpose()?;
         let members = (!args.initial_members.is_empty()).then(|| args.initial_members.join(","));
@@ -116,6 +120,7 @@ impl Config {
             log_format: args.log_format,
             seed: None,
             sample: false,
+            webhook,
             redis: args.redis,
         })
     }

@@ -14,6 +14,7 @@ mod telemetry;
 mod validation;
 mod runtimes;
 mod sample;
+mod webhook;
 
 pub use args::{DevArgs, LogFormat, LogLevel, ServeArgs, TetherArgs};
 pub use config::{Config, JoinConfig};

@@ -14,7 +14,7 @@ mod invariants;
 mod members;
 mod pending;
 mod restore;
-mod text;
+mod transitions;
 mod view;
 
 pub use audit::{
@@ -32,3 +32,4 @@ pub use indexed::{IdempotencyCache, IdempotencyRecord, Nodes, Shards, Versioned}
 pub use members::{Invited, Members};
 pub use pending::{PendingChange, ShardSettings, UndoLog};
 pub use restore::Restoration;
+pub use transitions::{StateChange, Transition, Transitions};

@@ -19,10 +19,26 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("raft", &["domain", "state", "tls"]),
     ("controller", &["domain", "plan", "state", "raft", "publish", "cluster_nodes", "driver"]),
     ("executor", &["domain", "driver", "controller"]),
+    ("monitor", &["domain", "wire", "controller", "executor"]),
     ("server", &["domain", "wire", "controller", "publish", "hashing", "render", "html", "tls"]),
     ("client", &["domain", "wire"]),
     ("cli", &["domain", "cluster_nodes", "plan", "hashing", "wire", "render", "html", "client"]),
-    ("app", &["domain", "raft", "controller", "executor", "driver", "server", "publish", "client", "html", "tls"]),
+    (
+        "app",
+        &[
+            "domain",
+            "raft",
+            "controller",
+            "executor",
+            "monitor",
+            "driver",
+            "server",
+            "publish",
+            "client",
+            "html",
+            "tls",
+        ],
+    ),
 ];
 
 /// Forbidden in pure modules: I/O, clocks and other sources of nondeterminism.

@@ -15,3 +15,4 @@ pub mod snapshot;
 pub mod status;
 pub mod token;
 pub mod topology;
+pub mod whoami;

@@ -6,9 +6,9 @@ use crate::html::{Audit, Form, Page};
 use crate::wire::{self, AuditView};
 
 const RECORDS_SHOWN: usize = 50;
-const BATCH: u64 = 500;
+const BATCH: u64 = 1000;
 /// Bounds the work of one request if few records match.
-const BATCHES_MAX: usize = 40;
+const BATCHES_MAX: usize = 10;
 
 pub async fn show(request: &PageRequest<'_>) -> Result<Reply> {
     let PageRequest { console, rest, form, .. } = request;

@@ -6,10 +6,10 @@ use super::effect::{Direction, apply_failure, apply_start, apply_success};
 use super::roles::role_change_blocker;
 use super::rollout::{active_rollout, active_rollout_mut, end_when_idle};
 use super::staleness::invalid_plan_state;
-use super::{Context, Outcome, TEXT_MAX_BYTES, pluralize};
+use super::{Context, Outcome, TEXT_MAX_BYTES};
 use crate::domain::{
     Action, ActionId, ActionProgress, ActionState, Cause, PlanId, Rejection, Role, Rollout, RolloutState, ShardId,
-    opens_at,
+    opens_at, plural,
 };
 use crate::state::{ActionBatch, AuditEvent, Cluster};
 
@@ -61,7 +61,7 @@ pub(super) fn begin(
         let minutes = usize::try_from(opens.since_ms(context.now).div_ceil(60_000)).expect("within a week");
         return Err(reject(
             pending[0].id,
-            format!("outside of the plan's time windows; they open in {}", pluralize(minutes, "minute")),
+            format!("outside of the plan's time windows; they open in {}", plural(minutes, "minute")),
         ));
     }
     let overlap_ms = limits.overlap_ms;
@@ -267,13 +267,13 @@ impl InFlightCounts {
         if let Some(shard) = over(&self.leaving, source, self.per_source) {
             return Err(reject(
                 action.id,
-                format!("source shard {shard} already has {} in flight", pluralize(self.per_source as usize, "action")),
+                format!("source shard {shard} already has {} in flight", plural(self.per_source as usize, "action")),
             ));
         }
         if let Some(shard) = over(&self.entering, target, self.per_target) {
             return Err(reject(
                 action.id,
-                format!("target shard {shard} already has {} in flight", pluralize(self.per_target as usize, "action")),
+                format!("target shard {shard} already has {} in flight", plural(self.per_target as usize, "action")),
             ));
         }
         Ok(())

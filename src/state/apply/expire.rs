@@ -1,14 +1,14 @@
 //! Expiry of open plans and idempotency keys. Expired tokens remain listed until the leader revokes them.
 
-use super::Outcome;
 use super::discard::resolve_pending;
 use super::review::plan_outcome;
+use super::{Context, Outcome};
 use crate::domain::PlanVerb;
 use crate::state::cluster::IDEMPOTENCY_TTL_MS;
 use crate::state::{AuditEvent, State};
 
 impl State {
-    pub(super) fn expire(&mut self) -> Outcome {
+    pub(super) fn expire(&mut self, context: &Context<'_>) -> Outcome {
         let now = self.now;
         while let Some((at, key)) = self.idempotency.oldest()
             && at.plus_ms(IDEMPOTENCY_TTL_MS) <= now
@@ -23,7 +23,7 @@ impl State {
             .map(|(name, plan)| (name.clone(), plan.id.clone()))
             .collect();
         for (name, id) in &expired {
-            let ended = self.update_cluster(name, |cluster| {
+            let ended = self.update_cluster(context, name, |cluster| {
                 let record = cluster.record_mut(id)?;
                 record.state = record.state.after(PlanVerb::Expire).expect("open plans can expire");
                 let mut audit = vec![AuditEvent::PlanExpired { cluster: name.clone(), plan: id.clone() }];

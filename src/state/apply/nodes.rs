@@ -1,8 +1,8 @@
 //! Changes to individual nodes and shards. A shard is draining if and only if none of its nodes is active.
 
-use super::{ChangeLog, check_revision, pluralize};
+use super::{ChangeLog, check_revision};
 use crate::domain::{
-    Host, Node, NodeId, NodeState, Rejection, SLOT_COUNT, Shard, ShardId, ShardState, SlotSet, SlotTable, Zone,
+    Host, Node, NodeId, NodeState, Rejection, SLOT_COUNT, Shard, ShardId, ShardState, SlotSet, SlotTable, Zone, plural,
 };
 use crate::state::cluster::REMOVED_MAX;
 use crate::state::{AuditEvent, Change, Cluster, Place, SettingChange, Versioned};
@@ -119,7 +119,7 @@ pub(super) fn remove(
     let drain_first = "run `node drain` and roll out the plan first";
     let shard = cluster.shard_of(id).expect("every node is in a shard").value.clone();
     let slots = cluster.table.count_of(&shard.id) as usize;
-    let (name, owned) = (&shard.id, pluralize(slots, "slot"));
+    let (name, owned) = (&shard.id, plural(slots, "slot"));
     if shard.primary != *id {
         let mut remaining = shard.clone();
         remaining.replicas.retain(|replica| replica != id);
