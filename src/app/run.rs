@@ -220,7 +220,7 @@ enum ExitReason {
 
 fn webhook(config: &Config, api: &Listener) -> anyhow::Result<Option<Webhook>> {
     let scheme = if api.tls.is_some() { "https" } else { "http" };
-    let public_url = format!("{scheme}://{}", api.address);
+    let public_url = config.public_url.clone().unwrap_or_else(|| format!("{scheme}://{}", api.address));
     let webhook = config.webhook.clone().map(|webhook| Webhook::new(webhook, public_url));
     webhook.transpose().context("cannot create the webhook client")
 }
