@@ -24,12 +24,12 @@ class ResponseError(SlotkeeperError):
         self.retry_after = int(retry_after) if retry_after.isdecimal() else 0
 
 
-def _enable_keepalive(sock: socket.socket) -> None:
+def _enable_keepalive(connection: HTTPConnection) -> None:
     """Detects a dead host after about 10 s, instead of at the end of the long poll."""
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for option, value in ("TCP_KEEPIDLE", 5), ("TCP_KEEPINTVL", 2), ("TCP_KEEPCNT", 2):
         if hasattr(socket, option):
-            sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
+            connection.sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
 
 
 class Endpoint:
@@ -60,7 +60,7 @@ class Endpoint:
         """Returns the JSON body, or `None` for status 204. After an exception, the caller must call `disconnect`."""
         if self._connection.sock is None:
             self._connection.connect()
-            _enable_keepalive(self._connection.sock)
+            _enable_keepalive(self._connection)
         self._connection.request("GET", self._prefix + target, headers=self._headers)
         # `interrupt` finds no socket while the connection is being established.
         if self._interrupted:
