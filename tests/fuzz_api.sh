@@ -4,19 +4,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-work=$(mktemp -d)
-"${CARGO_TARGET_DIR:-target}/debug/slotkeeper" dev --data-dir "$work/dev" --listen 127.0.0.1:0 >"$work/out" 2>"$work/log" &
-controller=$!
-trap 'kill "$controller" 2>/dev/null || true; wait "$controller" 2>/dev/null || true; rm -rf "$work"' EXIT
-
-url=
-for _ in $(seq 200); do
-  url=$(grep -oE 'http://127\.0\.0\.1:[0-9]+' "$work/out" | head -n 1 || true)
-  [ -n "$url" ] && curl -fsS -o /dev/null "$url/readyz" 2>/dev/null && break
-  kill -0 "$controller" 2>/dev/null || { cat "$work/log" >&2; exit 1; }
-  sleep 0.05
-done
-[ -n "$url" ] || { echo "the controller printed no URL" >&2; cat "$work/log" >&2; exit 1; }
+source tests/support/dev_controller.sh
 
 # Create a cluster and a plan for the requests to refer to.
 curl -fsS -o /dev/null -X POST -H 'content-type: text/plain' --data-binary @tests/fixtures/redis/01-3m3r.nodes.txt \

@@ -112,7 +112,8 @@ async fn accept_selects_the_plan_format() {
     let without_countdown =
         |text: &str| text.split_inclusive('\n').filter(|line| !line.contains("expires in")).collect();
     let text: String = without_countdown(get("text/plain").await.body.as_str().unwrap());
-    assert_eq!(text, without_countdown(&member.cli_ok(&["plan", "show", plan["id"].as_str().unwrap()])));
+    let screen = member.cli_ok(&["plan", "show", plan["id"].as_str().unwrap()]);
+    assert_eq!(text, without_countdown(&screen.replace(&format!(" --endpoint {}", member.url), "")));
 
     let markdown = get("text/markdown").await.expect(200);
     let digest = plan["digest"].as_str().unwrap();
