@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use axum::http::Method;
 
-use crate::domain::Permission;
+use crate::domain::{ClusterName, ClusterScope, Permission};
 use crate::server::extract::accept::{EVENT_STREAM, MARKDOWN, TEXT};
 
 /// The access rule of a route.
@@ -30,6 +30,25 @@ pub struct Route {
     pub body_max_bytes: usize,
 }
 
+impl Route {
+    /// Returns whether a token with `scope` may request `path`, which must match this route.
+    ///
+    /// Reads without a cluster in the path are allowed, and their handlers filter the response.
+    #[must_use]
+    pub fn is_in_scope(&self, scope: &ClusterScope, path: &str) -> bool {
+        if scope.is_all() {
+            return true;
+        }
+        let mut segments = self.path.split('/').zip(path.split('/'));
+        match segments.find(|(template, _)| *template == "{cluster}") {
+            // No valid name needs percent-encoding, so an encoded name is denied.
+            Some((_, name)) => ClusterName::new(name).is_ok_and(|name| scope.allows(&name)),
+            // The name of a new cluster is in the body. The state machine checks it.
+            None => matches!(self.access, Access::Needs(Read | ReadTopology)) || self.path == "/v1/clusters",
+        }
+    }
+}
+
 const SMALL: usize = 256 * 1024;
 const LARGE: usize = 8 * 1024 * 1024;
 
@@ -51,6 +70,7 @@ use Permission::{Administer, Join, Move, Operate, Read, ReadTopology, Review};
 pub const ROUTES: &[Route] = &[
     open("/livez"),
     open("/readyz"),
+    open("/readyz/read"),
     // Browsers do not send bearer tokens, and the API documentation is public anyway.
     open("/openapi.json"),
     open("/docs"),

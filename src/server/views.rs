@@ -30,6 +30,8 @@ pub fn cluster(cluster: &Cluster) -> ClusterView {
         shards: count(cluster.shards.len()),
         unassigned: count(cluster.table.unassigned_count()),
         active_plan: cluster.active.clone(),
+        pending_changes: cluster.pending_changes().iter().map(ToString::to_string).collect(),
+        leaving_nodes: cluster.leaving.iter().map(Into::into).collect(),
         rollout: rollout.map(|rollout| RolloutBrief {
             state: rollout.state,
             cause: CauseView::of_rollout(rollout),
@@ -63,23 +65,10 @@ fn approval(approval: &crate::controller::Approval) -> ApprovalView {
 }
 
 fn ended(record: &PlanRecord) -> Option<EndedView> {
-    let (intent, actions) = (&record.plan.intent, &record.plan.body.actions);
-    // Draining a primary that has a replica results in a promotion and does not appear in `intent.drain`.
-    let promotes = actions.iter().any(|action| matches!(action.kind, crate::domain::ActionKind::Promote { .. }));
-    let changes_desired_state = promotes
-        || !record.staged.is_empty()
-        || !(intent.add.is_empty() && intent.drain.is_empty() && intent.reweight.is_empty());
     record.ended.as_ref().map(|ended| EndedView {
         by: ended.by.name.clone(),
         at: ended.at.into(),
         reason: ended.reason.clone(),
-        reverted: ended.reverted.iter().map(ToString::to_string).collect(),
-        kept: ended.kept.iter().map(ToString::to_string).collect(),
-        // A rolled-back plan is only ever withdrawn in order to revert its desired-state changes.
-        still_desired: changes_desired_state
-            && record.rollout.is_none()
-            && ended.reverted.is_empty()
-            && ended.kept.is_empty(),
     })
 }
 
@@ -99,7 +88,9 @@ pub fn plan(cluster: &Cluster, record: &PlanRecord) -> PlanView {
         approvals: record.approvals.iter().map(approval).collect(),
         acks: record.acks.iter().cloned().collect(),
         ended: ended(record),
-        still_wanted: cluster.still_wanted(record),
+        authors: record.authors.iter().cloned().collect(),
+        changes: record.changes.iter().map(ToString::to_string).collect(),
+        discarded: record.discarded.iter().map(ToString::to_string).collect(),
         superseded_by: record.superseded_by.clone(),
         rollout_state: record.rollout.as_ref().map(|rollout| rollout.state),
         revision: Some(record.revision),
@@ -154,6 +145,7 @@ pub fn plan_summary(cluster: &Cluster, record: &PlanRecord) -> PlanSummary {
         approvals_required: plan.approvals_required,
         expires_at: plan.expires_at.into(),
         ended: ended(record),
+        discarded: record.discarded.iter().map(ToString::to_string).collect(),
     }
 }
 
@@ -232,6 +224,7 @@ pub fn token(token: &Token) -> TokenView {
         id: token.id.clone(),
         name: token.name.clone(),
         role: token.role,
+        clusters: token.clusters.clone(),
         created_at: token.created_at.into(),
         expires_at: token.expires_at.map(Into::into),
     }

@@ -14,13 +14,15 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("render", &["domain", "plan", "wire"]),
     ("publish", &["domain", "wire"]),
     ("driver", &["domain", "cluster_nodes"]),
-    ("raft", &["domain", "state"]),
+    ("tls", &[]),
+    ("raft", &["domain", "state", "tls"]),
     ("controller", &["domain", "plan", "state", "raft", "publish", "cluster_nodes", "driver"]),
     ("executor", &["domain", "driver", "controller"]),
-    ("server", &["domain", "wire", "controller", "publish", "hashing", "render"]),
+    ("monitor", &["domain", "wire", "controller", "executor"]),
+    ("server", &["domain", "wire", "controller", "publish", "hashing", "render", "tls"]),
     ("client", &["domain", "wire"]),
     ("cli", &["domain", "cluster_nodes", "plan", "hashing", "wire", "render", "client"]),
-    ("app", &["domain", "raft", "controller", "executor", "driver", "server", "publish", "client"]),
+    ("app", &["domain", "raft", "controller", "executor", "monitor", "driver", "server", "publish", "client", "tls"]),
 ];
 
 /// Forbidden in pure modules: I/O, clocks and other sources of nondeterminism.

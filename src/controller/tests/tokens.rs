@@ -119,7 +119,7 @@ async fn unknown_token_lookups_are_batched_per_100_ms() {
 }
 
 fn bootstrap_config() -> BootstrapConfig {
-    BootstrapConfig { driver: DriverKind::Flip, policy: Policy::default_for(DriverKind::Flip) }
+    BootstrapConfig { driver: DriverKind::Flip, admin_token: None, policy: Policy::default_for(DriverKind::Flip) }
 }
 
 #[tokio::test]
@@ -141,7 +141,7 @@ async fn interrupted_bootstrap_replaces_the_token() {
     let fixture = Fixture::empty();
     let (caller, id) = (Caller::system("first-start"), TokenId::new("first").unwrap());
     let name = PrincipalName::new("admin").unwrap();
-    let (token, old) = fixture.controller.new_token(id, name, Role::Admin, None);
+    let (token, old) = fixture.controller.new_token(id, name, Role::Admin, crate::domain::ClusterScope::ALL, None);
     fixture.controller.submit(&caller, token).await.unwrap();
     let mut announced = String::new();
     fixture.controller.bootstrap(&bootstrap_config(), |bearer| announced = bearer.to_owned()).await.unwrap();

@@ -4,16 +4,18 @@ use std::sync::LazyLock;
 
 use axum::Json;
 use axum::extract::State;
+use axum::http::HeaderMap;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
+use crate::domain::ClusterScope;
 use crate::server::Shared;
 use crate::server::error::ApiError;
 use crate::server::extract::query::{Query, flag};
-use crate::server::metrics::OPENMETRICS;
+use crate::server::metrics::Format;
 
 /// The result of a successful health check.
 #[derive(Debug, Serialize, ToSchema)]
@@ -76,9 +78,21 @@ pub async fn livez(_: Query) -> Json<HealthView> {
     Json(HealthView { status: "ok", checks: Vec::new() })
 }
 
-/// Check readiness.
+/// Check readiness for topology reads.
 ///
-/// A member is ready when it has caught up with its group since startup and knows a leader.
+/// A member serves topology once it has caught up with its group since startup, and continues to do so without a
+/// quorum. Use this check for load balancers.
+#[utoipa::path(get, path = "/readyz/read", tag = "health",
+    responses((status = 200, description = "The member serves topology.", body = HealthView)))]
+pub async fn readyz_read(State(app): State<Shared>, _: Query) -> Result<Json<HealthView>, ApiError> {
+    app.controller.ready()?;
+    Ok(Json(HealthView { status: "ok", checks: Vec::new() }))
+}
+
+/// Check readiness for writes.
+///
+/// A member accepts writes and linearizable reads when it has caught up with its group since startup and knows a
+/// leader.
 #[utoipa::path(get, path = "/readyz", tag = "health", params(ReadyQuery),
     responses((status = 200, description = "The member is ready.", body = HealthView)))]
 pub async fn readyz(State(app): State<Shared>, Query(query): Query<ReadyQuery>) -> Result<Json<HealthView>, ApiError> {
@@ -114,11 +128,15 @@ pub async fn readyz(State(app): State<Shared>, Query(query): Query<ReadyQuery>) 
     Err(ApiError::unavailable(failures.join("; ")))
 }
 
-/// Export metrics in the `OpenMetrics` text format.
+/// Export metrics.
+///
+/// The response uses the Prometheus text format, or `OpenMetrics` if the `Accept` header lists it.
 #[utoipa::path(get, path = "/metrics", tag = "health",
-    responses((status = 200, description = "Metrics.", body = String, content_type = "application/openmetrics-text")))]
-pub async fn metrics(State(app): State<Shared>, _: Query) -> Response {
-    ([(CONTENT_TYPE, OPENMETRICS)], app.metrics.render()).into_response()
+    responses((status = 200, description = "Metrics.",
+        content((String = "text/plain"), (String = "application/openmetrics-text")))))]
+pub async fn metrics(State(app): State<Shared>, scope: ClusterScope, headers: HeaderMap, _: Query) -> Response {
+    let format = Format::negotiate(&headers);
+    ([(CONTENT_TYPE, format.media_type())], app.metrics.render(&scope, format)).into_response()
 }
 
 /// Rendered on first use, because rendering it eagerly would double the startup time.

@@ -2,7 +2,9 @@
 
 mod administration;
 mod backup;
+mod bootstrap;
 mod cli;
+mod clients;
 mod comparisons;
 mod crash;
 mod data_dir;
@@ -12,17 +14,23 @@ mod explain;
 mod faults;
 mod group;
 mod http_conventions;
+mod idle_connections;
 mod import;
 mod joining;
+mod large_cluster;
 mod membership;
+mod monitoring;
 mod on_call;
 mod peer_address;
 mod peer_auth;
+mod pending_changes;
 mod placement;
 mod removal;
 mod rest_guide;
+mod scoped_tokens;
 mod smoke;
 mod store_identity;
+mod tls;
 
 use std::collections::BTreeMap;
 
