@@ -16,6 +16,7 @@ use openraft::raft::AppendEntriesResponse;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::COMMAND_MAX_BYTES;
 use super::config::ENTRIES_MAX_BYTES;
 use super::feature_level::{self, LEVEL_HEADER};
 use super::leader::call::LeaderCallHandler;
@@ -27,6 +28,7 @@ use super::peer::signature::{Scope, signature_of};
 use super::peer::snapshot::{
     CHUNK_REQUEST_MAX_BYTES, ChunkHeader, ChunkResponse, IncomingSlot, IncomingSnapshot, SNAPSHOT_MAX_BYTES,
 };
+use super::request::parse_message;
 use super::state_machine::{AppliedState, Core, ReceivedSnapshot, Snapshot, SnapshotContent};
 use super::status::{self, LeaderContact};
 use super::types::Freshness;
@@ -34,7 +36,6 @@ use crate::domain::MemberId;
 
 /// Request body limits.
 const SMALL_MAX_BYTES: usize = 64 << 10;
-const COMMAND_MAX_BYTES: usize = 1 << 20;
 const FORWARDED_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// State shared by the handlers.
@@ -76,7 +77,10 @@ pub(crate) fn router(member: RpcState) -> Router {
 async fn authenticate(Shared(member): Shared<RpcState>, request: Request, next: Next) -> Reply {
     let (head, body) = request.into_parts();
     let scope = Scope::Request { path: head.uri.path() };
-    member.auth.authenticate(scope, &head.headers).map_err(|rejection| reject(&rejection))?;
+    member.auth.authenticate(scope, &head.headers).map_err(|rejection| {
+        tracing::warn!(target: "slotkeeper::auth", reason = rejection.to_string(), "rejected a peer request");
+        reject(&rejection)
+    })?;
     (member.on_authenticated)(&head.extensions);
     // This is the largest limit of any route. Other read errors mean that the connection is broken.
     let body = to_bytes(body, ENTRIES_MAX_BYTES).await;
@@ -179,7 +183,7 @@ fn status(code: u16) -> StatusCode {
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, (StatusCode, String)> {
-    serde_json::from_slice(body).map_err(|error| (StatusCode::BAD_REQUEST, error.to_string()))
+    parse_message(body).map_err(|error| (StatusCode::BAD_REQUEST, error.to_string()))
 }
 
 async fn append(

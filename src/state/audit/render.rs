@@ -4,13 +4,9 @@ use std::fmt::{self, Display, Formatter};
 
 use serde_json::Value;
 
-use super::{
-    ActionBatch, AuditEvent, KeepReason, KeptItem, ProposedPlan, RemovalBlocker, RestoreSource, SettingChange,
-    ShardSettingsError,
-};
-use crate::domain::{NodeState, Rejection, SLOT_COUNT, Zone};
-use crate::state::SteerVerb;
-use crate::state::text::pluralize;
+use super::{ActionBatch, AuditEvent, ProposedPlan, RestoreSource, SettingChange};
+use crate::domain::{NodeState, SLOT_COUNT, Zone, plural};
+use crate::state::{PendingChange, SteerVerb};
 
 impl Display for AuditEvent {
     #[expect(clippy::too_many_lines, reason = "one match arm per event")]
@@ -22,13 +18,13 @@ impl Display for AuditEvent {
             Self::ClusterConfigured { changes } if changes.is_empty() => f.write_str("configuration unchanged"),
             Self::ClusterConfigured { changes } => f.write_str(&join(changes, "; ")),
             Self::ClusterImported { shards, nodes, unassigned, replaces } => {
-                let (shards, nodes) = (pluralize(*shards, "shard"), pluralize(*nodes, "node"));
+                let (shards, nodes) = (plural(*shards, "shard"), plural(*nodes, "node"));
                 let owned = SLOT_COUNT.saturating_sub(*unassigned);
                 write!(f, "imported {shards} with {nodes}, {owned} slots owned, {unassigned} unassigned")?;
                 replaces.map_or(Ok(()), |version| write!(f, ", replacing version {version}"))
             }
             Self::ClusterDeleted { shards, epoch } => {
-                write!(f, "deleted with {} at epoch {epoch}", pluralize(*shards, "shard"))
+                write!(f, "deleted with {} at epoch {epoch}", plural(*shards, "shard"))
             }
 
             Self::NodeAdded { node, address, shard, new_shard_weight } => {
@@ -49,19 +45,14 @@ impl Display for AuditEvent {
                 write!(f, "node {node} and its empty shard {shard} removed")
             }
             Self::NodeRemoved { node, shard, .. } => write!(f, "replica {node} removed from shard {shard}"),
-            Self::NodeNotForgotten { node } => write!(
-                f,
-                "node {node} is still a member of the Redis cluster: run CLUSTER FORGET on the other nodes, \
-                 or add it again"
-            ),
+            Self::NodeLeft { node, address } => write!(f, "node {node} at {address} left the Redis cluster"),
 
             Self::ShardConfigured { shard, changes } if changes.is_empty() => write!(f, "shard {shard}: unchanged"),
             Self::ShardConfigured { shard, changes } => write!(f, "shard {shard}: {}", join(changes, ", ")),
             Self::ShardDraining { shard, slots } => {
-                write!(f, "shard {shard} is draining ({})", pluralize(*slots, "slot"))
+                write!(f, "shard {shard} is draining ({})", plural(*slots, "slot"))
             }
             Self::ShardReactivated { shard } => write!(f, "shard {shard} is active again"),
-            Self::EmptyShardRemoved { shard } => write!(f, "empty shard {shard} removed with its nodes"),
             Self::FailoverObserved { shard, from, to } => write!(f, "shard {shard} failed over from {from} to {to}"),
 
             Self::PlanProposed(plan) => plan.fmt(f),
@@ -75,10 +66,12 @@ impl Display for AuditEvent {
             Self::PlanRejected => f.write_str("rejected"),
             Self::PlanWithdrawn => f.write_str("withdrawn"),
             Self::PlanExpired { cluster, plan } => write!(f, "plan {cluster}/{plan} expired"),
-            Self::ChangeKept { item, reason } => write!(f, "{item}: {reason}"),
+            Self::PlanObsolete { plan } => write!(f, "plan {plan} withdrawn: it is no longer needed"),
+            Self::ChangesSettled => f.write_str("the pending changes need no plan and are final"),
+            Self::ChangeDiscarded { change } => write!(f, "discarded: {change}"),
 
             Self::RolloutStarted { actions, slots } => {
-                write!(f, "rollout started: {}, {}", pluralize(*actions, "action"), pluralize(*slots, "slot"))
+                write!(f, "rollout started: {}, {}", plural(*actions, "action"), plural(*slots, "slot"))
             }
             Self::NodeLossAcknowledged { node } => write!(f, "loss of node {node} acknowledged"),
             Self::RolloutControlled { command, in_flight } => {
@@ -88,7 +81,7 @@ impl Display for AuditEvent {
                     SteerVerb::Abort => "aborting",
                     SteerVerb::RollBack => "rolling back",
                 };
-                write!(f, "rollout {state}, {} in flight", pluralize(*in_flight, "action"))
+                write!(f, "rollout {state}, {} in flight", plural(*in_flight, "action"))
             }
             Self::RolloutBlocked { cause } => write!(f, "rollout blocked: {cause}"),
             Self::RolloutWaiting { cause: Some(cause) } => write!(f, "rollout waiting: {cause}"),
@@ -97,7 +90,7 @@ impl Display for AuditEvent {
             Self::DataLossReported { report } => write!(f, "data loss in slots {}: {}", report.slots, report.evidence),
             Self::RolloutCompleted { actions, data_loss } => {
                 let loss = if *data_loss { " with data loss" } else { "" };
-                write!(f, "rollout complete{loss}: {}", pluralize(*actions, "action"))
+                write!(f, "rollout complete{loss}: {}", plural(*actions, "action"))
             }
             Self::RolloutAborted => f.write_str("rollout aborted"),
             Self::RolloutRolledBack => f.write_str("rollout rolled back"),
@@ -115,9 +108,10 @@ impl Display for AuditEvent {
             }
             Self::ActionFailed { action, slots, reverting, error } => {
                 let result = if *reverting { "could not be reverted" } else { "failed" };
-                write!(f, "{action} {result} ({}): {}", pluralize(*slots, "slot"), error.message)
+                write!(f, "{action} {result} ({}): {}", plural(*slots, "slot"), error.message)
             }
 
+            Self::TokenLimited { clusters } => write!(f, "limited to clusters {clusters}"),
             Self::TokenCreated { name, role } => write!(f, "token created for {name}, role {role}"),
             Self::TokenRevoked { name, role } => write!(f, "token revoked for {name}, role {role}"),
 
@@ -150,7 +144,7 @@ impl Display for SettingChange {
 impl Display for ProposedPlan {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let state = if self.auto_approved { "approved by policy" } else { "proposed" };
-        let (actions, slots) = (pluralize(self.actions, "action"), pluralize(self.slots, "slot"));
+        let (actions, slots) = (plural(self.actions, "action"), plural(self.slots, "slot"));
         write!(f, "plan {} {state}: {actions}, {slots}, base epoch {}", self.plan, self.base_epoch)?;
         if let Some(old) = &self.supersedes {
             write!(f, ", superseding {old}")?;
@@ -161,70 +155,21 @@ impl Display for ProposedPlan {
 
 impl Display for ActionBatch {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let (actions, slots) = (pluralize(self.actions, "action"), pluralize(self.slots, "slot"));
+        let (actions, slots) = (plural(self.actions, "action"), plural(self.slots, "slot"));
         let ellipsis = if self.actions > self.first_ids.len() { ", …" } else { "" };
         write!(f, "{actions} ({slots}): {}{ellipsis}", join(&self.first_ids, ", "))
     }
 }
 
-impl Display for KeptItem {
+impl Display for PendingChange {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Node(node) => write!(f, "node {node} not removed"),
-            Self::NodeState { node, state } => write!(f, "node {node} stays {}", state_name(*state)),
-            Self::Shard(shard) => write!(f, "shard {shard} not removed"),
-            Self::ShardDrain(shard) => write!(f, "shard {shard} stays draining"),
-            Self::ShardSetting { shard, name } => write!(f, "`{name}` of shard {shard} not reverted"),
-            Self::ShardSettings(shard) => write!(f, "settings of shard {shard} not reverted"),
-        }
-    }
-}
-
-impl Display for KeepReason {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::ChangedLater => f.write_str("it was changed after the plan"),
-            Self::RequiredBy(plan) => write!(f, "open plan {plan} depends on it"),
-            Self::NodeLost => f.write_str("run `node undrain` once it has recovered"),
-            Self::ShardLost => f.write_str("all of its nodes are lost"),
-            Self::AlreadyEmpty => f.write_str("it is already empty"),
-            Self::AlreadyReplaced => f.write_str("it was already replaced"),
-            Self::OwnsSlots => f.write_str("it owns slots"),
-            Self::NotRemovable(blocker) => blocker.fmt(f),
-            Self::InvalidSettings(error) => Rejection::from(error.clone()).fmt(f),
-        }
-    }
-}
-
-impl Display for RemovalBlocker {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        const DRAIN_FIRST: &str = "run `node drain` and roll out the plan first";
-        match self {
-            Self::LastActiveNode { shard } => write!(f, "it is the last active node of shard {shard}"),
-            Self::OtherNodesLost { shard, slots } => {
-                let slots = pluralize(*slots, "slot");
-                write!(f, "every other node of shard {shard}, which owns {slots}, is lost; run `plan create` first")
-            }
-            Self::HasReplicas { shard } => write!(f, "it is the primary of shard {shard}; remove its replicas first"),
-            Self::IsPrimary { shard } => write!(f, "it is the primary of shard {shard}; {DRAIN_FIRST}"),
-            Self::OwnsSlots { shard, slots } => {
-                write!(f, "its shard {shard} owns {}; {DRAIN_FIRST}", pluralize(*slots, "slot"))
-            }
-        }
-    }
-}
-
-impl From<ShardSettingsError> for Rejection {
-    fn from(error: ShardSettingsError) -> Self {
-        match error {
-            ShardSettingsError::OutOfRange { field, value } => {
-                Self::invalid(&field, &format!("{value} is not in 0..={SLOT_COUNT}"))
-            }
-            ShardSettingsError::MinAboveMax { min, max } => {
-                Self::invalid("min_slots", &format!("{min} is above max_slots {max}"))
-            }
-            ShardSettingsError::PinNotOwned { slot, shard } => {
-                Self::invalid("pinned", &format!("slot {slot} is not owned by shard {shard}"))
+            Self::AddNode { node, address, shard } => write!(f, "add node {node} at {address} to shard {shard}"),
+            Self::SetState { node, to: NodeState::Active, .. } => write!(f, "undrain node {node}"),
+            Self::SetState { node, to: NodeState::Draining, .. } => write!(f, "drain node {node}"),
+            Self::SetState { node, to: NodeState::Lost, .. } => write!(f, "mark node {node} as lost"),
+            Self::SetShard { shard, from, to } => {
+                write!(f, "set shard {shard}: {}", join(SettingChange::between(from, to), ", "))
             }
         }
     }
