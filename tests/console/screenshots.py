@@ -18,7 +18,7 @@ def tour(servers, browser, sizes):
     browser.submit("#sign-in", token=servers.admin)
     for shards in sizes:
         cluster = f"fleet-{shards}"
-        first = servers.plan(cluster, shards, add=max(1, shards // 15))
+        first = servers.plan(cluster, shards, add=1 if shards < 8 else 2)
         browser.get(ui + first)
         yield f"review-{shards}"
         browser.get(f"{ui}/clusters/{cluster}/new-plan")
@@ -31,10 +31,7 @@ def tour(servers, browser, sizes):
         browser.get(f"{ui}/clusters/{cluster}?key=user:42")
         yield f"cluster-{shards}"
         servers.start_rollout(plan)
-        *done, failed = [action for wave in servers.api(plan)["waves"] for action in wave][:12]
-        for action in done:
-            servers.run_action(plan, action)
-        servers.run_action(plan, failed, error="connection refused by the target")
+        servers.block_rollout(plan, error="connection refused by the target")
         browser.get(f"{ui}{plan}/rollout")
         browser.expect("#state", "Blocked")
         yield f"rollout-{shards}"

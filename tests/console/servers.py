@@ -158,7 +158,8 @@ class Servers:
                  f"{n + 1} connected {16384 * n // shards}-{16384 * (n + 1) // shards - 1}\n"
                  for n, host in enumerate(hosts[:shards])]
         zones = {host: f"zone-{'abc'[n % 3]}" for n, host in enumerate(hosts[:shards])}
-        self.api("/clusters", {"name": cluster, "driver": driver, "policy": {"author_may_approve": True}})
+        policy = {"author_may_approve": True, "limits": {"slots_per_move": 1024}}
+        self.api("/clusters", {"name": cluster, "driver": driver, "policy": policy})
         self.api(f"/clusters/{cluster}/import", {"nodes_text": "".join(lines), "zones": zones})
         body = {"add": [{"host": host, "port": 6379} for host in hosts[shards:]], "reason": reason, **fields}
         return self.api(f"/clusters/{cluster}/plans", body)["plan"]["href"].removeprefix("/v1")
@@ -166,6 +167,12 @@ class Servers:
     def start_rollout(self, plan):
         self.api(f"{plan}/approvals", {"digest": self.api(plan)["digest"]})
         self.api(f"{plan}/rollout", {})
+
+    def block_rollout(self, plan, error):
+        """Completes all actions but the last two, which fail."""
+        actions = [action for wave in self.api(plan)["waves"] for action in wave]
+        for action in actions:
+            self.run_action(plan, action, error if action in actions[-2:] else None)
 
     def run_action(self, plan, action, error=None):
         """Acts as the mover of the manual driver."""

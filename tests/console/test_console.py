@@ -255,7 +255,7 @@ class OneMember(Case):
     def test_markup_is_shown_as_text(self):
         plan = self.servers.plan("markup", reason=MARKUP)
         self.servers.start_rollout(plan)
-        self.servers.run_action(plan, "a-1", error=MARKUP)
+        self.servers.block_rollout(plan, error=MARKUP)
         browser.sign_in(self.url(), self.admin)
         for page in plan, f"{plan}/rollout", "", "/audit", f"/clusters/shop?{urlencode({'key': MARKUP})}":
             browser.get(self.url(page))
@@ -276,7 +276,7 @@ class OneMember(Case):
         browser.sign_in(self.url(f"{self.plan}/rollout"), self.admin)
         browser.submit("#throttle", slots_per_second="0")
         browser.find("#field-slots_per_second").send_keys("0")
-        self.servers.run_action(self.plan, "a-1", error="disk full")
+        self.servers.block_rollout(self.plan, error="disk full")
         browser.expect("#cause", "disk full")
         self.assertEqual(browser.switch_to.active_element.get_attribute("value"), "00")
         self.assertEqual(browser.count("#error, .field .error"), 2)
