@@ -35,6 +35,11 @@ fn line(state: &State, entropy: &Entropy) -> String {
     if cluster.shards.is_empty() {
         return format!("change {name} import a=0-99+r1 b=100-{} c=", 200 + entropy[1] % 16000);
     }
+    if (entropy[0] / 5).is_multiple_of(4)
+        && let Some(line) = next_step(cluster, &name, entropy)
+    {
+        return line;
+    }
     let plan = pick_plan(cluster, entropy[1]);
     let (begun, finished) = (pick_actions(cluster, &plan, entropy, false), pick_actions(cluster, &plan, entropy, true));
     if cluster.active.is_some() && !entropy[7].is_multiple_of(4) {
@@ -78,6 +83,30 @@ fn line(state: &State, entropy: &Entropy) -> String {
         35..=36 => format!("finish {name} {plan} {finished}"),
         _ => proposal(cluster, &name, entropy),
     }
+}
+
+/// Proposes a plan if there is none, and advances every second plan. Random commands alone rarely finish a rollout
+/// before the plan is stale or superseded.
+fn next_step(cluster: &Cluster, name: &str, entropy: &Entropy) -> Option<String> {
+    let Some(record) = cluster.active_plan().or_else(|| cluster.open_plan()) else {
+        return Some(proposal(cluster, name, entropy));
+    };
+    let plan = &record.plan.id;
+    let line = match &record.rollout {
+        None if record.state == PlanState::Proposed => {
+            format!("approve {name} {plan} by=rev-{}:approver", record.approvals.len())
+        }
+        None => format!("start {name} {plan}"),
+        Some(rollout) => {
+            let mut actions = record.plan.body.actions.iter().map(|action| action.id);
+            match (rollout.in_flight().next(), actions.find(|id| rollout.state_of(*id).is_none())) {
+                (Some(action), _) => format!("finish {name} {plan} {}", action.0),
+                (None, Some(action)) => format!("begin {name} {plan} {}", action.0),
+                (None, None) => format!("complete {name} {plan}"),
+            }
+        }
+    };
+    record.sequence.is_multiple_of(2).then_some(line)
 }
 
 /// Picks a plan, preferring the running one.
