@@ -6,7 +6,8 @@
 //! - The slots hold fewer keys than before, and expiry, eviction and client commands cannot account for the difference.
 //!
 //! The servers count deletions per node, not per slot, so the second test is a lower bound. It raises no false alarms
-//! while the servers keep running, but heavy write traffic can hide a loss from it.
+//! while the servers keep running, but heavy write traffic can hide a loss from it. A server that restarts loses its
+//! counters, so its removals are estimated from the earlier rate, and a decrease within that estimate is a warning.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -28,6 +29,8 @@ use crate::driver::redis::probe::{NodeError, NodeProbe, probe_primary};
 /// How long the check waits for the owner of the slots to become reachable.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(25);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// Added to the duration of an action when removals are estimated from an average rate, to allow for bursts.
+const BURST_MARGIN: Duration = Duration::from_secs(60);
 
 /// `INFO stats` counters of which each increment removes at most one key.
 const REMOVAL_COUNTERS: [&str; 4] = ["expired_keys", "evicted_keys", "expired_subkeys", "expired_fields"];
@@ -43,6 +46,7 @@ pub(crate) struct LossCheck(OnceLock<Baseline>);
 
 #[derive(Debug)]
 struct Baseline {
+    recorded_at: Instant,
     keys: BTreeMap<Slot, u64>,
     nodes: Vec<(Node, Counters)>,
 }
@@ -51,6 +55,7 @@ struct Baseline {
 #[derive(Clone, Debug, Default)]
 struct Counters {
     run_id: String,
+    uptime_seconds: u64,
     /// Keys removed by expiry or eviction.
     removed: u64,
     rejected_writes: u64,
@@ -79,7 +84,7 @@ impl LossCheck {
         if self.0.get().is_some() {
             return Ok(());
         }
-        let mut baseline = Baseline { keys: BTreeMap::new(), nodes: Vec::new() };
+        let mut baseline = Baseline { recorded_at: Instant::now(), keys: BTreeMap::new(), nodes: Vec::new() };
         for &node in nodes {
             let conn = pool.shared(&job.cluster, node).await?;
             // Counters are read first here and last in `compare`, so that they cover every deletion between the counts.
@@ -147,7 +152,10 @@ impl LossCheck {
             );
             job.report_data_loss(&slots.into_iter().collect(), &message);
         } else if total > 0 {
-            let (allowance, is_complete) = baseline.allowance(pool, job, &owner.node).await;
+            let (mut allowance, is_complete) = baseline.allowance(pool, job, &owner.node).await;
+            if !is_complete {
+                allowance.keys = allowance.keys.saturating_add(baseline.estimate_removals(&conn).await?);
+            }
             let message = format!("{} holds {total} fewer keys than the slots had before the action", owner.node);
             let gap = if is_complete { "" } else { "; a server restarted, failed over or did not report statistics" };
             if allowance.unexplained(missing.into_values().collect()) > 0 {
@@ -176,7 +184,6 @@ impl Baseline {
         }
         let (mut sum, mut all_complete) = (Allowance::default(), true);
         for result in join_all(pending).await {
-            // Counters that cannot be read explain nothing.
             let (allowance, is_complete) = result.unwrap_or_default();
             sum.keys = sum.keys.saturating_add(allowance.keys);
             sum.commands = sum.commands.saturating_add(allowance.commands);
@@ -195,18 +202,31 @@ impl Baseline {
         let current = Counters::read(&conn).await?;
         let increase = current.since(self.counters(&node.id));
         let mut is_complete = increase.is_some();
-        let Counters { removed, mut calls, .. } = increase.unwrap_or(current);
-        calls.retain(|name, calls| *calls > 0 && !NON_DELETING_WRITES.split(' ').any(|write| write == name));
-        let queries = calls.keys().map(|name| command(&["COMMAND", "INFO", name])).collect();
+        let counters = increase.unwrap_or(current);
         let mut commands = 0_u64;
-        for ((name, calls), reply) in calls.iter().zip(conn.pipeline(queries, conn.timeout()).await?) {
-            let is_write = reply.ok().as_ref().and_then(has_write_flag);
-            is_complete &= is_write.is_some();
-            if is_write != Some(false) {
-                commands = if name.contains("flush") { u64::MAX } else { commands.saturating_add(*calls) };
+        for (name, calls, can_delete) in counters.classify_calls(&conn).await? {
+            is_complete &= can_delete.is_some();
+            if can_delete != Some(false) {
+                commands = if name.contains("flush") { u64::MAX } else { commands.saturating_add(calls) };
             }
         }
-        Ok((Allowance { keys: removed, commands }, is_complete))
+        Ok((Allowance { keys: counters.removed, commands }, is_complete))
+    }
+
+    /// Estimates the keys removed since the baseline from the average rates before it, at one key per command.
+    ///
+    /// The estimate includes every node, because traffic follows the slots to a target that may have had none.
+    async fn estimate_removals(&self, conn: &Connection) -> Result<u64, NodeError> {
+        let seconds = (self.recorded_at.elapsed() + BURST_MARGIN).as_secs();
+        let mut estimate = 0_u64;
+        for (_, counters) in &self.nodes {
+            let calls = counters.classify_calls(conn).await?.into_iter();
+            let deletes = calls.filter_map(|(_, calls, can_delete)| can_delete?.then_some(calls));
+            let total = deletes.fold(counters.removed, u64::saturating_add);
+            let share = total.saturating_mul(seconds).div_ceil(counters.uptime_seconds.max(seconds));
+            estimate = estimate.saturating_add(share);
+        }
+        Ok(estimate)
     }
 }
 
@@ -232,10 +252,21 @@ impl Counters {
         });
         Ok(Self {
             run_id: field(&info, "run_id").ok_or_else(|| conn.unexpected("run_id"))?.to_owned(),
+            uptime_seconds: counter("uptime_in_seconds"),
             removed: REMOVAL_COUNTERS.into_iter().map(counter).fold(0, u64::saturating_add),
             rejected_writes: counter("unexpected_error_replies"),
             calls: calls.collect(),
         })
+    }
+
+    /// Returns each command's name, its calls, and whether it can delete keys (`None` if the server does not say).
+    async fn classify_calls(&self, conn: &Connection) -> Result<Vec<(String, u64, Option<bool>)>, NodeError> {
+        let mut calls = self.calls.clone();
+        calls.retain(|name, calls| *calls > 0 && !NON_DELETING_WRITES.split(' ').any(|write| write == name));
+        let queries = calls.keys().map(|name| command(&["COMMAND", "INFO", name])).collect();
+        let replies = conn.pipeline(queries, conn.timeout()).await?;
+        let flags = replies.into_iter().map(|reply| reply.ok().as_ref().and_then(has_write_flag));
+        Ok(calls.into_iter().zip(flags).map(|((name, calls), is_write)| (name, calls, is_write)).collect())
     }
 
     /// Returns the increase since `earlier`, or `None` if the server has restarted or reset its statistics.

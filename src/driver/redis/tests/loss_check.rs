@@ -105,6 +105,35 @@ async fn deletes_expiry_and_eviction_are_not_loss(flavor: Flavor) {
 }
 test_on!(deletes_expiry_and_eviction_are_not_loss: redis7, redis8, valkey);
 
+/// `CONFIG RESETSTAT` discards the counters as a restart does.
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_counters_are_estimated_from_earlier_deletes() {
+    let cluster = Cluster::start_with(&Flavor::Redis7.binary(), (2, 0, 0), &[]);
+    for (slot, failpoints, server, removed) in
+        [(100, BEFORE, SOURCE, 2), (200, AFTER, TARGET, 2), (300, AFTER, TARGET, 15)]
+    {
+        fill(&cluster, slot, &[]);
+        for number in KEYS - 3..KEYS {
+            cmd("DEL").arg(key_in(slot, number)).exec(&mut cluster.servers[SOURCE].connect().unwrap()).unwrap();
+        }
+        let job = migrate_with(&cluster, slot, failpoints, server, move |connection| {
+            for number in 0..removed {
+                cmd("DEL").arg(key_in(slot, number)).exec(connection).unwrap();
+            }
+            run(connection, "CONFIG RESETSTAT");
+        })
+        .await;
+        if removed == 2 {
+            assert_eq!(job.progress.pending_data_loss(), None);
+            let warning = format!("{:?}", job.progress.warning());
+            assert!(warning.contains("key counts could not be verified"), "{warning}");
+        } else {
+            let (_, _, message) = job.progress.pending_data_loss().expect("six earlier deletes do not explain 15");
+            assert!(message.contains("15 fewer keys"), "{message}");
+        }
+    }
+}
+
 /// The setting changes after the driver has chosen atomic migration, so only the check afterwards can notice it.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires Redis 8"]

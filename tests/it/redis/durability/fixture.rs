@@ -69,6 +69,8 @@ impl CrashFixture {
         let mut fixture = Self { cluster, group, journal, load: Some(load), stats, large_hash_owners, dir };
         fixture.record_large_hash_owner();
         fixture.import().await;
+        // After a server crash, the loss check relies on the rate of deletes from before the action.
+        fixture.wait_for_writes(1000).await;
         fixture
     }
 
