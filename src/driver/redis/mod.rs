@@ -4,6 +4,7 @@
 //! `MIGRATE`, and `conn` manages connections. `docs/internals/redis-protocol.md` explains the safety rules.
 
 mod actions;
+mod capabilities;
 mod config;
 mod conn;
 mod deadline;

@@ -12,8 +12,8 @@ use super::acl::{TermUser, install_user};
 use super::connection::{Connection, format_address};
 use super::error::ConnectionError;
 use crate::domain::{ClusterName, Host, Node, NodeId};
+use crate::driver::redis::capabilities::CapabilityCache;
 use crate::driver::redis::config::{Credentials, Settings};
-use crate::driver::redis::method::CapabilityCache;
 use crate::driver::redis::migration_state::InDoubtSlots;
 use crate::driver::redis::throttle::BatchSizer;
 

@@ -9,15 +9,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt as _, stream};
 
-use self::select::{Capabilities, Unmet};
+use self::select::Unmet;
 use super::actions::atomic::protocol::Dialect;
+use super::capabilities::Capabilities;
 use super::config::MethodSetting;
 use super::conn::connection::Connection;
 use super::conn::error::ConnectionError;
 use super::conn::pool::ConnectionPool;
 use crate::domain::{Address, ClusterName, MethodChoice, Node, Route, RouteError, RouteMethods, ShardId, Topology};
 
-pub(super) use self::probe::{CapabilityCache, count_databases, parse_dialect};
+pub(super) use self::probe::{count_databases, parse_dialect};
 pub(super) use self::select::check_single_database;
 
 const CONCURRENT_PROBES: usize = 64;

@@ -1,14 +1,15 @@
 //! Reads the migration capabilities of a server. No probe changes data or configuration.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use redis::Value;
 use tokio::sync::watch;
 
-use super::select::{CLASSIC_SOURCE_COMMANDS, CLASSIC_TARGET_COMMANDS, Capabilities, GENERATED_COMMANDS, Unmet};
+use super::select::{CLASSIC_SOURCE_COMMANDS, CLASSIC_TARGET_COMMANDS, GENERATED_COMMANDS, Unmet};
 use crate::domain::{Address, RdbVersion, ServerVersion};
 use crate::driver::redis::actions::atomic::protocol::Dialect;
+use crate::driver::redis::capabilities::{Capabilities, CapabilityCache};
 use crate::driver::redis::config::{Credentials, Secret, Settings};
 use crate::driver::redis::conn::connection::Connection;
 use crate::driver::redis::conn::error::{ConnectionError, Reply};
@@ -30,27 +31,6 @@ pub(super) const IMPORT_PERMISSIONS: [&str; 10] = [
     "HMSET slotkeeper-probe f v",
     "XADD slotkeeper-probe * f v",
 ];
-
-const CACHE_ENTRIES_MAX: usize = 1024;
-
-/// Capabilities by `run_id`. Only the command table and the data format are reused: they are expensive to read and
-/// change only with a restart or a change of modules.
-#[derive(Debug, Default)]
-pub(crate) struct CapabilityCache(Mutex<BTreeMap<String, Capabilities>>);
-
-impl CapabilityCache {
-    fn get(&self, run_id: &str) -> Option<Capabilities> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(run_id).cloned()
-    }
-
-    fn insert(&self, run_id: &str, server: Capabilities) {
-        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if entries.len() >= CACHE_ENTRIES_MAX {
-            entries.clear();
-        }
-        entries.insert(run_id.to_owned(), server);
-    }
-}
 
 async fn query(conn: &Connection, words: &[&str]) -> Result<Reply, ConnectionError> {
     conn.request(&command(words), conn.timeout()).await

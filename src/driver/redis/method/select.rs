@@ -2,11 +2,9 @@
 //!
 //! `docs/decisions/0023-migration-method-selection.md` records the server behavior that the rules are based on.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-
-use crate::domain::{MethodChoice, MigrationMethod, RdbVersion, ServerVersion};
+use crate::domain::{MethodChoice, MigrationMethod};
 use crate::driver::redis::actions::atomic::protocol::Dialect;
+use crate::driver::redis::capabilities::Capabilities;
 use crate::driver::redis::config::MethodSetting;
 
 /// Commands that the source of a key-by-key migration must support.
@@ -18,27 +16,6 @@ pub(super) const CLASSIC_TARGET_COMMANDS: [&str; 3] = ["restore-asking", "select
 pub(super) const GENERATED_COMMANDS: &str = "select multi exec restore set del unlink pexpireat persist rpush lpop \
     rpop lmove rpoplpush sadd srem zadd zpopmin zpopmax hset hmset hdel hpexpireat hpersist hsetex xadd xtrim xsetid \
     xgroup xclaim";
-
-/// The properties of a server that affect migration. `None` means unknown unless stated otherwise.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Capabilities {
-    pub address: String,
-    pub version: Option<ServerVersion>,
-    pub rdb_version: Option<RdbVersion>,
-    /// `None` if the server does not advertise atomic migration.
-    pub dialect: Option<Dialect>,
-    pub databases: Option<u32>,
-    /// Whether `min-replicas-to-write` is in effect.
-    pub requires_replicas: Option<bool>,
-    /// The reason why the server rejects writes, if a rejection was observed.
-    pub write_error: Option<String>,
-    /// Module versions by name.
-    pub modules: BTreeMap<String, u64>,
-    /// For each write command and generated command, whether it is available under its standard name.
-    pub import_commands: Option<Arc<BTreeMap<String, bool>>>,
-    /// Commands of key-by-key migration that the server rejects.
-    pub disabled_commands: BTreeSet<&'static str>,
-}
 
 /// A prerequisite that is not established.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -228,8 +205,11 @@ fn describe(server: &Capabilities) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::MigrationMethod::{Atomic, Classic};
     use super::*;
+    use crate::domain::RdbVersion;
 
     fn healthy(dialect: Dialect) -> Capabilities {
         Capabilities {
