@@ -23,11 +23,16 @@ pub mod hashing;
 pub mod state;
 pub mod wire;
 #[cfg(feature = "server")]
+mod render;
+#[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod publish;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod driver;
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub mod tls;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod raft;
