@@ -9,6 +9,7 @@ CARGO_FLAGS := --locked
 # Test tools that Debian does not package; see scripts/install-tools.
 TOOLS := target/tools
 DENY := $(TOOLS)/cargo-deny/bin/cargo-deny
+PYTHON_CLIENT := $(TOOLS)/python-client/bin
 
 .PHONY: help
 help: ## List the targets
@@ -21,6 +22,11 @@ build: ## Build the binary (debug)
 .PHONY: demo
 demo: build ## Show a plan, a rollout and a leader failure on three controllers
 	@demo/run
+
+.PHONY: demo-cache
+demo-cache: python-client build ## Plot origin load while a memcached fleet grows and loses a node (90 s)
+	@scripts/install-tools $(TOOLS) matplotlib
+	@PYTHONPATH=clients/python/tests $(PYTHON_CLIENT)/python demo/cache.py target/demo-cache.svg
 
 .PHONY: deps
 deps: ## Install missing Debian packages
@@ -42,12 +48,57 @@ test: servers ## Also 300 seeds, end-to-end tests, and a move, an abort and a cr
 .PHONY: test-remaining
 test-remaining: servers ## The rest of the suite: all other Redis and Valkey tests, the SDK build and API fuzzing
 	scripts/run-tests remaining
+	$(MAKE) test-monitoring
 	cargo check $(CARGO_FLAGS) --no-default-features --lib
 	@scripts/install-tools $(TOOLS) schemathesis
 	PATH="$(CURDIR)/$(TOOLS)/python/bin:$$PATH" tests/fuzz_api.sh
 
+.PHONY: test-monitoring
+test-monitoring: servers build ## Check the metrics, alert rules and dashboard with promtool and Prometheus
+	promtool test rules deploy/monitoring/alerts_test.yml
+	tests/monitoring.py
+
 .PHONY: test-full
 test-full: test test-remaining ## The entire suite
+
+.PHONY: python-client
+python-client: deps
+	@scripts/install-tools $(TOOLS) python-client
+
+.PHONY: test-python
+test-remaining: test-python
+test-python: RUFF_ARGS := --no-cache --config clients/python/pyproject.toml clients demo benches/python_routing.py
+test-python: python-client build ## Lint the Python client and test it on real controllers, memcached and Redis
+	$(PYTHON_CLIENT)/ruff format --check $(RUFF_ARGS)
+	$(PYTHON_CLIENT)/ruff check $(RUFF_ARGS)
+	$(PYTHON_CLIENT)/mypy --config-file clients/python/pyproject.toml --cache-dir target/mypy clients/python/src
+	$(PYTHON_CLIENT)/pytest -q clients/python
+
+.PHONY: bench-python
+bench-python: python-client ## Compare key routing in the Python client with pymemcache's hasher
+	$(PYTHON_CLIENT)/python benches/python_routing.py
+
+BROWSER_PYTHON := $(TOOLS)/browser/bin/python
+
+.PHONY: browser
+browser:
+	@scripts/install-deps browser
+	@scripts/install-tools $(TOOLS) browser
+
+.PHONY: test-console
+test-remaining: test-console
+test-console: browser build ## Test the web console in headless Chromium
+	$(BROWSER_PYTHON) -m unittest discover --verbose --start-directory tests/console
+
+.PHONY: screenshots
+screenshots: browser build ## Regenerate the README's image, and save every console page in target/screenshots
+	$(BROWSER_PYTHON) tests/console/screenshots.py docs/images/review.png
+	$(BROWSER_PYTHON) tests/console/screenshots.py target/screenshots
+
+.PHONY: bench-console
+bench-console: browser ## Measure the console's render time, transfer size and update delay
+	cargo build $(CARGO_FLAGS) --release
+	$(BROWSER_PYTHON) benches/console.py "$${CARGO_TARGET_DIR:-target}/release/slotkeeper"
 
 .PHONY: soak
 soak: SEEDS ?= 10000
@@ -111,6 +162,11 @@ bless: ## Regenerate snapshots, script output and the OpenAPI document; review t
 .PHONY: bench
 bench: ## Run all benchmarks of docs/benchmarks.md
 	cargo bench $(CARGO_FLAGS)
+
+.PHONY: bench-large
+bench-large: ## Measure proposals and elections with 4096 shards on three members
+	cargo build $(CARGO_FLAGS) --release
+	benches/large_cluster.py target/release/slotkeeper
 
 .PHONY: bench-etcd
 bench-etcd: ## Compare with etcd 3.4, or measure only slotkeeper if etcd is not installed

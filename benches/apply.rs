@@ -8,9 +8,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use slotkeeper::domain::{
-    Action, ActionId, ActionKind, Base, Certificate, ClusterId, ClusterName, DriverKind, Goal, Host, Instant as Time,
-    Intent, Limits, Node, NodeId, NodeState, Plan, PlanBody, PlanId, Policy, Principal, PrincipalName, Quota, Role,
-    Shard, ShardBounds, ShardChange, ShardId, Slot, SlotRange, SlotTable, Summary, TokenId, Tolerance, Weight,
+    Action, ActionId, ActionKind, Base, Certificate, ClusterId, ClusterName, ClusterScope, DriverKind, Goal, Host,
+    Instant as Time, Intent, Limits, Node, NodeId, NodeState, Plan, PlanBody, PlanId, Policy, Principal, PrincipalName,
+    Quota, Role, Shard, ShardBounds, ShardChange, ShardId, Slot, SlotRange, SlotTable, Summary, TokenId, Tolerance,
+    Weight,
 };
 use slotkeeper::state::{COMMAND_VERSION, Change, Cluster, Command, Op, State};
 
@@ -171,6 +172,7 @@ fn ports(state: &State, round: usize) -> Vec<Command> {
         host: None,
         port: Some(u16::try_from(7000 + (round * 7 + number) % 1000).unwrap()),
         zone: None,
+        verified: false,
     };
     (0..COMMANDS).map(|number| set_shard(state, number, change)).collect()
 }
@@ -181,7 +183,7 @@ fn tokens(_: &State, _: usize) -> Vec<Command> {
             let id = TokenId::new(&format!("t-{}", number / 2 % 64)).unwrap();
             let (name, role, secret_sha256) = (PrincipalName::new("ci").unwrap(), Role::Viewer, "0".repeat(64));
             command(if number % 2 == 0 {
-                Op::CreateToken { id, name, role, secret_sha256, expires_at: None }
+                Op::CreateToken { id, name, role, clusters: ClusterScope::ALL, secret_sha256, expires_at: None }
             } else {
                 Op::RevokeToken { id, may_be_last: true }
             })
@@ -220,7 +222,8 @@ fn proposals(state: &State, round: usize) -> Vec<Command> {
 
 fn start(state: &mut State, round: usize) {
     let id = plan_id(1_000_000 + round);
-    let plan = Some(Arc::new(plan(&state.clusters[&name()], &id, COMMANDS, None)));
+    let cluster = &state.clusters[&name()];
+    let plan = Some(Arc::new(plan(cluster, &id, COMMANDS, cluster.open_plan().map(|open| open.plan.id.clone()))));
     accept(state, &command(Op::Change { cluster: name(), changes: Vec::new(), plan }));
     accept(state, &command(Op::Start { cluster: name(), plan: id }));
 }

@@ -13,6 +13,8 @@ mod run;
 mod telemetry;
 mod validation;
 mod runtimes;
+mod sample;
+mod webhook;
 
 pub use args::{DevArgs, LogFormat, LogLevel, ServeArgs, TetherArgs};
 pub use config::{Config, JoinConfig};

@@ -19,6 +19,7 @@ use crate::domain::{Address, ClusterName, DriverKind, Policy};
 use crate::driver::redis::{ConnectionPool, Redis};
 use crate::driver::{Driver, Flip, Manual};
 use crate::executor;
+use crate::monitor::{self, Webhook};
 use crate::raft::{self, OpenError, Raft, Tuning};
 use crate::server::{self, ServerConfig, listener};
 
@@ -119,6 +120,7 @@ async fn run_controller(
     let (api_listener, peer_listener) = Listener::bind_all(&config, &runtimes.raft).await?;
     let (address, api_tls) = (api_listener.address, api_listener.tls.clone());
     let peer_tls = peer_listener.as_ref().and_then(|listener| listener.tls.clone());
+    let webhook = webhook(&config, &api_listener)?;
     let joined = tokio::select! {
         joined = join(&config) => joined?,
         // Nothing has started yet.
@@ -132,6 +134,7 @@ async fn run_controller(
 
     let drivers = executor::drivers([Arc::new(Flip) as Arc<dyn Driver>, Arc::new(Manual), Arc::new(Redis::new(links))]);
     let mut tasks = vec![controller.spawn_background(stopping.clone())];
+    tasks.push(monitor::spawn(controller.clone(), webhook, stopping.clone()));
     {
         let _guard = runtimes.executor.enter();
         controller.set_drivers(drivers.clone());
@@ -145,8 +148,9 @@ async fn run_controller(
             None => wait_for_stop(peers_stopping).await,
         }
     });
+    let public_url = config.public_url.clone();
     let server_config =
-        ServerConfig { insecure_dev: config.insecure_dev, api_tls, peer_tls, ..ServerConfig::default() };
+        ServerConfig { insecure_dev: config.insecure_dev, public_url, api_tls, peer_tls, ..ServerConfig::default() };
     let router = server::router(controller.clone(), server_config);
     tasks.push(tokio::spawn(api_listener.serve(router, stopping)));
     info!(%address, "serving");
@@ -158,7 +162,7 @@ async fn run_controller(
         _ = &mut peers => ExitReason::TaskFailed,
         Ok(reason) = removed.wait_for(Option::is_some) => ExitReason::Removed(reason.clone().unwrap_or_default()),
         () = async {
-            bootstrap(&controller, &config).await;
+            bootstrap(&controller, &config, address).await;
             started(address, &controller);
             std::future::pending::<()>().await;
         } => ExitReason::Signal,
@@ -214,6 +218,13 @@ enum ExitReason {
     Removed(String),
 }
 
+fn webhook(config: &Config, api: &Listener) -> anyhow::Result<Option<Webhook>> {
+    let scheme = if api.tls.is_some() { "https" } else { "http" };
+    let public_url = config.public_url.clone().unwrap_or_else(|| format!("{scheme}://{}", api.address));
+    let webhook = config.webhook.clone().map(|webhook| Webhook::new(webhook, public_url));
+    webhook.transpose().context("cannot create the webhook client")
+}
+
 fn raft_config(config: &Config, join: Option<raft::Join>) -> raft::Config {
     let id = config.member_id.unwrap_or(1);
     let listed = config.initial_members.get(&id).or(config.peer_address.as_ref());
@@ -257,7 +268,7 @@ async fn join(config: &Config) -> anyhow::Result<Option<raft::Join>> {
 }
 
 /// Creates the default cluster and first admin token of a new group. Returns once the group is initialized.
-async fn bootstrap(controller: &Controller, config: &Config) {
+async fn bootstrap(controller: &Controller, config: &Config, address: SocketAddr) {
     let driver = if config.seed.is_some() { DriverKind::Redis } else { DriverKind::Flip };
     let policy = Policy { author_may_approve: config.insecure_dev, ..Policy::default_for(driver) };
     let first = BootstrapConfig { driver, policy, admin_token: config.initial_admin_token.clone() };
@@ -266,6 +277,11 @@ async fn bootstrap(controller: &Controller, config: &Config) {
     }
     if let Some(seed) = &config.seed {
         import_dev_cluster(controller, seed).await;
+    }
+    if config.sample
+        && let Err(error) = super::sample::create(address).await
+    {
+        error!(%error, "failed to create the sample cluster");
     }
 }
 

@@ -19,11 +19,11 @@ pub use self::commands::snapshot::{
 pub use self::settings::GlobalArgs;
 
 use self::commands::{
-    audit, cert, cluster, compare, config, member, node, plan, rollout, shard, slot, status, token, topology,
+    audit, cert, cluster, compare, config, member, node, plan, rollout, shard, slot, status, token, topology, whoami,
 };
 use self::error::CliError;
 use self::settings::Settings;
-use self::term::output::report_error;
+use self::term::output::{Format, report_error};
 
 /// Client and offline commands.
 #[derive(Subcommand, Clone, Debug)]
@@ -59,6 +59,8 @@ pub enum Command {
     /// Manage bearer tokens
     #[command(subcommand)]
     Token(token::TokenCommand),
+    /// Show the name, role and clusters of the configured token
+    Whoami,
     /// Create TLS certificates (no controller needed)
     #[command(subcommand)]
     Cert(cert::CertCommand),
@@ -94,6 +96,11 @@ pub fn run(global: &GlobalArgs, command: Command, program: clap::Command) -> Exi
 }
 
 fn dispatch(command: Command, settings: &Settings, program: clap::Command) -> Result<(), CliError> {
+    if settings.output.format == Format::Html && !matches!(&command, Command::Plan(plan) if plan::supports_html(plan)) {
+        return Err(CliError::invalid(
+            "-o html renders an entire plan; use it with `plan show` or `plan create --offline`",
+        ));
+    }
     match command {
         Command::Status => status::run(settings),
         Command::Cluster(command) => cluster::run(command, settings),
@@ -106,6 +113,7 @@ fn dispatch(command: Command, settings: &Settings, program: clap::Command) -> Re
         Command::Compare(args) => compare::run(&args, settings),
         Command::Member(command) => member::run(command, settings),
         Command::Token(command) => token::run(command, settings),
+        Command::Whoami => whoami::run(settings),
         Command::Cert(command) => cert::run(&command, settings),
         Command::Audit(command) => audit::run(&command, settings),
         Command::Config(command) => config::run(&command, settings),

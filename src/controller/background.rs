@@ -9,7 +9,9 @@ use tracing::{info, warn};
 
 use super::tokens::{Bearer, FIRST_TOKEN};
 use super::{Caller, ControlError, Controller, Op};
-use crate::domain::{ClusterName, DriverKind, PlanState, Policy, PrincipalName, Rejection, Role, TokenId};
+use crate::domain::{
+    ClusterName, ClusterScope, DriverKind, PlanState, Policy, PrincipalName, Rejection, Role, TokenId,
+};
 use crate::raft::off_thread;
 use crate::state::{IDEMPOTENCY_TTL_MS, State};
 
@@ -51,6 +53,7 @@ impl Controller {
                 () = controller.publish_loop() => {}
                 () = controller.leader_drift_loop() => {}
                 () = controller.expiry_loop() => {}
+                () = controller.departure_loop() => {}
                 () = controller.finish_member_changes() => {}
             }
         })
@@ -117,12 +120,12 @@ impl Controller {
         }
         let name = PrincipalName::new("admin").expect("a valid name");
         if let Some(supplied) = &config.admin_token {
-            let secret_sha256 = supplied.secret_sha256.clone();
-            let token = Op::CreateToken { id, name, role: Role::Admin, secret_sha256, expires_at: None };
+            let (clusters, secret_sha256) = (ClusterScope::ALL, supplied.secret_sha256.clone());
+            let token = Op::CreateToken { id, name, role: Role::Admin, clusters, secret_sha256, expires_at: None };
             self.submit_in(term, &caller, token).await?;
             info!("new group created with the supplied admin token");
         } else {
-            let (token, bearer) = self.new_token(id, name, Role::Admin, None);
+            let (token, bearer) = self.new_token(id, name, Role::Admin, ClusterScope::ALL, None);
             self.submit_in(term, &caller, token).await?;
             announce(&bearer);
         }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use axum::extract::Request;
+use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::Route;
 use futures::future::BoxFuture;
@@ -46,6 +47,9 @@ impl RouteService {
         if let Err(error) = validate::check_request(&self.app, &request) {
             return Dispatch::Ready(error.into_response());
         }
+        if let Some(redirect) = super::console::redirect_root(&request) {
+            return Dispatch::Ready(redirect);
+        }
         match auth::authorize(&self.app, &mut request) {
             Err(_) if auth::has_unknown_token(&self.app, &request) => {
                 Dispatch::Deferred(Box::pin(self.clone().admit_after_catch_up(request)))
@@ -80,7 +84,13 @@ impl RouteService {
                     handler.map_ok(move |response| auth::reject_unlisted(response, path.as_str())),
                 ))
             }
-            Err(error) => Dispatch::Ready(error.into_response()),
+            Err(error) => {
+                let response = error.into_response();
+                if response.status() == StatusCode::UNAUTHORIZED {
+                    auth::log_failure(&request);
+                }
+                Dispatch::Ready(response)
+            }
         }
     }
 }

@@ -19,12 +19,15 @@ pub struct PlanSummary {
     /// URL path of the plan.
     #[schema(example = "/v1/clusters/default/plans/p-7q2m")]
     pub href: String,
+    /// Link to the review page in the web console. It is only a path unless the controller has `--public-url`.
+    #[schema(example = "https://slots.example.org/ui/clusters/default/plans/p-7q2m")]
+    pub review_url: String,
     /// Number of slots that change owner.
     pub slots: u32,
     /// Lifecycle state.
     #[schema(schema_with = schema::plan_state)]
     pub state: PlanState,
-    /// The plan that this one replaces.
+    /// The plan that this one replaces. Its changes are included, but its approvals are not.
     #[schema(value_type = Option<String>)]
     pub supersedes: Option<PlanId>,
     /// Size, duration and minimality of the plan.
@@ -44,4 +47,7 @@ pub struct PlanSummary {
     /// Details of the rejection or withdrawal, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended: Option<EndedView>,
+    /// Changes that were undone when the plan ended.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub discarded: Vec<String>,
 }

@@ -354,7 +354,7 @@ pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
         PlanState::Proposed if plan.author.as_str() == "offline" => {
             vec![format!("Next: add -o json > plan.json, then {}", check(plan, "plan.json"))]
         }
-        PlanState::Proposed | PlanState::Approved if fails(plan, "lost-node-runs") => {
+        PlanState::Proposed | PlanState::Approved if fails(plan, "lost-node-running") => {
             vec![format!("Next: slotkeeper{global_flags} node undrain NODE    # for each lost node that is running")]
         }
         PlanState::Proposed | PlanState::Approved if !plan.freshness.fresh || failed => {
@@ -381,8 +381,8 @@ pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
             vec![
                 format!("Next: slotkeeper{global_flags} plan approve {id}{acks} \\"),
                 format!("        --digest {}", plan.digest),
-                "To reject the plan and revert its staged changes (operators: use withdraw):".to_owned(),
-                format!("      slotkeeper{global_flags} plan reject {id} --revert-intent"),
+                "To reject the plan and discard its changes (operators: use withdraw):".to_owned(),
+                format!("      slotkeeper{global_flags} plan reject {id}"),
             ]
         }
         PlanState::Approved => vec![format!("Next: slotkeeper{global_flags} plan start {id}")],
@@ -390,7 +390,12 @@ pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
         PlanState::Superseded => {
             plan.superseded_by.iter().map(|other| format!("Next: slotkeeper{global_flags} plan show {other}")).collect()
         }
-        PlanState::Succeeded | PlanState::CompletedWithDataLoss | PlanState::Aborted if can_be_undone(plan) => {
+        PlanState::Aborted => {
+            let undo =
+                can_be_undone(plan).then(|| format!("To undo: slotkeeper{global_flags} plan create --revert {id}"));
+            std::iter::once(format!("To continue: slotkeeper{global_flags} plan refresh {id}")).chain(undo).collect()
+        }
+        PlanState::Succeeded | PlanState::CompletedWithDataLoss if can_be_undone(plan) => {
             vec![format!("To undo: slotkeeper{global_flags} plan create --revert {id}")]
         }
         _ => Vec::new(),

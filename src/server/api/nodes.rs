@@ -63,11 +63,11 @@ impl App {
         let changed = changed.map_err(|error| self.cluster_error(cluster, error))?;
         // An idempotent replay must return the ID that the original request generated.
         let node = changed.receipt.as_ref().and_then(|receipt| receipt.node.clone()).unwrap_or_else(|| node.clone());
-        node_response(&changed, &node)
+        node_response(self, &changed, &node)
     }
 }
 
-fn node_response(changed: &ChangeResult, node: &NodeId) -> Result<NodeResponse, ApiError> {
+fn node_response(app: &App, changed: &ChangeResult, node: &NodeId) -> Result<NodeResponse, ApiError> {
     let cluster = &changed.cluster;
     let node = views::node(cluster, node).ok_or_else(|| missing_resource(changed.receipt.as_ref(), "node", node))?;
     let version = changed.version;
@@ -76,7 +76,7 @@ fn node_response(changed: &ChangeResult, node: &NodeId) -> Result<NodeResponse, 
         epoch: version.epoch.0,
         shard: node.shard.clone(),
         node,
-        plan: changed.plan.as_ref().map(|record| views::plan_summary(cluster, record)),
+        plan: changed.plan.as_ref().map(|record| views::plan_summary(&app.config, cluster, record)),
         no_plan_reason: changed.no_plan_reason.clone(),
         notes: Vec::new(),
     })
@@ -98,7 +98,7 @@ pub async fn list_nodes(
 /// Add a node.
 ///
 /// The node becomes the primary of a new shard or a replica of an existing one. By default, a rebalancing plan is
-/// proposed.
+/// proposed. It supersedes the open plan and includes that plan's changes.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/nodes", tag = "nodes", params(ClusterPath, WriteHeaders),
     request_body = NodeAdd,
     responses((status = 201, description = "Added; no slot has moved yet.", body = NodeResponse,
@@ -141,6 +141,9 @@ pub async fn show_node(
 }
 
 /// Change a node's address or zone.
+///
+/// If the node's shard serves slots, a new address requires the admin role, unless the driver verifies that it is the
+/// same server.
 #[utoipa::path(patch, path = "/v1/clusters/{cluster}/nodes/{node}", tag = "nodes",
     params(NodePath, ConditionalHeaders), request_body = NodePatch,
     responses(
@@ -160,6 +163,7 @@ pub async fn change_node(
         host: patch.host.clone(),
         port: patch.port.map(std::num::NonZeroU16::get),
         zone: patch.zone.clone(),
+        verified: false,
     };
     let caller = input.caller(patch.reason.as_ref());
     let response = app.change_node(&caller, &cluster, &node, change, None).await?;

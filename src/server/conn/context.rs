@@ -1,5 +1,6 @@
 //! Per-request and per-connection state. It is stored as one request extension to avoid extra map entries.
 
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -26,6 +27,8 @@ pub struct Context {
 
 /// State shared by all requests on a connection.
 pub struct Connection {
+    /// The client's address.
+    pub remote: SocketAddr,
     framing: FramingMonitor,
     authenticated: Arc<AtomicBool>,
     stopping: watch::Receiver<bool>,
@@ -34,8 +37,13 @@ pub struct Connection {
 }
 
 impl Connection {
-    pub const fn new(framing: FramingMonitor, stopping: watch::Receiver<bool>, authenticated: Arc<AtomicBool>) -> Self {
-        Self { framing, authenticated, stopping, bearer: Mutex::new(None) }
+    pub const fn new(
+        remote: SocketAddr,
+        framing: FramingMonitor,
+        stopping: watch::Receiver<bool>,
+        authenticated: Arc<AtomicBool>,
+    ) -> Self {
+        Self { remote, framing, authenticated, stopping, bearer: Mutex::new(None) }
     }
 
     /// Protects the connection from eviction at the connection limit.

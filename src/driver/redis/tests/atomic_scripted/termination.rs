@@ -141,7 +141,8 @@ async fn hint_matches_the_rollout_state() {
     let hint = |error: DriverError| hints::add_follow_up(&job, error).reason().hint.to_string();
     let down = || Reason::new("node is down", Hint::fix("start it"));
     let big = || Reason::new("key is too large", hints::big_key());
-    let (fix, alternative) = ("delete or shrink the key", "rollout abort, and approve a new plan with --ack big-key");
+    let (fix, alternative) =
+        ("delete or shrink the key", "rollout abort, then plan refresh PLAN and approve with --ack big-key");
     assert_eq!(hint(DriverError::Incomplete(down())), "start it, then rollout resume");
     assert_eq!(hint(DriverError::Pause(big())), format!("{fix}, then rollout resume; or {alternative}"));
     let later = "then rollout resume after the other actions have finished";
