@@ -66,7 +66,8 @@ fn log_transition(transition: &Transition) {
     let Transition { seq, by, cluster, plan, change, .. } = transition;
     match change {
         StateChange::Plan { from, to } => {
-            info!(%cluster, %plan, from = from.map(PlanState::as_str), to = to.as_str(), %by, seq, "plan state changed");
+            let (from, to) = (from.map(PlanState::as_str), to.as_str());
+            info!(%cluster, %plan, from, to, %by, seq, "plan state changed");
         }
         StateChange::Rollout { from, to, cause } => {
             let (from, to) = (from.map(RolloutState::as_str), to.as_str());

@@ -7,7 +7,7 @@ use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use reqwest::header::CONTENT_TYPE;
-use reqwest::{StatusCode, Url, redirect};
+use reqwest::{Response, Url, redirect};
 use tokio::time::sleep;
 use tracing::{debug, error, warn};
 
@@ -112,7 +112,8 @@ impl Webhook {
         let (counters, id) = (controller.counters(), notification.id.as_str());
         let mut delay = RETRY_DELAY_MIN;
         loop {
-            let (error, is_permanent) = match self.send(notification, controller.now()).await {
+            let status = self.send(notification, controller.now()).await.map(|response| response.status());
+            let (error, is_permanent) = match status {
                 Ok(status) if status.is_success() => {
                     counters.webhook_delivered.fetch_add(1, Relaxed);
                     return debug!(id, "webhook notification delivered");
@@ -134,7 +135,7 @@ impl Webhook {
         }
     }
 
-    async fn send(&self, notification: &Notification, now: Instant) -> reqwest::Result<StatusCode> {
+    async fn send(&self, notification: &Notification, now: Instant) -> reqwest::Result<Response> {
         let (Notification { id, body }, timestamp) = (notification, now.unix_seconds());
         let signatures: Vec<String> = self.config.keys.iter().map(|key| key.sign(id, timestamp, body)).collect();
         let request = self
@@ -144,7 +145,7 @@ impl Webhook {
             .header("webhook-id", id)
             .header("webhook-timestamp", timestamp)
             .header("webhook-signature", signatures.join(" "));
-        Ok(request.body(body.clone()).send().await?.status())
+        request.body(body.clone()).send().await
     }
 }
 

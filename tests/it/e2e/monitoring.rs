@@ -32,8 +32,9 @@ fn webhook_env(dir: &Path, address: &str) -> Vec<(String, String)> {
 /// Imports three shards and proposes a fourth, which takes 4096 slots.
 async fn propose_growth(member: &Member, driver: &str) -> Value {
     member.ready().await;
-    let rate = ["--slots-per-second", "16384"];
-    member.cli_ok(&[&["cluster", "configure", "--driver", driver, "--author-may-approve", "true"][..], &rate].concat());
+    let limits = ["--slots-per-second", "16384", "--overlap", "0s"];
+    member
+        .cli_ok(&[&["cluster", "configure", "--driver", driver, "--author-may-approve", "true"][..], &limits].concat());
     import(member, "01-3m3r.nodes.txt").await;
     cli_json(member, &["plan", "create", "--add", "127.0.0.1:21003,name=new-1"])["plan"].clone()
 }
