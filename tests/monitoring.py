@@ -134,7 +134,8 @@ def check_rollout(prometheus, cluster):
     acks = [f"--ack={check['code']}" for check in plan["checks"] if check.get("needs_ack")]
     cli("plan", "approve", plan["id"], "--digest", plan["digest"], *acks)
     run(BINARY, "plan", "start", plan["id"], "--yes", "--watch")
-    assert ("cmdstat_migrate:" in redis(source, "INFO", "commandstats")) == (cluster == "classic")
+    stats = redis(source, "INFO", "commandstats")
+    assert bool(re.search(r"migrateslots:calls=[1-9]", stats)) == (cluster == "atomic"), stats
 
     moved = int(redis(target, "DBSIZE"))
     assert moved > 0

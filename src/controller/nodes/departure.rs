@@ -9,7 +9,9 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::controller::{Caller, Cluster, ControlError, Controller, Op};
-use crate::domain::{ClusterName, Node, NodeState, Rejection, ShardId, ShardState, Topology, TopologyShard, Weight};
+use crate::domain::{
+    ClusterName, Node, NodeState, Rejection, ShardId, ShardState, Topology, TopologyShard, Weight, plural,
+};
 use crate::driver::nodes::{Depth, LeaseGuard};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -62,7 +64,8 @@ impl Controller {
         // The keys of a replica are copies. The driver checks that they are not the last ones.
         if let Some(report) = report.filter(|report| report.facts.link_up.is_none() && report.facts.keys > 0) {
             let keys = report.facts.keys;
-            let reason = format!("{node} cannot leave the cluster: it holds {keys} keys; see cluster check");
+            let reason =
+                format!("{node} cannot leave the cluster: it holds {}; see cluster check", plural(keys, "key"));
             return Err(Rejection::conflict(reason).into());
         }
         let notes = inspector.nodes().forget(&guard, &topology, &node.id).await?.notes;

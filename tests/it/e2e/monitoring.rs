@@ -32,7 +32,7 @@ fn webhook_env(dir: &Path, address: &str) -> Vec<(String, String)> {
 /// Imports three shards and proposes a fourth, which takes 4096 slots.
 async fn propose_growth(member: &Member, driver: &str) -> Value {
     member.ready().await;
-    let limits = ["--slots-per-second", "16384", "--overlap", "0s"];
+    let limits = ["--slots-per-second", "16384", "--slots-per-move", "512"];
     member
         .cli_ok(&[&["cluster", "configure", "--driver", driver, "--author-may-approve", "true"][..], &limits].concat());
     import(member, "01-3m3r.nodes.txt").await;

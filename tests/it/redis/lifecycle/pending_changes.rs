@@ -76,7 +76,7 @@ async fn server_with_keys_stays_until_empty_across_a_restart() {
     server.query(&["CLUSTER", "SETSLOT", "866", "STABLE"]);
 
     fixture.member.cli_ok(&["plan", "reject", &plan]);
-    let is_refused = || async { fixture.member.log_text().contains("it holds 1 keys").then_some(()) };
+    let is_refused = || async { fixture.member.log_text().contains("it holds 1 key;").then_some(()) };
     eventually("the removal is refused", is_refused).await;
     assert_eq!((leaving(&fixture).await, known_nodes(source)), (json!([server.address().to_string()]), 4));
     fixture.member.kill_9();
