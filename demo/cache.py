@@ -5,6 +5,7 @@ prefixes. The caches start warm and values do not expire, so a topology change c
 """
 
 import csv
+import functools
 import itertools
 import random
 import signal
@@ -24,9 +25,10 @@ from pymemcache.client.rendezvous import RendezvousHash
 from fleet import Fleet, eventually
 from slotkeeper.memcached import MemcachedClient
 
-KEYS = 2500
+KEYS = 10_000
 ZIPF_EXPONENT = 0.99  # The default of YCSB.
-RATE = 500  # Requests per second and client.
+RATE = 2000  # Reads per second and client.
+BATCH = 400  # Reads per multi-get. Batching saves CPU time and does not change which reads miss.
 # Times are in seconds.
 ADD_AT, KILL_AT, END_AT = 5, 70, 90
 OVERLAP = 30
@@ -42,6 +44,14 @@ COLORS = {MODULO: "#999999", CONSISTENT: "#d55e00", PACED: "#56b4e9", PREVIOUS: 
 class ModuloHash(RendezvousHash):
     def get_node(self, key):
         return self.nodes[zlib.crc32(key.encode()) % len(self.nodes)]
+
+
+class MemoizedRendezvousHash(RendezvousHash):
+    """pymemcache's default hasher. Memoizing its hash function saves CPU time and does not change the placement."""
+
+    def __init__(self):
+        super().__init__()
+        self.hash_function = functools.cache(self.hash_function)
 
 
 def handle_killed_node(fleet, node):
@@ -61,22 +71,26 @@ def cache_key(client_index, rank):
     return f"{client_index}:{{{rank}}}"
 
 
-def read_through(client, key):
-    """Returns whether the request reached the origin."""
-    with suppress(OSError, MemcacheError):
-        if client.get(key) is not None:
-            return False
-        client.set(key, b"value")
-    return True
+def read_through(client, keys):
+    """Returns how many of the reads reached the origin."""
+    cached, origin_requests = set(client.get_many(set(keys))), 0
+    for key in keys:
+        if key not in cached:
+            origin_requests += 1
+            # If the server is down, `HashClient` returns False and `MemcachedClient` raises.
+            with suppress(OSError, MemcacheError):
+                if client.set(key, b"value") is not False:
+                    cached.add(key)
+    return origin_requests
 
 
 def create_clients(fleet, nodes):
     cache = fleet.cache()
     eventually(lambda: cache.topology.node(0))
-    options = {"timeout": 5, "no_delay": True, "default_noreply": False}
+    options = {"timeout": 5, "no_delay": True, "default_noreply": False, "ignore_exc": True}
     clients = {
         MODULO: HashClient(nodes, hasher=ModuloHash, **options),
-        CONSISTENT: HashClient(nodes, **options),
+        CONSISTENT: HashClient(nodes, hasher=MemoizedRendezvousHash, **options),
         PACED: MemcachedClient(cache, read_previous=False, **options),
         PREVIOUS: MemcachedClient(cache, **options),
     }
@@ -99,7 +113,7 @@ def measure(fleet, operator):
     requests = random.Random(1).choices(range(KEYS), cum_weights=weights, k=RATE * END_AT)
     load = {name: [0] * END_AT for name in clients}
     started, max_lag = time.monotonic(), 0
-    for number, rank in enumerate(requests):
+    for number in range(0, len(requests), BATCH):
         if number == ADD_AT * RATE:
             print(f"{ADD_AT:2} s: adding the eleventh server")
             clients[MODULO].add_server(added)
@@ -113,10 +127,10 @@ def measure(fleet, operator):
             failover = operator.submit(handle_killed_node, fleet, nodes[3])
         lag = time.monotonic() - started - number / RATE
         max_lag = max(max_lag, lag)
-        if lag < -0.02:
-            time.sleep(-lag)
+        time.sleep(max(-lag, 0))
         for index, (name, client) in enumerate(clients.items()):
-            load[name][number // RATE] += read_through(client, cache_key(index, rank))
+            keys = [cache_key(index, rank) for rank in requests[number : number + BATCH]]
+            load[name][number // RATE] += read_through(client, keys)
     print(f"Requests were at most {max_lag:.1f} s late.")
     if max_lag > 2:
         print("warning: this machine did not sustain the request rate, which distorts the results")
