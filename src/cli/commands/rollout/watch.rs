@@ -148,7 +148,7 @@ impl<'a> View<'a> {
         }
         match self.output.format {
             Format::Jsonl => self.output.json(rollout)?,
-            Format::Json => {}
+            Format::Json | Format::Html => {}
             Format::Table | Format::Wide => {
                 if self.bar.is_none() || should_announce(self.last.as_ref(), rollout) {
                     self.print(&Report::entry(&line(&timed), rollout.hint(), self.settings))?;
