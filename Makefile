@@ -24,7 +24,7 @@ demo: build ## Show a plan, a rollout and a leader failure on three controllers
 	@demo/run
 
 .PHONY: demo-cache
-demo-cache: python-client build ## Plot origin load while a memcached fleet grows and loses a node (90 s)
+demo-cache: python-client build ## Plot origin load while a memcached fleet grows and loses a node (2 min)
 	@scripts/install-tools $(TOOLS) matplotlib
 	@PYTHONPATH=clients/python/tests $(PYTHON_CLIENT)/python demo/cache.py target/demo-cache.svg
 
