@@ -49,6 +49,18 @@ test-remaining: servers ## The rest of the suite: all other Redis and Valkey tes
 .PHONY: test-full
 test-full: test test-remaining ## The entire suite
 
+.PHONY: dist
+dist: ## Build a tarball and a Debian package in target/dist (BINARY=FILE packages an existing binary)
+	@scripts/install-tools $(TOOLS) cargo-deb
+	PATH="$(abspath $(TOOLS))/cargo-deb/bin:$$PATH" scripts/dist $(BINARY)
+
+.PHONY: test-deploy
+test-deploy: dist ## Test the packages, the installation guide, the chart and the Compose file (as root; BINARY=FILE)
+	@scripts/install-deps deploy
+	@scripts/install-tools $(TOOLS) servers kubernetes debian
+	cargo package $(CARGO_FLAGS) --allow-dirty $(if $(BINARY),--no-verify)
+	tests/deploy/run $(TOOLS)
+
 .PHONY: soak
 soak: SEEDS ?= 10000
 soak: FIRST ?= 0

@@ -1,0 +1,133 @@
+"""Installs the Helm chart on a real control plane and runs the pods that the StatefulSet creates."""
+
+import json
+import ssl
+import unittest
+
+from kubernetes import Kubelet, probe, start_control_plane
+from support import BINARY, ENV, ROOT, directory, eventually, guide_commands, run
+
+CHART = "deploy/helm/slotkeeper"
+
+
+class Chart(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        start_control_plane(cls.addClassCleanup)
+
+    def use_namespace(self, namespace):
+        self.files = directory()
+        host = f"slotkeeper.{namespace}.svc.cluster.local"
+        (self.files / "hosts").write_text(f"127.0.0.1 localhost\n127.0.1.1 {host}\n")
+        run("mount", "--bind", self.files / "hosts", "/etc/hosts")
+        self.addCleanup(run, "umount", "/etc/hosts")
+        self.env = ENV | {"IMAGE": "slotkeeper", "SLOTKEEPER_ENDPOINT": f"https://{host}:7373"}
+        self.env |= {"SLOTKEEPER_CACERT": f"{self.files}/ca.pem", "SLOTKEEPER_TIMEOUT": "60s"}
+        self.sh(f"""kubectl create namespace {namespace}
+            kubectl label namespace {namespace} pod-security.kubernetes.io/enforce=restricted
+            kubectl config set-context --current --namespace={namespace}""")
+        self.kubelet = Kubelet(namespace)
+        self.kubelet.start()
+        self.addCleanup(self.kubelet.stop)
+
+    def sh(self, script):
+        return run("bash", "-euo", "pipefail", "-c", script, env=self.env)
+
+    def upgrade(self, options=""):
+        self.sh(f"helm upgrade slotkeeper {CHART} --reuse-values --wait {options}")
+
+    def voters(self):
+        members = map(json.loads, self.sh("slotkeeper member list -o jsonl").splitlines())
+        return [member["id"] for member in members if member["role"] == "voter"]
+
+    def evict(self, pod):
+        body = json.dumps({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}})
+        path = f"/api/v1/namespaces/{self.kubelet.namespace}/pods/{pod}/eviction?dryRun=All"
+        return self.sh(f"echo '{body}' | kubectl create --raw '{path}' -f -")
+
+    def test_group_survives_upgrades_and_member_changes(self):
+        self.use_namespace("slotkeeper")
+        self.sh(guide_commands("kubernetes.md", "Install the chart"))
+        notes = self.sh("helm get notes slotkeeper").split("another terminal:")[1].split("slotkeeper member list")[0]
+        token = self.sh(f"cd {self.files}; {notes} printf $SLOTKEEPER_TOKEN")
+        self.env["SLOTKEEPER_TOKEN"] = token
+        self.assertEqual(self.voters(), [1, 2, 3])
+        self.sh("slotkeeper cluster create kept --driver flip")
+
+        # An upgrade renews the certificates without a restart.
+        pods, certificate = self.kubelet.pods().keys(), ssl.get_server_certificate(("127.0.1.1", 7373))
+        self.upgrade()
+        eventually(lambda: ssl.get_server_certificate(("127.0.1.1", 7373)) != certificate)
+        self.assertEqual(self.kubelet.pods().keys(), pods)
+        with self.assertRaisesRegex(AssertionError, "identify the group"):
+            self.upgrade("--set initialMembers=5")
+
+        self.sh(guide_commands("kubernetes.md", "Replace a member"))
+        self.assertEqual(self.voters(), [1, 2, 4])
+        self.assertEqual(len(self.kubelet.pods().keys() & pods), 2)
+
+        self.sh("""slotkeeper member add \
+            --advertise-peer-address slotkeeper-3.slotkeeper-peers.slotkeeper.svc.cluster.local:7474 |
+            kubectl create secret generic slotkeeper-join --from-file=join.token=/dev/stdin""")
+        self.upgrade("--set addedMembers=1")
+        self.sh("slotkeeper member promote 5; kubectl delete secret slotkeeper-join")
+        self.assertEqual(self.voters(), [1, 2, 4, 5])
+        self.sh("slotkeeper member remove 5 --yes")
+        self.upgrade("--set addedMembers=0")
+
+        # The guide's example values restart every pod.
+        values = (ROOT / "docs/how-to/kubernetes.md").read_text().split("```yaml")[1].split("serviceMonitor:")[0]
+        (self.files / "values").write_text(values)
+        self.sh("kubectl create secret generic redis-credentials --from-literal=redis.password=example")
+        pods = self.kubelet.pods().keys()
+        self.upgrade(f"-f {self.files}/values")
+        self.sh("kubectl rollout status statefulset/slotkeeper")
+        self.assertFalse(self.kubelet.pods().keys() & pods)
+
+        self.sh(f"helm get values slotkeeper -o yaml > {self.files}/values; helm uninstall slotkeeper")
+        eventually(lambda: not self.kubelet.processes)
+        self.sh(f"helm install slotkeeper {CHART} -f {self.files}/values --wait")
+        self.assertEqual(self.kubelet.secret("slotkeeper-admin")["token"].decode(), token)
+        self.assertIn("kept", self.sh("slotkeeper cluster list"))
+
+    def test_supplied_secrets_work_and_reads_survive_quorum_loss(self):
+        self.use_namespace("supplied")
+        self.env["SLOTKEEPER_TOKEN"] = "sk_first_" + "7" * 32
+        self.sh(f"""cd {self.files}
+            slotkeeper cert generate --dir . \
+              --host 'slotkeeper.supplied.svc.cluster.local,*.slotkeeper-peers.supplied.svc.cluster.local'
+            for name in server peer; do
+              kubectl create secret generic $name --from-file=tls.crt=$name.pem,tls.key=$name.key,ca.crt=ca.pem
+            done
+            kubectl create secret generic token --from-literal=token=$SLOTKEEPER_TOKEN
+            helm install slotkeeper {ROOT / CHART} --wait --set image.repository=$IMAGE \
+              --set adminToken.existingSecret=token,tls.api.existingSecret=server,tls.peer.existingSecret=peer \
+              --set 'podLabels.a=b,podAnnotations.a=b,nodeSelector.a=b,tolerations[0].operator=Exists' \
+              --set 'extraEnv[0].name=A,extraEnv[0].value=b,imagePullSecrets[0].name=a,persistence.storageClass=a'""")
+        self.assertNotIn("kind: Secret", self.sh("helm get manifest slotkeeper"))
+        self.assertEqual(self.voters(), [1, 2, 3])
+        self.sh("slotkeeper cluster create default --driver flip")
+        curl = "curl -so /dev/null -w %{http_code} --cacert $SLOTKEEPER_CACERT $SLOTKEEPER_ENDPOINT"
+        topology = curl + "/v1/clusters/default/topology --oauth2-bearer $SLOTKEEPER_TOKEN"
+        self.assertEqual((self.sh(topology), self.sh(topology + "8")), ("200", "401"))
+
+        first, second, third = self.kubelet.pods()
+        eventually(lambda: self.evict("slotkeeper-0"))
+        self.kubelet.processes[third].stop()
+        self.sh("kubectl wait pdb/slotkeeper --for=jsonpath={.status.currentHealthy}=2 --timeout=2m")
+        with self.assertRaisesRegex(AssertionError, "disruption budget"):
+            self.evict("slotkeeper-0")
+
+        self.kubelet.processes[second].stop()
+        eventually(lambda: self.sh(curl + "/readyz") == "503")
+        for kind in ("livenessProbe", "readinessProbe"):
+            self.assertTrue(probe(self.kubelet.pods()[first], kind), kind)
+        self.assertEqual(self.sh(topology), "200")
+
+    def test_values_are_validated(self):
+        run("helm", "lint", "--strict", CHART, "--set", "image.repository=a,serviceMonitor.tokenSecret=b")
+        version = run(BINARY, "--version").split()[1]
+        self.assertIn(f'image: "a:{version}"', run("helm", "template", CHART, "--set", "image.repository=a"))
+        for value in ("replicas=5", "initialMembers=2"):
+            with self.assertRaisesRegex(AssertionError, "schema"):
+                run("helm", "template", CHART, "--set", f"image.repository=a,{value}")
