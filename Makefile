@@ -48,9 +48,15 @@ test: servers ## Also 300 seeds, end-to-end tests, and a move, an abort and a cr
 .PHONY: test-remaining
 test-remaining: servers ## The rest of the suite: all other Redis and Valkey tests, the SDK build and API fuzzing
 	scripts/run-tests remaining
+	$(MAKE) test-monitoring
 	cargo check $(CARGO_FLAGS) --no-default-features --lib
 	@scripts/install-tools $(TOOLS) schemathesis
 	PATH="$(CURDIR)/$(TOOLS)/python/bin:$$PATH" tests/fuzz_api.sh
+
+.PHONY: test-monitoring
+test-monitoring: servers build ## Check the metrics, alert rules and dashboard with promtool and Prometheus
+	promtool test rules deploy/monitoring/alerts_test.yml
+	tests/monitoring.py
 
 .PHONY: test-full
 test-full: test test-remaining ## The entire suite
@@ -146,6 +152,11 @@ bless: ## Regenerate snapshots, script output and the OpenAPI document; review t
 .PHONY: bench
 bench: ## Run all benchmarks of docs/benchmarks.md
 	cargo bench $(CARGO_FLAGS)
+
+.PHONY: bench-large
+bench-large: ## Measure proposals and elections with 4096 shards on three members
+	cargo build $(CARGO_FLAGS) --release
+	benches/large_cluster.py target/release/slotkeeper
 
 .PHONY: bench-etcd
 bench-etcd: ## Compare with etcd 3.4, or measure only slotkeeper if etcd is not installed

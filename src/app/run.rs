@@ -19,6 +19,7 @@ use crate::domain::{Address, ClusterName, DriverKind, Policy};
 use crate::driver::redis::{ConnectionPool, Redis};
 use crate::driver::{Driver, Flip, Manual};
 use crate::executor;
+use crate::monitor::{self, Webhook};
 use crate::raft::{self, OpenError, Raft, Tuning};
 use crate::server::{self, ServerConfig, listener};
 
@@ -119,6 +120,7 @@ async fn run_controller(
     let (api_listener, peer_listener) = Listener::bind_all(&config, &runtimes.raft).await?;
     let (address, api_tls) = (api_listener.address, api_listener.tls.clone());
     let peer_tls = peer_listener.as_ref().and_then(|listener| listener.tls.clone());
+    let webhook = webhook(&config, &api_listener)?;
     let joined = tokio::select! {
         joined = join(&config) => joined?,
         // Nothing has started yet.
@@ -132,6 +134,7 @@ async fn run_controller(
 
     let drivers = executor::drivers([Arc::new(Flip) as Arc<dyn Driver>, Arc::new(Manual), Arc::new(Redis::new(links))]);
     let mut tasks = vec![controller.spawn_background(stopping.clone())];
+    tasks.push(monitor::spawn(controller.clone(), webhook, stopping.clone()));
     {
         let _guard = runtimes.executor.enter();
         controller.set_drivers(drivers.clone());
@@ -212,6 +215,13 @@ enum ExitReason {
     TaskFailed,
     /// This member was removed from the group.
     Removed(String),
+}
+
+fn webhook(config: &Config, api: &Listener) -> anyhow::Result<Option<Webhook>> {
+    let scheme = if api.tls.is_some() { "https" } else { "http" };
+    let public_url = format!("{scheme}://{}", api.address);
+    let webhook = config.webhook.clone().map(|webhook| Webhook::new(webhook, public_url));
+    webhook.transpose().context("cannot create the webhook client")
 }
 
 fn raft_config(config: &Config, join: Option<raft::Join>) -> raft::Config {

@@ -10,6 +10,7 @@ mod ids;
 mod members;
 mod nodes;
 mod planning;
+mod telemetry;
 #[cfg(feature = "test-util")]
 mod testing;
 mod tokens;
@@ -21,8 +22,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::sync::watch;
 
 use crate::domain::{
-    ClusterId, ClusterName, Goal, Instant, Limits, NodeId, Objective, PlacementGoal, PlanId, Principal, Rejection,
-    ShardId, Slot, Statistics, TokenId, Version,
+    ClusterId, ClusterName, ClusterScope, Goal, Instant, Limits, NodeId, Objective, PlacementGoal, PlanId, Principal,
+    Rejection, ShardId, Slot, Statistics, TokenId, Version,
 };
 use crate::driver::Lease;
 use crate::publish::Publisher;
@@ -38,14 +39,15 @@ pub use self::nodes::import::{ImportOptions, ImportResult};
 pub use self::nodes::slot_stats::{LiveSlotStats, SlotStats};
 pub use self::nodes::survey::{DriftReport, Drivers};
 pub use self::planning::explain::Subject;
+pub use self::telemetry::Counters;
 #[cfg(feature = "test-util")]
 pub use self::testing::InMemoryGroup;
 pub use self::tokens::Bearer;
 pub use crate::driver::nodes::Candidate;
 pub use crate::raft::{BOUNDS_US, Backup, CommitLatency, Freshness, LEADER_SILENCE_MAX_MS, LeaderStatus, Status};
 pub use crate::state::{
-    Approval, AuditRecord, Change, Cluster, Failover, Idempotency, Op, Place, PlanRecord, Receipt, SteerVerb, Token,
-    Versioned,
+    Approval, AuditRecord, Change, Cluster, Failover, Idempotency, Op, Place, PlanRecord, Receipt, StateChange,
+    SteerVerb, Token, Transition, Versioned,
 };
 
 /// One member's handle to the controller. Cheap to clone.
@@ -64,8 +66,11 @@ struct Inner {
     /// This member's copy of the leader's drift counts, for subscriptions.
     leader_drift: watch::Sender<events::DriftCounts>,
     drivers: OnceLock<Drivers>,
+    counters: Counters,
     /// The drift that the leader last observed in each cluster.
     observed: Mutex<BTreeMap<ClusterName, nodes::monitor::DriftTracker>>,
+    /// Held while the leader removes the servers of discarded plans.
+    departures: tokio::sync::Mutex<()>,
 }
 
 /// The identity and request metadata attached to every write.
@@ -90,7 +95,7 @@ pub struct Propose {
     pub limits: Option<Limits>,
     /// How to select the slots to move.
     pub choice: Choice,
-    /// The plan that this one refreshes and replaces.
+    /// The open or aborted plan to refresh. If `None`, the new plan replaces whichever plan is open.
     pub supersedes: Option<PlanId>,
     /// A finished plan to revert. If set, the goal is ignored.
     pub reverts: Option<PlanId>,
@@ -175,7 +180,9 @@ impl Controller {
                 tokens,
                 leader_drift: watch::Sender::default(),
                 drivers: OnceLock::new(),
+                counters: Counters::default(),
                 observed: Mutex::default(),
+                departures: tokio::sync::Mutex::default(),
             }),
         }
     }
@@ -218,6 +225,12 @@ impl Controller {
         self.read(|state| state.clusters.values().cloned().collect())
     }
 
+    /// Returns the clusters in `scope`, sorted by name.
+    #[must_use]
+    pub fn clusters_in(&self, scope: &ClusterScope) -> Vec<Arc<Cluster>> {
+        self.read(|state| state.clusters.values().filter(|cluster| scope.allows(&cluster.name)).cloned().collect())
+    }
+
     /// Returns a cluster from the locally applied state.
     ///
     /// # Errors
@@ -239,6 +252,32 @@ impl Controller {
     /// [`ControlError::Unavailable`] when the store cannot be read.
     pub async fn audit(&self, after: u64, limit: usize) -> Result<Vec<AuditRecord>, ControlError> {
         Ok(self.inner.group.audit(after, limit).await?)
+    }
+
+    /// Like [`Self::audit`], but skips the records outside `scope`.
+    ///
+    /// # Errors
+    /// Fails like [`Self::audit`].
+    pub async fn audit_in(
+        &self,
+        scope: &ClusterScope,
+        mut after: u64,
+        limit: usize,
+    ) -> Result<Vec<AuditRecord>, ControlError> {
+        const SCAN_BATCH_SIZE: usize = 1000;
+        if scope.is_all() {
+            return self.audit(after, limit).await;
+        }
+        let mut records = Vec::new();
+        while records.len() < limit {
+            let batch = self.audit(after, SCAN_BATCH_SIZE).await?;
+            let next = batch.get(SCAN_BATCH_SIZE - 1).map(|last| last.seq);
+            records.extend(batch.into_iter().filter(|record| scope.allows_resource(record.cluster.as_ref())));
+            let Some(next) = next else { break };
+            after = next;
+        }
+        records.truncate(limit);
+        Ok(records)
     }
 
     /// Returns this member's status. A leader is omitted after [`LEADER_SILENCE_MAX_MS`] without contact.

@@ -24,7 +24,7 @@ pub struct PlanSummary {
     /// Lifecycle state.
     #[schema(schema_with = schema::plan_state)]
     pub state: PlanState,
-    /// The plan that this one replaces.
+    /// The plan that this one replaces. Its changes are included, but its approvals are not.
     #[schema(value_type = Option<String>)]
     pub supersedes: Option<PlanId>,
     /// Size, duration and minimality of the plan.
@@ -44,4 +44,7 @@ pub struct PlanSummary {
     /// Details of the rejection or withdrawal, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended: Option<EndedView>,
+    /// Changes that were undone when the plan ended.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub discarded: Vec<String>,
 }

@@ -18,10 +18,11 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("raft", &["domain", "state", "tls"]),
     ("controller", &["domain", "plan", "state", "raft", "publish", "cluster_nodes", "driver"]),
     ("executor", &["domain", "driver", "controller"]),
+    ("monitor", &["domain", "wire", "controller", "executor"]),
     ("server", &["domain", "wire", "controller", "publish", "hashing", "render", "tls"]),
     ("client", &["domain", "wire"]),
     ("cli", &["domain", "cluster_nodes", "plan", "hashing", "wire", "render", "client"]),
-    ("app", &["domain", "raft", "controller", "executor", "driver", "server", "publish", "client", "tls"]),
+    ("app", &["domain", "raft", "controller", "executor", "monitor", "driver", "server", "publish", "client", "tls"]),
 ];
 
 /// Forbidden in pure modules: I/O, clocks and other sources of nondeterminism.

@@ -33,7 +33,7 @@ pub(crate) fn abort_and_reimport() -> Hint {
 }
 
 pub(crate) fn big_key() -> Hint {
-    Hint::fix("delete or shrink the key").or("rollout abort, and approve a new plan with --ack big-key")
+    Hint::fix("delete or shrink the key").or("rollout abort, then plan refresh PLAN and approve with --ack big-key")
 }
 
 pub(crate) fn for_connection_error(error: &ConnectionError) -> Hint {

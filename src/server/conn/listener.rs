@@ -159,7 +159,7 @@ impl ConnectionTask {
     ) {
         let Self { remote, router, limits, stopping, watcher, authenticated } = self;
         let stream = MonitoredStream::new(stream);
-        let shared = Arc::new(Connection::new(stream.framing(), stopping, authenticated));
+        let shared = Arc::new(Connection::new(remote, stream.framing(), stopping, authenticated));
         let service = service_fn(move |mut request: Request<Incoming>| {
             let context = Context { connection: Some(Arc::clone(&shared)), ..Context::default() };
             request.extensions_mut().insert(context);

@@ -8,6 +8,7 @@
 mod actions;
 mod change;
 mod clusters;
+mod discard;
 mod effect;
 mod expire;
 mod import;
@@ -16,27 +17,24 @@ mod nodes;
 mod observe;
 mod policy;
 mod propose;
-mod revert;
 mod review;
 mod roles;
 mod rollout;
-mod staging;
+mod scope;
 mod staleness;
 mod tokens;
 
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::cluster::{FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX};
-use super::text::pluralize;
+use super::cluster::{FINISHED_PLAN_SHARDS_MAX, FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX};
 use super::{
     Applied, AuditEvent, AuditRecord, COMMAND_VERSION, Cluster, Command, Event, Idempotency, IdempotencyRecord, Op,
     PlanRecord, Receipt, State, invariants,
 };
-use crate::domain::{ClusterName, Instant, NodeId, PlanId, Principal, Rejection, Role, ShardId};
+use crate::domain::{ClusterName, Instant, NodeId, PlanId, PlanState, Principal, Rejection, Role, ShardId};
 
 /// Maximum length of free text. Longer reasons are rejected. Longer errors are truncated, because the failure must
 /// still be recorded.
@@ -69,8 +67,6 @@ struct ChangeLog {
     shard: Option<ShardId>,
     revision: Option<u64>,
     audit: Vec<AuditEvent>,
-    removed_nodes: BTreeSet<NodeId>,
-    removed_shards: BTreeSet<ShardId>,
 }
 
 impl State {
@@ -123,68 +119,76 @@ impl State {
     fn dispatch(&mut self, context: &Context<'_>, op: &Op) -> Result<Outcome, Rejection> {
         match op {
             Op::CreateCluster { name, id, driver, policy } => self.create_cluster(context, name, id, *driver, policy),
-            Op::ConfigureCluster { name, if_match, driver, policy } => {
-                self.update_cluster(name, |cluster| clusters::configure(cluster, *if_match, *driver, policy.as_ref()))
-            }
-            Op::DeleteCluster { name, if_match } => self.delete_cluster(name, *if_match),
-            Op::Change { cluster, changes, plan } => {
-                self.update_cluster(cluster, |cluster| change::change(cluster, context, changes, plan.as_ref()))
-            }
-            Op::Approve { cluster, plan, digest, acks } => {
-                self.update_cluster(cluster, |cluster| review::approve(cluster, context, plan, *digest, acks))
-            }
-            Op::Reject { cluster, plan, revert_intent } => self.update_cluster(cluster, |cluster| {
-                review::end(cluster, context, plan, review::Decision::Rejected, *revert_intent)
+            Op::ConfigureCluster { name, if_match, driver, policy } => self.update_cluster(context, name, |cluster| {
+                clusters::configure(cluster, *if_match, *driver, policy.as_ref())
             }),
-            Op::Withdraw { cluster, plan, revert_intent } => self.update_cluster(cluster, |cluster| {
-                review::end(cluster, context, plan, review::Decision::Withdrawn, *revert_intent)
+            Op::DeleteCluster { name, if_match } => self.delete_cluster(name, *if_match),
+            Op::Change { cluster, changes, plan } => self
+                .update_cluster(context, cluster, |cluster| change::change(cluster, context, changes, plan.as_ref())),
+            Op::Approve { cluster, plan, digest, acks } => {
+                self.update_cluster(context, cluster, |cluster| review::approve(cluster, context, plan, *digest, acks))
+            }
+            Op::Settle { cluster, changes, base } => {
+                self.update_cluster(context, cluster, |cluster| change::settle(cluster, context, changes, *base))
+            }
+            Op::NodeLeft { cluster, node } => {
+                self.update_cluster(context, cluster, |cluster| Ok(discard::node_left(cluster, node)))
+            }
+            Op::Reject { cluster, plan } => self.update_cluster(context, cluster, |cluster| {
+                review::end(cluster, context, plan, review::Decision::Rejected)
+            }),
+            Op::Withdraw { cluster, plan } => self.update_cluster(context, cluster, |cluster| {
+                review::end(cluster, context, plan, review::Decision::Withdrawn)
             }),
             Op::Start { cluster, plan } => {
-                self.update_cluster(cluster, |cluster| rollout::start(cluster, context, plan))
+                self.update_cluster(context, cluster, |cluster| rollout::start(cluster, context, plan))
             }
             Op::Steer { cluster, plan, verb, acks } => {
-                self.update_cluster(cluster, |cluster| rollout::steer(cluster, context, plan, *verb, acks))
+                self.update_cluster(context, cluster, |cluster| rollout::steer(cluster, context, plan, *verb, acks))
             }
             Op::Throttle { cluster, plan, slots_per_second } => {
-                self.update_cluster(cluster, |cluster| rollout::throttle(cluster, plan, *slots_per_second))
+                self.update_cluster(context, cluster, |cluster| rollout::throttle(cluster, plan, *slots_per_second))
             }
             Op::Begin { cluster, plan, actions } => {
-                self.update_cluster(cluster, |cluster| actions::begin(cluster, context, plan, actions))
+                self.update_cluster(context, cluster, |cluster| actions::begin(cluster, context, plan, actions))
             }
-            Op::Finish { cluster, plan, actions, undone } => {
-                self.update_cluster(cluster, |cluster| actions::finish(cluster, context, plan, actions, *undone))
-            }
+            Op::Finish { cluster, plan, actions, undone } => self
+                .update_cluster(context, cluster, |cluster| actions::finish(cluster, context, plan, actions, *undone)),
             Op::Fail { cluster, plan, action, error } => {
-                self.update_cluster(cluster, |cluster| actions::fail(cluster, context, plan, *action, error))
+                self.update_cluster(context, cluster, |cluster| actions::fail(cluster, context, plan, *action, error))
             }
             Op::Block { cluster, plan, cause } => {
-                self.update_cluster(cluster, |cluster| rollout::block(cluster, plan, cause))
+                self.update_cluster(context, cluster, |cluster| rollout::block(cluster, plan, cause))
             }
             Op::SetCause { cluster, plan, cause } => {
-                self.update_cluster(cluster, |cluster| rollout::set_cause(cluster, plan, cause.as_ref()))
+                self.update_cluster(context, cluster, |cluster| rollout::set_cause(cluster, plan, cause.as_ref()))
             }
             Op::Warn { cluster, plan, warning } => {
-                self.update_cluster(cluster, |cluster| rollout::warn(cluster, plan, warning))
+                self.update_cluster(context, cluster, |cluster| rollout::warn(cluster, plan, warning))
             }
             Op::ReportDataLoss { cluster, plan, report } => {
-                self.update_cluster(cluster, |cluster| rollout::report_data_loss(cluster, plan, report))
+                self.update_cluster(context, cluster, |cluster| rollout::report_data_loss(cluster, plan, report))
             }
             Op::Complete { cluster, plan } => {
-                self.update_cluster(cluster, |cluster| rollout::complete(cluster, context, plan))
+                self.update_cluster(context, cluster, |cluster| rollout::complete(cluster, context, plan))
             }
             Op::Observe { cluster, failovers } => {
-                self.update_cluster(cluster, |cluster| observe::observe(cluster, context.now, failovers))
+                self.update_cluster(context, cluster, |cluster| observe::observe(cluster, context.now, failovers))
             }
-            Op::Expire => Ok(self.expire()),
+            Op::Expire => Ok(self.expire(context)),
             Op::Member { change } => self.change_members(change),
             Op::Note { what } => Ok(members::note(what)),
+            Op::AdvanceWebhook { seq } => {
+                self.transitions.advance_webhook(*seq);
+                Ok(Outcome::default())
+            }
             Op::Lead { term } => self.fence_executors(*term),
             Op::InTerm { term, what } => {
                 self.check_term(*term)?;
                 self.dispatch(context, what)
             }
-            Op::CreateToken { id, name, role, secret_sha256, expires_at } => {
-                self.create_token(id, name, *role, secret_sha256, *expires_at)
+            Op::CreateToken { id, name, role, clusters, secret_sha256, expires_at } => {
+                self.create_token(id, name, *role, clusters, secret_sha256, *expires_at)
             }
             Op::RevokeToken { id, may_be_last } => self.revoke_token(id, *may_be_last),
         }
@@ -193,6 +197,7 @@ impl State {
     /// Runs `operation` on a copy of the cluster and stores the copy on success.
     fn update_cluster(
         &mut self,
+        context: &Context<'_>,
         name: &ClusterName,
         operation: impl FnOnce(&mut Cluster) -> Result<Outcome, Rejection>,
     ) -> Result<Outcome, Rejection> {
@@ -214,6 +219,7 @@ impl State {
         }
         outcome.receipt.version = Some(after.version());
         invariants::assert_cluster_after(before, &after);
+        self.transitions.record(before, &after, context.now, &context.by.name);
         *before = Arc::new(after);
         Ok(outcome)
     }
@@ -230,7 +236,9 @@ impl State {
         }
         let Some(id) = &by.token else { return Ok(()) };
         match self.tokens.get(id) {
-            Some(token) if token.role == by.role && token.expires_at.is_none_or(|end| self.now < end) => Ok(()),
+            Some(token) if token.role == by.role && token.expires_at.is_none_or(|end| self.now < end) => {
+                self.check_scope(token, op)
+            }
             _ => forbidden(format!("{}: token {id} is revoked or expired", op.name())),
         }
     }
@@ -328,20 +336,21 @@ impl Cluster {
         }
     }
 
-    /// Drops the oldest finished plans above the limit, except for those finished by the current command.
+    /// Drops the oldest finished plans above the limit, except for those finished by the current command. Superseded
+    /// plans go first, so that a series of requests does not evict the history of rollouts.
     fn evict_finished_plans(&mut self, before: &Self) {
         if self.plans.is_same(&before.plans) {
             return;
         }
         let finished = self.plans.values().filter(|record| record.state.is_final()).count();
-        let surplus = finished.saturating_sub(FINISHED_PLANS_MAX);
+        let limit = FINISHED_PLANS_MAX.min(FINISHED_PLAN_SHARDS_MAX / self.shards.len().max(1));
+        let surplus = finished.saturating_sub(limit);
         if surplus == 0 {
             return;
         }
-        let mut old: Vec<_> =
-            before.plans.values().filter(|r| r.state.is_final()).map(|r| (r.sequence, r.plan.id.clone())).collect();
-        old.sort();
-        for (_, id) in old.iter().take(surplus) {
+        let mut old: Vec<_> = before.plans.values().filter(|record| record.state.is_final()).collect();
+        old.sort_by_key(|record| (record.state != PlanState::Superseded, record.sequence));
+        for id in old.iter().take(surplus).map(|record| &record.plan.id) {
             self.plans.remove(id);
         }
     }
