@@ -72,12 +72,12 @@ class Packages(unittest.TestCase):
         self.assertTrue(json.loads(workstation.sh("curl -f localhost:9090/api/v1/rules"))["data"]["groups"])
         eventually(lambda: count("ALERTS") == 0)
         with self.assertRaisesRegex(AssertionError, "error: 401"):
-            workstation.sh("curl -f --cacert secrets/ca.pem https://127.0.3.1:7373/v1/clusters")
+            workstation.sh("curl -f --cacert secrets/tls/ca.pem https://127.0.3.1:7373/v1/clusters")
         self.assertEqual((workstation.service("ActiveState"), workstation.service("UnitFileState")),
                          ("inactive", "disabled"))
         # A backup creates files, so it exercises the sandbox.
         workstation.sh("slotkeeper snapshot save backup --endpoint https://127.0.3.1:7373 "
-                       "--cacert secrets/ca.pem --token-file secrets/admin.token")
+                       "--cacert secrets/tls/ca.pem --token-file secrets/admin.token")
 
         server = servers[0]
         server.sh("systemd-analyze security --threshold=20 slotkeeper; man -w slotkeeper-serve")
@@ -87,7 +87,7 @@ class Packages(unittest.TestCase):
             pid = server.service("MainPID")
             server.sh(restart)
             eventually(lambda: server.service("MainPID") not in (pid, "0"))
-            eventually(lambda: workstation.sh("curl -fi --cacert secrets/ca.pem https://127.0.3.1:7373/readyz"))
+            eventually(lambda: workstation.sh("curl -fi --cacert secrets/tls/ca.pem https://127.0.3.1:7373/readyz"))
 
         pid = server.service("MainPID")
         server.sh(f"sudo apt-get remove -y slotkeeper; test ! -e /proc/{pid}")
