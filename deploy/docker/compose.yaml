@@ -107,7 +107,6 @@ services:
     entrypoint: [bash, -ec]
     command:
       - |
-        slotkeeper cluster show || slotkeeper cluster create default --driver redis
         slotkeeper cluster configure --author-may-approve true
         for _ in {1..60}; do
           slotkeeper node list -o json | grep -q 6379 && exit

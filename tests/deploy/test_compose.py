@@ -54,12 +54,17 @@ class Compose(unittest.TestCase):
     def cli(self, *arguments):
         return run(*self.container("cli"), *ENTRYPOINT, *arguments)
 
-    def test_services_import_the_cluster_and_survive_a_restart(self):
-        for _ in range(2):
+    def test_services_run_a_rollout_before_and_after_a_restart(self):
+        for weight in ("2", "1"):
             processes = self.up()
             self.assertEqual(self.cli("member", "list", "-o", "json").count('"voter"'), 3)
             self.assertEqual(len(self.cli("node", "list", "-o", "jsonl").splitlines()), 6)
-            self.assertEqual(len(self.cli("shard", "list", "-o", "jsonl").splitlines()), 3)
+            shards = [json.loads(line)["id"] for line in self.cli("shard", "list", "-o", "jsonl").splitlines()]
+            self.assertEqual(len(shards), 3)
             eventually(lambda: self.cli("cluster", "check"))
+            plan = re.search(r"\bp-\w{8}", self.cli("shard", "set", shards[0], "--weight", weight))[0]
+            digest = re.search(r"sha256:\w{64}", self.cli("plan", "show", plan))[0]
+            self.cli("plan", "approve", plan, "--digest", digest)
+            self.assertIn("succeeded", self.cli("plan", "start", plan, "--yes", "--watch"))
             for process in processes:
                 process.stop()
