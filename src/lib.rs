@@ -84,6 +84,8 @@ pub mod monitor;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod server;
+#[cfg(feature = "server")]
+mod html;
 pub mod client;
 #[cfg(feature = "server")]
 #[doc(hidden)]

@@ -107,7 +107,7 @@ class Chart(unittest.TestCase):
         self.assertNotIn("kind: Secret", self.sh("helm get manifest slotkeeper"))
         self.assertEqual(self.voters(), [1, 2, 3])
         curl = "curl -so /dev/null -w %{http_code} --cacert $SLOTKEEPER_CACERT $SLOTKEEPER_ENDPOINT"
-        topology = curl + "/v1/clusters/default/topology --oauth2-bearer $SLOTKEEPER_TOKEN"
+        topology = curl + "/v1/clusters/default/topology --oauth2-bearer ${SLOTKEEPER_TOKEN}"
         self.assertEqual((self.sh(topology), self.sh(topology + "8")), ("200", "401"))
 
         first, second, third = self.kubelet.pods()
