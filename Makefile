@@ -24,7 +24,7 @@ demo: build ## Show a plan, a rollout and a leader failure on three controllers
 	@demo/run
 
 .PHONY: demo-cache
-demo-cache: python-client build ## Plot origin load while a memcached fleet grows and loses a node (90 s)
+demo-cache: python-client build ## Plot origin load while a memcached fleet grows and loses a node (2 min)
 	@scripts/install-tools $(TOOLS) matplotlib
 	@PYTHONPATH=clients/python/tests $(PYTHON_CLIENT)/python demo/cache.py target/demo-cache.svg
 
@@ -48,12 +48,30 @@ test: servers ## Also 300 seeds, end-to-end tests, and a move, an abort and a cr
 .PHONY: test-remaining
 test-remaining: servers ## The rest of the suite: all other Redis and Valkey tests, the SDK build and API fuzzing
 	scripts/run-tests remaining
+	$(MAKE) test-monitoring
 	cargo check $(CARGO_FLAGS) --no-default-features --lib
 	@scripts/install-tools $(TOOLS) schemathesis
 	PATH="$(CURDIR)/$(TOOLS)/python/bin:$$PATH" tests/fuzz_api.sh
 
+.PHONY: test-monitoring
+test-monitoring: servers build ## Check the metrics, alert rules and dashboard with promtool and Prometheus
+	promtool test rules deploy/monitoring/alerts_test.yml
+	tests/monitoring.py
+
 .PHONY: test-full
 test-full: test test-remaining ## The entire suite
+
+.PHONY: dist
+dist: ## Build a tarball and a Debian package in target/dist (BINARY=FILE packages an existing binary)
+	@scripts/install-tools $(TOOLS) cargo-deb
+	PATH="$(abspath $(TOOLS))/cargo-deb/bin:$$PATH" scripts/dist $(BINARY)
+
+.PHONY: test-deploy
+test-deploy: dist ## Test the packages, the installation guide, the chart and the Compose file (as root; BINARY=FILE)
+	@scripts/install-deps deploy
+	@scripts/install-tools $(TOOLS) servers kubernetes debian
+	cargo package $(CARGO_FLAGS) --allow-dirty $(if $(BINARY),--no-verify)
+	tests/deploy/run $(TOOLS)
 
 .PHONY: python-client
 python-client: deps
@@ -71,6 +89,28 @@ test-python: python-client build ## Lint the Python client and test it on real c
 .PHONY: bench-python
 bench-python: python-client ## Compare key routing in the Python client with pymemcache's hasher
 	$(PYTHON_CLIENT)/python benches/python_routing.py
+
+BROWSER_PYTHON := $(TOOLS)/browser/bin/python
+
+.PHONY: browser
+browser:
+	@scripts/install-deps browser
+	@scripts/install-tools $(TOOLS) browser
+
+.PHONY: test-console
+test-remaining: test-console
+test-console: browser build ## Test the web console in headless Chromium
+	$(BROWSER_PYTHON) -m unittest discover --verbose --start-directory tests/console
+
+.PHONY: screenshots
+screenshots: browser build ## Regenerate the README's image, and save every console page in target/screenshots
+	$(BROWSER_PYTHON) tests/console/screenshots.py docs/images/review.png
+	$(BROWSER_PYTHON) tests/console/screenshots.py target/screenshots
+
+.PHONY: bench-console
+bench-console: browser ## Measure the console's render time, transfer size and update delay
+	cargo build $(CARGO_FLAGS) --release
+	$(BROWSER_PYTHON) benches/console.py "$${CARGO_TARGET_DIR:-target}/release/slotkeeper"
 
 .PHONY: soak
 soak: SEEDS ?= 10000
@@ -134,6 +174,11 @@ bless: ## Regenerate snapshots, script output and the OpenAPI document; review t
 .PHONY: bench
 bench: ## Run all benchmarks of docs/benchmarks.md
 	cargo bench $(CARGO_FLAGS)
+
+.PHONY: bench-large
+bench-large: ## Measure proposals and elections with 4096 shards on three members
+	cargo build $(CARGO_FLAGS) --release
+	benches/large_cluster.py target/release/slotkeeper
 
 .PHONY: bench-etcd
 bench-etcd: ## Compare with etcd 3.4, or measure only slotkeeper if etcd is not installed

@@ -80,7 +80,12 @@ pub mod controller;
 pub mod executor;
 #[cfg(feature = "server")]
 #[doc(hidden)]
+pub mod monitor;
+#[cfg(feature = "server")]
+#[doc(hidden)]
 pub mod server;
+#[cfg(feature = "server")]
+mod html;
 pub mod client;
 #[cfg(feature = "server")]
 #[doc(hidden)]

@@ -1,5 +1,7 @@
 //! Wraps, escapes and colors text.
 
+pub use crate::domain::plural;
+
 /// Maximum line width of human-readable output.
 pub const WIDTH: usize = 94;
 
@@ -28,13 +30,6 @@ pub fn wrap(text: &str, max_width: usize) -> Vec<String> {
     let options = textwrap::Options::new(max_width.max(20)).word_splitter(textwrap::WordSplitter::NoHyphenation);
     let text = text.replace(" %", "\u{a0}%");
     textwrap::wrap(&text, options).iter().map(|line| line.replace('\u{a0}', " ")).collect()
-}
-
-/// Formats a count with its noun: `1 shard`, `3 shards`.
-#[must_use]
-pub fn plural(number: impl Into<u64>, noun: &str) -> String {
-    let number: u64 = number.into();
-    if number == 1 { format!("1 {noun}") } else { format!("{number} {noun}s") }
 }
 
 /// Escapes control, formatting and bidirectional characters so that untrusted text is safe to print on one line.

@@ -5,17 +5,19 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{AuditHead, IdempotencyCache, Members, Nodes, PendingChange, Shards, UndoLog, Versioned};
+use super::{AuditHead, IdempotencyCache, Members, Nodes, PendingChange, Shards, Transitions, UndoLog, Versioned};
 use crate::domain::{
-    ActionId, Check, ClusterId, ClusterName, Digest, DriverKind, Epoch, Generation, Instant, LOST_NODE_ACK, Moving,
-    Node, NodeId, Plan, PlanId, PlanState, Policy, Principal, PrincipalName, Role, Rollout, Shard, ShardId, SharedMap,
-    SlotTable, TokenId, Version,
+    ActionId, Check, ClusterId, ClusterName, ClusterScope, Digest, DriverKind, Epoch, Generation, Instant,
+    LOST_NODE_ACK, Moving, Node, NodeId, Plan, PlanId, PlanState, Policy, Principal, PrincipalName, Role, Rollout,
+    Shard, ShardId, SharedMap, SlotTable, TokenId, Version,
 };
 
 /// Maximum number of clusters.
 pub const CLUSTERS_MAX: usize = 256;
 /// Maximum finished plans per cluster. Superseded plans are dropped first, then the oldest.
 pub const FINISHED_PLANS_MAX: usize = 100;
+/// Every plan lists all shards, so a large cluster keeps only as many finished plans as list this many shards in total.
+pub const FINISHED_PLAN_SHARDS_MAX: usize = 100_000;
 /// Maximum shards per cluster.
 pub const SHARDS_MAX: usize = 4096;
 /// Maximum nodes per cluster.
@@ -53,6 +55,8 @@ pub struct State {
     /// The term of the latest executor. Commands from earlier terms are rejected.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub executor_term: u64,
+    /// Recent state changes of plans and rollouts.
+    pub transitions: Transitions,
 }
 
 /// A managed cluster. Cloning is cheap because clones share unchanged data.
@@ -163,6 +167,9 @@ pub struct Token {
     pub name: PrincipalName,
     /// The granted role.
     pub role: Role,
+    /// The clusters that the token may access.
+    #[serde(default, skip_serializing_if = "ClusterScope::is_all")]
+    pub clusters: ClusterScope,
     /// SHA-256 (hex) of the secret.
     pub secret_sha256: String,
     /// Creation time.

@@ -21,6 +21,8 @@ pub enum Format {
     Json,
     /// One JSON document per line
     Jsonl,
+    /// The review page, for `plan show` and `plan create --offline`
+    Html,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -75,16 +77,13 @@ impl Output {
         self.text(&self.shorten_ids(text))
     }
 
-    /// Abbreviates long ids unless the format is wide. Hint lines keep full ids because operators paste them.
+    /// Abbreviates long ids unless the format is wide.
     #[must_use]
     pub fn shorten_ids(self, text: &str) -> String {
         if self.format == Format::Wide {
             return text.to_owned();
         }
-        let names = ShortIds::within([text]);
-        let line =
-            |line: &str| if line.trim_start().starts_with("hint: ") { line.to_owned() } else { names.shorten(line) };
-        text.split_inclusive('\n').map(line).collect()
+        ShortIds::within([text]).shorten(text)
     }
 
     pub fn json(self, value: &impl Serialize) -> Result<(), CliError> {

@@ -4,6 +4,7 @@
 //! `MIGRATE`, and `conn` manages connections. `docs/internals/redis-protocol.md` explains the safety rules.
 
 mod actions;
+mod capabilities;
 mod config;
 mod conn;
 mod deadline;
@@ -190,7 +191,11 @@ impl Redis {
                 busy: &self.busy,
                 loss_check,
             };
-            migration.run(slots).await
+            let outcome = migration.run(slots).await;
+            if outcome == Ok(Outcome::Migrated) {
+                migration.record_migrated().await;
+            }
+            outcome
         } else {
             Ok(Outcome::Classic)
         };

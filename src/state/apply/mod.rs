@@ -20,6 +20,7 @@ mod propose;
 mod review;
 mod roles;
 mod rollout;
+mod scope;
 mod staleness;
 mod tokens;
 
@@ -28,8 +29,7 @@ mod tests;
 
 use std::sync::Arc;
 
-use super::cluster::{FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX};
-use super::text::pluralize;
+use super::cluster::{FINISHED_PLAN_SHARDS_MAX, FINISHED_PLANS_MAX, IDEMPOTENCY_KEYS_MAX};
 use super::{
     Applied, AuditEvent, AuditRecord, COMMAND_VERSION, Cluster, Command, Event, Idempotency, IdempotencyRecord, Op,
     PlanRecord, Receipt, State, invariants,
@@ -119,74 +119,76 @@ impl State {
     fn dispatch(&mut self, context: &Context<'_>, op: &Op) -> Result<Outcome, Rejection> {
         match op {
             Op::CreateCluster { name, id, driver, policy } => self.create_cluster(context, name, id, *driver, policy),
-            Op::ConfigureCluster { name, if_match, driver, policy } => {
-                self.update_cluster(name, |cluster| clusters::configure(cluster, *if_match, *driver, policy.as_ref()))
-            }
+            Op::ConfigureCluster { name, if_match, driver, policy } => self.update_cluster(context, name, |cluster| {
+                clusters::configure(cluster, *if_match, *driver, policy.as_ref())
+            }),
             Op::DeleteCluster { name, if_match } => self.delete_cluster(name, *if_match),
-            Op::Change { cluster, changes, plan } => {
-                self.update_cluster(cluster, |cluster| change::change(cluster, context, changes, plan.as_ref()))
-            }
+            Op::Change { cluster, changes, plan } => self
+                .update_cluster(context, cluster, |cluster| change::change(cluster, context, changes, plan.as_ref())),
             Op::Approve { cluster, plan, digest, acks } => {
-                self.update_cluster(cluster, |cluster| review::approve(cluster, context, plan, *digest, acks))
+                self.update_cluster(context, cluster, |cluster| review::approve(cluster, context, plan, *digest, acks))
             }
             Op::Settle { cluster, changes, base } => {
-                self.update_cluster(cluster, |cluster| change::settle(cluster, context, changes, *base))
+                self.update_cluster(context, cluster, |cluster| change::settle(cluster, context, changes, *base))
             }
             Op::NodeLeft { cluster, node } => {
-                self.update_cluster(cluster, |cluster| Ok(discard::node_left(cluster, node)))
+                self.update_cluster(context, cluster, |cluster| Ok(discard::node_left(cluster, node)))
             }
-            Op::Reject { cluster, plan } => {
-                self.update_cluster(cluster, |cluster| review::end(cluster, context, plan, review::Decision::Rejected))
-            }
-            Op::Withdraw { cluster, plan } => {
-                self.update_cluster(cluster, |cluster| review::end(cluster, context, plan, review::Decision::Withdrawn))
-            }
+            Op::Reject { cluster, plan } => self.update_cluster(context, cluster, |cluster| {
+                review::end(cluster, context, plan, review::Decision::Rejected)
+            }),
+            Op::Withdraw { cluster, plan } => self.update_cluster(context, cluster, |cluster| {
+                review::end(cluster, context, plan, review::Decision::Withdrawn)
+            }),
             Op::Start { cluster, plan } => {
-                self.update_cluster(cluster, |cluster| rollout::start(cluster, context, plan))
+                self.update_cluster(context, cluster, |cluster| rollout::start(cluster, context, plan))
             }
             Op::Steer { cluster, plan, verb, acks } => {
-                self.update_cluster(cluster, |cluster| rollout::steer(cluster, context, plan, *verb, acks))
+                self.update_cluster(context, cluster, |cluster| rollout::steer(cluster, context, plan, *verb, acks))
             }
             Op::Throttle { cluster, plan, slots_per_second } => {
-                self.update_cluster(cluster, |cluster| rollout::throttle(cluster, plan, *slots_per_second))
+                self.update_cluster(context, cluster, |cluster| rollout::throttle(cluster, plan, *slots_per_second))
             }
             Op::Begin { cluster, plan, actions } => {
-                self.update_cluster(cluster, |cluster| actions::begin(cluster, context, plan, actions))
+                self.update_cluster(context, cluster, |cluster| actions::begin(cluster, context, plan, actions))
             }
-            Op::Finish { cluster, plan, actions, undone } => {
-                self.update_cluster(cluster, |cluster| actions::finish(cluster, context, plan, actions, *undone))
-            }
+            Op::Finish { cluster, plan, actions, undone } => self
+                .update_cluster(context, cluster, |cluster| actions::finish(cluster, context, plan, actions, *undone)),
             Op::Fail { cluster, plan, action, error } => {
-                self.update_cluster(cluster, |cluster| actions::fail(cluster, context, plan, *action, error))
+                self.update_cluster(context, cluster, |cluster| actions::fail(cluster, context, plan, *action, error))
             }
             Op::Block { cluster, plan, cause } => {
-                self.update_cluster(cluster, |cluster| rollout::block(cluster, plan, cause))
+                self.update_cluster(context, cluster, |cluster| rollout::block(cluster, plan, cause))
             }
             Op::SetCause { cluster, plan, cause } => {
-                self.update_cluster(cluster, |cluster| rollout::set_cause(cluster, plan, cause.as_ref()))
+                self.update_cluster(context, cluster, |cluster| rollout::set_cause(cluster, plan, cause.as_ref()))
             }
             Op::Warn { cluster, plan, warning } => {
-                self.update_cluster(cluster, |cluster| rollout::warn(cluster, plan, warning))
+                self.update_cluster(context, cluster, |cluster| rollout::warn(cluster, plan, warning))
             }
             Op::ReportDataLoss { cluster, plan, report } => {
-                self.update_cluster(cluster, |cluster| rollout::report_data_loss(cluster, plan, report))
+                self.update_cluster(context, cluster, |cluster| rollout::report_data_loss(cluster, plan, report))
             }
             Op::Complete { cluster, plan } => {
-                self.update_cluster(cluster, |cluster| rollout::complete(cluster, context, plan))
+                self.update_cluster(context, cluster, |cluster| rollout::complete(cluster, context, plan))
             }
             Op::Observe { cluster, failovers } => {
-                self.update_cluster(cluster, |cluster| observe::observe(cluster, context.now, failovers))
+                self.update_cluster(context, cluster, |cluster| observe::observe(cluster, context.now, failovers))
             }
-            Op::Expire => Ok(self.expire()),
+            Op::Expire => Ok(self.expire(context)),
             Op::Member { change } => self.change_members(change),
             Op::Note { what } => Ok(members::note(what)),
+            Op::AdvanceWebhook { seq } => {
+                self.transitions.advance_webhook(*seq);
+                Ok(Outcome::default())
+            }
             Op::Lead { term } => self.fence_executors(*term),
             Op::InTerm { term, what } => {
                 self.check_term(*term)?;
                 self.dispatch(context, what)
             }
-            Op::CreateToken { id, name, role, secret_sha256, expires_at } => {
-                self.create_token(id, name, *role, secret_sha256, *expires_at)
+            Op::CreateToken { id, name, role, clusters, secret_sha256, expires_at } => {
+                self.create_token(id, name, *role, clusters, secret_sha256, *expires_at)
             }
             Op::RevokeToken { id, may_be_last } => self.revoke_token(id, *may_be_last),
         }
@@ -195,6 +197,7 @@ impl State {
     /// Runs `operation` on a copy of the cluster and stores the copy on success.
     fn update_cluster(
         &mut self,
+        context: &Context<'_>,
         name: &ClusterName,
         operation: impl FnOnce(&mut Cluster) -> Result<Outcome, Rejection>,
     ) -> Result<Outcome, Rejection> {
@@ -216,6 +219,7 @@ impl State {
         }
         outcome.receipt.version = Some(after.version());
         invariants::assert_cluster_after(before, &after);
+        self.transitions.record(before, &after, context.now, &context.by.name);
         *before = Arc::new(after);
         Ok(outcome)
     }
@@ -232,7 +236,9 @@ impl State {
         }
         let Some(id) = &by.token else { return Ok(()) };
         match self.tokens.get(id) {
-            Some(token) if token.role == by.role && token.expires_at.is_none_or(|end| self.now < end) => Ok(()),
+            Some(token) if token.role == by.role && token.expires_at.is_none_or(|end| self.now < end) => {
+                self.check_scope(token, op)
+            }
             _ => forbidden(format!("{}: token {id} is revoked or expired", op.name())),
         }
     }
@@ -337,7 +343,8 @@ impl Cluster {
             return;
         }
         let finished = self.plans.values().filter(|record| record.state.is_final()).count();
-        let surplus = finished.saturating_sub(FINISHED_PLANS_MAX);
+        let limit = FINISHED_PLANS_MAX.min(FINISHED_PLAN_SHARDS_MAX / self.shards.len().max(1));
+        let surplus = finished.saturating_sub(limit);
         if surplus == 0 {
             return;
         }

@@ -5,8 +5,7 @@ use std::fmt::{self, Display, Formatter};
 use serde_json::Value;
 
 use super::{ActionBatch, AuditEvent, ProposedPlan, RestoreSource, SettingChange};
-use crate::domain::{NodeState, SLOT_COUNT, Zone};
-use crate::state::text::pluralize;
+use crate::domain::{NodeState, SLOT_COUNT, Zone, plural};
 use crate::state::{PendingChange, SteerVerb};
 
 impl Display for AuditEvent {
@@ -19,13 +18,13 @@ impl Display for AuditEvent {
             Self::ClusterConfigured { changes } if changes.is_empty() => f.write_str("configuration unchanged"),
             Self::ClusterConfigured { changes } => f.write_str(&join(changes, "; ")),
             Self::ClusterImported { shards, nodes, unassigned, replaces } => {
-                let (shards, nodes) = (pluralize(*shards, "shard"), pluralize(*nodes, "node"));
+                let (shards, nodes) = (plural(*shards, "shard"), plural(*nodes, "node"));
                 let owned = SLOT_COUNT.saturating_sub(*unassigned);
                 write!(f, "imported {shards} with {nodes}, {owned} slots owned, {unassigned} unassigned")?;
                 replaces.map_or(Ok(()), |version| write!(f, ", replacing version {version}"))
             }
             Self::ClusterDeleted { shards, epoch } => {
-                write!(f, "deleted with {} at epoch {epoch}", pluralize(*shards, "shard"))
+                write!(f, "deleted with {} at epoch {epoch}", plural(*shards, "shard"))
             }
 
             Self::NodeAdded { node, address, shard, new_shard_weight } => {
@@ -51,7 +50,7 @@ impl Display for AuditEvent {
             Self::ShardConfigured { shard, changes } if changes.is_empty() => write!(f, "shard {shard}: unchanged"),
             Self::ShardConfigured { shard, changes } => write!(f, "shard {shard}: {}", join(changes, ", ")),
             Self::ShardDraining { shard, slots } => {
-                write!(f, "shard {shard} is draining ({})", pluralize(*slots, "slot"))
+                write!(f, "shard {shard} is draining ({})", plural(*slots, "slot"))
             }
             Self::ShardReactivated { shard } => write!(f, "shard {shard} is active again"),
             Self::FailoverObserved { shard, from, to } => write!(f, "shard {shard} failed over from {from} to {to}"),
@@ -72,7 +71,7 @@ impl Display for AuditEvent {
             Self::ChangeDiscarded { change } => write!(f, "discarded: {change}"),
 
             Self::RolloutStarted { actions, slots } => {
-                write!(f, "rollout started: {}, {}", pluralize(*actions, "action"), pluralize(*slots, "slot"))
+                write!(f, "rollout started: {}, {}", plural(*actions, "action"), plural(*slots, "slot"))
             }
             Self::NodeLossAcknowledged { node } => write!(f, "loss of node {node} acknowledged"),
             Self::RolloutControlled { command, in_flight } => {
@@ -82,7 +81,7 @@ impl Display for AuditEvent {
                     SteerVerb::Abort => "aborting",
                     SteerVerb::RollBack => "rolling back",
                 };
-                write!(f, "rollout {state}, {} in flight", pluralize(*in_flight, "action"))
+                write!(f, "rollout {state}, {} in flight", plural(*in_flight, "action"))
             }
             Self::RolloutBlocked { cause } => write!(f, "rollout blocked: {cause}"),
             Self::RolloutWaiting { cause: Some(cause) } => write!(f, "rollout waiting: {cause}"),
@@ -91,7 +90,7 @@ impl Display for AuditEvent {
             Self::DataLossReported { report } => write!(f, "data loss in slots {}: {}", report.slots, report.evidence),
             Self::RolloutCompleted { actions, data_loss } => {
                 let loss = if *data_loss { " with data loss" } else { "" };
-                write!(f, "rollout complete{loss}: {}", pluralize(*actions, "action"))
+                write!(f, "rollout complete{loss}: {}", plural(*actions, "action"))
             }
             Self::RolloutAborted => f.write_str("rollout aborted"),
             Self::RolloutRolledBack => f.write_str("rollout rolled back"),
@@ -109,9 +108,10 @@ impl Display for AuditEvent {
             }
             Self::ActionFailed { action, slots, reverting, error } => {
                 let result = if *reverting { "could not be reverted" } else { "failed" };
-                write!(f, "{action} {result} ({}): {}", pluralize(*slots, "slot"), error.message)
+                write!(f, "{action} {result} ({}): {}", plural(*slots, "slot"), error.message)
             }
 
+            Self::TokenLimited { clusters } => write!(f, "limited to clusters {clusters}"),
             Self::TokenCreated { name, role } => write!(f, "token created for {name}, role {role}"),
             Self::TokenRevoked { name, role } => write!(f, "token revoked for {name}, role {role}"),
 
@@ -144,7 +144,7 @@ impl Display for SettingChange {
 impl Display for ProposedPlan {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let state = if self.auto_approved { "approved by policy" } else { "proposed" };
-        let (actions, slots) = (pluralize(self.actions, "action"), pluralize(self.slots, "slot"));
+        let (actions, slots) = (plural(self.actions, "action"), plural(self.slots, "slot"));
         write!(f, "plan {} {state}: {actions}, {slots}, base epoch {}", self.plan, self.base_epoch)?;
         if let Some(old) = &self.supersedes {
             write!(f, ", superseding {old}")?;
@@ -155,7 +155,7 @@ impl Display for ProposedPlan {
 
 impl Display for ActionBatch {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let (actions, slots) = (pluralize(self.actions, "action"), pluralize(self.slots, "slot"));
+        let (actions, slots) = (plural(self.actions, "action"), plural(self.slots, "slot"));
         let ellipsis = if self.actions > self.first_ids.len() { ", …" } else { "" };
         write!(f, "{actions} ({slots}): {}{ellipsis}", join(&self.first_ids, ", "))
     }
