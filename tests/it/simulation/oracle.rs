@@ -240,7 +240,9 @@ impl Oracle {
         if matches!(last.state, PlanState::Rejected | PlanState::Withdrawn | PlanState::RolledBack) {
             let intent = &last.plan.intent;
             let drains = intent.drain.iter().any(|id| cluster.shards[id].value.state == ShardState::Draining);
-            let adds = intent.add.iter().any(|(id, _)| cluster.shards.contains_key(id));
+            // Draining the added node also withdraws the plan, and that node stays.
+            let mut added = intent.add.iter().filter_map(|(id, _)| cluster.shards.get(id));
+            let adds = added.any(|shard| shard.value.state == ShardState::Active || last.state != PlanState::Withdrawn);
             self.check(!drains && !adds, || format!("the changes of plan {} were not discarded", last.plan.id));
         }
     }
