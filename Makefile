@@ -24,7 +24,7 @@ demo: build ## Show a plan, a rollout and a leader failure on three controllers
 	@demo/run
 
 .PHONY: demo-cache
-demo-cache: python-client build ## Plot origin load while a memcached fleet grows and loses a node (90 s)
+demo-cache: python-client build ## Plot origin load while a memcached fleet grows and loses a node (2 min)
 	@scripts/install-tools $(TOOLS) matplotlib
 	@PYTHONPATH=clients/python/tests $(PYTHON_CLIENT)/python demo/cache.py target/demo-cache.svg
 
@@ -60,6 +60,18 @@ test-monitoring: servers build ## Check the metrics, alert rules and dashboard w
 
 .PHONY: test-full
 test-full: test test-remaining ## The entire suite
+
+.PHONY: dist
+dist: ## Build a tarball and a Debian package in target/dist (BINARY=FILE packages an existing binary)
+	@scripts/install-tools $(TOOLS) cargo-deb
+	PATH="$(abspath $(TOOLS))/cargo-deb/bin:$$PATH" scripts/dist $(BINARY)
+
+.PHONY: test-deploy
+test-deploy: dist ## Test the packages, the installation guide, the chart and the Compose file (as root; BINARY=FILE)
+	@scripts/install-deps deploy
+	@scripts/install-tools $(TOOLS) servers kubernetes debian
+	cargo package $(CARGO_FLAGS) --allow-dirty $(if $(BINARY),--no-verify)
+	tests/deploy/run $(TOOLS)
 
 .PHONY: python-client
 python-client: deps
