@@ -12,6 +12,7 @@ use super::{Form, Shards, review_path};
 use crate::domain::{
     Node, NodeState, Permission, PlanState, RolloutState, ShardState, Slot, SlotRange, Topology, TopologyShard,
 };
+use crate::render::short_ids::ShortIds;
 use crate::wire::{ClusterView, DriftItem, KeySlotView, MemberRole, MemberView, NodeView, PlanItem, WhoAmI};
 
 const PLANS_SHOWN: usize = 4;
@@ -107,6 +108,10 @@ impl Overview {
                 _ => continue,
             };
             items.push(Item { state: summary.health.state(), title, detail, href: format!("/ui/clusters/{name}") });
+        }
+        for item in &mut items {
+            let detail = ShortIds::within([item.detail.as_str()]).shorten(&item.detail);
+            item.detail = detail;
         }
         items.sort_by_key(|item| !matches!(item.state, "blocked" | "drift"));
         items

@@ -90,7 +90,8 @@ fn group(
     ids.sort_by_cached_key(|id| (Reverse(totals[id]), id.map(|id| shards.order(id))));
     ids.truncate(if ids.len() > BARS_MAX { BARS_MAX - 1 } else { BARS_MAX });
     let bar = |label: &str, class| Bar { label: label.to_owned(), class, ..Bar::default() };
-    let named = |id: Option<&ShardId>| id.map_or(bar("Unassigned", "odd"), |id| bar(shards.name(id), shards.class(id)));
+    let named =
+        |id: Option<&ShardId>| id.map_or(bar("Unassigned", "unchanged"), |id| bar(shards.name(id), shards.class(id)));
     let mut bars: Vec<_> = ids.iter().copied().map(named).collect();
     if totals.len() > ids.len() {
         bars.push(bar(&(totals.len() - ids.len()).counted("other shard"), role));

@@ -8,7 +8,7 @@ use crate::domain::Permission;
 use crate::wire::{Problem, WhoAmI};
 
 /// The number of table rows that a page shows by default.
-pub const ROWS_SHOWN: usize = 40;
+pub const ROWS_SHOWN: usize = 16;
 
 /// The parameters of a request, and the error that they caused. A page renders both back into its fields.
 #[derive(Default)]

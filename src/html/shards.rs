@@ -27,7 +27,8 @@ pub struct Shards<'a> {
 
 impl<'a> Shards<'a> {
     pub fn of_plan(plan: &'a PlanView, selected: Option<&'a str>) -> Self {
-        let roles = &[("source", "Source"), ("target", "Target"), ("both", "Source and target"), ("odd", "Unchanged")];
+        let roles =
+            &[("source", "Source"), ("target", "Target"), ("both", "Source and target"), ("unchanged", "Unchanged")];
         let mut shards = Self { roles, selected, ..Self::default() };
         let sources: BTreeSet<_> = plan.moves.iter().filter_map(|entry| entry.from.as_ref()).collect();
         let targets: BTreeSet<_> = plan.moves.iter().map(|entry| &entry.to).collect();
@@ -36,7 +37,7 @@ impl<'a> Shards<'a> {
                 (true, true) => "both",
                 (true, false) => "source",
                 (false, true) => "target",
-                (false, false) => "odd",
+                (false, false) => "unchanged",
             };
             let nodes = shard.nodes.iter().zip(&shard.addresses);
             shards.insert(&shard.id, class, nodes.map(|(id, address)| (id.as_str(), address.to_string())).collect());
@@ -45,15 +46,10 @@ impl<'a> Shards<'a> {
     }
 
     pub fn of_topology(topology: &'a Topology, selected: Option<&'a str>) -> Self {
-        let roles = &[("even", "Active shards, in alternating shades"), ("source", "Draining")];
+        let roles = &[("active", "Active"), ("source", "Draining")];
         let mut shards = Self { roles, selected, ..Self::default() };
-        let mut shades = BTreeMap::new();
-        for (index, (_, owner)) in topology.table.runs().enumerate() {
-            shades.entry(owner).or_insert(["even", "odd"][index % 2]);
-        }
         for shard in &topology.shards {
-            let shade = shades.get(&Some(&shard.id)).copied().unwrap_or("even");
-            let class = if shard.state == ShardState::Draining { "source" } else { shade };
+            let class = if shard.state == ShardState::Draining { "source" } else { "active" };
             let nodes = std::iter::once(&shard.primary).chain(&shard.replicas);
             shards.insert(&shard.id, class, nodes.map(|node| (node.id.as_str(), node.to_string())).collect());
         }
@@ -92,13 +88,16 @@ impl<'a> Shards<'a> {
     }
 
     pub(super) fn class(&self, id: &ShardId) -> &'static str {
-        if self.is_selected(id) { "selected" } else { self.classes.get(id.as_str()).copied().unwrap_or("odd") }
+        if self.is_selected(id) { "selected" } else { self.classes.get(id.as_str()).copied().unwrap_or("unchanged") }
     }
 
     /// Renders the shard's colour and name, as a link that toggles its selection if the page supports that.
     pub(super) fn chip(&self, id: &ShardId) -> Markup {
         let (class, name, title) = (self.class(id), escape(self.name(id)), escape(id));
-        let content = format!(r#"class="chip" title="{title}"><i class="swatch {class}"></i>{name}"#);
+        // Messages refer to shards by ID, so show an ID that is short enough to read.
+        let has_alias = id.as_str().len() <= 20 && self.name(id) != id.as_str();
+        let alias = if has_alias { format!(r#" <span class="muted wide">{title}</span>"#) } else { String::new() };
+        let content = format!(r#"class="chip" title="{title}"><i class="swatch {class}"></i>{name}{alias}"#);
         Markup(match self.selected {
             None => format!("<span {content}</span>"),
             Some(_) if self.is_selected(id) => format!(r#"<a href="?#map" {content}</a>"#),
@@ -127,7 +126,8 @@ impl<'a> Shards<'a> {
         let y = if before.is_some() { 8 } else { 5 };
         Markup(format!(
             "<svg class=\"bar {}\" aria-hidden=\"true\"><rect class=\"before\" y=\"2\" width=\"{}\" height=\"5\"/>\
-             <rect y=\"{y}\" width=\"{}\" height=\"8\"/><rect class=\"tick\" x=\"{}\" width=\"2\" height=\"18\"/></svg>",
+             <rect y=\"{y}\" width=\"{}\" height=\"8\"/>\
+             <rect class=\"tick\" x=\"{}\" width=\"2\" height=\"18\"/></svg>",
             self.class(id),
             x(before.unwrap_or(0)),
             x(slots),
@@ -135,7 +135,7 @@ impl<'a> Shards<'a> {
         ))
     }
 
-    /// Replaces the Redis IDs in a message with addresses.
+    /// Replaces the Redis IDs in a message with addresses, or abbreviates them if it already has the address.
     pub(super) fn describe(&self, message: &str) -> String {
         let is_separator = |c: char| !c.is_ascii_alphanumeric();
         let mut text = String::new();
@@ -146,7 +146,11 @@ impl<'a> Shards<'a> {
                 (Some(primary), Some(node)) if primary != node => None,
                 (primary, node) => primary.or(node),
             };
-            text += name.filter(|_| word.len() == REDIS_ID_BYTES).map_or(word, String::as_str);
+            text += match name.filter(|_| word.len() == REDIS_ID_BYTES) {
+                Some(name) if message.contains(name.as_str()) => &word[..8],
+                Some(name) => name.as_str(),
+                None => word,
+            };
             text += &part[word.len()..];
         }
         text.sentence()

@@ -31,19 +31,22 @@ struct ShardPath {
 impl SlotMap {
     /// `cells` is indexed by slot.
     pub fn new(label: &'static str, cells: &[Cell<'_>], shards: &Shards<'_>) -> Self {
-        let mut outlines = BTreeMap::<_, (String, usize)>::new();
+        let mut outlines = BTreeMap::<_, (usize, String, usize)>::new();
         for (y, row) in cells.chunks(SIDE).enumerate() {
             let mut x = 0;
             for run in row.chunk_by(PartialEq::eq) {
                 if let Some(cell) = run[0] {
-                    let (outline, slots) = outlines.entry(cell).or_default();
+                    let (_, outline, slots) = outlines.entry(cell).or_insert((y * SIDE + x, String::new(), 0));
                     let _ = write!(outline, "M{x} {y}h{}v1H{x}z", run.len());
                     *slots += run.len();
                 }
                 x += run.len();
             }
         }
-        let paths = outlines.into_iter().map(|((shard, dimmed), (outline, slots))| ShardPath {
+        // The stylesheet shades every second path, so slot order sets neighbours with the same role apart.
+        let mut outlines: Vec<_> = outlines.into_iter().collect();
+        outlines.sort_by_key(|(_, (first_slot, _, _))| *first_slot);
+        let paths = outlines.into_iter().map(|((shard, dimmed), (_, outline, slots))| ShardPath {
             shard: shard.clone(),
             class: format!("{}{}", shards.class(shard), if dimmed { " unmoved" } else { "" }),
             title: format!("{}: {}", shards.name(shard), slots.counted("slot")),

@@ -46,7 +46,6 @@ pub trait Number: Copy + fmt::Display + TryInto<u64> {
     }
 }
 
-impl Number for u8 {}
 impl Number for u32 {}
 impl Number for u64 {}
 impl Number for usize {}

@@ -8,6 +8,7 @@ from pathlib import Path
 from selenium import webdriver
 from selenium.common.exceptions import WebDriverException
 from selenium.webdriver.common.by import By
+from selenium.webdriver.common.keys import Keys
 
 from servers import ROOT, wait_for
 
@@ -20,7 +21,14 @@ class Browser(webdriver.Chrome):
         assert driver and binary, "chromium and chromium-driver are required; run `make browser`"
         options = webdriver.ChromeOptions()
         options.binary_location = binary
-        for flag in "headless", "no-sandbox", "disable-gpu", "disable-dev-shm-usage", "hide-scrollbars", "no-proxy-server":
+        for flag in (
+            "headless",
+            "no-sandbox",
+            "disable-gpu",
+            "disable-dev-shm-usage",
+            "hide-scrollbars",
+            "no-proxy-server",
+        ):
             options.add_argument(f"--{flag}")
         options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
         if not javascript:
@@ -34,7 +42,9 @@ class Browser(webdriver.Chrome):
         self.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", metrics)
 
     def theme(self, name):
-        self.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": [{"name": "prefers-color-scheme", "value": name}]})
+        self.execute_cdp_cmd(
+            "Emulation.setEmulatedMedia", {"features": [{"name": "prefers-color-scheme", "value": name}]}
+        )
 
     def find(self, selector):
         return self.find_element(By.CSS_SELECTOR, selector)
@@ -59,12 +69,13 @@ class Browser(webdriver.Chrome):
             raise AssertionError(f"{error}; the page shows:\n{self.text('body')}") from None
 
     def submit(self, selector, **fields):
-        """Fills in fields, clicks a button or link and waits for the next page."""
+        """Fills in fields, activates a button or link and waits for the next page."""
         for name, value in fields.items():
             self.find(f"#field-{name}").clear()
             self.find(f"#field-{name}").send_keys(value)
         self.execute_script("window.previous = true")
-        self.find(selector).click()
+        # Unlike a click, a key press cannot miss if a live update moves the element.
+        self.find(selector).send_keys(Keys.ENTER)
         wait_for("the next page", lambda: self.poll("return !window.previous && document.readyState == 'complete'"))
 
     def sign_in(self, url, token):
@@ -84,9 +95,14 @@ class Browser(webdriver.Chrome):
         findings = []
         for theme, rules in ("dark", {"runOnly": ["color-contrast", "link-in-text-block"]}), ("light", {}):
             self.theme(theme)
-            script = "return axe.run({preload: false, resultTypes: ['violations'], ...arguments[0]}).then(r => r.violations)"
-            findings += [(theme, found["id"], found["nodes"][0]["html"], found["nodes"][0]["failureSummary"])
-                         for found in self.execute_script(script, rules) if found["impact"] in ("serious", "critical")]
+            script = (
+                "return axe.run({preload: false, resultTypes: ['violations'], ...arguments[0]}).then(r => r.violations)"
+            )
+            findings += [
+                (theme, found["id"], found["nodes"][0]["html"], found["nodes"][0]["failureSummary"])
+                for found in self.execute_script(script, rules)
+                if found["impact"] in ("serious", "critical")
+            ]
         return findings
 
     def save_page(self, path):

@@ -1,5 +1,5 @@
 """Usage: screenshots.py FILE.png   the review page of `dev --sample`, for the README
-       screenshots.py DIR        every page with 3, 30 and 1,000 shards, in both themes
+screenshots.py DIR        every page with 3, 30 and 1,000 shards, in both themes
 """
 
 import re
@@ -36,8 +36,15 @@ def tour(servers, browser, sizes):
         browser.expect("#state", "Blocked")
         yield f"rollout-{shards}"
     servers.plan("sessions")
-    for name, path in {"confirm": f"{plan}/abort", "overview": "", "empty": "/clusters/default", "audit": "/audit",
-                       "compare": "/compare", "admin": "/admin", "error": "/clusters/missing"}.items():
+    for name, path in {
+        "confirm": f"{plan}/abort",
+        "overview": "",
+        "empty": "/clusters/default",
+        "audit": "/audit",
+        "compare": "/compare",
+        "admin": "/admin",
+        "error": "/clusters/missing",
+    }.items():
         browser.get(ui + path)
         assert browser.count("#problem, #error") == (name == "error"), browser.text()
         yield name

@@ -39,7 +39,9 @@ def send(url, method="GET", body=None, headers=None, ca=None):
     """Returns the response with its body in `data`. Follows no redirects."""
     parts = urlsplit(url)
     if ca:
-        connection = http.client.HTTPSConnection(parts.netloc, timeout=60, context=ssl.create_default_context(cafile=ca))
+        connection = http.client.HTTPSConnection(
+            parts.netloc, timeout=60, context=ssl.create_default_context(cafile=ca)
+        )
     else:
         connection = http.client.HTTPConnection(parts.netloc, timeout=60)
     try:
@@ -102,10 +104,27 @@ class Servers:
         for member, peer in peers.items():
             listen = f"127.0.0.1:{free_port()}"
             self.url = self.urls[member] = f"{'https' if self.ca else 'http'}://{listen}"
-            self.spawn(member, self.binary, "serve", "--config", "config.toml", "--data-dir", f"member-{member}",
-                       "--listen", listen, "--peer-listen", peer, "--member-id", member, "--peer-secret-file", "secret",
-                       "--initial-members", ",".join(f"{n}={address}" for n, address in peers.items()),
-                       "--admin-token-file", self.dir / "admin.token")
+            self.spawn(
+                member,
+                self.binary,
+                "serve",
+                "--config",
+                "config.toml",
+                "--data-dir",
+                f"member-{member}",
+                "--listen",
+                listen,
+                "--peer-listen",
+                peer,
+                "--member-id",
+                member,
+                "--peer-secret-file",
+                "secret",
+                "--initial-members",
+                ",".join(f"{n}={address}" for n, address in peers.items()),
+                "--admin-token-file",
+                self.dir / "admin.token",
+            )
         for member in peers:
             self.wait_for_output(member, "serving")
         wait_for("the admin token", (self.dir / "admin.token").exists)
@@ -115,8 +134,22 @@ class Servers:
     def start_redis(self):
         port, bus = free_port(), free_port()
         (self.dir / str(port)).mkdir()
-        self.spawn(port, os.environ.get("REDIS_SERVER", "redis-server"), "--port", port, "--cluster-port", bus,
-                   "--bind", "127.0.0.1", "--cluster-enabled", "yes", "--dir", port, "--save", "")
+        self.spawn(
+            port,
+            os.environ.get("REDIS_SERVER", "redis-server"),
+            "--port",
+            port,
+            "--cluster-port",
+            bus,
+            "--bind",
+            "127.0.0.1",
+            "--cluster-enabled",
+            "yes",
+            "--dir",
+            port,
+            "--save",
+            "",
+        )
         self.wait_for_output(port, "Ready to accept")
         return port, bus
 
@@ -141,7 +174,9 @@ class Servers:
             headers["Authorization"] = f"Bearer {self.admin}"
 
         def attempt():
-            response = send(f"{self.url}/v1{path}", method, None if body is None else json.dumps(body), headers, self.ca)
+            response = send(
+                f"{self.url}/v1{path}", method, None if body is None else json.dumps(body), headers, self.ca
+            )
             return response.status not in (503, 504) and response
 
         response = wait_for(f"{method} {path}", attempt)
@@ -154,9 +189,11 @@ class Servers:
     def plan(self, cluster, shards=3, add=1, reason="Add capacity", driver="manual", **fields):
         """Imports fictitious nodes and proposes a scale-out. Returns the plan's path below /v1 and /ui."""
         hosts = [f"10.0.{n // 250}.{n % 250 + 1}" for n in range(shards + add)]
-        lines = [f"{hashlib.sha1(host.encode()).hexdigest()} {host}:6379@16379 {'' if n else 'myself,'}master - 0 0 "
-                 f"{n + 1} connected {16384 * n // shards}-{16384 * (n + 1) // shards - 1}\n"
-                 for n, host in enumerate(hosts[:shards])]
+        lines = [
+            f"{hashlib.sha1(host.encode()).hexdigest()} {host}:6379@16379 {'' if n else 'myself,'}master - 0 0 "
+            f"{n + 1} connected {16384 * n // shards}-{16384 * (n + 1) // shards - 1}\n"
+            for n, host in enumerate(hosts[:shards])
+        ]
         zones = {host: f"zone-{'abc'[n % 3]}" for n, host in enumerate(hosts[:shards])}
         policy = {"author_may_approve": True, "limits": {"slots_per_move": 1024}}
         self.api("/clusters", {"name": cluster, "driver": driver, "policy": policy})

@@ -10,7 +10,7 @@ from browser import Browser
 from screenshots import tour
 from servers import BINARY, ROOT, Servers, redis_cli, send, wait_for
 
-MARKUP = "</textarea>\"><img id=injected src=x onerror=alert(1)><script>alert(2)</script>"
+MARKUP = '</textarea>"><img id=injected src=x onerror=alert(1)><script>alert(2)</script>'
 
 
 def setUpModule():
@@ -67,7 +67,7 @@ class ThreeMembers(Case):
         slots = redis_cli(old[0], stdin="".join(f"cluster keyslot key:{n}\n" for n in range(1000))).split()
         big = next(f"key:{n}" for n, slot in enumerate(slots) if first <= int(slot) <= last)
         redis_cli(old[0], "setrange", big, 2_000_000, "x")
-        self.api("/clusters/shop", {"policy": {"limits": {"slots_per_move": 1}}}, "PATCH")
+        self.api("/clusters/shop", {"policy": {"limits": {"slots_per_move": 4}}}, "PATCH")
         alice, bob = servers.token("alice", "admin"), servers.token("bob", "approver")
 
         browser.sign_in(self.url("/clusters/shop"), alice)
@@ -102,24 +102,24 @@ class ThreeMembers(Case):
         browser.sign_in(self.url(plan), alice)
         browser.submit("#start")
         self.write("#confirm")
+        browser.get(self.url(f"{plan}/rollout"))
         self.write("#throttle", slots_per_second="1")
         wait_for("live progress", lambda: int(browser.text("#slots-done")) > 0)
         self.write("#pause")
         browser.expect("#state", "Paused")
+        self.write("#resume")
+        if browser.count("#confirm"):
+            self.write("#confirm")
         leader = wait_for("a leader", lambda: self.api("/status")["leader"])
+        servers.kill(leader)
         survivor, other = sorted(servers.urls.keys() - {leader})
         # The session works on every member.
         for member in other, survivor:
             servers.url = servers.urls[member]
             browser.get(self.url(f"{plan}/rollout"))
-            browser.expect("#state", "Paused")
-        self.write("#resume")
-        if browser.count("#confirm"):
-            self.write("#confirm")
+            browser.expect("#state", "Running")
         self.write("#throttle", slots_per_second="")
-        browser.expect("#state", "Running")
         browser.execute_script("window.notReloaded = true")
-        servers.kill(leader)
         self.assertLess(int(browser.text("#slots-done")), 256)
         browser.expect("#state", "Succeeded", seconds=600)
         self.assertEqual(browser.text("#slots-done"), "256")
@@ -170,8 +170,12 @@ class OneMember(Case):
               return Array.from({length: 16384}, (_, slot) => paths.find((path) =>
                 path.isPointInFill(new DOMPoint(slot % 128 + .5, (slot >> 7) + .5)))?.textContent.trim());
             });""")
-        self.assertTrue(before == ["10.0.0.1:6379: 5,461 slots"] * 5461 + ["10.0.0.2:6379: 5,461 slots"] * 5461
-                        + ["10.0.0.3:6379: 5,462 slots"] * 5462)
+        self.assertTrue(
+            before
+            == ["10.0.0.1:6379: 5,461 slots"] * 5461
+            + ["10.0.0.2:6379: 5,461 slots"] * 5461
+            + ["10.0.0.3:6379: 5,462 slots"] * 5462
+        )
         ranges = [pair for move in self.api(self.plan)["moves"] for pair in move["ranges"]]
         moved = {slot for first, last in ranges for slot in range(first, last + 1)}
         self.assertTrue(after == ["10.0.0.4:6379: 4,096 slots" if slot in moved else None for slot in range(16384)])
@@ -265,7 +269,9 @@ class OneMember(Case):
     def test_failed_form_keeps_its_input(self):
         browser.sign_in(self.url("/clusters/shop/new-plan"), self.admin)
         for field, value in ("add", MARKUP), ("zone", "<b>"), ("weight", "10001"), ("reweight", "nowhere:1=2"):
-            browser.submit("#propose", **{"add": "10.0.0.8:6379", "zone": "", "weight": "", "reason": "a\nb", field: value})
+            browser.submit(
+                "#propose", **{"add": "10.0.0.8:6379", "zone": "", "weight": "", "reason": "a\nb", field: value}
+            )
             self.assertTrue(browser.text(f"#group-{field} .error"), browser.text("#error"))
             self.assertEqual(browser.find(f"#field-{field}").get_attribute("value"), value)
             self.assertEqual(browser.find("#field-reason").get_attribute("value"), "a\nb")
@@ -316,7 +322,9 @@ class OtherSetups(Case):
         self.servers.ca = self.servers.dir / "tls/ca.pem"
         self.servers.start_group(1, 'tls_cert_file = "tls/server.pem"\ntls_key_file = "tls/server.key"')
         headers = self.post("/sign-in", "", token=self.servers.admin, next="//evil.example/ui/").headers
-        self.assertEqual(set(headers["Set-Cookie"].split("; ")[1:]), {"HttpOnly", "SameSite=Strict", "Secure", "Path=/ui"})
+        self.assertEqual(
+            set(headers["Set-Cookie"].split("; ")[1:]), {"HttpOnly", "SameSite=Strict", "Secure", "Path=/ui"}
+        )
         self.assertEqual(headers["Location"], "/ui")
 
     def test_sample_needs_no_sign_in_and_checks_the_host(self):
