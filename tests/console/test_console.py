@@ -5,6 +5,7 @@ import re
 import subprocess
 import unittest
 from urllib.parse import urlencode
+from urllib.request import ProxyHandler, Request, build_opener
 
 from browser import Browser
 from screenshots import tour
@@ -137,6 +138,23 @@ class ThreeMembers(Case):
         servers.kill(survivor)
         browser.expect("#offline:not([hidden])", "Connection lost")
 
+    def test_admin_transfers_leadership_and_removes_a_member(self):
+        self.servers.start_group(3)
+        browser.sign_in(self.url("/admin"), self.servers.admin)
+
+        def transfer():
+            self.post("/admin/members/3/transfer-leadership", self.servers.admin)
+            return self.api("/status")["leader"] == 3
+
+        def remove():
+            browser.get(self.url("/admin/members/1/remove"))
+            browser.submit("#confirm")
+            return [member["id"] for member in self.api("/members")["items"]] == [2, 3]
+
+        self.assertEqual(browser.accessibility_findings(), [])
+        wait_for("the transfer", transfer)
+        wait_for("the removal", remove)
+
 
 class OneMember(Case):
     def setUp(self):
@@ -196,6 +214,13 @@ class OneMember(Case):
         self.assertIn(b'id="error"', self.post(refreshed, self.admin, **self.approval).data)
         browser.submit("#approve")
         browser.expect("#state", "Approved")
+
+    def test_event_stream_needs_a_session_and_reports_changes(self):
+        self.assertEqual(send(self.url("/events")).status, 401)
+        request = Request(self.url("/events"), headers={"Cookie": f"slotkeeper_session={self.admin}"})
+        with build_opener(ProxyHandler({})).open(request, timeout=60) as stream:
+            self.servers.start_rollout(self.plan)
+            wait_for("a rollout event", lambda: stream.readline() == b"event: rollout\n")
 
     def test_viewer_cannot_write(self):
         viewer = self.servers.token("vera", "viewer")
@@ -327,6 +352,12 @@ class OtherSetups(Case):
         )
         self.assertEqual(headers["Location"], "/ui")
 
+    def test_invalid_public_url_is_rejected(self):
+        for url in "example.org", "ftp://example.org", "https://example.org/slots", "https://user@example.org":
+            result = cli("serve", "--data-dir", self.servers.dir / "data", "--public-url", url, check=False)
+            self.assertEqual(result.returncode, 2)
+            self.assertIn("expected a URL without a path", result.stderr)
+
     def test_sample_needs_no_sign_in_and_checks_the_host(self):
         link = re.search(r"http\S+/plans/\S+", self.servers.start_sample())[0]
         browser.get(self.servers.url)
@@ -338,6 +369,7 @@ class OtherSetups(Case):
         self.servers.kill("dev")
         self.assertIn(link.split("/")[-1], self.servers.start_sample())
         self.assertEqual([plan["state"] for plan in self.api("/clusters/default/plans")["items"]], ["approved"])
+        self.api(f"{link.split('/ui')[1]}/rollout", {})
 
     def test_commands_print_the_review_link(self):
         self.servers.start_group(1)
