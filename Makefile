@@ -78,6 +78,13 @@ test-python: python-client build ## Lint the Python client and test it on real c
 bench-python: python-client ## Compare key routing in the Python client with pymemcache's hasher
 	$(PYTHON_CLIENT)/python benches/python_routing.py
 
+.PHONY: test-generated-clients
+test-remaining: test-generated-clients
+test-generated-clients: build ## Lint the OpenAPI document and complete a rollout with three generated clients
+	@scripts/install-deps generators
+	@scripts/install-tools $(TOOLS) generators
+	PATH="$(CURDIR)/$(TOOLS)/generators/bin:$$PATH" tests/generated_clients/run
+
 .PHONY: soak
 soak: SEEDS ?= 10000
 soak: FIRST ?= 0

@@ -14,7 +14,7 @@ impl Screen<'_> {
     pub fn markdown(&self) -> String {
         let (plan, names) = (self.plan, ShortIds::of_plan(self.plan));
         let mut text = format!("# Plan {}: {}\n\n", plan.id, inline(&sections::title(plan, &names)));
-        text += &code_block(&format!("{}\n{}", self.header(&names), self.summary(&names)));
+        text += &code_block(&format!("{}{}\n{}", self.header(&names), self.changes(), self.summary(&names)));
         text += &self.shard_table(&names);
         if let Some(load) = &plan.load {
             text += "\n## Load\n\n";

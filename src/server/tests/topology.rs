@@ -150,4 +150,7 @@ async fn waiters_are_capped() {
     let response = server.get(&format!("{PATH}?after={g}.{e}&wait=1s")).await;
     assert_eq!("too-many-waiters", response.problem(429));
     assert_eq!(Some("1"), response.header("retry-after"));
+    for path in ["/v1/events", "/v1/clusters/default/topology/events"] {
+        assert_eq!("too-many-waiters", server.get(path).await.problem(429), "{path}");
+    }
 }

@@ -128,6 +128,7 @@ async fn client_that_stops_reading_is_disconnected() {
     member.ready().await;
     let nodes: Vec<_> = (1..=200).map(|port| json!({"host": "h", "port": port})).collect();
     propose(&member, json!({"add": nodes})).await;
+    topology(&member).await;
     let mut reader = EventStream::open(&member, TOPOLOGY).await;
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.set_recv_buffer_size(1024).unwrap();

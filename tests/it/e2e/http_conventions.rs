@@ -117,9 +117,13 @@ async fn accept_selects_the_plan_format() {
 
     let markdown = get("text/markdown").await.expect(200);
     let digest = plan["digest"].as_str().unwrap();
-    for part in
-        [": add new-1\n\n````text\n", "| `new-1 [::1]:7004` (new) | 1 | 0 | 4096 | +4096 |", "| **WARN**", digest]
-    {
+    for part in [
+        ": add new-1\n\n````text\n",
+        "| `new-1 [::1]:7004` (new) | 1 | 0 | 4096 | +4096 |",
+        "| **WARN**",
+        "\nchange: ",
+        digest,
+    ] {
         assert!(markdown.as_str().unwrap().contains(part), "{part} is not in {markdown}");
     }
 }
