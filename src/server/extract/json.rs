@@ -29,7 +29,7 @@ pub fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
             "trailing characters" | "trailing comma" => "has too many elements",
             reason => reason,
         };
-        ApiError::invalid(field(&path, &message), reason)
+        ApiError::invalid(field(&path, &message), &describe_integer_type(reason))
     })
 }
 
@@ -45,6 +45,17 @@ fn field(path: &str, message: &str) -> String {
         (path, Some(name)) if path == name || path.ends_with(&format!(".{name}")) => path.to_owned(),
         (path, Some(name)) => format!("{path}.{name}"),
         (path, None) => path.to_owned(),
+    }
+}
+
+/// Replaces the Rust integer type at the end of a serde message, which means nothing to an API user.
+fn describe_integer_type(message: &str) -> String {
+    match message.rsplit_once(", expected ") {
+        Some((start, "a nonzero u16")) => format!("{start}, expected an integer from 1 to 65535"),
+        Some((start, "u8" | "u16" | "u32" | "u64")) => {
+            format!("{start}, expected a non-negative integer within the field's range")
+        }
+        _ => message.to_owned(),
     }
 }
 

@@ -80,6 +80,7 @@ async fn bad_input_names_the_field_and_changes_nothing() {
         (Method::GET, "/topology/events?timeout=999999999999y", None, 400, "timeout", "a duration"),
         (Method::GET, "/topology/events", None, 400, "Last-Event-ID", "GENERATION.EPOCH"),
         (Method::POST, "/nodes/h:0/drain", None, 422, "node", "1..=65535"),
+        (Method::POST, "/nodes", Some(json!({"host": "h", "port": "1"})), 422, "port", "an integer from 1 to 65535"),
         (Method::POST, "/plans", Some(json!({"drain": ["h:1"]})), 404, "drain[0]", "h:1"),
         (Method::PATCH, "", Some(json!({"policy": {"ttl": 5000}})), 422, "policy.ttl", "30d"),
         (Method::PATCH, "", Some(json!({"policy": {"ttl": "31d"}})), 422, "policy.ttl", "30d"),
