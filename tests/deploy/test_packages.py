@@ -121,3 +121,9 @@ class Packages(unittest.TestCase):
             self.assertTrue(str(path) in packaged, f"{path} is not in the crate")
             if path.parts[0] != "tests":
                 self.assertIn("!" + path.parts[0], context)
+
+    def test_image_context_contains_every_cargo_target(self):
+        context = directory()
+        for name in re.findall(r"^!(.*)", (ROOT / "deploy/docker/Dockerfile.dockerignore").read_text(), re.MULTILINE):
+            run("cp", "-r", name, context)
+        run("cargo", "metadata", "--offline", "--no-deps", "--format-version=1", env=os.environ, cwd=context)
