@@ -123,7 +123,8 @@ class Packages(unittest.TestCase):
                 self.assertIn("!" + path.parts[0], context)
 
     def test_image_context_contains_every_cargo_target(self):
-        context = directory()
-        for name in re.findall(r"^!(.*)", (ROOT / "deploy/docker/Dockerfile.dockerignore").read_text(), re.MULTILINE):
-            run("cp", "-r", name, context)
-        run("cargo", "metadata", "--offline", "--no-deps", "--format-version=1", env=os.environ, cwd=context)
+        context = (ROOT / "deploy/docker/Dockerfile.dockerignore").read_text().splitlines()
+        metadata = json.loads(run("cargo", "metadata", "--offline", "--no-deps", "--format-version=1", env=os.environ))
+        for target in metadata["packages"][0]["targets"]:
+            if target["kind"] != ["test"]:  # Cargo.toml does not declare the tests.
+                self.assertIn("!" + os.path.relpath(target["src_path"], ROOT).split("/")[0], context)
