@@ -24,7 +24,7 @@ demo: build ## Show a plan, a rollout and a leader failure on three controllers
 	@demo/run
 
 .PHONY: demo-cache
-demo-cache: python-client build ## Plot origin load while a memcached fleet grows and loses a node (90 s)
+demo-cache: python-client build ## Plot origin load while a memcached fleet grows and loses a node (2 min)
 	@scripts/install-tools $(TOOLS) matplotlib
 	@PYTHONPATH=clients/python/tests $(PYTHON_CLIENT)/python demo/cache.py target/demo-cache.svg
 
@@ -61,6 +61,18 @@ test-monitoring: servers build ## Check the metrics, alert rules and dashboard w
 .PHONY: test-full
 test-full: test test-remaining ## The entire suite
 
+.PHONY: dist
+dist: ## Build a tarball and a Debian package in target/dist (BINARY=FILE packages an existing binary)
+	@scripts/install-tools $(TOOLS) cargo-deb
+	PATH="$(abspath $(TOOLS))/cargo-deb/bin:$$PATH" scripts/dist $(BINARY)
+
+.PHONY: test-deploy
+test-deploy: dist ## Test the packages, the installation guide, the chart and the Compose file (as root; BINARY=FILE)
+	@scripts/install-deps deploy
+	@scripts/install-tools $(TOOLS) servers kubernetes debian
+	cargo package $(CARGO_FLAGS) --allow-dirty $(if $(BINARY),--no-verify)
+	tests/deploy/run $(TOOLS)
+
 .PHONY: python-client
 python-client: deps
 	@scripts/install-tools $(TOOLS) python-client
@@ -84,6 +96,28 @@ test-generated-clients: build ## Lint the OpenAPI document and complete a rollou
 	@scripts/install-deps generators
 	@scripts/install-tools $(TOOLS) generators
 	PATH="$(CURDIR)/$(TOOLS)/generators/bin:$$PATH" tests/generated_clients/run
+
+BROWSER_PYTHON := $(TOOLS)/browser/bin/python
+
+.PHONY: browser
+browser:
+	@scripts/install-deps browser
+	@scripts/install-tools $(TOOLS) browser
+
+.PHONY: test-console
+test-remaining: test-console
+test-console: browser build ## Test the web console in headless Chromium
+	$(BROWSER_PYTHON) -m unittest discover --verbose --start-directory tests/console
+
+.PHONY: screenshots
+screenshots: browser build ## Regenerate the README's image, and save every console page in target/screenshots
+	$(BROWSER_PYTHON) tests/console/screenshots.py docs/images/review.png
+	$(BROWSER_PYTHON) tests/console/screenshots.py target/screenshots
+
+.PHONY: bench-console
+bench-console: browser ## Measure the console's render time, transfer size and update delay
+	cargo build $(CARGO_FLAGS) --release
+	$(BROWSER_PYTHON) benches/console.py "$${CARGO_TARGET_DIR:-target}/release/slotkeeper"
 
 .PHONY: soak
 soak: SEEDS ?= 10000

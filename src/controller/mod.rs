@@ -254,6 +254,12 @@ impl Controller {
         Ok(self.inner.group.audit(after, limit).await?)
     }
 
+    /// Returns the sequence number of the newest locally applied audit record, or 0 if there is none.
+    #[must_use]
+    pub fn last_audit_seq(&self) -> u64 {
+        self.read(|state| state.audit_head.seq)
+    }
+
     /// Like [`Self::audit`], but skips the records outside `scope`.
     ///
     /// # Errors
