@@ -121,3 +121,10 @@ class Packages(unittest.TestCase):
             self.assertTrue(str(path) in packaged, f"{path} is not in the crate")
             if path.parts[0] != "tests":
                 self.assertIn("!" + path.parts[0], context)
+
+    def test_image_context_contains_every_cargo_target(self):
+        context = (ROOT / "deploy/docker/Dockerfile.dockerignore").read_text().splitlines()
+        metadata = json.loads(run("cargo", "metadata", "--offline", "--no-deps", "--format-version=1", env=os.environ))
+        for target in metadata["packages"][0]["targets"]:
+            if target["kind"] != ["test"]:  # Cargo.toml does not declare the tests.
+                self.assertIn("!" + os.path.relpath(target["src_path"], ROOT).split("/")[0], context)
