@@ -168,7 +168,7 @@ pub enum Rejection {
         action: String,
     },
     /// Revoking the token would lock out all administrators, immediately or once the other tokens expire.
-    #[error("cannot revoke admin token {token}: create another admin token without an expiry first")]
+    #[error("cannot revoke admin token {token}: create another admin token without an expiry or a scope first")]
     LastAdminToken {
         /// The token's id.
         token: String,
