@@ -63,7 +63,8 @@ fn program() -> clap::Command {
     })
 }
 
-/// Exits on a client option, because ignoring `serve --cert FILE` would leave the API without TLS.
+/// Exits with a usage error if the command line has an option that applies only to client commands. Otherwise, an
+/// operator who mistakes `--cert` for `--tls-cert-file` would start the API without TLS.
 fn reject_client_options(matches: &ArgMatches) {
     let is_given = |arg: &&Arg| matches.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine);
     if let Some(flag) = Arguments::command().get_arguments().find(is_given).and_then(Arg::get_long) {

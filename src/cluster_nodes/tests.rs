@@ -113,7 +113,7 @@ fn replicas_must_refer_to_a_listed_primary() {
     assert_eq!(reason, format!("line 2: replica {B} refers to unknown primary {C}"));
     let chain = primary(A, 7000, "") + &line(B, "h:1@1", "slave", A, "") + &line(C, "h:2@1", "slave", B, "");
     assert_eq!(parse_error(&chain), format!("line 3: replica {C} replicates {B}, which is not a primary (line 2)"));
-    // A chain occurs briefly after a failover. It is a valid view but cannot be imported.
+    // After a failover, a replica can briefly follow another replica. `view` accepts this, but an import does not.
     let parsed = view(chain.as_bytes(), None).unwrap();
     assert_eq!(parsed.node(&NodeId::new(C).unwrap()).unwrap().role, Role::ReplicaOf(NodeId::new(B).unwrap()));
 }

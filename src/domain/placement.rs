@@ -48,7 +48,7 @@ pub struct Placement {
     pub lower_bound: u32,
     /// Number of shards whose primary changes.
     pub failovers: u32,
-    /// Lower bound on `failovers` for an equally even spread of primaries.
+    /// Lower bound on `failovers` for any plan that spreads the primaries as evenly as this one.
     pub failovers_lower_bound: u32,
     /// Maximum number of nodes of one shard in one zone.
     pub per_zone: u32,

@@ -169,7 +169,8 @@ impl SmallTable {
     }
 }
 
-/// Without the credit for priced slots that fill the freed capacity, the bound would be 5, above the optimum.
+/// A shard that gives up a large slot gains room for slots from other shards. A lower bound that ignored this would be
+/// 5 moves, although 4 suffice.
 #[test]
 fn large_slot_bound_credits_received_slots() {
     let (owners, loads) = ([2, 2, 1, 1, 0, 2, 0, 2], [37, 16, 40, 39, 8, 6, 6, 3]);

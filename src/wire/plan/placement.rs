@@ -37,7 +37,7 @@ pub struct PlacementView {
     pub lower_bound: u32,
     /// Number of shards that change primary.
     pub failovers: u32,
-    /// Lower bound on `failovers` for an equally even spread of primaries.
+    /// Lower bound on `failovers` for any plan that spreads the primaries as evenly as this one.
     pub failovers_lower_bound: u32,
     /// Maximum number of a shard's nodes in one zone.
     pub per_zone: u32,
