@@ -46,8 +46,8 @@ pub struct Config {
     pub fast_lan: bool,
     /// Treat requests without a token as admin.
     pub insecure_dev: bool,
-    /// The first admin token, if the operator supplied one.
-    pub initial_admin_token: Option<Bearer>,
+    /// The source of the first admin token.
+    pub initial_admin_token: InitialToken,
     /// File for a generated first admin token. `None` prints it to stderr.
     pub admin_token_file: Option<PathBuf>,
     /// The lowest severity that is logged.
@@ -62,6 +62,17 @@ pub struct Config {
     pub redis: RedisTable,
     /// Where to send notifications.
     pub webhook: Option<WebhookConfig>,
+}
+
+/// The source of a new group's first admin token.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum InitialToken {
+    /// The first leader generates the token.
+    Generated,
+    /// The operator supplied the token.
+    Supplied(Bearer),
+    /// The configured file does not exist, and the member already has a store.
+    Missing(PathBuf),
 }
 
 /// How to join a group.
@@ -99,7 +110,7 @@ impl Config {
         if let Some(path) = &args.admin_token_file {
             check_admin_token_file(path, &data_dir, join.is_some())?;
         }
-        let initial_admin_token = initial_admin_token(&args)?;
+        let initial_admin_token = initial_admin_token(&args, &data_dir)?;
         Ok(Self {
             data_dir,
             listen,
@@ -238,15 +249,19 @@ fn check_secret_files(args: &ServeArgs) -> Result<(), ConfigError> {
     Ok(())
 }
 
-fn initial_admin_token(args: &ServeArgs) -> Result<Option<Bearer>, ConfigError> {
-    let Some(path) = &args.initial_admin_token_file else { return Ok(None) };
+fn initial_admin_token(args: &ServeArgs, data_dir: &Path) -> Result<InitialToken, ConfigError> {
+    let Some(path) = &args.initial_admin_token_file else { return Ok(InitialToken::Generated) };
     if args.admin_token_file.is_some() {
         return Err(inconsistent("--initial-admin-token-file and --admin-token-file are mutually exclusive"));
+    }
+    // An unusable store is reported when it is opened.
+    if matches!(path.try_exists(), Ok(false)) && !matches!(raft::has_member(data_dir), Ok(false)) {
+        return Ok(InitialToken::Missing(path.clone()));
     }
     let invalid = |reason: &str| inconsistent(format!("--initial-admin-token-file {}: {reason}", path.display()));
     let text = std::fs::read_to_string(path).map_err(|error| invalid(&error.to_string()))?;
     let expected = "expected sk_first_ and 32 to 256 letters or digits, such as sk_first_$(openssl rand -hex 32)";
-    Bearer::read_initial(text.trim()).map(Some).ok_or_else(|| invalid(expected))
+    Bearer::read_initial(text.trim()).map(InitialToken::Supplied).ok_or_else(|| invalid(expected))
 }
 
 fn check_admin_token_file(path: &Path, data_dir: &Path, joins: bool) -> Result<(), ConfigError> {

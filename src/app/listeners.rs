@@ -12,6 +12,7 @@ use tokio::sync::watch;
 
 use super::config::Config;
 use super::descriptors;
+use crate::controller::Controller;
 use crate::raft::OpenError;
 use crate::server::listener::{self, Limits};
 use crate::tls::{Tls, TlsConfig};
@@ -46,8 +47,15 @@ impl Listener {
     }
 
     /// Serves `router` and reloads the certificate until `stopping` becomes true.
-    pub async fn serve(self, router: Router, stopping: watch::Receiver<bool>) {
-        let reloading = self.tls.clone().map(|tls| tokio::spawn(tls.watch()));
+    pub async fn serve(self, router: Router, controller: Controller, stopping: watch::Receiver<bool>) {
+        let reloading = self.tls.clone().map(|tls| {
+            let is_peer = tls.is_mutual();
+            // The address comes from the membership, because `member update` does not change the configuration.
+            tokio::spawn(tls.watch(move || {
+                let status = is_peer.then(|| controller.status())?;
+                status.members.into_iter().find_map(|(id, address)| (id == status.id).then_some(address))
+            }))
+        });
         listener::serve_with_tls(self.socket, self.tls, router, self.limits, wait_for_stop(stopping)).await;
         if let Some(task) = reloading {
             task.abort();

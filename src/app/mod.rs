@@ -17,7 +17,7 @@ mod sample;
 mod webhook;
 
 pub use args::{DevArgs, LogFormat, LogLevel, ServeArgs, TetherArgs};
-pub use config::{Config, JoinConfig};
+pub use config::{Config, InitialToken, JoinConfig};
 pub use recovery::{ForceNewGroupArgs, RestoreArgs, force_new_group, inspect, restore};
 pub use redis::RedisTable;
 pub use redis_servers::tether;

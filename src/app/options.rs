@@ -53,9 +53,19 @@ pub(super) fn resolve(matches: &ArgMatches) -> Result<(ServeArgs, Table), Config
     let explicit = keys(&parser).filter_map(|arg| {
         let values = explicit_values(&merged, arg);
         let text = values.join(OsStr::new(",")).to_string_lossy().into_owned();
+        let text = if arg.get_id() == "webhook_url" { redact_url(text) } else { text };
         (!values.is_empty()).then(|| (arg.get_id().to_string(), Value::String(text)))
     });
     Ok((ServeArgs { redis: file.redis, ..args }, explicit.collect()))
+}
+
+/// Keeps only the origin, because chat tools put their credentials in the rest of the URL.
+fn redact_url(text: String) -> String {
+    match reqwest::Url::parse(&text).map(|url| url.origin().ascii_serialization()) {
+        Ok(origin) if origin == text => text,
+        Ok(origin) => format!("{origin}/REDACTED"),
+        Err(_) => "REDACTED".to_owned(),
+    }
 }
 
 fn keys(parser: &Command) -> impl Iterator<Item = &Arg> {

@@ -24,7 +24,7 @@ use crate::raft::{self, OpenError, Raft, Tuning};
 use crate::server::{self, ServerConfig, listener};
 
 use super::args::DevArgs;
-use super::config::{Config, is_special};
+use super::config::{Config, InitialToken, is_special};
 use super::dev_welcome::print_banner;
 use super::listeners::{Listener, wait_for_stop};
 use super::options;
@@ -142,9 +142,10 @@ async fn run_controller(
         tasks.push(executor::spawn(controller.clone(), drivers, stopping.clone()));
     }
     let (stop_peers, peers_stopping) = watch::channel(false);
+    let peer_controller = controller.clone();
     let mut peers = runtimes.raft.spawn(async move {
         match peer_listener {
-            Some(listener) => listener.serve(peers, peers_stopping).await,
+            Some(listener) => listener.serve(peers, peer_controller, peers_stopping).await,
             None => wait_for_stop(peers_stopping).await,
         }
     });
@@ -152,7 +153,7 @@ async fn run_controller(
     let server_config =
         ServerConfig { insecure_dev: config.insecure_dev, public_url, api_tls, peer_tls, ..ServerConfig::default() };
     let router = server::router(controller.clone(), server_config);
-    tasks.push(tokio::spawn(api_listener.serve(router, stopping)));
+    tasks.push(tokio::spawn(api_listener.serve(router, controller.clone(), stopping)));
     info!(%address, "serving");
 
     let end = tokio::select! {
@@ -267,11 +268,26 @@ async fn join(config: &Config) -> anyhow::Result<Option<raft::Join>> {
     }))
 }
 
-/// Creates the default cluster and first admin token of a new group. Returns once the group is initialized.
+/// Creates the default cluster and first admin token of a new group.
 async fn bootstrap(controller: &Controller, config: &Config, address: SocketAddr) {
+    if let InitialToken::Missing(path) = &config.initial_admin_token {
+        // A member has a store before its group first forms. Bootstrapping now would generate a token and log it.
+        while controller.linearize().await.is_err() {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        if !controller.is_bootstrapped() {
+            let path = path.display();
+            error!(%path, "cannot bootstrap the group: restore the initial admin token file and restart this member");
+        }
+        return;
+    }
+    let admin_token = match &config.initial_admin_token {
+        InitialToken::Supplied(token) => Some(token.clone()),
+        _ => None,
+    };
     let driver = if config.seed.is_some() { DriverKind::Redis } else { DriverKind::Flip };
     let policy = Policy { author_may_approve: config.insecure_dev, ..Policy::default_for(driver) };
-    let first = BootstrapConfig { driver, policy, admin_token: config.initial_admin_token.clone() };
+    let first = BootstrapConfig { driver, policy, admin_token };
     if let Err(error) = controller.bootstrap(&first, |token| publish_admin_token(config, token)).await {
         error!(%error, "bootstrap failed");
     }

@@ -102,7 +102,7 @@ impl Controller {
     }
 
     /// Returns whether a cluster was ever created.
-    fn is_bootstrapped(&self) -> bool {
+    pub(crate) fn is_bootstrapped(&self) -> bool {
         self.read(|state| state.generation_high.0 > 0)
     }
 

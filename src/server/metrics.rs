@@ -268,10 +268,12 @@ struct CertificateCollector([(&'static str, Option<Arc<Tls>>); 2]);
 
 impl Collector for CertificateCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
-        let times = self.0.iter().filter_map(|(listener, tls)| {
-            Some((vec![("listener", (*listener).to_owned())], u64::try_from(tls.as_ref()?.expires_at()).ok()?))
-        });
-        let help = "Unix time at which the certificate chain in use expires";
+        let chains = self.0.iter().filter_map(|(listener, tls)| Some((*listener, tls.as_ref()?.expires_at())));
+        let ca = self.0.iter().find_map(|(_, tls)| Some(("peer-ca", tls.as_ref()?.ca_expires_at()?)));
+        let times = chains
+            .chain(ca)
+            .filter_map(|(listener, time)| Some((vec![("listener", listener.to_owned())], u64::try_from(time).ok()?)));
+        let help = "Unix time at which the certificate chain or peer CA in use expires";
         gauges(&mut encoder, "slotkeeper_tls_certificate_expiry_timestamp_seconds", help, times)
     }
 }

@@ -61,7 +61,9 @@ pub(super) struct Credentials {
     pub server: Arc<ServerConfig>,
     /// Trusts only the peer CAs.
     pub client: Arc<ClientConfig>,
+    leaf: CertificateDer<'static>,
     pub expires_at: i64,
+    pub ca_expires_at: Option<i64>,
     pub reloads: u64,
 }
 
@@ -84,10 +86,9 @@ impl Credentials {
 
         let mut roots = RootCertStore::empty();
         let mut verifier = WebPkiClientVerifier::no_client_auth();
+        let mut ca_expires_at = None;
         if let Some(ca_file) = &config.peer_ca_file {
-            for authority in parse_certificates(ca_file, &files.peer_ca)? {
-                roots.add(authority).map_err(|error| invalid(ca_file, error))?;
-            }
+            ca_expires_at = Some(add_authorities(&mut roots, ca_file, &files.peer_ca)?);
             let builder = WebPkiClientVerifier::builder(Arc::new(roots.clone()));
             verifier = builder.build().map_err(|error| invalid(ca_file, error))?;
             // A certificate that the other members reject would cut this member off from its group.
@@ -95,6 +96,8 @@ impl Credentials {
             verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()).map_err(|error| {
                 invalid(cert_file, format!("verification against the CAs in {} failed: {error}", ca_file.display()))
             })?;
+        } else {
+            check_server_usage(&chain[0]).map_err(|reason| invalid(cert_file, reason))?;
         }
         let mut server = ServerConfig::builder().with_client_cert_verifier(verifier).with_cert_resolver(key.clone());
         let mut client = ClientConfig::builder().with_root_certificates(roots).with_client_cert_resolver(key);
@@ -104,8 +107,43 @@ impl Credentials {
             server.send_tls13_tickets = 0;
             client.resumption = Resumption::disabled();
         }
-        Ok(Self { files, server: Arc::new(server), client: Arc::new(client), expires_at, reloads })
+        let leaf = chain[0].clone();
+        Ok(Self { files, server: Arc::new(server), client: Arc::new(client), leaf, expires_at, ca_expires_at, reloads })
     }
+
+    /// Checks that peers that connect to `address` (`HOST:PORT`) accept the certificate's names.
+    pub fn check_address(&self, cert_file: &Path, address: &str) -> Result<(), TlsError> {
+        let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+        let leaf = ParsedCertificate::try_from(&self.leaf).map_err(|error| invalid(cert_file, error))?;
+        if ServerName::try_from(host).is_ok_and(|name| verify_server_name(&leaf, &name).is_ok()) {
+            return Ok(());
+        }
+        Err(invalid(cert_file, format!("not valid for this member's peer address; issue a certificate for {host}")))
+    }
+}
+
+/// Adds the CAs that have not expired, because rustls ignores the validity period of a root. Returns their earliest
+/// expiry time in Unix seconds.
+fn add_authorities(roots: &mut RootCertStore, path: &Path, pem: &[u8]) -> Result<i64, TlsError> {
+    let mut expiry_times = Vec::new();
+    for der in parse_certificates(path, pem)? {
+        let not_after = parse_x509_certificate(&der).map_err(|error| invalid(path, error))?.1.validity().not_after;
+        if ASN1Time::now() <= not_after {
+            roots.add(der).map_err(|error| invalid(path, error))?;
+            expiry_times.push(not_after.timestamp());
+        }
+    }
+    expiry_times.into_iter().min().ok_or_else(|| invalid(path, "every CA certificate has expired; replace the CA"))
+}
+
+/// Clients accept a certificate that has no extended key usage, or one that lists `serverAuth`.
+fn check_server_usage(der: &CertificateDer<'_>) -> Result<(), String> {
+    let (_, certificate) = parse_x509_certificate(der).map_err(|error| format!("invalid certificate: {error}"))?;
+    let usage = certificate.extended_key_usage().map_err(|error| format!("invalid certificate: {error}"))?;
+    if usage.is_some_and(|usage| !usage.value.server_auth) {
+        return Err("not a server certificate: its extended key usage must list serverAuth".to_owned());
+    }
+    Ok(())
 }
 
 /// Returns at least one certificate.

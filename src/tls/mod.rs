@@ -44,6 +44,11 @@ impl Tls {
         self.current.load().expires_at
     }
 
+    /// Returns the earliest expiry time of the trusted peer CAs, in Unix seconds. `None` without mutual TLS.
+    pub fn ca_expires_at(&self) -> Option<i64> {
+        self.current.load().ca_expires_at
+    }
+
     /// Returns the number of successful reloads.
     pub fn reloads(&self) -> u64 {
         self.current.load().reloads
@@ -76,13 +81,17 @@ impl Tls {
     }
 
     /// Reloads the files whenever their contents change. Never returns.
-    pub async fn watch(self: Arc<Self>) {
+    ///
+    /// A new certificate must be valid for the `HOST:PORT` that `peer_address` returns, if any.
+    pub async fn watch(self: Arc<Self>, peer_address: impl Fn() -> Option<String> + Send) {
         let mut last_error = None;
         loop {
             tokio::time::sleep(RELOAD_INTERVAL).await;
-            let tls = Arc::clone(&self);
+            let (tls, address) = (Arc::clone(&self), peer_address());
             // Invalid files are tried again, because a certificate can be installed before its validity period.
-            let Ok(outcome) = tokio::task::spawn_blocking(move || tls.reload()).await else { continue };
+            let Ok(outcome) = tokio::task::spawn_blocking(move || tls.reload(address.as_deref())).await else {
+                continue;
+            };
             let error = outcome.err();
             if let Some(error) = error.as_ref().filter(|_| error != last_error) {
                 error!(%error, "failed to reload TLS files; the previous certificate stays in use");
@@ -91,10 +100,14 @@ impl Tls {
         }
     }
 
-    fn reload(&self) -> Result<(), TlsError> {
+    fn reload(&self, peer_address: Option<&str>) -> Result<(), TlsError> {
         let (files, current) = (PemFiles::read(&self.config)?, self.current.load_full());
         if files != current.files {
-            self.current.store(Arc::new(Credentials::new(&self.config, files, current.reloads + 1)?));
+            let next = Credentials::new(&self.config, files, current.reloads + 1)?;
+            if let Some(address) = peer_address {
+                next.check_address(&self.config.cert_file, address)?;
+            }
+            self.current.store(Arc::new(next));
             info!(file = %self.config.cert_file.display(), expires_at = self.expires_at(), "reloaded TLS files");
         }
         Ok(())

@@ -68,7 +68,7 @@ class Packages(unittest.TestCase):
             return workstation.sh(f"promtool query instant http://localhost:9090 '{query}'").count("=>")
 
         eventually(lambda: count("slotkeeper_raft_has_leader == 1") == 3)
-        self.assertEqual(count("slotkeeper_tls_certificate_expiry_timestamp_seconds"), 6)
+        self.assertEqual(count("slotkeeper_tls_certificate_expiry_timestamp_seconds"), 9)
         self.assertTrue(json.loads(workstation.sh("curl -f localhost:9090/api/v1/rules"))["data"]["groups"])
         eventually(lambda: count("ALERTS") == 0)
         with self.assertRaisesRegex(AssertionError, "error: 401"):

@@ -87,3 +87,11 @@ fn invalid_options_exit_with_code_2() {
         assert!(run.code == 2 && run.stderr.contains(error), "{flags:?} {file}: {}", run.stderr);
     }
 }
+
+#[test]
+fn print_config_redacts_the_webhook_url() {
+    for (url, printed) in [("https://user:secret@a/secret?secret", "https://a/REDACTED"), ("a/secret", "REDACTED")] {
+        let run = serve(&["--print-config", "--webhook-url", url], None, "");
+        assert_eq!(run.stdout, format!("webhook_url = \"{printed}\"\n"));
+    }
+}

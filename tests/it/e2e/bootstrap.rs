@@ -132,3 +132,52 @@ async fn malformed_initial_token_exits_with_code_2() {
         assert!(log.contains("admin.token: expected sk_first_") && !log.contains("0123456789"), "{log}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_new_member_needs_the_initial_token_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let tls = dir.path().join("tls");
+    generate_certificates(&tls, &[]);
+    let mut member = start_member(dir.path(), "data", &[]);
+    member.ready().await;
+    member.terminate();
+    std::fs::remove_file(dir.path().join("admin.token")).unwrap();
+    member.start();
+    member.ready().await;
+    member.terminate();
+
+    std::fs::remove_dir_all(dir.path().join("data")).unwrap();
+    member.start();
+    assert_eq!(wait_for_exit(&mut member).await, 2);
+    assert!(member.log_text().contains("admin.token: No such file"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn token_file_deleted_before_the_group_forms_does_not_generate_a_token() {
+    let dir = tempfile::tempdir().unwrap();
+    let tls = dir.path().join("tls");
+    generate_certificates(&tls, &[]);
+    let peers = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
+    let list = format!("1={},2={}", peers[0], peers[1]);
+    let mut members = Vec::new();
+    for (id, peer) in ["1", "2"].into_iter().zip(&peers) {
+        let variables =
+            [("SLOTKEEPER_MEMBER_ID", id), ("SLOTKEEPER_PEER_LISTEN", peer), ("SLOTKEEPER_INITIAL_MEMBERS", &list)];
+        let mut member = start_member(dir.path(), id, &variables);
+        wait_for_log(&member, "serving").await;
+        member.terminate();
+        members.push(member);
+    }
+    std::fs::remove_file(dir.path().join("admin.token")).unwrap();
+    members.iter_mut().for_each(Member::start);
+    for member in &members {
+        wait_for_log(member, "restore the initial admin token file").await;
+    }
+    members.iter_mut().for_each(Member::kill_9);
+    write_secret(&dir.path().join("admin.token"), ADMIN_TOKEN);
+    members.iter_mut().for_each(Member::start);
+    for member in &members {
+        member.ready().await;
+        assert!(!member.log_text().contains("sk_first"));
+    }
+}

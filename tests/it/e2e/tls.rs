@@ -191,6 +191,7 @@ async fn unusable_files_exit_with_code_2_and_are_named() {
         ("server", expired.clone(), "server.pem: the certificate \"CN=rcgen self signed cert\" expired"),
         ("peer", expired, "peer.pem: the certificate \"CN=rcgen self signed cert\" expired"),
         ("server", [read(&tls, "server.pem"), String::new()], "server.key: expected an unencrypted private key"),
+        ("server", issue(&tls, "localhost", &[ClientAuth], 2100), "server.pem: not a server certificate"),
         ("peer", issue(&tls, "localhost", &[ClientAuth], 2100), "peer.pem: not a peer certificate"),
         ("peer", issue(&other, "localhost", PEER, 2100), "peer.pem: verification against the CAs"),
     ] {
@@ -270,4 +271,52 @@ fn cert_generate_changes_nothing_on_bad_input() {
         assert!(output.status.code() == Some(2) && stderr.contains(error), "{flag}: {stderr}");
     }
     assert_eq!((dir.path().read_dir().unwrap().count(), &*read(dir.path(), "server.key")), (1, "from another CA"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn renewal_that_omits_the_peer_address_is_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let tls = dir.path().join("tls");
+    generate_certificates(&tls, &[]);
+    install(&tls, "peer", &issue(&tls, "127.0.0.2", PEER, 2100));
+    let peer = format!("127.0.0.2:{}", free_port());
+    let member = start_member(dir.path(), "data", &[("SLOTKEEPER_PEER_LISTEN", &peer)]);
+    member.ready().await;
+    generate_certificates(&tls, &[]);
+    wait_for_log(&member, "issue a certificate for 127.0.0.2").await;
+    let client = client(&read(&tls, "ca.pem"), Some(issue(&tls, "localhost", PEER, 2100)));
+    assert!(reaches_peer_api(&client, &peer).await);
+
+    generate_certificates(&tls, &["--host", "127.0.0.2"]);
+    eventually("the reload", || async { (expiry(&member, "peer").await < YEAR_2100).then_some(()) }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ca_expiry_is_exported_and_an_expired_ca_is_not_trusted() {
+    let dir = tempfile::tempdir().unwrap();
+    let tls = dir.path().join("tls");
+    generate_certificates(&tls, &[]);
+    let old = dir.path().join("old");
+    generate_certificates(&old, &[]);
+    let ca = |ca_dir: &Path, year: i32| {
+        let mut ca = CertificateParams::default();
+        ca.distinguished_name.push(DnType::CommonName, "slotkeeper trial CA");
+        ca.not_after = date_time_ymd(year, 1, 1);
+        ca.self_signed(&KeyPair::from_pem(&read(ca_dir, "ca.key")).unwrap()).unwrap().pem()
+    };
+    write_secret(&tls.join("ca.pem"), &ca(&tls, 2001));
+    let peer = format!("127.0.0.1:{}", free_port());
+    let mut member = start_member(dir.path(), "data", &[("SLOTKEEPER_PEER_LISTEN", &peer)]);
+    assert_eq!(wait_for_exit(&mut member).await, 2);
+    assert!(member.log_text().contains("ca.pem: every CA certificate has expired"));
+
+    let bundle = [ca(&tls, 2200), ca(&tls, 2100), ca(&old, 2001)].concat();
+    write_secret(&tls.join("ca.pem"), &bundle);
+    member.start();
+    member.ready().await;
+    assert_eq!(expiry(&member, "peer-ca").await, YEAR_2100);
+    for (ca_dir, is_trusted) in [(&tls, true), (&old, false)] {
+        let client = client(&bundle, Some(issue(ca_dir, "localhost", PEER, 2100)));
+        assert_eq!(reaches_peer_api(&client, &peer).await, is_trusted);
+    }
 }
