@@ -142,7 +142,9 @@ impl Controller {
             if let plan @ Some(_) = duplicate {
                 return Ok(ChangeResult { receipt: None, cluster: before, version, plan, no_plan_reason: None });
             }
-            let settles = prepared.draft.plan.is_none() && propose.as_ref().is_some_and(is_exact);
+            let settles = prepared.draft.plan.is_none()
+                && propose.as_ref().is_some_and(is_exact)
+                && !prepared.after.has_unfinished_drain();
             let empty = prepared.is_empty() && (!settles || before.undo.is_empty());
             let PreparedChange { changes, after, draft } = prepared;
             let (plan, no_plan_reason) = (draft.plan.map(Arc::new), draft.no_plan_reason);

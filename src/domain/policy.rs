@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{DriverKind, Invalid, Limits, PlanBody};
+use super::{ActionKind, DriverKind, Invalid, Limits, PlanBody};
 
 /// The approval rules and rollout limits of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -13,7 +13,7 @@ pub struct Policy {
     pub author_may_approve: bool,
     /// How long a proposal waits before it expires, 1 s ..= 30 days.
     pub ttl_ms: u64,
-    /// Plans that move or repair at most this many slots need no approval. Promotions count as zero slots.
+    /// Plans that move or repair at most this many slots need no approval. See [`Policy::is_small`].
     pub auto_approve_max_slots: Option<u32>,
     /// Upper limits for rollouts.
     pub limits: Limits,
@@ -21,9 +21,14 @@ pub struct Policy {
 
 impl Policy {
     /// Whether a plan is small enough to need no approval.
+    ///
+    /// A promotion counts as zero slots if the driver can verify the replica. Otherwise it could redirect a whole shard
+    /// to any host, so the plan is never small.
     #[must_use]
-    pub fn is_small(&self, body: &PlanBody) -> bool {
-        self.auto_approve_max_slots.is_some_and(|limit| body.touched() <= limit as usize)
+    pub fn is_small(&self, body: &PlanBody, driver: DriverKind) -> bool {
+        let promotes = body.actions.iter().any(|action| matches!(action.kind, ActionKind::Promote { .. }));
+        (!promotes || driver.capabilities().observes_nodes)
+            && self.auto_approve_max_slots.is_some_and(|limit| body.touched() <= limit as usize)
     }
 
     /// Returns the default policy: one approval by someone other than the author, a 24 h TTL and the driver's default

@@ -10,7 +10,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{Change, Cluster, PlanRecord};
-use crate::domain::{Address, NodeId, NodeState, PrincipalName, Shard, ShardId, SharedMap, SlotRange, SlotSet, Weight};
+use crate::domain::{
+    Address, NodeId, NodeState, PrincipalName, Shard, ShardId, ShardState, SharedMap, SlotRange, SlotSet, Weight,
+};
 
 /// The values that a cluster's pending changes replaced. Every entry refers to an existing node or shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,6 +85,13 @@ impl Cluster {
             to: ShardSettings::from(&self.shards[shard].value),
         });
         added.chain(states).chain(settings).collect()
+    }
+
+    /// Whether a pending change affects a node of a draining shard that still owns slots, such as pinned ones.
+    #[must_use]
+    pub fn has_unfinished_drain(&self) -> bool {
+        let mut shards = self.undo.states.keys().filter_map(|node| self.shards.containing(node));
+        shards.any(|id| self.shards[id].value.state == ShardState::Draining && self.table.count_of(id) > 0)
     }
 
     /// Returns the requests that restore what the abort of a plan discarded. Skips the nodes and settings that were

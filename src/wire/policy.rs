@@ -20,8 +20,8 @@ pub struct PolicyBody {
     #[serde(rename = "ttl", with = "crate::wire::duration")]
     #[schema(value_type = schema::DurationText)]
     pub ttl_ms: u64,
-    /// Plans that move or repair at most this many slots are approved automatically. Promotions count as zero slots.
-    /// `null` disables automatic approval.
+    /// Plans that move or repair at most this many slots are approved automatically. A promotion counts as zero slots
+    /// with the `redis` driver, and needs a review with the others. `null` disables automatic approval.
     pub auto_approve_max_slots: Option<u32>,
     /// Rollout limits.
     pub limits: LimitsView,
@@ -78,8 +78,8 @@ pub struct PolicyPatch {
     #[serde(rename = "ttl", with = "crate::wire::duration::option")]
     #[schema(value_type = Option<schema::DurationText>)]
     pub ttl_ms: Option<u64>,
-    /// Plans that move or repair at most this many slots are approved automatically. Promotions count as zero slots.
-    /// `null` disables automatic approval.
+    /// Plans that move or repair at most this many slots are approved automatically. A promotion counts as zero slots
+    /// with the `redis` driver, and needs a review with the others. `null` disables automatic approval.
     #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u32>)]
     pub auto_approve_max_slots: Option<Option<u32>>,

@@ -79,7 +79,7 @@ pub fn draft(
         reverts: propose.reverts.is_some(),
         facts,
     });
-    let auto_approved = cluster.policy.is_small(&body) && !checks.iter().any(|check| check.needs_ack);
+    let auto_approved = cluster.policy.is_small(&body, cluster.driver) && !checks.iter().any(|check| check.needs_ack);
     let plan = Plan {
         id: new_plan_id(cluster, changes, random),
         supersedes: propose.supersedes.clone().or_else(|| Some(cluster.open_plan()?.plan.id.clone())),

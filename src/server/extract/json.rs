@@ -29,6 +29,9 @@ pub fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
             "trailing characters" | "trailing comma" => "has too many elements",
             reason => reason,
         };
+        // A value's own error can start with the name of the field.
+        let prefix = format!("{}: ", path.rsplit('.').next().unwrap_or_default());
+        let reason = reason.strip_prefix(&prefix).unwrap_or(reason);
         ApiError::invalid(field(&path, &message), &describe_integer_type(reason))
     })
 }

@@ -38,7 +38,11 @@ pub(super) fn resolve_pending(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEv
 /// Whether undoing the change would drop a copy of data or contradict the completed actions of an aborted rollout.
 fn has_taken_effect(cluster: &Cluster, change: &PendingChange, owners: &BTreeSet<&ShardId>, aborted: bool) -> bool {
     match change {
-        PendingChange::AddNode { shard, .. } => owners.contains(shard),
+        PendingChange::AddNode { node, shard, .. } => {
+            let is_cache_replica =
+                !cluster.driver.capabilities().moves_data && cluster.shards[shard].value.primary != *node;
+            owners.contains(shard) && (aborted || !is_cache_replica)
+        }
         PendingChange::SetState { node, to, .. } if aborted => {
             let shard = &cluster.shard_of(node).expect("every node is in a shard").value;
             let is_replaced = shard.state == ShardState::Active && shard.primary != *node;

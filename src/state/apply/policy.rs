@@ -8,7 +8,7 @@ pub(super) fn check_policy(cluster: &Cluster, plan: &Plan) -> Result<bool, Rejec
     let policy = &cluster.policy;
     check_limits(&plan.limits, &policy.limits)?;
     let clean = plan.checks.iter().all(|check| !check.needs_ack && check.level != CheckLevel::Fail);
-    let small = policy.is_small(&plan.body) && !plan.checks.iter().any(|check| check.needs_ack);
+    let small = policy.is_small(&plan.body, cluster.driver) && !plan.checks.iter().any(|check| check.needs_ack);
     if plan.approvals_required > 2 || (plan.approvals_required < policy.approvals && !small) {
         let reason = format!("is {}, but the policy requires {}", plan.approvals_required, policy.approvals);
         return Err(Rejection::invalid("approvals_required", &reason));

@@ -129,3 +129,57 @@ async fn operator_cannot_redirect_a_serving_node() {
     member.token.clear();
     assert_eq!(cli_json(&member, &set)["node"]["host"], "elsewhere");
 }
+
+/// Starts a `flip` cluster whose only node is `a`.
+async fn start_cache(dir: &std::path::Path) -> Member {
+    let member = Member::dev(dir);
+    member.ready().await;
+    member.cli_ok(&["cluster", "configure", "--driver", "flip"]);
+    set_limits(&member, json!({"slots_per_move": 1024, "slots_per_second": null})).await;
+    let plan = propose(&member, json!({"add": [{"name": "a", "host": "cache", "port": 1}]})).await;
+    approve_and_start(&member, &member, &show(&member, &plan).await).await;
+    wait_for_state(&member, &plan, "succeeded").await;
+    member
+}
+
+async fn propose_new_primary(member: &Member) -> Value {
+    propose(member, json!({"add": [{"host": "elsewhere", "port": 1, "replica_of": "a"}], "drain": ["a"]})).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rejection_removes_a_new_cache_replica() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = start_cache(dir.path()).await;
+    let before = topology(&member).await;
+    reject(&member, &propose_new_primary(&member).await).await;
+    assert_eq!(topology(&member).await["shards"], before["shards"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unverified_promotion_is_not_approved_automatically() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = start_cache(dir.path()).await;
+    member.cli_ok(&["cluster", "configure", "--auto-approve-max-slots", "1"]);
+    assert_eq!(propose_new_primary(&member).await["state"], "proposed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pins_do_not_make_an_unapproved_drain_final() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = start(dir.path()).await;
+    let before = topology(&member).await;
+    let plan = drain(&member).await;
+    member.cli_ok(&["shard", "set", FIRST, "--pin", "0-5460"]);
+    reject(&member, &plan).await;
+    assert_eq!(topology(&member).await["shards"], before["shards"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn invalid_host_is_named_once_and_changes_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = start(dir.path()).await;
+    let before = topology(&member).await;
+    let problem = member.post(&format!("{CLUSTER}/nodes"), json!({"host": "a b", "port": 1})).await.expect(422);
+    assert_eq!(problem["detail"], r#"host: "a b" is neither a host name nor an IP address"#);
+    assert_eq!(topology(&member).await, before);
+}
