@@ -79,14 +79,13 @@ async fn rollback_keeps_drains_completed_by_an_earlier_plan() {
 }
 
 #[tokio::test]
-async fn rollback_undrains_a_primary_and_keeps_its_new_replica() {
+async fn rollback_undrains_a_primary_and_removes_its_new_cache_replica() {
     let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
     let replica = Change::AddNode { node: node("replica", 7400), place: Place::ReplicaOf { shard: id("a") } };
     let plan = fixture.rolled_back(vec![replica, drain("node-a")]).await;
-    assert_eq!(fixture.discarded(&plan), ["drain node node-a"]);
-    for node in ["node-a", "replica"] {
-        assert_eq!(fixture.cluster().nodes[&id::<NodeId>(node)].value.state, NodeState::Active);
-    }
+    assert_eq!(fixture.discarded(&plan), ["add node replica at 10.0.0.1:7400 to shard a", "drain node node-a"]);
+    assert_eq!(fixture.cluster().nodes[&id::<NodeId>("node-a")].value.state, NodeState::Active);
+    assert!(!fixture.cluster().nodes.contains_key(&id::<NodeId>("replica")));
 }
 
 #[tokio::test]
