@@ -275,8 +275,9 @@ fn members(lines: &Lines, is_live: bool) -> Result<(BTreeMap<&NodeId, Member<'_>
                 continue;
             }
             (Role::ReplicaOf(primary), Health::Suspected) if is_live => {
-                notes
-                    .push(format!("replica {id} of {primary} is marked {flag}: imported as active; run cluster check"));
+                notes.push(format!(
+                    "replica {id} of {primary} is marked {flag}: imported as active; run `cluster check`"
+                ));
                 NodeState::Active
             }
             (Role::ReplicaOf(primary), Health::Suspected | Health::Failed) => {

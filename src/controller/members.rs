@@ -169,7 +169,7 @@ impl Controller {
         let invited = self.invited().into_iter().find(|(_, invited)| by.token.as_ref() == Some(&invited.token));
         let Some((id, Invited { address, .. })) = invited else {
             return Err(
-                Rejection::conflict("this token has no pending invitation: run member add for a new one").into()
+                Rejection::conflict("this token has no pending invitation: run `member add` for a new one").into()
             );
         };
         self.group().change_group(GroupChange::AddLearner { id, address: address.clone() }).await?;

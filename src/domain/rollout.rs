@@ -298,12 +298,14 @@ impl Rollout {
     pub fn effective_cause(&self) -> Option<Cause> {
         if self.restored {
             let message = "the controller state was restored; the rollout is suspended until an operator resumes it";
-            let hint = "compare the nodes with the slot table (cluster check), then rollout resume or rollout abort";
+            let hint = "compare the nodes with the slot table (`cluster check`), then run `rollout resume` or run \
+                `rollout abort`";
             return Some(Cause::new(CauseCode::Restored, message).with_hint(hint));
         }
         if let (RolloutState::Blocked, Some(ack)) = (self.state, self.data_loss.required_ack()) {
             let hint = format!(
-                "check the keys in these slots and fix the cause, then rollout resume --ack {ack} or rollout abort"
+                "check the keys in these slots and fix the cause, then run `rollout resume --ack {ack}` or run \
+                 `rollout abort`"
             );
             return Some(self.data_loss.summary().with_hint(hint));
         }

@@ -307,8 +307,8 @@ impl RolloutRunner {
             && let Ok(id) = action.parse::<ActionId>()
         {
             warn!(cluster = %self.cluster, %action, %error, "action cannot begin; deferring it");
-            let cause =
-                Cause::new(CauseCode::ActionRejected, reason).with_hint("rollout abort, then plan refresh PLAN");
+            let cause = Cause::new(CauseCode::ActionRejected, reason)
+                .with_hint("run `rollout abort`, then run `plan refresh PLAN`");
             local.defer(id, cause.for_action(id), self.now_ms());
             return WaitFor::Nothing;
         }
@@ -357,10 +357,13 @@ impl RolloutRunner {
         let (code, context, hint_suffix) = if ending {
             (CauseCode::SlotsOpen, "cannot end the rollout", "; the rollout then ends automatically")
         } else {
-            (CauseCode::VerificationFailed, "final verification failed", ", then rollout resume")
+            (CauseCode::VerificationFailed, "final verification failed", ", then run `rollout resume`")
         };
         let mut cause = error.reason().to_cause(code).context(context);
-        cause.hint.get_or_insert_with(|| "run cluster check and fix what it reports".to_owned()).push_str(hint_suffix);
+        cause
+            .hint
+            .get_or_insert_with(|| "run `cluster check` and fix what it reports".to_owned())
+            .push_str(hint_suffix);
         Verification::Failed(cause)
     }
 

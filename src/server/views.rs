@@ -300,7 +300,7 @@ pub fn nodes(
         let outage = (unavailable > 0).then(|| format!("{unavailable} of {size} nodes are unavailable"));
         let drift = || format!("topology drift detected: {}", others.join(", "));
         let causes: Vec<String> = outage.into_iter().chain((!others.is_empty()).then(drift)).collect();
-        let hint = "run cluster check for details".to_owned();
+        let hint = "run `cluster check` for details".to_owned();
         Some(DriftSummary { cluster, message: causes.join("; "), hint })
     };
     clusters.into_iter().filter_map(summary).collect()

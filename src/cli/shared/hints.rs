@@ -92,12 +92,12 @@ impl fmt::Write for Report {
 fn qualify_commands(hint: &str, global_flags: &str) -> String {
     let words: Vec<&str> = hint.split(' ').collect();
     let is_command = |index: usize| {
-        let group = words[index].trim_start_matches('(');
+        let group = words[index].trim_start_matches(['(', '`']);
         let verb = words.get(index + 1).map_or("", |verb| verb.trim_end_matches(|c: char| !c.is_ascii_alphanumeric()));
         COMMANDS.contains(&(group.to_owned(), verb.to_owned()))
     };
     let word = |(index, word): (usize, &&str)| {
-        let rest = word.trim_start_matches('(');
+        let rest = word.trim_start_matches(['(', '`']);
         let before = &word[..word.len() - rest.len()];
         if is_command(index) { format!("{before}slotkeeper{global_flags} {rest}") } else { (*word).to_owned() }
     };
@@ -120,8 +120,8 @@ mod tests {
     fn only_cli_commands_get_the_global_flags() {
         let hint = "redis-cli --cluster check h:1 (cluster check), then rollout resume; or keep the cluster as it is: rollout abort";
         assert_eq!(
-            qualify_commands("CLUSTER RESET it, then rollout resume", ""),
-            "CLUSTER RESET it, then slotkeeper rollout resume"
+            qualify_commands("CLUSTER RESET it, then run `rollout resume`", ""),
+            "CLUSTER RESET it, then run `slotkeeper rollout resume`"
         );
         assert_eq!(
             qualify_commands(hint, " --cluster b"),

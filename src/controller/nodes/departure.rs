@@ -65,7 +65,7 @@ impl Controller {
         if let Some(report) = report.filter(|report| report.facts.link_up.is_none() && report.facts.keys > 0) {
             let keys = report.facts.keys;
             let reason =
-                format!("{node} cannot leave the cluster: it holds {}; see cluster check", plural(keys, "key"));
+                format!("{node} cannot leave the cluster: it holds {}; run `cluster check`", plural(keys, "key"));
             return Err(Rejection::conflict(reason).into());
         }
         let notes = inspector.nodes().forget(&guard, &topology, &node.id).await?.notes;

@@ -86,7 +86,7 @@ impl Controller {
         }
         if shards > 0 && !driver.capabilities().observes_nodes {
             let reason =
-                format!("cluster {name} uses driver {}: run cluster configure --driver redis first", driver.as_str());
+                format!("cluster {name} uses driver {}: run `cluster configure --driver redis` first", driver.as_str());
             return Err(Rejection::conflict(reason).into());
         }
         let Some(inspector) = self.inspector(DriverKind::Redis) else {
@@ -161,7 +161,8 @@ impl Controller {
         let current = before.shards.values().map(|shard| &before.nodes[&shard.value.primary].value);
         Err(Rejection::conflict(format!(
             "these nodes belong to {origin}, with primaries such as {}; cluster {} has {}: use a node of the same \
-             cluster, or, if most primaries were replaced, run cluster delete, cluster create and cluster import",
+             cluster, or, if most primaries were replaced, run `cluster delete`, `cluster create` and `cluster \
+             import`",
             sample_addresses(imported),
             before.name,
             sample_addresses(current)

@@ -22,7 +22,7 @@ impl Controller {
             // Repeated and invalid requests get their usual result from the state machine.
             let is_new = self.previous_receipt(caller)?.is_none() && self.dry_run_op(caller, op.clone()).is_ok();
             if is_new && let Some(reason) = self.rollback_error(&cluster).await {
-                let hint = "let the rollout finish, or run rollout abort to keep the slots that have moved";
+                let hint = "let the rollout finish, or run `rollout abort` to keep the slots that have moved";
                 return Err(Rejection::conflict(format!("cannot roll back plan {plan}: {reason}; {hint}")).into());
             }
         }

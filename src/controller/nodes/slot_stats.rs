@@ -44,7 +44,7 @@ impl Controller {
         let uncounted = owned.iter().filter(|slot| !sample.keys.contains_key(&slot.get()));
         if let [first, ..] = ranges_of(uncounted).as_slice() {
             let reason =
-                format!("the nodes returned no key counts for some slots, including {first}: run cluster check");
+                format!("the nodes returned no key counts for some slots, including {first}: run `cluster check`");
             return Err(ControlError::Unavailable(reason));
         }
         Ok(LiveSlotStats { taken_at, slots: slots(&sample) })

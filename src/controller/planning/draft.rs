@@ -164,9 +164,9 @@ fn repair(
     if observations.repairs.len() > REPAIRED_MAX {
         let count = observations.repairs.len();
         let reason = format!(
-            "{count} slots need repair, but the limit per plan is {REPAIRED_MAX}: move them back with redis-cli \
-             --cluster reshard (covers only database 0), or import the nodes' slot table \
-             (cluster import --replace --seed HOST:PORT)"
+            "{count} slots need repair, but the limit per plan is {REPAIRED_MAX}: move them back with `redis-cli \
+             --cluster reshard` (covers only database 0), or import the nodes' slot table (`cluster import --replace \
+             --seed HOST:PORT`)"
         );
         return Err(Rejection::conflict(reason).into());
     }
@@ -178,7 +178,7 @@ fn repair(
     let mut body = plan::repair(input, &slots, limits)?;
     let slot_drift = observations.facts.drift.iter().find(|drift| !drift.slots.is_empty());
     if let Some(drift) = slot_drift.filter(|_| body.actions.is_empty()) {
-        body.no_plan_reason = Some(format!("a repair cannot fix this drift, see cluster check: {}", drift.message));
+        body.no_plan_reason = Some(format!("a repair cannot fix this drift: {}; run `cluster check`", drift.message));
     }
     plan::check_repair(input, limits, &body).map_err(ControlError::PlanDefect)?;
     Ok(body)

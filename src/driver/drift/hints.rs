@@ -16,39 +16,41 @@ pub const LAST_COPY: &str = "keep this node, which may have the last copy of its
     or run CLUSTER FAILOVER FORCE at ADDRESS";
 
 /// For a node without slots that was reset or joined another cluster.
-pub const DEPARTED: &str = "node remove ADDRESS; to add it again, run CLUSTER RESET HARD on it, then node add \
-    ADDRESS (with --replica-of for a replica)";
+pub const DEPARTED: &str = "run `node remove ADDRESS`; to add it again, run CLUSTER RESET HARD on it, then run `node \
+    add ADDRESS` (with --replica-of for a replica)";
 
 /// For a node with slots that was reset or joined another cluster.
-pub const RESET: &str = "if the node was reset, add it back with CLUSTER MEET, then run plan create --repair; if it \
-    joined another cluster, run CLUSTER FORGET on every other node and redis-cli --cluster fix HOST:PORT against one \
-    of them (covers only database 0), then cluster import --replace --seed HOST:PORT";
+pub const RESET: &str = "if the node was reset, add it back with CLUSTER MEET, then run `plan create --repair`; if \
+    it joined another cluster, run CLUSTER FORGET on every other node and `redis-cli --cluster fix HOST:PORT` \
+    against one of them (covers only database 0), then run `cluster import --replace --seed HOST:PORT`";
 
 /// For the slots of a lost shard.
-pub const REASSIGN: &str = "plan create, which assigns the slots to other shards without their keys";
+pub const REASSIGN: &str = "run `plan create`, which assigns the slots to other shards without their keys";
 
 /// For open slots of a lost shard, which must be closed before an import.
-pub const CLOSE_AND_IMPORT: &str = "the recorded owner is marked as lost; run redis-cli --cluster fix HOST:PORT \
-    (covers only database 0), then cluster import --replace --seed HOST:PORT";
+pub const CLOSE_AND_IMPORT: &str = "the recorded owner is marked as lost; run `redis-cli --cluster fix HOST:PORT` \
+    (covers only database 0), then run `cluster import --replace --seed HOST:PORT`";
 
 /// For unassigned slots that only an unreachable node claims.
 pub const UNREACHABLE_OWNER: &str = "restore access to the node that owns the slots; if it is permanently lost, \
-    reassign all its slots with redis-cli --cluster fix HOST:PORT --cluster-fix-with-unreachable-masters (covers \
-    only database 0), then run cluster import --replace --seed HOST:PORT";
+    reassign all its slots with `redis-cli --cluster fix HOST:PORT --cluster-fix-with-unreachable-masters` (covers \
+    only database 0), then run `cluster import --replace --seed HOST:PORT`";
 
 /// For slots owned by a node outside the topology. A repair would make that node delete their keys.
-pub const RESHARD_UNKNOWN_NODE: &str = "close any open slots with redis-cli --cluster fix HOST:PORT, then move the \
-    node's slots to their recorded owners with redis-cli --cluster reshard HOST:PORT (both cover only database 0); \
-    or, with no slot open, accept the current topology with cluster import --replace --seed HOST:PORT";
+pub const RESHARD_UNKNOWN_NODE: &str = "close any open slots with `redis-cli --cluster fix HOST:PORT`, then move the \
+    node's slots to their recorded owners with `redis-cli --cluster reshard HOST:PORT` (both cover only database 0); \
+    or, with no slot open, accept the current topology with `cluster import --replace --seed HOST:PORT`";
 
 /// For slots owned by a failed node outside the topology. After a repair, it would delete their keys on startup.
 pub const START_UNKNOWN_NODE: &str = "start that node, which may still have the keys of its slots; if it is \
-    permanently lost, reassign its slots with redis-cli --cluster fix HOST:PORT \
-    --cluster-fix-with-unreachable-masters (covers only database 0); in both cases, then run cluster import \
-    --replace --seed HOST:PORT";
+    permanently lost, reassign its slots with `redis-cli --cluster fix HOST:PORT \
+    --cluster-fix-with-unreachable-masters` (covers only database 0); in both cases, then run `cluster import \
+    --replace --seed HOST:PORT`";
 
 /// Returns the command that assigns `slot` back to `owner`. It is safe only if no keys moved with the slot.
 pub fn restore_owner_command(slot: Slot, has_more: bool, address: &impl Display, owner: &NodeId) -> String {
     let repeat = if has_more { " (repeat for each slot)" } else { "" };
-    format!("redis-cli --cluster call {address} CLUSTER SETSLOT {slot} NODE {owner} --cluster-only-masters{repeat}")
+    format!(
+        "run `redis-cli --cluster call {address} CLUSTER SETSLOT {slot} NODE {owner} --cluster-only-masters`{repeat}"
+    )
 }

@@ -67,25 +67,27 @@ impl DriftKind {
                 "wait twice the cluster-node-timeout for the flag to clear; if it persists, check that the node's \
                  cluster bus port is reachable"
             }
-            Self::Uncovered | Self::TwoOwners | Self::OpenSlot => "plan create --repair",
+            Self::Uncovered | Self::TwoOwners | Self::OpenSlot => "run `plan create --repair`",
             Self::ForeignClaim => {
-                "plan create --repair, which returns the slots to their recorded owner; unassigned slots stay in \
-                 place and are added to the table"
+                "run `plan create --repair`, which returns the slots to their recorded owner; unassigned slots stay \
+                 in place and are added to the table"
             }
             Self::Unreachable => {
-                "start the node; if it is permanently lost, run node drain --lost ADDRESS, which abandons its data"
+                "start the node; if it is permanently lost, run `node drain --lost ADDRESS`, which abandons its data"
             }
             Self::OtherNode => {
-                "if the node moved, run node set ADDRESS --host HOST --port PORT; if it is permanently lost, run \
-                 node drain --lost ADDRESS, complete that plan, run node remove ADDRESS, and add the new server"
+                "if the node moved, run `node set ADDRESS --host HOST --port PORT`; if it is permanently lost, run \
+                 `node drain --lost ADDRESS`, complete that plan, run `node remove ADDRESS`, and add the new server"
             }
             Self::Failover => "no action needed: the topology is updated once a majority of the primaries agree",
             Self::ReplicaElsewhere => {
                 "restore the node's role with CLUSTER REPLICATE, or remove it and add it in its current role"
             }
             Self::UnknownNode => "run CLUSTER FORGET with its ID on every node",
-            Self::MissingNode => "node remove ADDRESS, then node add ADDRESS (with --replica-of for a replica)",
-            Self::Disagreement => "wait for gossip to converge; if this persists, run plan create --repair",
+            Self::MissingNode => {
+                "run `node remove ADDRESS`, then run `node add ADDRESS` (with --replica-of for a replica)"
+            }
+            Self::Disagreement => "wait for gossip to converge; if this persists, run `plan create --repair`",
             Self::OpenAtReplica => {
                 "run CLUSTER SETSLOT <slot> STABLE on the primary, which propagates it to its replicas"
             }
@@ -97,8 +99,8 @@ impl DriftKind {
         match self {
             Self::Uncovered => hints::REASSIGN,
             _ => {
-                "the recorded owner is marked as lost; to accept the current owners, run cluster import --replace \
-                 --seed HOST:PORT"
+                "the recorded owner is marked as lost; to accept the current owners, run `cluster import --replace \
+                 --seed HOST:PORT`"
             }
         }
     }

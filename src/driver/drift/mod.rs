@@ -205,8 +205,8 @@ fn unreachable_nodes(index: &SurveyIndex<'_>) -> Vec<Drift> {
         } else if let Some(Address { host, port }) = peers.first().and_then(|peer| index.moved(id, peer)) {
             let peers = index.names(&peers);
             drift.hint = format!(
-                "the node is connected to {peers} at another address; if it moved, run node set {} --host {host} \
-                 --port {port}; otherwise check the controller's access to it",
+                "the node is connected to {peers} at another address; if it moved, run `node set {} --host {host} \
+                 --port {port}`; otherwise check the controller's access to it",
                 node.address
             )
             .into();
@@ -281,7 +281,7 @@ fn roles(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Dri
                 drift.hint = hints::LAST_COPY.into();
             } else if shard.replicas.is_empty() && index.topology.table.count_of(&shard.id) == 0 {
                 drift.hint =
-                    "the empty node became a replica of another shard automatically; run node remove ADDRESS".into();
+                    "the empty node became a replica of another shard automatically; run `node remove ADDRESS`".into();
             }
             found.push(drift);
         }
@@ -331,7 +331,7 @@ fn membership(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Ve
         let hint = match (index.claims.has(node), &known_address) {
             (true, _) if is_down => hints::START_UNKNOWN_NODE.into(),
             (true, _) => hints::RESHARD_UNKNOWN_NODE.into(),
-            (false, Some(address)) => format!("node add {address}, or {}", DriftKind::UnknownNode.hint()).into(),
+            (false, Some(address)) => format!("run `node add {address}`, or {}", DriftKind::UnknownNode.hint()).into(),
             (false, None) => DriftKind::UnknownNode.hint().into(),
         };
         Drift { node: Some(node.clone()), hint, ..new_drift(DriftKind::UnknownNode, message) }
@@ -386,7 +386,7 @@ fn down(index: &SurveyIndex<'_>, found: &[Drift]) -> Vec<Drift> {
             let message = format!("{message}; {} are unassigned", format_slots(&slots));
             Drift {
                 slots,
-                hint: "plan create, which assigns the slots".into(),
+                hint: "run `plan create`, which assigns the slots".into(),
                 ..new_drift(DriftKind::ClusterDown, message)
             }
         });

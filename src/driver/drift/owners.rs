@@ -63,12 +63,15 @@ pub(super) fn claims(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges
 
 /// Returns the hint for a shard that has no primary because its nodes now replicate another shard.
 fn demoted_shard_hint(index: &SurveyIndex<'_>, owner: &ShardId, claimants: &[&NodeId]) -> Option<Cow<'static, str>> {
-    const REIMPORT: &str = "cluster import --replace --seed HOST:PORT, to accept the current topology";
+    const REIMPORT: &str = "run `cluster import --replace --seed HOST:PORT` to accept the current topology";
     let (replica, upstream) = index.foreign_replication(owner).filter(|_| !claimants.is_empty())?;
     if *claimants == [upstream] && index.owns_only_of(owner, upstream) {
         return Some(
-            format!("CLUSTER FAILOVER at {}, which replicates the current owner; or {REIMPORT}", index.name(replica))
-                .into(),
+            format!(
+                "run CLUSTER FAILOVER at {}, which replicates the current owner; or {REIMPORT}",
+                index.name(replica)
+            )
+            .into(),
         );
     }
     Some(REIMPORT.into())
@@ -97,9 +100,9 @@ pub(super) fn third_party_claims(index: &SurveyIndex<'_>, expected_changes: &Exp
         let restore = recorded
             .map(|shard| hints::restore_owner_command(first, slots.len() > 1, &shard.primary, &shard.primary.id));
         let restore = restore.map_or_else(String::new, |restore| {
-            format!("{restore}, only if no keys were moved, then rollout resume; or ")
+            format!("{restore}, only if no keys were moved, then run `rollout resume`; or ")
         });
-        let hint = format!("{restore}rollout abort, then plan create --repair").into();
+        let hint = format!("{restore}run `rollout abort`, then run `plan create --repair`").into();
         Drift { node: Some(node.clone()), shard, slots, hint, ..new_drift(DriftKind::ForeignClaim, message) }
     };
     found.into_iter().map(to_drift).collect()

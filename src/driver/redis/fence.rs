@@ -49,8 +49,8 @@ pub(crate) async fn fence(
             Err(ConnectionError::SteppedDown) if lease.holds() => {
                 let reason = format!("{node} has an ACL user from a later term than {}", lease.term());
                 let hint = format!(
-                    "if no other controller group manages {cluster}, remove the users of later terms on that \
-             node with ACL DELUSER, then rollout resume"
+                    "if no other controller group manages {cluster}, remove the users of later terms on that node \
+                     with ACL DELUSER, then run `rollout resume`"
                 );
                 return Err(DriverError::Retry(Reason::new(reason, Hint::alternative(hint))));
             }
@@ -61,8 +61,8 @@ pub(crate) async fn fence(
                 let reason = format!("cannot create the ACL user for this term: {error}");
                 let section = pool.settings().table(&node.host, node.port);
                 let hint = format!(
-                    "grant +acl to the user of {section}, or set fence_with_acl = false on all members; then \
-             rollout resume"
+                    "grant +acl to the user of {section}, or set fence_with_acl = false on all members; then run \
+                     `rollout resume`"
                 );
                 return Err(DriverError::Pause(Reason::new(reason, Hint::alternative(hint))));
             }

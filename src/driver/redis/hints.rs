@@ -13,12 +13,13 @@ use crate::driver::{DriverError, Hint, Job, Reason};
 pub(crate) const REPORT_AFTER: Duration = Duration::from_secs(4);
 
 /// Replaces the slot table with the servers' current state.
-pub(crate) const REIMPORT: &str = "cluster import --replace --seed HOST:PORT, to adopt the cluster's current state";
-const ABORT_AND_REPAIR: &str = "rollout abort, then plan create --repair";
+pub(crate) const REIMPORT: &str =
+    "run `cluster import --replace --seed HOST:PORT` to adopt the cluster's current state";
+const ABORT_AND_REPAIR: &str = "run `rollout abort`, then run `plan create --repair`";
 
-const RESUME: &str = ", then rollout resume";
+const RESUME: &str = ", then run `rollout resume`";
 /// Other actions continue after one has failed, and a running rollout cannot be resumed.
-const RESUME_LATER: &str = ", then rollout resume after the other actions have finished";
+const RESUME_LATER: &str = ", then run `rollout resume` after the other actions have finished";
 const ENDS: &str = "; the rollout then ends automatically";
 
 pub(crate) fn unreachable_node() -> Hint {
@@ -29,11 +30,12 @@ pub(crate) fn unreachable_node() -> Hint {
 }
 
 pub(crate) fn abort_and_reimport() -> Hint {
-    Hint::alternative(format!("rollout abort, then {REIMPORT}"))
+    Hint::alternative(format!("run `rollout abort`, then {REIMPORT}"))
 }
 
 pub(crate) fn big_key() -> Hint {
-    Hint::fix("delete or shrink the key").or("rollout abort, then plan refresh PLAN and approve with --ack big-key")
+    Hint::fix("delete or shrink the key")
+        .or("run `rollout abort`, then run `plan refresh PLAN` and approve with `--ack big-key`")
 }
 
 pub(crate) fn for_connection_error(error: &ConnectionError) -> Hint {
@@ -45,7 +47,7 @@ pub(crate) fn for_connection_error(error: &ConnectionError) -> Hint {
             "check the credentials in {table} and grant the permissions listed by the acl-permissions check"
         )),
         ConnectionError::Address { .. } => {
-            Hint::fix("change allow_networks in [redis], or the node's address with node set")
+            Hint::fix("change allow_networks in [redis], or the node's address with `node set`")
         }
         ConnectionError::Server { reply, .. } => for_error_reply(reply, "this controller"),
         ConnectionError::SteppedDown => Hint::default(),
@@ -89,18 +91,18 @@ pub(crate) fn for_obstacle(
         }
         Obstacle::Unowned { .. } => Hint::alternative(ABORT_AND_REPAIR),
         Obstacle::OpenElsewhere { node, flag: Flag::Migrating(_) } => Hint::fix(format!(
-            "let the tool that is migrating the slot finish; if it has crashed, run redis-cli --cluster \
-             fix {} once nothing else is in flight (only on servers with one database)",
+            "let the tool that is migrating the slot finish; if it has crashed, run `redis-cli --cluster fix {}` \
+             once nothing else is in flight (only on servers with one database)",
             address(node)
         )),
         Obstacle::OpenElsewhere { node, .. } => Hint::fix(format!(
-            "stop the tool that is migrating the slot; if the node has no keys in the slot in any \
-             database, run redis-cli {} CLUSTER SETSLOT {slot} STABLE",
+            "stop the tool that is migrating the slot; if the node has no keys in the slot in any database, run \
+             `redis-cli {} CLUSTER SETSLOT {slot} STABLE`",
             cli_address(&address(node))
         ))
         .per_slot(),
         Obstacle::Stray { .. } => {
-            Hint::alternative("rollout abort, which returns the slot to the node that has those keys")
+            Hint::alternative("run `rollout abort`, which returns the slot to the node that has those keys")
         }
     }
 }
@@ -110,8 +112,12 @@ pub(crate) fn for_conflict(key: &[u8], source: &Node, target: &Node) -> Hint {
     let is_printable = key.iter().all(|byte| byte.is_ascii_graphic() && !b"'\"\\".contains(byte));
     let name = if is_printable { String::from_utf8_lossy(key).into_owned() } else { "KEY".to_owned() };
     let get =
-        |node: &Node| format!("printf '%s\\n' ASKING 'GET {name}' | redis-cli {}", cli_address(&node.to_string()));
-    Hint::fix(format!("compare both values ({} and {}), DEL the wrong one in the same way", get(source), get(target)))
+        |node: &Node| format!("`printf '%s\\n' ASKING 'GET {name}' | redis-cli {}`", cli_address(&node.to_string()));
+    Hint::fix(format!(
+        "compare both values ({} and {}), delete the wrong one in the same way",
+        get(source),
+        get(target)
+    ))
 }
 
 /// Returns the hint for an open slot on `node` that blocks `job`. It is empty if the job will close the slot.
@@ -120,13 +126,13 @@ pub(crate) fn for_open_slot(job: &Job, node: &Node, slot: Slot) -> Hint {
         return Hint::default();
     }
     if job.topology.moving.iter().any(|moving| moving.range.contains(slot)) {
-        return Hint::alternative(format!("run rollout show to see what blocks the action that moves slot {slot}"));
+        return Hint::alternative(format!("run `rollout show` to see what blocks the action that moves slot {slot}"));
     }
     // Closing the slot would hide any keys on the importing node.
     Hint::fix(format!(
-        "stop the tool that is migrating slot {slot}; if it has crashed and the importing node has \
-             no keys in the slot in any database (CLUSTER COUNTKEYSINSLOT {slot}), run redis-cli -h {} -p \
-             {} CLUSTER SETSLOT {slot} STABLE",
+        "stop the tool that is migrating slot {slot}; if it has crashed and the importing node has no keys in the \
+         slot in any database (CLUSTER COUNTKEYSINSLOT {slot}), run `redis-cli -h {} -p {} CLUSTER SETSLOT {slot} \
+         STABLE`",
         node.host.as_str(),
         node.port
     ))
@@ -174,5 +180,5 @@ fn is_ending(job: &Job) -> bool {
 }
 
 fn with_default_hint(reason: Reason) -> Reason {
-    reason.or_hint(Hint::fix("run cluster check and fix what it reports"))
+    reason.or_hint(Hint::fix("run `cluster check` and fix what it reports"))
 }

@@ -97,7 +97,7 @@ impl Redis {
             ActionKind::RepairSlot { .. } if is_rollback => Ok(()),
             ActionKind::AssignSlots { .. } if is_rollback => Err(DriverError::Failed(Reason::new(
                 "cannot roll back a slot assignment: the previous owner no longer exists",
-                Hint::alternative("rollout abort, which keeps the actions that were already rolled back"),
+                Hint::alternative("run `rollout abort`, which keeps the actions that were already rolled back"),
             ))),
             ActionKind::AssignSlots { from, to, ranges } => {
                 let lost = from.as_ref().map(find_shard).transpose()?;

@@ -176,7 +176,7 @@ fn describe(job: &Job, claimant: &NodeProbe, slot: Slot, error: &UnsafeClaim<Nod
         UnsafeClaim::Unchecked(_) => Reason::new(
             format!("{prefix} is unreachable and may hold the only copy of its keys"),
             Hint::fix(format!("start {owner} with its data"))
-                .or(format!("accept the loss with rollout resume --ack {LOST_NODE_ACK}{id} if that data is gone")),
+                .or(format!("accept the loss with `rollout resume --ack {LOST_NODE_ACK}{id}` if that data is gone")),
         ),
     })
 }

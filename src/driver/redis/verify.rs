@@ -73,10 +73,10 @@ pub(crate) async fn slots_closed(pool: &ConnectionPool, topology: &Topology, slo
         let hint = if probe.check_single_database(&conn).await.is_err() {
             super::method::MULTI_DATABASE_HINT.to_owned()
         } else if open.iter().any(imported) || targets_may_have_keys(pool, topology, &open).await {
-            format!("redis-cli --cluster fix {}, and afterwards plan create --repair", probe.node)
+            format!("run `redis-cli --cluster fix {}`, and afterwards run `plan create --repair`", probe.node)
         } else {
             let Node { host, port, .. } = &probe.node;
-            let close = format!("redis-cli -h {host} -p {port} CLUSTER SETSLOT {} STABLE", first.slot);
+            let close = format!("run `redis-cli -h {host} -p {port} CLUSTER SETSLOT {} STABLE`", first.slot);
             if numbers.len() > 1 { format!("{close} (repeat for each slot)") } else { close }
         };
         let ranges: Vec<String> = ranges_of(numbers).iter().take(4).map(ToString::to_string).collect();

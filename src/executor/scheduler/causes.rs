@@ -82,7 +82,7 @@ impl Scheduler<'_> {
         let others = if count > 1 { format!(" (first of {count} failed actions)") } else { String::new() };
         let cause = error.for_action(first.id).context(format!("{} failed{others}", describe(&first.kind)));
         if self.has_live_nodes {
-            cause.or_hint("rollout resume to retry, or rollout abort to stop here")
+            cause.or_hint("run `rollout resume` to retry, or run `rollout abort` to stop here")
         } else {
             cause
         }

@@ -424,7 +424,7 @@ async fn failed_final_verification_blocks_the_rollout() {
     fixture.until_rollout(RolloutState::Blocked).await;
     let cause = fixture.rollout().cause.unwrap();
     let message = "final verification failed: node-b still claims slot 9092";
-    let hint = "run cluster check and fix what it reports, then rollout resume";
+    let hint = "run `cluster check` and fix what it reports, then run `rollout resume`";
     assert_eq!(cause, Cause::new(CauseCode::VerificationFailed, message).with_hint(hint));
     driver.set_verify_result(Ok(()));
     fixture.steer(SteerVerb::Resume, &[]).await;

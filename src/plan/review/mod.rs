@@ -156,7 +156,10 @@ fn minimal(review: &ReviewInput<'_>) -> Finding {
     } else {
         Finding::ok(
             "checked",
-            format!("the independent verifier agrees: no plan for this goal moves fewer than {bound}"),
+            format!(
+                "the independent verifier agrees: no plan for this goal moves fewer than {}",
+                plural(bound, "slot")
+            ),
         )
     }
 }

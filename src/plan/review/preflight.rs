@@ -30,7 +30,7 @@ pub fn obstacles(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<String
 #[must_use]
 pub fn unacknowledged(body: &PlanBody, shards: &[Shard], facts: &Facts, acks: &BTreeSet<String>) -> Vec<String> {
     let required = findings(body, shards, facts).into_iter().filter(|finding| finding.needs_ack);
-    let hint = "plan refresh, then approve it with --ack";
+    let hint = "run `plan refresh`, then approve it with --ack";
     let missing = required.filter(|finding| !acks.contains(finding.name));
     missing.map(|Finding { name, text, .. }| format!("{name}: {text}: {hint} {name}")).collect()
 }
@@ -114,8 +114,8 @@ fn reachable(shards: &[Shard], facts: &Facts) -> Finding {
         ([], []) => Finding::ok("reachable", "every node is reachable"),
         ([], _) => Finding::warn("reachable", format!("unreachable replicas: {}", names(&replicas))),
         _ => {
-            let hint = "see cluster check; once they are reachable, run plan refresh, or start the plan again if it \
-                is approved";
+            let hint = "run `cluster check`; once they are reachable, run `plan refresh`, or start the plan again if \
+                it is approved";
             Finding::fail("reachable", format!("unreachable primaries: {}: {hint}", names(&primaries)))
         }
     }
@@ -134,8 +134,9 @@ fn alive(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<Finding> {
     let names: BTreeSet<&str> = alive.map(|node| node.address.as_str()).collect();
     (!names.is_empty()).then(|| {
         let text = format!(
-            "{} is marked as lost but is running, and this plan would discard its keys; run node undrain, then drain \
-             it without --lost; if another server now has its address, use node set to give it an unused address",
+            "{} is marked as lost but is running, and this plan would discard its keys; run `node undrain`, then \
+             drain it without --lost; if another server now has its address, use `node set` to give it an unused \
+             address",
             format_list(names.iter().copied())
         );
         Finding::fail("lost-node-running", text)
@@ -196,7 +197,7 @@ fn unready_replicas(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Option<
     });
     let messages: Vec<String> = messages.collect();
     (!messages.is_empty()).then(|| {
-        let hint = "wait for the initial sync or restore replication, then run plan refresh; or drain the replica \
+        let hint = "wait for the initial sync or restore replication, then run `plan refresh`; or drain the replica \
             too (with --lost if the primary is lost), which moves the slots to other shards";
         Finding::fail("replica-not-in-sync", format!("{}: {hint}", summarize(&messages)))
     })
@@ -238,7 +239,7 @@ fn agreement(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Finding {
         );
     }
     let messages: Vec<String> = findings.iter().map(|fact| fact.message.clone()).collect();
-    let more = if messages.len() > MESSAGES_MAX { ": see cluster check" } else { "" };
+    let more = if messages.len() > MESSAGES_MAX { ": run `cluster check`" } else { "" };
     let name = if findings.iter().all(|fact| fact.kind == "open-slot") { "open-slots" } else { "nodes-disagree" };
     Finding::fail(name, summarize(&messages) + more)
 }

@@ -70,7 +70,7 @@ fn create_offline(file: &str, args: &CreateArgs, settings: &Settings) -> Result<
 fn show_file(file: &str, args: &ShowArgs, settings: &Settings) -> Result<(), CliError> {
     if args.slot.is_some() || args.shard.is_some() {
         return Err(CliError::invalid(
-            "explaining a plan file requires its topology: run slotkeeper plan check FILE --nodes NODES with \
+            "explaining a plan file requires its topology: run `slotkeeper plan check FILE --nodes NODES` with \
              --explain-slot N or --explain-shard S",
         ));
     }

@@ -33,7 +33,7 @@ fn departed_node_without_slots_is_reported_once() {
             let (found, repaired) = detect_with_view(&texts, R1, &output);
             assert_eq!(found.len(), 1, "{found:#?}");
             assert_eq!((found[0].kind, &found[0].node, repaired), (DriftKind::MissingNode, &Some(id(R1)), 0));
-            assert!(found[0].hint.starts_with("node remove 127.0.0.1:21010; "), "{}", found[0].hint);
+            assert!(found[0].hint.starts_with("run `node remove 127.0.0.1:21010`; "), "{}", found[0].hint);
         }
     }
 }

@@ -89,8 +89,8 @@ fn shard_that_replicates_the_new_owner_is_not_repaired() {
         let found = drift(&topology, &survey, &ExpectedChanges::default());
         assert_eq!((found[0].kind, found[0].slots.len()), (DriftKind::ForeignClaim, 5462));
         let expected = format!(
-            "CLUSTER FAILOVER at {replica}, which replicates the current owner; or cluster import --replace --seed \
-             HOST:PORT, to accept the current topology"
+            "run CLUSTER FAILOVER at {replica}, which replicates the current owner; or run `cluster import \
+             --replace --seed HOST:PORT` to accept the current topology"
         );
         assert_eq!(found[0].hint, expected);
         assert_eq!(repairs(&topology, &survey, &ExpectedChanges::default()), BTreeMap::new());

@@ -5,11 +5,11 @@ use clap::Subcommand as _;
 use super::*;
 use crate::cli::Command;
 
-/// Extracts the slotkeeper commands from a hint and asserts that they parse. A command ends at punctuation.
+/// Extracts the slotkeeper commands from a hint and asserts that they parse. A command ends at a backtick.
 fn commands(hint: &str) -> Vec<String> {
     let program = Command::augment_subcommands(clap::Command::new("slotkeeper"));
     let mut found = Vec::new();
-    for part in hint.split([',', ';', '(', ')']).flat_map(|part| part.split(": ")) {
+    for part in hint.split('`') {
         let words: Vec<&str> = part.split_whitespace().collect();
         let is_command = |pair: &[&str]| {
             let group = program.find_subcommand(pair[0]);

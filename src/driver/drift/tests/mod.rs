@@ -169,9 +169,9 @@ fn slot_in_flight_owned_by_a_third_node_is_reported() {
         target; recorded owner: 127.0.0.1:21000";
     assert_eq!(found[0].message, message);
     let restore =
-        format!("redis-cli --cluster call 127.0.0.1:21000 CLUSTER SETSLOT 5459 NODE {P1} --cluster-only-masters");
+        format!("run `redis-cli --cluster call 127.0.0.1:21000 CLUSTER SETSLOT 5459 NODE {P1} --cluster-only-masters");
     assert!(found[0].hint.starts_with(&restore), "{}", found[0].hint);
-    assert!(found[0].hint.ends_with("rollout abort, then plan create --repair"), "{}", found[0].hint);
+    assert!(found[0].hint.ends_with("run `rollout abort`, then run `plan create --repair`"), "{}", found[0].hint);
     assert_eq!(repairs(&topology, &survey, &between([P1, P2])).len(), 2);
     // Both the source and the target are valid owners.
     assert_eq!(drift(&topology, &survey, &between([P1, P3])), []);
@@ -249,7 +249,7 @@ fn majority_decides_the_slots_of_an_unreachable_node() {
     let mut dead = NodeOutputs::of(HEALTHY);
     dead.edit(&[P2, P3], "21000@31000 master -", "21000@31000 master,fail -");
     assert!(
-        hint(&dead).starts_with("start the node; if it is permanently lost, run node drain --lost"),
+        hint(&dead).starts_with("start the node; if it is permanently lost, run `node drain --lost"),
         "{}",
         hint(&dead)
     );

@@ -39,7 +39,7 @@ fn hint_for_a_moved_node_has_its_new_address() {
     let mut texts = NodeOutputs::of(HEALTHY);
     texts.edit(&[P2, P3], &format!("{P1} 127.0.0.1:21000"), &format!("{P1} 10.0.0.9:21000"));
     let actual = &detect_drift(&texts, &[P1])[0].hint;
-    let set = "if it moved, run node set 127.0.0.1:21000 --host 10.0.0.9 --port 21000";
+    let set = "if it moved, run `node set 127.0.0.1:21000 --host 10.0.0.9 --port 21000";
     assert!(actual.contains(set), "{actual}");
 }
 
@@ -57,7 +57,7 @@ fn hint_does_not_suggest_removing_the_last_copy() {
         found.into_iter().find(|drift| drift.node == Some(id(P1))).unwrap().hint
     };
     let actual = hint(&texts.survey(&topology, &[]));
-    assert!(actual.ends_with("node remove 127.0.0.1:21000"), "{actual}");
+    assert!(actual.ends_with("`node remove 127.0.0.1:21000`"), "{actual}");
     texts.edit(&[P1, P3, R1, R2, R3], "21001@31001 master -", "21001@31001 master,fail -");
     let actual = hint(&texts.survey(&topology, &[P2]));
     assert!(actual.contains("the last copy") && actual.ends_with("FAILOVER FORCE at 127.0.0.1:21000"), "{actual}");

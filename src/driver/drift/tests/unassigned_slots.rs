@@ -30,7 +30,7 @@ fn unassigned_slots_stay_with_their_claimant() {
     let (found, repaired) = detect(&topology, &survey);
     assert_eq!(kinds(&found), [DriftKind::ForeignClaim]);
     assert_eq!(found[0].message, "3 slots (0-2): owned by 127.0.0.1:21000; recorded owner: none");
-    assert!(found[0].hint.starts_with("plan create --repair"), "{}", found[0].hint);
+    assert!(found[0].hint.starts_with("run `plan create --repair`"), "{}", found[0].hint);
     assert_eq!(repaired, (0..3).map(|slot| (Slot::at(slot), shard(P1))).collect());
 }
 
@@ -73,7 +73,7 @@ fn repair_assigns_no_slots_to_a_lost_shard() {
     texts.edit(&ALL, "5461-10922", "5000-10922");
     let (found, repaired) = detect(&topology, &texts.survey(&topology, &[P1, R1]));
     assert_eq!(kinds(&found), [DriftKind::Uncovered, DriftKind::ForeignClaim, DriftKind::Unreachable]);
-    assert!(found[0].hint.starts_with("plan create, which assigns the slots"), "{}", found[0].hint);
+    assert!(found[0].hint.starts_with("run `plan create`, which assigns the slots"), "{}", found[0].hint);
     assert!(found[1].hint.contains(REIMPORT), "{}", found[1].hint);
     assert_eq!(repaired, BTreeMap::new());
 }
@@ -91,7 +91,7 @@ fn cluster_down_lists_the_unassigned_slots() {
     let (found, repaired) = detect(&topology, &survey);
     assert_eq!((kinds(&found), found[0].slots.len(), repaired.len()), (vec![DriftKind::ClusterDown], 3, 0));
     assert!(found[0].message.ends_with("3 slots (0-2) are unassigned"), "{}", found[0].message);
-    assert!(found[0].hint.starts_with("plan create"), "{}", found[0].hint);
+    assert!(found[0].hint.starts_with("run `plan create"), "{}", found[0].hint);
 }
 
 #[test]

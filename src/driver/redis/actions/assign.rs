@@ -83,7 +83,7 @@ impl SlotAssignment<'_> {
                     format!("{lost} was declared lost but is running again and holds the only copy of its keys");
                 let reason = Reason::new(
                     reason,
-                    Hint::fix("run node undrain for that node; its shard keeps its remaining slots"),
+                    Hint::fix("run `node undrain` for that node; its shard keeps its remaining slots"),
                 );
                 self.resolve_failure(kind, DriverError::Abort(reason)).await?;
             }
@@ -183,7 +183,7 @@ impl SlotAssignment<'_> {
         if target.has_left_cluster(&self.job.topology) {
             let reason =
                 format!("{} does not know this cluster: it was reset or has joined another cluster", target.node);
-            let hint = Hint::alternative(format!("rollout abort, then node remove {}", target.node));
+            let hint = Hint::alternative(format!("run `rollout abort`, then run `node remove {}`", target.node));
             return Err(NodeError::Permanent(Reason::new(reason, hint)));
         }
         others.retain(|other| other.id != target.id);
@@ -242,10 +242,10 @@ impl SlotAssignment<'_> {
         let Some((other, slot)) = found else { return Ok(()) };
         let reason = format!("{} has keys in slot {slot}, which is unassigned", other.node);
         let hint = if self.lost.is_some() {
-            "rollout abort, then CLUSTER ADDSLOTS on that server, then cluster import --replace --seed \
-             HOST:PORT"
+            "run `rollout abort`, then run CLUSTER ADDSLOTS on that server, then run `cluster import --replace \
+             --seed HOST:PORT`"
         } else {
-            "rollout abort, then CLUSTER ADDSLOTS on that server, then plan create --repair"
+            "run `rollout abort`, then run CLUSTER ADDSLOTS on that server, then run `plan create --repair`"
         };
         Err(NodeError::Permanent(Reason::new(reason, Hint::alternative(hint))))
     }
@@ -583,7 +583,7 @@ impl SlotAssignment<'_> {
             let (down, hint) = if survey.all().any(|probe| probe.sees_as_running(&owner)) {
                 ("", Hint::fix(RESHARD_UNKNOWN_NODE))
             } else {
-                (" and is down", Hint::alternative(format!("rollout abort, then {START_UNKNOWN_NODE}")))
+                (" and is down", Hint::alternative(format!("run `rollout abort`, then {START_UNKNOWN_NODE}")))
             };
             let reason = format!(
                 "node {owner} holds all or part of slot {slot} but is not in the topology{down}: its keys \

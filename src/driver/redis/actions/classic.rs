@@ -183,7 +183,8 @@ impl<'a> ClassicMigration<'a> {
         match result {
             Ok(()) if self.arrived => Ok(()),
             Ok(()) => {
-                let hint = if self.foreign.is_empty() { Hint::default() } else { Hint::fix("plan create --repair") };
+                let hint =
+                    if self.foreign.is_empty() { Hint::default() } else { Hint::fix("run `plan create --repair`") };
                 Err(DriverError::Failed(Reason::new(reason, hint)))
             }
             Err(stall) if stall.clean => Err(self.fail_cleanly(reason.into())),
@@ -199,8 +200,7 @@ impl<'a> ClassicMigration<'a> {
         if !self.retry_state.keys_on_target.is_empty() {
             let slots: Vec<Slot> = self.retry_state.keys_on_target.iter().copied().collect();
             self.job.warn(&format!(
-                "{}: {} is unreachable and may hold keys; when it returns, recover them with plan create \
-             --repair",
+                "{}: {} is unreachable and may hold keys; when it returns, recover them with `plan create --repair`",
                 hints::format_slots(&slots),
                 self.to.primary
             ));

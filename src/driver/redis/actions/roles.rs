@@ -171,8 +171,10 @@ fn stale_replica_reason(primary: &Node, to: &Node, missed_s: u64) -> Reason {
         seconds => format!("the replica missed the last {seconds} s of writes"),
     };
     let reason = format!("cannot force a failover from {primary} to {to}: {copy}");
-    let hint = Hint::fix(format!("restart {primary} if its data is intact"))
-        .or(format!("rollout abort, then node drain --lost {} and acknowledge the loss in the new plan", primary.id));
+    let hint = Hint::fix(format!("restart {primary} if its data is intact")).or(format!(
+        "run `rollout abort`, then run `node drain --lost {}` and acknowledge the loss in the new plan",
+        primary.id
+    ));
     Reason::new(reason, hint)
 }
 

@@ -139,7 +139,7 @@ impl KeyMigrator<'_> {
             format!("{node} resolves to {ip} on this controller, which {} cannot connect to", self.source.node);
         Err(NodeError::Permanent(Reason::new(
             reason,
-            Hint::fix("use node set to register an address that the other nodes can reach"),
+            Hint::fix("use `node set` to register an address that the other nodes can reach"),
         )))
     }
 

@@ -24,7 +24,7 @@ pub(super) use self::select::check_single_database;
 const CONCURRENT_PROBES: usize = 64;
 
 /// How to close an open slot on servers with several databases without hiding keys.
-pub(super) const MULTI_DATABASE_HINT: &str = "finish each open slot manually: in every database (redis-cli -n DB), \
+pub(super) const MULTI_DATABASE_HINT: &str = "finish each open slot manually: in every database (`redis-cli -n DB`), \
     MIGRATE the slot's keys to the importing node, and only then run CLUSTER SETSLOT with NODE on both nodes";
 
 /// A server and its capabilities.
@@ -119,7 +119,7 @@ pub(super) async fn check_repair(
             Err(error) => return vec![error.to_string()],
         };
         if let Err(reason) = check_single_database(&server.address, server.databases) {
-            return vec![format!("{reason}; {MULTI_DATABASE_HINT}; then run cluster import --replace")];
+            return vec![format!("{reason}; {MULTI_DATABASE_HINT}; then run `cluster import --replace`")];
         }
     }
     let capabilities = |shard: &ShardId| Some(&servers.get(shard)?.as_ref().ok()?.capabilities);

@@ -85,8 +85,8 @@ fn check_candidate(
         let Address { host, port } = address;
         let forget: Vec<String> = unknown_nodes.iter().map(|id| format!("CLUSTER FORGET {id}")).collect();
         return refuse(format!(
-            "it knows this cluster and also node {unknown}, which is not a member; run redis-cli -h {host} -p {port} \
-             {}, then retry",
+            "it knows this cluster and also node {unknown}, which is not a member; run `redis-cli -h {host} -p \
+             {port} {}`, then retry",
             forget.join(" and ")
         ));
     }
@@ -174,7 +174,7 @@ pub(super) async fn admit(
             let Address { host, port } = &candidate.address;
             return Err(NodesError::Refused(format!(
                 "{host}:{port} replicates node {primary} after an interrupted attempt; retry with --replica-of, or \
-                 run redis-cli -h {host} -p {port} CLUSTER RESET HARD first"
+                 run `redis-cli -h {host} -p {port} CLUSTER RESET HARD` first"
             )));
         }
         // Functions reach replicas through replication, but must be copied to a new primary.
@@ -300,7 +300,7 @@ async fn pending_join(
             Some(Err(error)) => error.to_string(),
             Some(Ok(report)) if !has_expected_id(id, report) => "another node is at that address".to_owned(),
             Some(Ok(_)) if members.iter().all(|(member, _)| *member != id) => {
-                "it does not know most of the other primaries: see cluster check".to_owned()
+                "it does not know most of the other primaries: run `cluster check`".to_owned()
             }
             _ => continue,
         };
@@ -426,7 +426,7 @@ mod tests {
             (&alone, Facts { version: String::new(), ..facts() }, vec![], "version \"\""),
             (&alone, facts(), vec![ME], "already in the cluster"),
             (&other, facts(), vec![], "of another cluster; run CLUSTER RESET HARD on it first"),
-            (&removed, facts(), vec![OTHER], "is not a member; run redis-cli -h 10.0.0.9 -p 7 CLUSTER FORGET cccc"),
+            (&removed, facts(), vec![OTHER], "is not a member; run `redis-cli -h 10.0.0.9 -p 7 CLUSTER FORGET cccc"),
             (&owns, facts(), vec![], "it has 10 slots: empty it"),
             (&owns, Facts { keys: 3, ..facts() }, vec![], "it has 10 slots, 3 keys: empty it"),
             (&alone, Facts { keys: 3, ..facts() }, vec![], "it holds 3 keys"),

@@ -93,13 +93,14 @@ pub(super) fn check(topology: &Topology, survey: &Survey, id: &NodeId, address: 
             Some(Err(error)) => (error.to_string(), "start it"),
             // A server that was reset knows no other node and cannot reintroduce one.
             Some(Ok(report)) if !has_expected_id(&node.id, report) && report.view.nodes.len() > 1 => {
-                ("another node is at that address".to_owned(), "update its address with node set")
+                ("another node is at that address".to_owned(), "update its address with `node set`")
             }
             _ => continue,
         };
         let at = Address::from(node);
         return Err(NodesError::Unavailable(format!(
-            "{at} could not forget node {id} ({reason}) and would reintroduce it: {hint}, or run node drain --lost {at}"
+            "{at} could not forget node {id} ({reason}) and would reintroduce it: {hint}, or run `node drain --lost \
+             {at}`"
         )));
     }
     let mut all = topology.shards.iter().flat_map(|shard| std::iter::once(&shard.primary).chain(&shard.replicas));
@@ -116,7 +117,7 @@ pub(super) fn check(topology: &Topology, survey: &Survey, id: &NodeId, address: 
         let owned: usize = entry.ranges.iter().map(|range| range.count()).sum();
         if owned > 0 {
             let reason = format!(
-                "{address} still owns {} according to {at}; run plan create --repair first",
+                "{address} still owns {} according to {at}; run `plan create --repair` first",
                 plural(owned, "slot")
             );
             return Err(NodesError::Refused(reason));
@@ -129,9 +130,9 @@ pub(super) fn check(topology: &Topology, survey: &Survey, id: &NodeId, address: 
         let open = open.find(|open| reporter == id || involves_node(&open.flag)).filter(|_| !is_lost);
         if let Some(open) = open {
             let hint = if survey.report(id).is_some() {
-                "plan create --repair first"
+                "run `plan create --repair` first"
             } else {
-                "start it, or node drain --lost"
+                "start it, or run `node drain --lost`"
             };
             let reason =
                 format!("slot {} is open between {address} and another node according to {at}: {hint}", open.slot);

@@ -56,15 +56,20 @@ async fn slot_reassigned_to_third_node_is_reported_and_left_for_repair() {
         reason.contains(&format!("slot {SLOT}: ")) && reason.contains(&format!("{} owns the slot", address(1))),
         "{reason}"
     );
-    let restore_command =
-        format!("redis-cli --cluster call {} CLUSTER SETSLOT {SLOT} NODE {source} --cluster-only-masters", address(0));
-    assert!(hint.starts_with(&restore_command) && hint.ends_with("rollout abort, then plan create --repair"), "{hint}");
+    let restore_command = format!(
+        "run `redis-cli --cluster call {} CLUSTER SETSLOT {SLOT} NODE {source} --cluster-only-masters",
+        address(0)
+    );
+    assert!(
+        hint.starts_with(&restore_command) && hint.ends_with("run `rollout abort`, then run `plan create --repair`"),
+        "{hint}"
+    );
 
     // After an abort both slots are closed. The third node keeps `SLOT` and the source keeps `OTHER`.
     let ending = Job { ending: true, ..job };
     let result = cluster.execute(&ending).await;
     assert!(
-        matches!(&result, Err(DriverError::Failed(reason)) if reason.hint.to_string() == "plan create --repair"),
+        matches!(&result, Err(DriverError::Failed(reason)) if reason.hint.to_string() == "run `plan create --repair`"),
         "{result:?}"
     );
     cluster.assert_owned(SLOT, 1);

@@ -32,7 +32,7 @@ async fn foreign_claim_blocks_rollout_but_not_abort() {
     let number: u64 = slot.parse().unwrap();
     assert_eq!(drift[0]["ranges"], json!([[number, number]]));
     let fix_command =
-        format!("redis-cli --cluster call {source} CLUSTER SETSLOT {slot} NODE {} --cluster-only-masters", ids[0]);
+        format!("run `redis-cli --cluster call {source} CLUSTER SETSLOT {slot} NODE {} --cluster-only-masters", ids[0]);
     assert!(drift[0]["hint"].as_str().unwrap().starts_with(&fix_command), "{drift:?}");
     let result = fixture.member.cli(&["cluster", "check"]);
     let output = String::from_utf8_lossy(&result.stdout).into_owned();

@@ -79,7 +79,7 @@ async fn plan_assigns_uncovered_slots_while_cluster_is_down() {
     let fixture = start_with_unassigned_slots(dir.path()).await;
     let drift = fixture.wait_for_drift(&["cluster-down"]).await;
     assert_eq!(drift[0]["ranges"], json!([[0, 9]]), "{drift:?}");
-    assert!(drift[0]["hint"].as_str().unwrap().starts_with("plan create"), "{drift:?}");
+    assert!(drift[0]["hint"].as_str().unwrap().starts_with("run `plan create"), "{drift:?}");
     let plan = fixture.propose(json!({})).await;
     assert_eq!(check(&plan, "nodes-agree")["level"], "ok", "{}", plan["checks"]);
     fixture.execute(&plan).await;
@@ -102,7 +102,7 @@ async fn lost_node_is_drained_despite_new_server_at_its_address() {
     assert!(drift[0]["hint"].as_str().unwrap().contains("node drain --lost"), "{drift:?}");
     fixture.member.cli_ok(&["node", "drain", &lost, "--lost", "--reason", "its disk is gone", "--yes"]);
     let drift = fixture.wait_for_drift(&["unreachable"]).await;
-    assert!(drift[0]["hint"].as_str().unwrap().starts_with("plan create"), "{drift:?}");
+    assert!(drift[0]["hint"].as_str().unwrap().starts_with("run `plan create"), "{drift:?}");
     let plan = fixture.propose(json!({})).await;
     assert_eq!(check(&plan, "nodes-agree")["level"], "ok", "{}", plan["checks"]);
     fixture.execute(&plan).await;

@@ -113,7 +113,7 @@ fn load_statistics(plan: &Plan, args: &CheckArgs) -> Result<Option<Statistics>, 
     if needed && given.is_none() {
         return Err(CliError::invalid(
             "the plan uses per-slot statistics; pass them with --stats FILE. The controller does not store \
-             statistics that it collects: to make a plan verifiable, run slotkeeper cluster stats > FILE and \
+             statistics that it collects: to make a plan verifiable, run `slotkeeper cluster stats > FILE` and \
              propose it with --stats FILE",
         ));
     }

@@ -141,11 +141,13 @@ async fn hint_matches_the_rollout_state() {
     let hint = |error: DriverError| hints::add_follow_up(&job, error).reason().hint.to_string();
     let down = || Reason::new("node is down", Hint::fix("start it"));
     let big = || Reason::new("key is too large", hints::big_key());
-    let (fix, alternative) =
-        ("delete or shrink the key", "rollout abort, then plan refresh PLAN and approve with --ack big-key");
-    assert_eq!(hint(DriverError::Incomplete(down())), "start it, then rollout resume");
-    assert_eq!(hint(DriverError::Pause(big())), format!("{fix}, then rollout resume; or {alternative}"));
-    let later = "then rollout resume after the other actions have finished";
+    let (fix, alternative) = (
+        "delete or shrink the key",
+        "run `rollout abort`, then run `plan refresh PLAN` and approve with `--ack big-key`",
+    );
+    assert_eq!(hint(DriverError::Incomplete(down())), "start it, then run `rollout resume`");
+    assert_eq!(hint(DriverError::Pause(big())), format!("{fix}, then run `rollout resume`; or {alternative}"));
+    let later = "then run `rollout resume` after the other actions have finished";
     assert_eq!(hint(DriverError::Failed(down())), format!("start it, {later}"));
     assert_eq!(hint(DriverError::Failed(big())), format!("{fix}, {later}; or {alternative}"));
 
