@@ -139,6 +139,11 @@ proof: servers ## Crash each process at every migration step under load (KEYS=N,
 	  timeout $(MINUTES)m scripts/run-tests proof || status=$$?; \
 	echo; echo "Crash test results:"; cat target/proof.txt; exit $$status
 
+.PHONY: bench-atomic
+bench-atomic: servers ## Compare atomic migration with the servers' bare commands
+	cargo build $(CARGO_FLAGS) --release
+	benches/atomic_migration.py "$${CARGO_TARGET_DIR:-target}/release/slotkeeper"
+
 .PHONY: bench-redis
 bench-redis: ## Compare with redis-cli --cluster rebalance
 	cargo bench $(CARGO_FLAGS) --bench redis_rebalance

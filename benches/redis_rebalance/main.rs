@@ -202,9 +202,6 @@ fn print(results: &[(Tool, Vec<Run>)]) {
             median(ours, |run| run.latencies.at(0.99)) / median(others, |run| run.latencies.at(0.99)),
         );
     }
-    println!(
-        "\nTargets: 4x the slots/s of redis-cli's default, 2x those of its best setting, and a p99 ratio of at most 1."
-    );
 }
 
 fn main() {

@@ -12,6 +12,8 @@ use super::ActionId;
 pub enum CauseCode {
     /// An action in flight is waiting, for example for an unreachable node.
     ActionWaiting,
+    /// A node exceeds a back-off limit of the policy. The rollout continues when the node recovers.
+    BackingOff,
     /// An action failed and left its slots with their previous owner.
     ActionFailed,
     /// An action is partly applied on the nodes. The executor keeps retrying it.

@@ -3,6 +3,7 @@
 //! This module performs no I/O, uses no clock or randomness, and imports no other module of the crate.
 
 mod address;
+mod backoff;
 mod cause;
 mod comparison;
 mod data_loss;
@@ -48,6 +49,7 @@ mod zones;
 mod tests;
 
 pub use address::Address;
+pub use backoff::BackoffLimits;
 pub use cause::{Cause, CauseCode, LOST_NODE_ACK};
 pub use comparison::{
     Balance, Comparison, Evenness, Family, FamilyMetrics, HotKeys, Millionths, MissCurve, Outcome, PlacedNode,

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{ActionKind, DriverKind, Invalid, Limits, PlanBody};
+use super::{ActionKind, BackoffLimits, DriverKind, Invalid, Limits, PlanBody};
 
 /// The approval rules and rollout limits of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -17,6 +17,10 @@ pub struct Policy {
     pub auto_approve_max_slots: Option<u32>,
     /// Upper limits for rollouts.
     pub limits: Limits,
+    /// Maximum estimated size of the moves that are merged into one atomic transfer. Zero disables merging.
+    pub max_transfer_bytes: u64,
+    /// The node conditions that make a rollout wait.
+    pub backoff: BackoffLimits,
 }
 
 impl Policy {
@@ -41,6 +45,8 @@ impl Policy {
             ttl_ms: 24 * 3600 * 1000,
             auto_approve_max_slots: None,
             limits: driver.default_limits(),
+            max_transfer_bytes: 1 << 30,
+            backoff: BackoffLimits::NONE,
         }
     }
 
@@ -67,6 +73,7 @@ impl Policy {
                 format!("{} is not between 1s and 30d", super::format_millis(self.ttl_ms)),
             ));
         }
+        self.backoff.validate()?;
         self.limits.validate()
     }
 }

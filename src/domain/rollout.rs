@@ -1,5 +1,6 @@
 //! Rollouts: the execution state of approved plans.
 
+use std::collections::BTreeSet;
 use std::ops::Deref;
 
 use serde::{Deserialize, Serialize};
@@ -155,6 +156,9 @@ pub struct ActionProgress {
     /// The principal that started the action. No other mover can claim it while it is in flight.
     #[serde(default)]
     pub by: Option<PrincipalName>,
+    /// While the action is in flight, the action whose job also moves its slots. They finish or fail together.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub merged_into: Option<ActionId>,
 }
 
 /// The execution state of a plan.
@@ -328,6 +332,25 @@ impl Rollout {
         let all = (!in_flight).then(|| self.actions.all.iter().map(|(id, progress)| (*id, progress.state)));
         let found = indexed.into_iter().flatten().chain(all.into_iter().flatten());
         found.filter(move |(_, state)| states.contains(state)).map(|(id, _)| id)
+    }
+
+    /// Returns the action whose driver job executes `id`. That is `id` itself unless it is merged into another.
+    #[must_use]
+    pub fn job_of(&self, id: ActionId) -> ActionId {
+        self.actions.get(&id).and_then(|progress| progress.merged_into).unwrap_or(id)
+    }
+
+    /// Ids of the actions in flight that are not merged into another, ascending.
+    pub fn jobs(&self) -> impl Iterator<Item = ActionId> {
+        self.in_flight().filter(|id| self.job_of(*id) == *id)
+    }
+
+    /// Returns `ids`, followed by the other actions of their jobs.
+    #[must_use]
+    pub fn with_merged(&self, ids: &[ActionId]) -> Vec<ActionId> {
+        let jobs: BTreeSet<ActionId> = ids.iter().map(|id| self.job_of(*id)).collect();
+        let others = self.in_flight().filter(|id| jobs.contains(&self.job_of(*id)) && !ids.contains(id));
+        ids.iter().copied().chain(others).collect()
     }
 
     /// Ids of the actions in flight (begun or reverting), ascending.

@@ -18,17 +18,18 @@ mod reason;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tracing::{error, warn};
 
-use crate::domain::{Action, ActionKind, ClusterName, DriverKind, Limits, PlanId, ShardId, SlotSet, Topology};
+use crate::domain::{Action, ActionKind, ClusterName, DriverKind, Limits, Node, PlanId, ShardId, SlotSet, Topology};
 
 pub use self::flip::Flip;
 pub use self::lease::Lease;
 pub use self::manual::Manual;
 pub use self::nodes::{LeaseGuard, NodeAdmin};
-pub use self::progress::{MigrationCounters, ProgressReporter};
+pub use self::progress::{MigrationCounters, ProgressReporter, Transfer};
 pub use self::reason::{Hint, Reason};
 #[cfg(feature = "test-util")]
 pub use self::scripted::{Script, Scripted};
@@ -40,7 +41,7 @@ pub struct Job {
     pub cluster: ClusterName,
     /// The plan that contains the action.
     pub plan: PlanId,
-    /// The action as planned.
+    /// The action as planned, extended by the slots of any moves that are merged into it.
     pub action: Action,
     /// Whether to execute the action or roll it back.
     pub direction: Direction,
@@ -84,6 +85,17 @@ impl Job {
         error!(cluster = %self.cluster, action = %self.action.id, %slots, evidence = message, "data loss detected");
         self.progress.report_data_loss(self.action.id, self.direction, slots, message);
     }
+}
+
+/// The values of a node that the policy's back-off limits apply to.
+#[derive(Clone, Copy, Debug)]
+pub struct Vitals {
+    /// The slowest round trip of the queries.
+    pub latency: Duration,
+    /// Used memory and capacity in bytes, if reported.
+    pub memory: Option<(u64, u64)>,
+    /// The replication offset in bytes. `None` if it is not reported or the node is disconnected from its primary.
+    pub offset: Option<u64>,
 }
 
 /// The direction in which an action is executed.
@@ -163,6 +175,11 @@ pub trait Driver: Send + Sync {
     /// Returns the node administration interface, if the driver has one.
     fn nodes(&self) -> Option<&dyn NodeAdmin> {
         None
+    }
+
+    /// Reads a node's latency, memory usage and replication offset. The error explains why they are unknown.
+    fn read_vitals<'a>(&'a self, _node: &'a Node) -> BoxFuture<'a, Result<Vitals, String>> {
+        Box::pin(std::future::ready(Err("the driver does not query nodes".to_owned())))
     }
 
     /// Checks that none of the slots is open on a reachable node. Called before an abort or a rollback completes.

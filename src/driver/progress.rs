@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
 
 use super::{Direction, Reason};
-use crate::domain::{ActionId, SlotSet};
+use crate::domain::{ActionId, Route, SlotSet};
 
 /// The reports of one rollout's actions. Clones share state.
 #[derive(Clone, Debug, Default)]
@@ -17,6 +18,7 @@ pub struct ProgressReporter(Arc<Inner>);
 struct Inner {
     waiting: Mutex<BTreeMap<ActionId, Reason>>,
     reports: Mutex<Reports>,
+    transfers: Mutex<BTreeMap<ActionId, Transfer>>,
     changed: Notify,
     ending: watch::Sender<bool>,
     migrated: Arc<MigrationCounters>,
@@ -29,6 +31,17 @@ pub struct MigrationCounters {
     pub keys: AtomicU64,
     /// Estimated memory usage of those keys.
     pub bytes: AtomicU64,
+}
+
+/// A completed atomic migration. The executor sizes the next one on the same route from it.
+#[derive(Clone, Debug)]
+pub struct Transfer {
+    /// The shards that the data left and entered.
+    pub route: Route,
+    /// Estimated memory usage of the keys.
+    pub bytes: u64,
+    /// Time from the start command until both servers reported the new owner.
+    pub duration: Duration,
 }
 
 /// Permanent reports, and how many of them the executor has committed.
@@ -52,6 +65,17 @@ impl ProgressReporter {
     pub fn record_migrated(&self, keys: u64, bytes: u64) {
         self.0.migrated.keys.fetch_add(keys, Ordering::Relaxed);
         self.0.migrated.bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Records that an action migrated its slots atomically.
+    pub fn record_transfer(&self, action: ActionId, transfer: Transfer) {
+        self.0.transfers.lock().unwrap_or_else(PoisonError::into_inner).insert(action, transfer);
+    }
+
+    /// Removes and returns an action's transfer.
+    #[must_use]
+    pub fn take_transfer(&self, action: ActionId) -> Option<Transfer> {
+        self.0.transfers.lock().unwrap_or_else(PoisonError::into_inner).remove(&action)
     }
 
     /// Sets or clears the reason why an action is waiting.

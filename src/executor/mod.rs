@@ -3,6 +3,8 @@
 //! For each action, the executor commits the intent, calls the driver and commits the outcome. A new leader continues
 //! from the replicated rollout record.
 
+mod admission;
+mod backoff;
 mod in_flight;
 mod leadership;
 mod observer;

@@ -9,12 +9,14 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error, info, warn};
 
 use super::Drivers;
+use super::admission::admit;
+use super::backoff::RecoveryWait;
 use super::in_flight::{CallResult, InFlightCalls, drive_calls_until};
 use super::scheduler::{ATTEMPTS_MAX, LocalProgress, Step, next_step, surveys_max};
 use crate::controller::{Caller, Cluster, ControlError, Controller, Op, PlanRecord, SteerVerb};
 use crate::domain::{
-    ActionId, ActionState, Cause, CauseCode, ClusterName, DataLossReport, PlanId, Rejection, Rollout, RolloutState,
-    SlotSet,
+    Action, ActionId, ActionKind, ActionState, Cause, CauseCode, ClusterName, DataLossReport, PlanId, Rejection,
+    Rollout, RolloutState, SlotSet,
 };
 use crate::driver::{Direction, Driver, DriverError, Job, ProgressReporter};
 
@@ -215,7 +217,7 @@ impl RolloutRunner {
             let job = Job {
                 cluster: self.cluster.clone(),
                 plan: record.plan.id.clone(),
-                action: record.plan.body.action(*id).expect("the action is in the plan").clone(),
+                action: merged_action(record, *id),
                 direction,
                 topology: Arc::clone(&topology),
                 came_from: record.rollout.as_ref().and_then(|rollout| rollout.actions.get(id)?.came_from.clone()),
@@ -226,7 +228,9 @@ impl RolloutRunner {
                 lease: self.controller.lease(self.term),
                 progress: self.progress.clone(),
             };
-            local.undispatched.remove(id);
+            for id in with_merged(record, *id) {
+                local.undispatched.remove(&id);
+            }
             local.executing.insert(*id);
             let (driver, id) = (Arc::clone(driver), *id);
             calls.push(Box::pin(async move { (id, direction, driver.execute(&job).await) }));
@@ -237,7 +241,9 @@ impl RolloutRunner {
         local.executing.remove(&id);
         local.incomplete.remove(&id);
         self.progress.set_waiting(id, None);
+        let transfer = self.progress.take_transfer(id);
         let Err(error) = result else {
+            local.transfers.extend(transfer.map(|transfer| (transfer.route.clone(), transfer)));
             local.executed.insert(id, self.now_ms());
             return;
         };
@@ -269,7 +275,7 @@ impl RolloutRunner {
         warn!(cluster = %self.cluster, action = %id, ?direction, %error, "{message}");
     }
 
-    /// Commits a step in this term. `Step::Complete` verifies the nodes first.
+    /// Commits a step in this term. `Step::Begin` and `Step::Complete` query the nodes first.
     async fn commit(
         &mut self,
         mut step: Step,
@@ -278,6 +284,16 @@ impl RolloutRunner {
         driver: &dyn Driver,
         local: &mut LocalProgress,
     ) -> WaitFor {
+        if let Step::Begin(ids) = step {
+            let previous = local.recovery_wait.take();
+            step = match admit(ids, cluster, record, driver, local).await {
+                Ok(step) => step,
+                Err(violations) => {
+                    local.recovery_wait = RecoveryWait::after_check(previous, violations, self.now_ms());
+                    return WaitFor::Nothing;
+                }
+            };
+        }
         if step == Step::Complete {
             match self.verify(cluster, record, driver).await {
                 Verification::Passed => {}
@@ -293,7 +309,9 @@ impl RolloutRunner {
         }
         let result = self.submit(record, step.clone()).await;
         // A commit that timed out may still be applied.
-        if let (Step::Begin(actions), Ok(()) | Err(ControlError::Timeout)) = (&step, &result) {
+        if let (Step::Begin(actions) | Step::BeginMerged(actions), Ok(()) | Err(ControlError::Timeout)) =
+            (&step, &result)
+        {
             local.rate_limiter.take(slot_count(record, actions));
             local.undispatched.extend(actions);
         }
@@ -303,7 +321,10 @@ impl RolloutRunner {
             return WaitFor::Nothing;
         };
         // The cluster has changed since planning. Defer this action so that the others can proceed.
-        if let (Step::Begin(_), ControlError::Rejected(Rejection::ActionRefused { action, reason })) = (&step, &error)
+        if let (
+            Step::Begin(_) | Step::BeginMerged(_),
+            ControlError::Rejected(Rejection::ActionRefused { action, reason }),
+        ) = (&step, &error)
             && let Ok(id) = action.parse::<ActionId>()
         {
             warn!(cluster = %self.cluster, %action, %error, "action cannot begin; deferring it");
@@ -319,7 +340,7 @@ impl RolloutRunner {
     fn after_commit(&self, step: Step, record: &PlanRecord, local: &mut LocalProgress) {
         match step {
             Step::Fail(id, cause) => {
-                local.rate_limiter.refund(slot_count(record, &[id]));
+                local.rate_limiter.refund(slot_count(record, &with_merged(record, id)));
                 let was_attempted = !local.undispatched.remove(&id);
                 if was_attempted && is_reverting(record, id) {
                     local.defer(id, cause, self.now_ms());
@@ -413,6 +434,7 @@ impl RolloutRunner {
         let mut caller = self.caller.clone();
         let op = match step {
             Step::Begin(actions) => Op::Begin { cluster, plan, actions },
+            Step::BeginMerged(actions) => Op::BeginMerged { cluster, plan, actions },
             Step::Finish(actions) => Op::Finish { cluster, plan, actions, undone: None },
             Step::Fail(action, error) => Op::Fail { cluster, plan, action, error },
             Step::Block(cause) => Op::Block { cluster, plan, cause },
@@ -503,6 +525,21 @@ fn begun_slots(record: &PlanRecord) -> SlotSet {
         }
     }
     slots
+}
+
+fn with_merged(record: &PlanRecord, id: ActionId) -> Vec<ActionId> {
+    record.rollout.as_ref().map_or_else(|| vec![id], |rollout| rollout.with_merged(&[id]))
+}
+
+/// Returns the action, extended by the slots of the moves that are merged into it.
+fn merged_action(record: &PlanRecord, id: ActionId) -> Action {
+    let planned = |id| record.plan.body.action(id).expect("the action is in the plan");
+    let mut action = planned(id).clone();
+    if let ActionKind::MoveSlots { ranges, .. } = &mut action.kind {
+        *ranges = with_merged(record, id).into_iter().flat_map(|id| planned(id).kind.ranges()).copied().collect();
+        ranges.sort_unstable();
+    }
+    action
 }
 
 fn is_reverting(record: &PlanRecord, id: ActionId) -> bool {

@@ -160,6 +160,16 @@ pub enum Op {
         /// The action ids.
         actions: Vec<ActionId>,
     },
+    /// Like [`Self::Begin`], for moves with the same source and target that run as one driver job. They count as one
+    /// action against the concurrency limits, and finish or fail together.
+    BeginMerged {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The plan id.
+        plan: PlanId,
+        /// The action ids. The others are merged into the first.
+        actions: Vec<ActionId>,
+    },
     /// Mark a batch of actions as done or reverted.
     Finish {
         /// The cluster name.
@@ -495,7 +505,7 @@ impl Op {
                 SteerVerb::RollBack => "rollout.roll_back",
             },
             Self::Throttle { .. } => "rollout.throttle",
-            Self::Begin { .. } => "action.begin",
+            Self::Begin { .. } | Self::BeginMerged { .. } => "action.begin",
             Self::Finish { .. } => "action.finish",
             Self::Fail { .. } => "action.fail",
             Self::Block { .. } => "rollout.block",
@@ -540,6 +550,7 @@ impl Op {
             | Self::Steer { cluster, .. }
             | Self::Throttle { cluster, .. }
             | Self::Begin { cluster, .. }
+            | Self::BeginMerged { cluster, .. }
             | Self::Finish { cluster, .. }
             | Self::Fail { cluster, .. }
             | Self::SetCause { cluster, .. }
@@ -582,7 +593,9 @@ impl Op {
             | Self::Steer { .. }
             | Self::Throttle { .. } => Some(Permission::Operate),
             Self::Approve { .. } | Self::Reject { .. } => Some(Permission::Review),
-            Self::Begin { .. } | Self::Finish { .. } | Self::Fail { .. } => Some(Permission::Move),
+            Self::Begin { .. } | Self::BeginMerged { .. } | Self::Finish { .. } | Self::Fail { .. } => {
+                Some(Permission::Move)
+            }
             Self::InTerm { what, .. } => what.permission(),
             Self::Block { .. }
             | Self::SetCause { .. }

@@ -47,3 +47,18 @@ pub mod option {
         Ok(Option::deserialize(deserializer)?.map(|Millis(ms)| ms))
     }
 }
+
+/// The same format for a patch field, in which `null` clears the value.
+#[expect(clippy::option_option, reason = "a patch distinguishes an omitted field from null")]
+pub mod clearable {
+    use super::{Deserializer, Serializer, option};
+
+    #[expect(clippy::ref_option, reason = "serde requires this signature")]
+    pub fn serialize<S: Serializer>(ms: &Option<Option<u64>>, serializer: S) -> Result<S::Ok, S::Error> {
+        option::serialize(&ms.flatten(), serializer)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Option<u64>>, D::Error> {
+        option::deserialize(deserializer).map(Some)
+    }
+}

@@ -6,7 +6,7 @@ use utoipa::ToSchema;
 use super::plan::LimitsView;
 use super::problem::FieldError;
 use super::schema;
-use crate::domain::{Limits, Policy, Window, double_option};
+use crate::domain::{BackoffLimits, Limits, Policy, Window, double_option};
 
 /// The review policy and rollout limits of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -25,6 +25,19 @@ pub struct PolicyBody {
     pub auto_approve_max_slots: Option<u32>,
     /// Rollout limits.
     pub limits: LimitsView,
+    /// Maximum estimated size of the moves that the `redis` driver merges into one atomic transfer. 0 disables merging.
+    pub max_transfer_bytes: u64,
+    /// Moves wait while their source or target primary replies more slowly than this, at most `2s`. `null` disables
+    /// the limit.
+    #[serde(rename = "max_node_latency", with = "crate::wire::duration::option")]
+    #[schema(value_type = Option<schema::DurationText>)]
+    pub max_node_latency_ms: Option<u64>,
+    /// Moves wait while their target uses a larger share of its `maxmemory`, or of its host's memory if that is unset.
+    /// `null` disables the limit.
+    pub max_target_memory_percent: Option<u32>,
+    /// Moves wait while a replica of their source or target is further behind, or disconnected. `null` disables the
+    /// limit.
+    pub max_replica_lag_bytes: Option<u64>,
 }
 
 /// Changes to rollout limits. Omitted fields are unchanged.
@@ -86,6 +99,25 @@ pub struct PolicyPatch {
     /// Rollout limits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limits: Option<LimitsPatch>,
+    /// Maximum estimated size of the moves that the `redis` driver merges into one atomic transfer. 0 disables merging.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_transfer_bytes: Option<u64>,
+    /// Moves wait while their source or target primary replies more slowly than this, at most `2s`. `null` disables
+    /// the limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "max_node_latency", with = "crate::wire::duration::clearable")]
+    #[schema(value_type = Option<schema::DurationText>)]
+    pub max_node_latency_ms: Option<Option<u64>>,
+    /// Moves wait while their target uses a larger share of its `maxmemory`, or of its host's memory if that is unset.
+    /// `null` disables the limit.
+    #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<u32>, minimum = 1, maximum = 100)]
+    pub max_target_memory_percent: Option<Option<u32>>,
+    /// Moves wait while a replica of their source or target is further behind, or disconnected. `null` disables the
+    /// limit.
+    #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<u64>)]
+    pub max_replica_lag_bytes: Option<Option<u64>>,
 }
 
 impl LimitsPatch {
@@ -124,6 +156,12 @@ impl PolicyPatch {
             ttl_ms: self.ttl_ms.unwrap_or(base.ttl_ms),
             auto_approve_max_slots: self.auto_approve_max_slots.unwrap_or(base.auto_approve_max_slots),
             limits,
+            max_transfer_bytes: self.max_transfer_bytes.unwrap_or(base.max_transfer_bytes),
+            backoff: BackoffLimits {
+                node_latency_ms: self.max_node_latency_ms.unwrap_or(base.backoff.node_latency_ms),
+                target_memory_percent: self.max_target_memory_percent.unwrap_or(base.backoff.target_memory_percent),
+                replica_lag_bytes: self.max_replica_lag_bytes.unwrap_or(base.backoff.replica_lag_bytes),
+            },
         };
         policy.validate().map_err(|invalid| FieldError::in_field(format!("{path}.{}", invalid.what), &invalid))?;
         Ok(policy)
@@ -138,6 +176,10 @@ impl From<&Policy> for PolicyBody {
             ttl_ms: policy.ttl_ms,
             auto_approve_max_slots: policy.auto_approve_max_slots,
             limits: (&policy.limits).into(),
+            max_transfer_bytes: policy.max_transfer_bytes,
+            max_node_latency_ms: policy.backoff.node_latency_ms,
+            max_target_memory_percent: policy.backoff.target_memory_percent,
+            max_replica_lag_bytes: policy.backoff.replica_lag_bytes,
         }
     }
 }

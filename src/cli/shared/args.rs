@@ -9,6 +9,8 @@ use crate::cli::settings::duration;
 use crate::domain::{DriverKind, Invalid, Limits, Window};
 use crate::wire::{LimitsPatch, PolicyPatch, Text};
 
+const SERVER_LOAD: &str = "Server load (redis driver)";
+
 #[derive(Args, Clone, Debug, Default)]
 #[command(next_help_heading = "Review policy")]
 pub struct PolicyArgs {
@@ -27,13 +29,33 @@ pub struct PolicyArgs {
     pub auto_approve_max_slots: Option<Bound>,
     #[command(flatten)]
     pub limits: LimitArgs,
+    /// Merge moves into atomic transfers of up to this size; 0 disables merging
+    #[arg(long, value_name = "N", help_heading = SERVER_LOAD)]
+    pub max_transfer_bytes: Option<u64>,
+    /// Wait while a source or target replies more slowly than this, such as 20ms
+    #[arg(long, value_name = "DURATION|none", value_parser = millis_or_none, help_heading = SERVER_LOAD)]
+    pub max_node_latency: Option<Bound<u64>>,
+    /// Wait while a target uses a larger share of its maxmemory, or of its host's memory if that is unset
+    #[arg(long, value_name = "N|none", value_parser = number_or_none, help_heading = SERVER_LOAD)]
+    pub max_target_memory_percent: Option<Bound>,
+    /// Wait while a replica of a source or target is further behind than this
+    #[arg(long, value_name = "N|none", value_parser = parse_bound::<u64>, help_heading = SERVER_LOAD)]
+    pub max_replica_lag_bytes: Option<Bound<u64>>,
 }
 
 /// A limit, or `None` to remove the limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Bound(pub Option<u32>);
+pub struct Bound<T = u32>(pub Option<T>);
 
 pub fn number_or_none(text: &str) -> Result<Bound, String> {
+    parse_bound(text)
+}
+
+fn millis_or_none(text: &str) -> Result<Bound<u64>, String> {
+    (text != "none").then(|| duration_ms(text)).transpose().map(Bound)
+}
+
+fn parse_bound<T: std::str::FromStr>(text: &str) -> Result<Bound<T>, String> {
     if text == "none" {
         return Ok(Bound(None));
     }
@@ -52,6 +74,10 @@ impl PolicyArgs {
             ttl_ms: self.ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
             auto_approve_max_slots: self.auto_approve_max_slots.map(|bound| bound.0),
             limits: limits_patch(&self.limits),
+            max_transfer_bytes: self.max_transfer_bytes,
+            max_node_latency_ms: self.max_node_latency.map(|bound| bound.0),
+            max_target_memory_percent: self.max_target_memory_percent.map(|bound| bound.0),
+            max_replica_lag_bytes: self.max_replica_lag_bytes.map(|bound| bound.0),
         };
         if patch == PolicyPatch::default() { None } else { Some(patch) }
     }

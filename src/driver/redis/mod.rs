@@ -38,9 +38,10 @@ use self::actions::loss_check::LossCheck;
 use self::actions::roles;
 use self::throttle::ByteRateLimiter;
 use crate::domain::{
-    ActionId, ActionKind, ClusterName, DriverKind, PlanId, ShardId, Slot, SlotRange, SlotSet, Topology, TopologyShard,
+    ActionId, ActionKind, ClusterName, DriverKind, Node, PlanId, ShardId, Slot, SlotRange, SlotSet, Topology,
+    TopologyShard,
 };
-use crate::driver::{Direction, Driver, DriverError, Hint, Job, Lease, NodeAdmin, Reason};
+use crate::driver::{Direction, Driver, DriverError, Hint, Job, Lease, NodeAdmin, Reason, Vitals};
 
 pub use self::config::{Access, Addresses, Credentials, MethodSetting, Network, Networks, Secret, Settings, Tls};
 pub use self::conn::connection::Connection;
@@ -68,8 +69,8 @@ struct PlanState {
     limiter: Arc<ByteRateLimiter>,
     /// The state of incomplete actions, keyed by action and whether it is a rollback.
     retries: BTreeMap<(ActionId, bool), RetryState>,
-    /// The evidence for each unfinished action.
-    loss_checks: BTreeMap<ActionId, Arc<LossCheck>>,
+    /// The evidence for each unfinished action, keyed by its id and its slots, which depend on the merged moves.
+    loss_checks: BTreeMap<(ActionId, Vec<SlotRange>), Arc<LossCheck>>,
 }
 
 impl Redis {
@@ -189,6 +190,7 @@ impl Redis {
                 dialect,
                 limiter: self.limiter(job),
                 busy: &self.busy,
+                started_at: OnceLock::new(),
                 loss_check,
             };
             let outcome = migration.run(slots).await;
@@ -212,7 +214,7 @@ impl Redis {
     }
 
     fn loss_check(&self, job: &Job) -> Arc<LossCheck> {
-        self.with_plan(job, |state| Arc::clone(state.loss_checks.entry(job.action.id).or_default()))
+        self.with_plan(job, |state| Arc::clone(state.loss_checks.entry(loss_check_key(job)).or_default()))
     }
 
     async fn verify_keys(&self, job: &Job, owner: &TopologyShard) -> Result<(), DriverError> {
@@ -298,7 +300,7 @@ impl Driver for Redis {
         Box::pin(async move {
             let result = self.execute_action(job).await;
             if !matches!(result, Err(DriverError::Incomplete(_))) {
-                self.with_plan(job, |state| state.loss_checks.remove(&job.action.id));
+                self.with_plan(job, |state| state.loss_checks.remove(&loss_check_key(job)));
             }
             result.map_err(|error| hints::add_follow_up(job, error))
         })
@@ -306,6 +308,10 @@ impl Driver for Redis {
 
     fn nodes(&self) -> Option<&dyn NodeAdmin> {
         Some(&self.servers)
+    }
+
+    fn read_vitals<'a>(&'a self, node: &'a Node) -> BoxFuture<'a, Result<Vitals, String>> {
+        Box::pin(nodes::read_vitals(&self.pool, node))
     }
 
     fn verify_slots_closed<'a>(
@@ -324,6 +330,10 @@ impl Driver for Redis {
 fn shard<'a>(topology: &'a Topology, id: &ShardId) -> Result<&'a TopologyShard, DriverError> {
     let found = topology.shards.iter().find(|shard| shard.id == *id);
     found.ok_or_else(|| DriverError::Failed(format!("the cluster has no shard {id}").into()))
+}
+
+fn loss_check_key(job: &Job) -> (ActionId, Vec<SlotRange>) {
+    (job.action.id, job.action.kind.ranges().to_vec())
 }
 
 fn slots_of(ranges: &[SlotRange]) -> Vec<Slot> {

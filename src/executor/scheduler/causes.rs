@@ -29,10 +29,11 @@ impl Scheduler<'_> {
     fn report_wait(&self, local: &LocalProgress) -> Option<Step> {
         match self.rollout.state {
             RolloutState::Running | RolloutState::Paused => {
+                let backoff = local.recovery_wait.as_ref().map(|wait| &wait.violation.cause);
                 // Incomplete actions cannot block a paused rollout, but they still affect clients.
-                let mut candidates = local.waiting.iter().chain(local.incomplete.values());
+                let mut candidates = local.waiting.iter().chain(local.incomplete.values()).chain(backoff);
                 match &self.rollout.cause {
-                    Some(current) if candidates.clone().any(|cause| cause.action == current.action) => None,
+                    Some(current) if candidates.clone().any(|cause| is_reported(cause, current)) => None,
                     Some(_) => Some(Step::SetCause(candidates.next().cloned())),
                     None => candidates.next().map(|cause| Step::SetCause(Some(cause.clone()))),
                 }
@@ -87,6 +88,12 @@ impl Scheduler<'_> {
             cause
         }
     }
+}
+
+/// An action's wait is reported once. Other causes are reported whenever their message changes.
+fn is_reported(cause: &Cause, current: &Cause) -> bool {
+    // The state machine truncates long messages.
+    cause.action == current.action && (cause.action.is_some() || cause.message.starts_with(&current.message))
 }
 
 fn describe(kind: &ActionKind) -> String {

@@ -55,7 +55,7 @@ impl<'a> ConcurrencyLimits<'a> {
             moved,
             roles,
         };
-        for id in scheduler.rollout.in_flight() {
+        for id in scheduler.rollout.jobs() {
             let kind = &scheduler.body.action(id).expect("the action is in the plan").kind;
             usage.occupy(kind, scheduler.rollout.state_of(id) == Some(ActionState::Reverting));
         }

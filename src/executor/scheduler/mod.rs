@@ -2,6 +2,7 @@
 
 mod causes;
 mod limits;
+mod merge;
 mod progress;
 mod roles;
 #[cfg(test)]
@@ -9,6 +10,7 @@ mod tests;
 
 use self::limits::ConcurrencyLimits;
 pub use self::limits::surveys_max;
+pub use self::merge::{MergeCandidates, route_of};
 pub use self::progress::{ATTEMPTS_MAX, LocalProgress};
 use crate::controller::PlanRecord;
 use crate::domain::{
@@ -28,6 +30,8 @@ pub enum Step {
     Execute(Vec<ActionId>),
     /// Commit the intent to execute these actions.
     Begin(Vec<ActionId>),
+    /// Commit the intent to execute these moves as one job. Later steps name only the first.
+    BeginMerged(Vec<ActionId>),
     /// Commit that these actions succeeded.
     Finish(Vec<ActionId>),
     /// Commit that this action failed.
@@ -77,6 +81,10 @@ pub fn next_step(
     let running = rollout.state == RolloutState::Running;
     let mut wakeup = NextWakeup(None);
     if executor_driven {
+        let window_opens = opens_at(&limits.windows, now).filter(|_| running && scheduler.has_pending());
+        if window_opens.is_some() {
+            local.recovery_wait = None;
+        }
         let step = scheduler
             .handle_failures(local)
             .or_else(|| scheduler.advance_in_flight(driver, local, now_ms, &mut wakeup))
@@ -84,8 +92,10 @@ pub fn next_step(
         if let Some(step) = step {
             return step;
         }
-        if let Some(opens) = opens_at(&limits.windows, now).filter(|_| running && scheduler.has_pending()) {
+        if let Some(opens) = window_opens {
             wakeup.at(now_ms + opens.since_ms(now).min(WINDOW_POLL_MS));
+        } else if let Some(wait) = local.recovery_wait.as_ref().filter(|wait| wait.next_check_ms > now_ms) {
+            wakeup.at(wait.next_check_ms);
         } else if let Some(step) = scheduler.begin(local, now_ms, &mut wakeup) {
             return step;
         }
@@ -101,6 +111,11 @@ pub fn next_step(
         }
     }
     Step::Wait(wakeup.0.map(|at| at.saturating_sub(now_ms)))
+}
+
+/// Returns the lower of the plan's rate limit and the operator's throttle.
+fn slots_per_second(limits: &Limits, rollout: &Rollout) -> Option<u32> {
+    limits.slots_per_second.into_iter().chain(rollout.slots_per_second).min()
 }
 
 /// The earliest time at which a timer expires.
@@ -130,7 +145,7 @@ impl Scheduler<'_> {
         // After data loss, only an operator may change the rollout's state. Actions whose intent was being committed
         // when the loss was reported are cancelled before they reach the driver.
         if !self.rollout.data_loss.unacknowledged().is_empty() {
-            let id = self.rollout.in_flight().find(|id| local.undispatched.contains(id))?;
+            let id = self.rollout.jobs().find(|id| local.undispatched.contains(id))?;
             let cause = Cause::new(CauseCode::ActionFailed, "not started because another action reported data loss");
             return Some(Step::Fail(id, cause));
         }
@@ -147,7 +162,7 @@ impl Scheduler<'_> {
     ) -> Option<Step> {
         let overlap_ms = if driver.capabilities().moves_data { 0 } else { self.limits.overlap_ms };
         let (mut execute, mut finish) = (Vec::new(), Vec::new());
-        for id in self.rollout.in_flight() {
+        for id in self.rollout.jobs() {
             if local.executing.contains(&id) {
                 continue;
             }
@@ -176,7 +191,7 @@ impl Scheduler<'_> {
             _ => return None,
         };
         let eligible_state = if self.rollout.state == RolloutState::Running { None } else { Some(ActionState::Done) };
-        let per_second = self.per_second();
+        let per_second = slots_per_second(self.limits, self.rollout);
         let mut limits = ConcurrencyLimits::of(self);
         let (mut chosen, mut slots, mut filled) = (Vec::new(), 0, false);
         for id in order {
@@ -255,13 +270,6 @@ impl Scheduler<'_> {
 
     fn has_pending(&self) -> bool {
         self.body.actions.iter().any(|action| self.rollout.state_of(action.id).is_none())
-    }
-
-    fn per_second(&self) -> Option<u32> {
-        match (self.limits.slots_per_second, self.rollout.slots_per_second) {
-            (Some(plan), Some(throttle)) => Some(plan.min(throttle)),
-            (plan, throttle) => plan.or(throttle),
-        }
     }
 
     /// Returns the longest prefix of `ids` that fits in one Raft entry.

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::limits;
-use crate::domain::{ActionId, ActionState, Cause, DataLossReport, Instant, Rollout, RolloutState};
+use crate::domain::{ActionId, ActionState, Cause, DataLossReport, Instant, Rollout, RolloutState, Route};
+use crate::driver::Transfer;
+use crate::executor::backoff::RecoveryWait;
 use crate::executor::rate_limit::SlotRateLimiter;
 
 /// Attempts after which a transient error fails the action.
@@ -51,6 +53,10 @@ pub struct LocalProgress {
     pub data_loss: Option<DataLossReport>,
     /// The limit on concurrent actions that query every primary.
     pub surveys_max: usize,
+    /// The last successful atomic transfer of each route on which no move has begun since.
+    pub transfers: BTreeMap<Route, Transfer>,
+    /// Set while a node exceeds a back-off limit.
+    pub recovery_wait: Option<RecoveryWait>,
     last_state: Option<RolloutState>,
     /// The start of each action in flight, on the wall clock and on the monotonic clock. The latter is negative if the
     /// action began before this leader took over.
@@ -80,6 +86,8 @@ impl LocalProgress {
             reported: None,
             waiting: None,
             warning: None,
+            transfers: BTreeMap::new(),
+            recovery_wait: None,
             last_state: None,
             abort: None,
             surveys_max: limits::SURVEYS_MAX,
@@ -112,6 +120,9 @@ impl LocalProgress {
         if state_changed {
             // A state change clears the cause, so it must be reported again if it still applies.
             self.reported = None;
+            self.recovery_wait = None;
+            // The servers may have changed during a pause, so each route starts with a single action again.
+            self.transfers.clear();
         }
         // The driver's request to abort must not interrupt a rollback.
         if rollout.is_ending() {

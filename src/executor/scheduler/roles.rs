@@ -119,8 +119,15 @@ mod tests {
         plan.body.actions =
             (1..).zip(kinds).map(|(number, kind)| Action { id: ActionId(number), kind: kind.clone() }).collect();
         plan.body.waves = waves.iter().map(|wave| wave.iter().copied().map(ActionId).collect()).collect();
-        let progress =
-            |state| ActionProgress { state, since: Instant(0), attempts: 1, error: None, came_from: None, by: None };
+        let progress = |state| ActionProgress {
+            state,
+            since: Instant(0),
+            attempts: 1,
+            error: None,
+            came_from: None,
+            merged_into: None,
+            by: None,
+        };
         let actions = (1..).zip(states).filter_map(|(number, state)| Some((ActionId(number), progress((*state)?))));
         let mut rollout = Rollout::new(plan.id.clone(), principal("root", crate::domain::Role::Admin), Instant(0));
         rollout.actions = actions.collect();

@@ -67,7 +67,15 @@ fn set_actions(record: &mut PlanRecord, state: ActionState, actions: impl IntoIt
     let error = (state == ActionState::Failed).then(|| Cause::new(CauseCode::ActionFailed, "node-a: busy"));
     let rollout = record.rollout.as_mut().unwrap();
     for action in ids(actions) {
-        let progress = ActionProgress { state, since, attempts: 1, error: error.clone(), came_from: None, by: None };
+        let progress = ActionProgress {
+            state,
+            since,
+            attempts: 1,
+            error: error.clone(),
+            came_from: None,
+            merged_into: None,
+            by: None,
+        };
         rollout.actions.insert(action, progress);
     }
 }
@@ -568,7 +576,15 @@ fn mover_step(record: &PlanRecord, local: &mut LocalProgress, now_ms: u64) -> St
 fn begin_as_mover(record: &mut PlanRecord, action: u32, mover: &str, at_ms: u64) {
     let since = record.plan.created_at.plus_ms(at_ms);
     let by = Some(principal(mover, Role::Mover).name);
-    let progress = ActionProgress { state: ActionState::Begun, since, attempts: 1, error: None, came_from: None, by };
+    let progress = ActionProgress {
+        state: ActionState::Begun,
+        since,
+        attempts: 1,
+        error: None,
+        came_from: None,
+        merged_into: None,
+        by,
+    };
     record.rollout.as_mut().unwrap().actions.insert(ActionId(action), progress);
 }
 
@@ -614,4 +630,33 @@ fn slow_mover_is_reported_in_every_waiting_state() {
         let step = mover_step(&record, &mut LocalProgress::new(0), 31_000);
         assert!(is_reported(&step), "{state:?}: {step:?}");
     }
+}
+
+#[test]
+fn merged_moves_fit_the_duration_and_every_limit() {
+    const MIB: u64 = 1 << 20;
+    let moves = || (0..20).map(|n| move_slots("a", "c", &format!("{}-{}", n * 64, n * 64 + 63))).collect::<Vec<_>>();
+    // Each action has 64 MiB, and so had the previous transfer, which took `ms`.
+    let merged = |record: &PlanRecord, ms: u64, known_slots: u16, max_bytes: u64| {
+        let (rollout, mut local) = (record.rollout.as_ref().unwrap(), LocalProgress::new(0));
+        local.rate_limiter.fill(1000, rollout.slots_per_second, 64);
+        let duration = std::time::Duration::from_millis(ms);
+        let transfer = crate::driver::Transfer { route: (id("a"), id("c")), bytes: 64 * MIB, duration };
+        local.transfers.insert(transfer.route.clone(), transfer);
+        let candidates = MergeCandidates::find(&record.plan, rollout, &mut local, ActionId(1)).unwrap();
+        assert!(MergeCandidates::find(&record.plan, rollout, &mut local, ActionId(1)).is_none(), "no new transfer");
+        candidates.select(&(0..known_slots).map(|slot| (slot, MIB)).collect(), max_bytes)
+    };
+    let mut plain = record(moves(), |_| {});
+    assert_eq!(merged(&plain, 1, 2000, u64::MAX), ids(1..=16), "1024 slots");
+    assert_eq!(merged(&plain, 1000, 2000, u64::MAX), ids(1..=5), "five seconds");
+    assert_eq!(merged(&plain, 1, 2000, 200 * MIB), ids(1..=3), "the policy's size");
+    assert_eq!(merged(&plain, 1, 191, u64::MAX), ids(1..=2), "slots of unknown size");
+    plain.rollout.as_mut().unwrap().slots_per_second = Some(300);
+    assert_eq!(merged(&plain, 1, 2000, u64::MAX), ids(1..=4), "one second of the throttle");
+    let limited = record(moves(), |limits| limits.bytes_per_second = Some(400 * MIB));
+    assert_eq!(merged(&limited, 1, 2000, u64::MAX), ids(1..=6), "one second of the byte rate");
+    let mut mixed = moves();
+    (mixed[1], mixed[3]) = (move_slots("b", "c", "9000"), move_slots("c", "b", "9001"));
+    assert_eq!(merged(&record(mixed, |_| {}), 1, 2000, u64::MAX), ids([1, 3]), "the target exports first");
 }

@@ -8,16 +8,39 @@ use super::rollout::{active_rollout, active_rollout_mut, end_when_idle};
 use super::staleness::invalid_plan_state;
 use super::{Context, Outcome, TEXT_MAX_BYTES};
 use crate::domain::{
-    Action, ActionId, ActionProgress, ActionState, Cause, PlanId, Rejection, Role, Rollout, RolloutState, ShardId,
-    opens_at, plural,
+    Action, ActionId, ActionKind, ActionProgress, ActionState, Cause, PlanId, Rejection, Role, Rollout, RolloutState,
+    ShardId, opens_at, plural,
 };
 use crate::state::{ActionBatch, AuditEvent, Cluster};
 
+/// Starts moves as one job. Rejects a repeated start, so that a job in flight never gains or loses slots.
+pub(super) fn begin_merged(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    id: &PlanId,
+    ids: &[ActionId],
+) -> Result<Outcome, Rejection> {
+    let (actions, rollout) = resolve(cluster, context, id, ids, "begin")?;
+    let first = &actions[0];
+    let startable = (rollout.state == RolloutState::RollingBack).then_some(ActionState::Done);
+    let can_merge = |action: &Action| {
+        matches!(action.kind, ActionKind::MoveSlots { .. })
+            && (action.kind.source(), action.kind.target()) == (first.kind.source(), first.kind.target())
+            && rollout.state_of(action.id) == startable
+    };
+    if !cluster.driver.capabilities().observes_nodes || !actions.iter().all(can_merge) {
+        return Err(Rejection::invalid("actions", &"only pending moves between the same two servers can be merged"));
+    }
+    begin(cluster, context, id, ids, Some(first.id))
+}
+
+/// Starts actions. If `job` is given, the other actions are merged into that one.
 pub(super) fn begin(
     cluster: &mut Cluster,
     context: &Context<'_>,
     id: &PlanId,
     ids: &[ActionId],
+    job: Option<ActionId>,
 ) -> Result<Outcome, Rejection> {
     use ActionState as S;
     let (actions, rollout) = resolve(cluster, context, id, ids, "begin")?;
@@ -73,12 +96,16 @@ pub(super) fn begin(
         if let Some(reason) = role_change_blocker(cluster, &record.plan.body, rollout, action, direction) {
             return Err(reject(action.id, reason));
         }
-        in_flight.admit(action, direction)?;
+        let merged_into = job.filter(|job| *job != action.id);
+        if merged_into.is_none() {
+            in_flight.admit(action, direction)?;
+        }
         let is_immediate = apply_start(cluster, action, direction, overlap_ms);
         let state = if direction == Direction::Reverse { S::Reverting } else { S::Begun };
         update(cluster, context, id, action.id, state, |progress| {
             progress.attempts += u32::from(direction == Direction::Forward);
             progress.by = Some(context.by.name.clone());
+            progress.merged_into = merged_into;
         })?;
         if is_immediate {
             complete(cluster, context, id, action, direction)?;
@@ -100,7 +127,7 @@ pub(super) fn finish(
     undone: Option<bool>,
 ) -> Result<Outcome, Rejection> {
     use ActionState as S;
-    let (actions, rollout) = resolve(cluster, context, id, ids, "finish")?;
+    let (actions, rollout) = resolve(cluster, context, id, &with_merged(cluster, id, ids), "finish")?;
     // A delayed report for one direction must not finish the action in the other direction.
     for action in &actions {
         let reason = match (undone, rollout.state_of(action.id)) {
@@ -143,8 +170,19 @@ pub(super) fn fail(
     action: ActionId,
     error: &Cause,
 ) -> Result<Outcome, Rejection> {
-    let (actions, _) = resolve(cluster, context, id, &[action], "fail")?;
-    let action = &actions[0];
+    let (actions, _) = resolve(cluster, context, id, &with_merged(cluster, id, &[action]), "fail")?;
+    let events =
+        actions.iter().map(|action| fail_one(cluster, context, id, action, error)).collect::<Result<_, _>>()?;
+    Ok(end_when_idle(cluster, context, id, events))
+}
+
+fn fail_one(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    id: &PlanId,
+    action: &Action,
+    error: &Cause,
+) -> Result<AuditEvent, Rejection> {
     let rollout = active_rollout(cluster, id, "fail")?;
     let (direction, state) = match rollout.state_of(action.id) {
         Some(ActionState::Begun) => (Direction::Forward, ActionState::Failed),
@@ -154,13 +192,17 @@ pub(super) fn fail(
     apply_failure(cluster, action, direction);
     let error = error.truncated(TEXT_MAX_BYTES).for_action(action.id);
     update(cluster, context, id, action.id, state, |progress| progress.error = Some(error.clone()))?;
-    let event = AuditEvent::ActionFailed {
+    Ok(AuditEvent::ActionFailed {
         action: action.id,
         slots: action.kind.touched(),
         reverting: direction == Direction::Reverse,
         error,
-    };
-    Ok(end_when_idle(cluster, context, id, vec![event]))
+    })
+}
+
+fn with_merged(cluster: &Cluster, id: &PlanId, ids: &[ActionId]) -> Vec<ActionId> {
+    let rollout = cluster.plans.get(id).and_then(|record| record.rollout.as_ref());
+    rollout.map_or_else(|| ids.to_vec(), |rollout| rollout.with_merged(ids))
 }
 
 /// Looks up the actions and their rollout, which may have ended, and checks that the caller may operate on them.
@@ -222,6 +264,7 @@ fn update(
 ) -> Result<(), Rejection> {
     let actions = &mut active_rollout_mut(cluster, plan)?.actions;
     let mut progress = actions.get(&action).cloned().unwrap_or_else(|| new_progress(context));
+    progress.merged_into = None;
     change(&mut progress);
     (progress.state, progress.since) = (state, context.now);
     actions.insert(action, progress);
@@ -250,7 +293,9 @@ impl InFlightCounts {
         for (state, direction) in
             [(ActionState::Begun, Direction::Forward), (ActionState::Reverting, Direction::Reverse)]
         {
-            for action in rollout.in_state(&[state]).filter_map(|id| record.plan.body.action(id)) {
+            let states = [state];
+            let jobs = rollout.in_state(&states).filter(|id| rollout.job_of(*id) == *id);
+            for action in jobs.filter_map(|id| record.plan.body.action(id)) {
                 in_flight.count(action, direction, 1);
             }
         }
@@ -306,6 +351,7 @@ fn new_progress(context: &Context<'_>) -> ActionProgress {
         error: None,
         came_from: None,
         by: None,
+        merged_into: None,
     }
 }
 

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use serde_json::json;
 
 use super::{Context, Outcome, check_revision};
-use crate::domain::{ClusterId, ClusterName, DriverKind, Epoch, Generation, Policy, Rejection, SharedMap, SlotTable};
+use crate::domain::{
+    BackoffLimits, ClusterId, ClusterName, DriverKind, Epoch, Generation, Policy, Rejection, SharedMap, SlotTable,
+};
 use crate::state::cluster::CLUSTERS_MAX;
 use crate::state::{AuditEvent, Cluster, Event, Nodes, Receipt, SettingChange, Shards, State, UndoLog, invariants};
 
@@ -28,6 +30,7 @@ impl State {
             return Err(Rejection::LimitExceeded { what: "clusters".to_owned(), limit: CLUSTERS_MAX as u64 });
         }
         validate_policy(policy)?;
+        check_backoff_support(policy, driver)?;
         let generation = Generation((self.generation_high.0 + 1).max(context.now.unix_seconds()));
         let cluster = Cluster {
             id: id.clone(),
@@ -85,6 +88,7 @@ pub(super) fn configure(
     check_revision("cluster", &cluster.name, cluster.revision, if_match)?;
     let (new_driver, new_policy) = (driver.unwrap_or(cluster.driver), policy.unwrap_or(&cluster.policy).clone());
     validate_policy(&new_policy)?;
+    check_backoff_support(&new_policy, new_driver)?;
     let mut changes = Vec::new();
     if new_driver != cluster.driver {
         cluster.ensure_no_rollout()?;
@@ -109,6 +113,14 @@ pub(super) fn configure(
     })
 }
 
+fn check_backoff_support(policy: &Policy, driver: DriverKind) -> Result<(), Rejection> {
+    if policy.backoff == BackoffLimits::NONE || driver.capabilities().observes_nodes {
+        return Ok(());
+    }
+    let reason = format!("the {} driver cannot enforce limits on latency, memory or replica lag", driver.as_str());
+    Err(Rejection::invalid("policy", &reason))
+}
+
 fn policy_changes(before: &Policy, after: &Policy) -> Vec<SettingChange> {
     let fields = |policy: &Policy| {
         let limits = &policy.limits;
@@ -124,6 +136,10 @@ fn policy_changes(before: &Policy, after: &Policy) -> Vec<SettingChange> {
             ("bytes_per_second", json!(limits.bytes_per_second)),
             ("overlap_ms", json!(limits.overlap_ms)),
             ("windows", json!(limits.windows)),
+            ("max_transfer_bytes", json!(policy.max_transfer_bytes)),
+            ("max_node_latency_ms", json!(policy.backoff.node_latency_ms)),
+            ("max_target_memory_percent", json!(policy.backoff.target_memory_percent)),
+            ("max_replica_lag_bytes", json!(policy.backoff.replica_lag_bytes)),
         ]
     };
     let pairs = fields(before).into_iter().zip(fields(after)).filter(|(old, new)| old != new);

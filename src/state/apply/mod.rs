@@ -150,7 +150,10 @@ impl State {
                 self.update_cluster(context, cluster, |cluster| rollout::throttle(cluster, plan, *slots_per_second))
             }
             Op::Begin { cluster, plan, actions } => {
-                self.update_cluster(context, cluster, |cluster| actions::begin(cluster, context, plan, actions))
+                self.update_cluster(context, cluster, |cluster| actions::begin(cluster, context, plan, actions, None))
+            }
+            Op::BeginMerged { cluster, plan, actions } => {
+                self.update_cluster(context, cluster, |cluster| actions::begin_merged(cluster, context, plan, actions))
             }
             Op::Finish { cluster, plan, actions, undone } => self
                 .update_cluster(context, cluster, |cluster| actions::finish(cluster, context, plan, actions, *undone)),

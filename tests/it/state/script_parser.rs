@@ -133,6 +133,7 @@ fn op(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
             Op::Throttle { cluster: name(), plan: plan(), slots_per_second }
         }
         "begin" => Op::Begin { cluster: name(), plan: plan(), actions: words.actions(3) },
+        "begin-merged" => Op::BeginMerged { cluster: name(), plan: plan(), actions: words.actions(3) },
         "finish" => {
             Op::Finish { cluster: name(), plan: plan(), actions: words.actions(3), undone: words.get("undone") }
         }
@@ -183,6 +184,8 @@ fn policy(words: &Words<'_>, base: &Policy) -> Policy {
         ttl_ms: words.get("ttl").map_or(base.ttl_ms, |seconds: u64| seconds * 1000),
         auto_approve_max_slots: words.get("auto").or(base.auto_approve_max_slots),
         limits: limits(words, &base.limits),
+        max_transfer_bytes: base.max_transfer_bytes,
+        backoff: base.backoff,
     }
 }
 

@@ -269,8 +269,23 @@ fn show(cluster: &ClusterView, settings: &Settings) -> Result<(), CliError> {
         ("windows", windows(&limits.windows)),
         ("rollout", rollout(cluster).unwrap_or_else(|| "none".to_owned())),
     ];
-    let text: Vec<String> = rows.iter().map(|(name, value)| format!("{name:<9}{value}\n")).collect();
+    let text: Vec<String> =
+        rows.iter().chain(&server_load(cluster)).map(|(name, value)| format!("{name:<9}{value}\n")).collect();
     settings.output.text(&(text.concat() + &cause(cluster, settings)))
+}
+
+/// Formats the policy settings that apply only to Redis and Valkey servers.
+fn server_load(cluster: &ClusterView) -> Option<(&'static str, String)> {
+    let policy = &cluster.policy;
+    let limit = |value: Option<u64>, unit: &str| value.map_or_else(|| "none".to_owned(), |n| format!("{n}{unit}"));
+    let text = format!(
+        "max transfer {} bytes, node latency {}, target memory {}, replica lag {}",
+        policy.max_transfer_bytes,
+        limit(policy.max_node_latency_ms, " ms"),
+        limit(policy.max_target_memory_percent.map(u64::from), "%"),
+        limit(policy.max_replica_lag_bytes, " bytes")
+    );
+    cluster.driver.capabilities().observes_nodes.then_some(("load", text))
 }
 
 fn windows(windows: &[Window]) -> String {

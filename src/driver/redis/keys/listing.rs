@@ -55,8 +55,19 @@ pub(crate) async fn list_keys(
     asking: bool,
 ) -> Result<Listings, NodeError> {
     let per_slot = (KEYS_PER_ROUND / slots.len().max(1)).clamp(KEYS_PER_SLOT.0, KEYS_PER_SLOT.1);
+    list_first_keys(conn, slots, per_slot, max_block_time, asking).await
+}
+
+/// Like [`list_keys`], for at most `per_slot` keys of each slot.
+pub(crate) async fn list_first_keys(
+    conn: &Connection,
+    slots: &[Slot],
+    per_slot: usize,
+    max_block_time: Duration,
+    asking: bool,
+) -> Result<Listings, NodeError> {
     let mut replies = Vec::with_capacity(slots.len());
-    let cost = LIST_COST + LIST_COST_PER_KEY * u32::try_from(per_slot).expect("the count is clamped");
+    let cost = LIST_COST + LIST_COST_PER_KEY * u32::try_from(per_slot).expect("the count is small");
     for chunk in slots.chunks(pipeline_size(max_block_time, cost)) {
         let commands = chunk.iter().map(|slot| {
             let mut get = command(&["CLUSTER", "GETKEYSINSLOT"]);

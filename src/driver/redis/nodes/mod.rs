@@ -9,6 +9,7 @@ mod leave;
 mod members;
 mod sample;
 mod slot_stats;
+mod vitals;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -21,6 +22,7 @@ use tokio::time::timeout;
 
 use self::client::NodeClient;
 pub(super) use self::facts::link_lost_ms;
+pub(super) use self::vitals::read_vitals;
 use super::conn::connection::diagnose_timeout;
 use super::conn::pool::ConnectionPool;
 use super::method;

@@ -7,6 +7,7 @@ mod drift;
 mod import;
 mod leadership;
 mod membership;
+mod pacing;
 mod pending_changes;
 mod stats;
 mod tls;

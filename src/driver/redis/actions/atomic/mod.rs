@@ -9,7 +9,7 @@ pub(crate) mod protocol;
 mod status;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -29,13 +29,13 @@ use crate::driver::redis::conn::pool::ConnectionPool;
 use crate::driver::redis::conn::reply::{command, number};
 use crate::driver::redis::deadline::{self, deadline_ms};
 use crate::driver::redis::hints::{self, REPORT_AFTER};
-use crate::driver::redis::keys::listing::list_keys;
+use crate::driver::redis::keys::listing::{list_first_keys, list_keys};
 use crate::driver::redis::method;
 use crate::driver::redis::ownership::authorize_claim;
 use crate::driver::redis::probe::{NodeError, NodeProbe, has_absorbed, member_ids, probe_primary};
 use crate::driver::redis::setslot::{SetSlot, set_slot};
 use crate::driver::redis::throttle::ByteRateLimiter;
-use crate::driver::{Direction, DriverError, Job, Reason};
+use crate::driver::{Direction, DriverError, Job, Reason, Transfer};
 
 /// How long a node may be unreachable, or a hand-over unconfirmed, before the attempt fails.
 const STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 10 } else { 25 });
@@ -43,10 +43,13 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 10 } else { 
 const TASK_STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 15 } else { 90 });
 /// How long a task may continue once the rollout is ending.
 const ABORT_GRACE: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });
-/// The bounds of the poll interval, which is a quarter of the time since the last change.
+/// The bounds of the poll interval, which is a fraction of the time since the last change.
 const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 /// The delay before a retry, multiplied by the number of failures.
 const RETRY_DELAY: Duration = Duration::from_millis(if cfg!(test) { 100 } else { 500 });
+/// The sample for estimating the size of a finished migration.
+const SAMPLE_SLOTS: usize = 16;
+const SAMPLE_KEYS_PER_SLOT: usize = 4;
 const HAND_OVER_PENDING: &str = "the source and the target disagree on whether the hand-over has happened";
 const OTHER_TASK_RUNNING: &str = "the source or target has another task, and Redis runs only one at a time";
 const ROLLOUT_ENDED: &str = "the rollout ended before the migration started";
@@ -70,6 +73,8 @@ pub(crate) struct AtomicMigration<'a> {
     pub(crate) limiter: Arc<ByteRateLimiter>,
     pub(crate) busy: &'a Arc<BusyShards>,
     pub(crate) loss_check: &'a LossCheck,
+    /// When this attempt first started a task.
+    pub(crate) started_at: OnceLock<Instant>,
 }
 
 /// The result of polling the source and the target.
@@ -205,25 +210,33 @@ impl AtomicMigration<'_> {
                 }
             }
             let since = state.last.as_ref().map_or(started, |(_, since)| *since);
-            sleep((since.elapsed() / 4).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1)).await;
+            sleep((since.elapsed() / 16).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1)).await;
         }
     }
 
-    /// Counts the keys of a finished migration. The servers do not report the size of a task, so the bytes are
-    /// extrapolated from the keys of one slot.
+    /// Reports the size and duration of a finished migration. The servers do not report the size of a task, so the
+    /// bytes are extrapolated from a sample.
     pub(crate) async fn record_migrated(&self) {
-        let Some((slot, _)) = self.loss_check.key_counts().find(|(_, keys)| *keys > 0) else { return };
+        let duration = self.started_at.get().map(Instant::elapsed);
         let keys = self.loss_check.key_counts().map(|(_, keys)| keys).fold(0, u64::saturating_add);
-        self.job.lease.held().await;
-        let bytes = keys.saturating_mul(self.mean_key_bytes(slot).await.unwrap_or(0));
+        let bytes = if keys == 0 { 0 } else { keys.saturating_mul(self.mean_key_bytes().await.unwrap_or(0)) };
         self.job.progress.record_migrated(keys, bytes);
+        if let Some(duration) = duration {
+            let route = (self.from.id.clone(), self.to.id.clone());
+            self.job.progress.record_transfer(self.job.action.id, Transfer { route, bytes, duration });
+        }
     }
 
-    async fn mean_key_bytes(&self, slot: Slot) -> Option<u64> {
+    async fn mean_key_bytes(&self) -> Option<u64> {
+        let slots: Vec<Slot> =
+            self.loss_check.key_counts().filter(|(_, keys)| *keys > 0).map(|(slot, _)| slot).collect();
+        let slots: Vec<Slot> = slots.iter().copied().step_by(slots.len() / SAMPLE_SLOTS + 1).collect();
+        self.job.lease.held().await;
         let conn = self.pool.shared(&self.job.cluster, &self.to.primary).await.ok()?;
-        let listings = list_keys(&conn, &[slot], self.pool.settings().max_block_time, false).await.ok()?;
-        let sample = &listings.get(&slot)?.keys;
-        sample.iter().map(|key| key.bytes).fold(0, u64::saturating_add).checked_div(sample.len() as u64)
+        let max_block_time = self.pool.settings().max_block_time;
+        let listings = list_first_keys(&conn, &slots, SAMPLE_KEYS_PER_SLOT, max_block_time, false).await.ok()?;
+        let sample = listings.values().flat_map(|listing| &listing.keys);
+        sample.clone().map(|key| key.bytes).fold(0, u64::saturating_add).checked_div(sample.count() as u64)
     }
 
     /// Executes the next step.
@@ -350,8 +363,10 @@ impl AtomicMigration<'_> {
         let attempts = state.failures.count.max(state.rejections);
         sleep(RETRY_DELAY * u32::try_from(attempts).unwrap_or(u32::MAX)).await;
         self.reach("before-ask").await;
+        let sent = Instant::now();
         match self.start(observed).await? {
             Ok(()) => {
+                self.started_at.get_or_init(|| sent);
                 (state.rejections, state.rejection, state.start_at) = (0, String::new(), None);
                 state.failures.requested = true;
             }

@@ -1,0 +1,40 @@
+//! Reads the values that the back-off limits apply to.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout};
+
+use super::facts;
+use crate::domain::{BackoffLimits, Node};
+use crate::driver::Vitals;
+use crate::driver::redis::conn::error::ConnectionError;
+use crate::driver::redis::conn::pool::ConnectionPool;
+use crate::driver::redis::conn::reply::{command, text};
+
+/// Reads a node's vitals. The error explains why they are unknown.
+pub(in crate::driver::redis) async fn read_vitals(pool: &ConnectionPool, node: &Node) -> Result<Vitals, String> {
+    let limit_ms = BackoffLimits::LATENCY_MS_MAX;
+    let result = timeout(Duration::from_millis(limit_ms), query(pool, node)).await;
+    result.map_err(|_| format!("no reply within {limit_ms} ms"))?.map_err(|error| error.to_string())
+}
+
+async fn query(pool: &ConnectionPool, node: &Node) -> Result<Vitals, ConnectionError> {
+    // The handshake of a new connection would absorb a stall before the measurement starts.
+    let conn = pool.shared_at(None, &node.host, node.port).await?;
+    let (mut info, mut latency) = (String::new(), Duration::ZERO);
+    for section in ["memory", "replication"] {
+        let sent = Instant::now();
+        let reply = conn.call(&command(&["INFO", section])).await?;
+        latency = latency.max(sent.elapsed());
+        info.push_str(text(&reply).ok_or_else(|| conn.unexpected("INFO"))?);
+    }
+    let facts = facts::of(&info, &BTreeMap::new());
+    let is_known = |name: &'static str| !facts.unknown.contains(&name);
+    let capacity = if facts.max_bytes > 0 { facts.max_bytes } else { facts.host_bytes };
+    Ok(Vitals {
+        latency,
+        memory: (is_known("used_memory") && is_known("maxmemory")).then_some((facts.used_bytes, capacity)),
+        offset: (is_known("master_repl_offset") && facts.link_up != Some(false)).then_some(facts.offset),
+    })
+}

@@ -1,0 +1,52 @@
+//! Queries the nodes before actions begin, to decide whether the rollout waits and how much it moves at once.
+
+use futures::future::join_all;
+
+use super::backoff::{Violation, check_shard};
+use super::scheduler::{LocalProgress, MergeCandidates, Step, route_of};
+use crate::controller::{Cluster, PlanRecord};
+use crate::domain::{ActionId, BackoffLimits, RolloutState, Route};
+use crate::driver::Driver;
+
+/// Returns the step that begins `ids`, or the first of them merged with later moves.
+///
+/// # Errors
+/// Returns the exceeded back-off limits if the rollout must wait.
+pub async fn admit(
+    ids: Vec<ActionId>,
+    cluster: &Cluster,
+    record: &PlanRecord,
+    driver: &dyn Driver,
+    local: &mut LocalProgress,
+) -> Result<Step, Vec<Violation>> {
+    let (Some(nodes), Some(rollout)) = (driver.nodes(), &record.rollout) else { return Ok(Step::Begin(ids)) };
+    let (plan, limits) = (&record.plan, cluster.policy.backoff);
+    let mut max_bytes = cluster.policy.max_transfer_bytes;
+    // A rollback ignores the limits, because it is often what relieves the node.
+    if rollout.state == RolloutState::Running && limits != BackoffLimits::NONE {
+        let routes: Vec<Route> = ids.iter().filter_map(|id| route_of(plan.body.action(*id)?, false)).collect();
+        let topology = cluster.topology();
+        let (mut checks, mut violations) = (Vec::new(), Vec::new());
+        for shard in &topology.shards {
+            let is_target = routes.iter().any(|(_, to)| *to == shard.id);
+            if is_target || routes.iter().any(|(from, _)| *from == shard.id) {
+                checks.push(check_shard(driver, limits, shard, is_target));
+            }
+        }
+        for check in join_all(checks).await {
+            violations.extend(check.violations);
+            if let Some(bytes) = check.headroom_bytes {
+                max_bytes = max_bytes.min(bytes / u64::from(plan.limits.moves_per_target));
+            }
+        }
+        if !violations.is_empty() {
+            return Err(violations);
+        }
+    }
+    let Some(candidates) = MergeCandidates::find(plan, rollout, local, ids[0]).filter(|_| max_bytes > 0) else {
+        return Ok(Step::Begin(ids));
+    };
+    let sample = nodes.sample(&cluster.topology(), &candidates.slots()).await;
+    let merged = candidates.select(&sample.slot_bytes, max_bytes);
+    Ok(if merged.len() > 1 { Step::BeginMerged(merged) } else { Step::Begin(ids) })
+}

@@ -1,0 +1,184 @@
+//! Checks the source and target shards of slot moves against the policy's back-off limits.
+
+use futures::future::join_all;
+
+use crate::domain::{BackoffLimits, Cause, CauseCode, Node, NodeId, NodeState, TopologyShard};
+use crate::driver::{Driver, Vitals};
+
+/// Time between two checks while the rollout waits.
+const CHECK_INTERVAL_MS: u64 = 1_000;
+/// Minimum time between two reports of the same violation. Each report adds an audit record.
+const REPORT_INTERVAL_MS: u64 = 60_000;
+
+/// One limit of the policy and its value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Limit {
+    LatencyMs(u64),
+    MemoryPercent(u64),
+    LagBytes(u64),
+}
+
+impl Limit {
+    /// Describes how a node exceeds this limit, if it does. An unknown value counts as exceeding it.
+    fn check(self, vitals: &Result<Vitals, String>, primary_offset: u64) -> Option<String> {
+        let (name, limit, unit) = match self {
+            Self::LatencyMs(limit) => ("latency", limit, " ms"),
+            Self::MemoryPercent(limit) => ("memory usage", limit, "%"),
+            Self::LagBytes(limit) => ("replica lag", limit, " bytes"),
+        };
+        let value = vitals.as_ref().map_err(String::as_str).and_then(|vitals| match self {
+            Self::LatencyMs(_) => Ok(vitals.latency.as_micros().div_ceil(1000)),
+            Self::MemoryPercent(_) => match vitals.memory {
+                Some((used, capacity @ 1..)) => Ok((u128::from(used) * 100).div_ceil(capacity.into())),
+                _ => Err("the server does not report it"),
+            },
+            Self::LagBytes(_) => {
+                let lag = vitals.offset.map(|offset| u128::from(primary_offset.saturating_sub(offset)));
+                lag.ok_or("the server is not replicating")
+            }
+        });
+        match value {
+            Ok(value) if value <= u128::from(limit) => None,
+            Ok(value) => Some(format!("{name} is {value}{unit}, above the limit of {limit}{unit}")),
+            Err(reason) => Some(format!("{name} is unknown ({reason}); the limit is {limit}{unit}")),
+        }
+    }
+
+    const fn flag(self) -> &'static str {
+        match self {
+            Self::LatencyMs(_) => "--max-node-latency DURATION",
+            Self::MemoryPercent(_) => "--max-target-memory-percent N",
+            Self::LagBytes(_) => "--max-replica-lag-bytes N",
+        }
+    }
+}
+
+/// A node that exceeds a limit.
+#[derive(Clone, Debug)]
+pub struct Violation {
+    /// The node, the limit, and whether the node replied.
+    subject: (NodeId, Limit, bool),
+    pub cause: Cause,
+}
+
+impl Violation {
+    fn find(node: &Node, limit: Limit, vitals: &Result<Vitals, String>, primary_offset: u64) -> Option<Self> {
+        let message = format!("waiting for {node}: {}", limit.check(vitals, primary_offset)?);
+        let hint = format!(
+            "the rollout continues when the node recovers; to change the limit, run `cluster configure {}`",
+            limit.flag()
+        );
+        let cause = Cause::new(CauseCode::BackingOff, message).with_hint(hint);
+        Some(Self { subject: (node.id.clone(), limit, vitals.is_ok()), cause })
+    }
+}
+
+/// The result of checking one shard.
+#[derive(Debug, Default)]
+pub struct ShardCheck {
+    pub violations: Vec<Violation>,
+    /// How many more bytes a target can hold within the memory limit, if there is one.
+    pub headroom_bytes: Option<u64>,
+}
+
+/// Checks a shard's primary and its replicas, except those that were declared lost.
+pub async fn check_shard(
+    driver: &dyn Driver,
+    limits: BackoffLimits,
+    shard: &TopologyShard,
+    is_target: bool,
+) -> ShardCheck {
+    let replicas: Vec<&Node> = shard.replicas.iter().filter(|node| node.state != NodeState::Lost).collect();
+    let percent = limits.target_memory_percent.filter(|_| is_target).map(u64::from);
+    let lag = limits.replica_lag_bytes.filter(|_| !replicas.is_empty()).map(Limit::LagBytes);
+    // The lag limit applies to the primary too, because the lag is unknown without the primary's offset.
+    let on_primary = [limits.node_latency_ms.map(Limit::LatencyMs), percent.map(Limit::MemoryPercent), lag];
+    let mut check = ShardCheck::default();
+    if on_primary == [None; 3] {
+        return check;
+    }
+    let primary = driver.read_vitals(&shard.primary).await;
+    for limit in on_primary.into_iter().flatten() {
+        check.violations.extend(Violation::find(&shard.primary, limit, &primary, 0));
+    }
+    let Ok(primary) = primary else { return check };
+    if let (Some(percent), Some((used, capacity))) = (percent, primary.memory) {
+        check.headroom_bytes = Some((capacity / 100 * percent).saturating_sub(used));
+    }
+    // Replicas are read after the primary, so that writes in between do not count as lag.
+    if let (Some(lag), Some(offset)) = (lag, primary.offset) {
+        let reads: Vec<_> = replicas.iter().map(|node| driver.read_vitals(node)).collect();
+        let replies = join_all(reads).await;
+        for (node, vitals) in replicas.into_iter().zip(replies) {
+            check.violations.extend(Violation::find(node, lag, &vitals, offset));
+        }
+    }
+    check
+}
+
+/// A rollout's wait for a node to recover. Times are milliseconds on a monotonic clock.
+#[derive(Debug)]
+pub struct RecoveryWait {
+    /// The violation to report.
+    pub violation: Violation,
+    pub next_check_ms: u64,
+    reported_at_ms: u64,
+}
+
+impl RecoveryWait {
+    /// Returns the wait after a check found `violations`. The reported violation stays the same while it lasts.
+    pub fn after_check(previous: Option<Self>, violations: Vec<Violation>, now_ms: u64) -> Option<Self> {
+        let next_check_ms = now_ms + CHECK_INTERVAL_MS;
+        if let Some(wait) = previous
+            && now_ms < wait.reported_at_ms + REPORT_INTERVAL_MS
+            && violations.iter().any(|violation| violation.subject == wait.violation.subject)
+        {
+            return Some(Self { next_check_ms, ..wait });
+        }
+        Some(Self { violation: violations.into_iter().next()?, next_check_ms, reported_at_ms: now_ms })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn only_values_above_the_limit_or_unknown_are_violations() {
+        let vitals = Vitals { latency: Duration::from_micros(20_001), memory: Some((801, 1000)), offset: Some(400) };
+        for (met, exceeded, message) in [
+            (Limit::LatencyMs(21), Limit::LatencyMs(20), "latency is 21 ms, above the limit of 20 ms"),
+            (Limit::MemoryPercent(81), Limit::MemoryPercent(80), "memory usage is 81%, above the limit of 80%"),
+            (Limit::LagBytes(600), Limit::LagBytes(599), "replica lag is 600 bytes, above the limit of 599 bytes"),
+        ] {
+            assert_eq!(met.check(&Ok(vitals), 1000), None);
+            assert_eq!(exceeded.check(&Ok(vitals), 1000).as_deref(), Some(message));
+            assert!(met.check(&Err("refused".to_owned()), 1000).unwrap().contains("unknown (refused)"));
+        }
+        let unreported = Ok(Vitals { memory: Some((0, 0)), offset: None, ..vitals });
+        assert!(Limit::MemoryPercent(100).check(&unreported, 0).is_some());
+        assert!(Limit::LagBytes(u64::MAX).check(&unreported, 0).is_some());
+    }
+
+    #[test]
+    fn lasting_violation_is_reported_once_a_minute() {
+        let violation = |node: &str, now_ms: u64| Violation {
+            subject: (node.parse().unwrap(), Limit::LatencyMs(1), true),
+            cause: Cause::new(CauseCode::BackingOff, format!("{node} at {now_ms}")),
+        };
+        let mut wait = None;
+        for (now_ms, nodes, expected) in [
+            (0, "b", Some("b at 0")),
+            (59_000, "a b", Some("b at 0")),
+            (60_000, "b", Some("b at 60000")),
+            (61_000, "a", Some("a at 61000")),
+            (62_000, "", None),
+        ] {
+            let violations = nodes.split_whitespace().map(|node| violation(node, now_ms)).collect();
+            wait = RecoveryWait::after_check(wait, violations, now_ms);
+            assert_eq!(wait.as_ref().map(|wait| wait.violation.cause.message.as_str()), expected);
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! Chooses the moves to merge into one atomic transfer, because each transfer forks the source. See decision 0038.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::{LocalProgress, slots_per_second};
+use crate::domain::{Action, ActionId, ActionKind, Plan, Rollout, RolloutState, Route, SlotSet};
+use crate::driver::Transfer;
+
+/// The intended duration of a transfer. A pause or an abort waits for the transfers in flight.
+const TARGET_DURATION: Duration = Duration::from_secs(5);
+/// Fixed costs dominate the duration of smaller transfers, so measured throughput never lowers the size below this.
+const BYTES_MIN: u64 = 16 << 20;
+/// The size of the largest action that a plan may have, and therefore of the largest job for a driver.
+const SLOTS_MAX: u64 = 1024;
+
+/// Moves on one route that may run as one transfer, in the order of execution.
+#[derive(Debug)]
+pub struct MergeCandidates<'a> {
+    actions: Vec<&'a Action>,
+    budget_bytes: u64,
+}
+
+impl<'a> MergeCandidates<'a> {
+    /// Finds the moves that can join `first`, which is about to begin.
+    ///
+    /// This consumes the route's last transfer, so a route starts again with a single action unless its previous job
+    /// was atomic and passed the loss check.
+    pub fn find(plan: &'a Plan, rollout: &Rollout, local: &mut LocalProgress, first: ActionId) -> Option<Self> {
+        let reverting = rollout.state == RolloutState::RollingBack;
+        let route = route_of(plan.body.action(first)?, reverting)?;
+        let previous = local.transfers.remove(&route).filter(|_| rollout.data_loss.is_empty())?;
+        let mut order: Vec<ActionId> = plan.body.waves.iter().flatten().copied().collect();
+        if reverting {
+            order.reverse();
+        }
+        let is_eligible = |id: &ActionId| rollout.state_of(*id) == rollout.state_of(first);
+        let mut slots_left = local.rate_limiter.allowance(slots_per_second(&plan.limits, rollout)).min(SLOTS_MAX);
+        let mut actions = Vec::new();
+        for id in order.into_iter().skip_while(|id| *id != first).filter(is_eligible) {
+            let action = plan.body.action(id)?;
+            let Some(other) = route_of(action, reverting) else { continue };
+            let slots = action.kind.slots() as u64;
+            if other == route && slots <= slots_left && !local.deferred.contains_key(&id) {
+                slots_left -= slots;
+                actions.push(action);
+            } else if other == route || other.0 == route.1 {
+                // Do not overtake a move that frees memory on the target.
+                break;
+            }
+        }
+        let budget_bytes = bytes_in_target_duration(&previous).min(plan.limits.bytes_per_second.unwrap_or(u64::MAX));
+        (actions.len() > 1).then_some(Self { actions, budget_bytes })
+    }
+
+    /// Returns the slots whose sizes [`Self::select`] needs.
+    pub fn slots(&self) -> SlotSet {
+        self.actions.iter().flat_map(|action| action.kind.ranges()).flat_map(|range| range.slots()).collect()
+    }
+
+    /// Returns the leading moves whose sizes are known and fit both the budget and `max_bytes`.
+    pub fn select(&self, slot_bytes: &BTreeMap<u16, u64>, max_bytes: u64) -> Vec<ActionId> {
+        let mut bytes_left = self.budget_bytes.min(max_bytes);
+        let fit = |action: &&Action| {
+            for slot in action.kind.ranges().iter().flat_map(|range| range.slots()) {
+                bytes_left = bytes_left.checked_sub(*slot_bytes.get(&slot.get())?)?;
+            }
+            Some(action.id)
+        };
+        self.actions.iter().map_while(fit).collect()
+    }
+}
+
+/// Returns the shards that a move's data leaves and enters, or `None` for other actions.
+pub fn route_of(action: &Action, reverting: bool) -> Option<Route> {
+    let ActionKind::MoveSlots { from, to, .. } = &action.kind else { return None };
+    Some(if reverting { (to.clone(), from.clone()) } else { (from.clone(), to.clone()) })
+}
+
+fn bytes_in_target_duration(previous: &Transfer) -> u64 {
+    let bytes = u128::from(previous.bytes) * TARGET_DURATION.as_millis() / previous.duration.as_millis().max(1);
+    u64::try_from(bytes).unwrap_or(u64::MAX).max(BYTES_MIN)
+}
