@@ -7,10 +7,10 @@
 use std::collections::BTreeSet;
 
 use slotkeeper::domain::{
-    DriverKind, Goal, LoadMetric, NodeId, PlanBody, Shard, ShardId, ShardLoad, ShardState, Slot, SlotRange, SlotTable,
-    Statistics, Tolerance, Weight,
+    DriverKind, Goal, LoadMetric, NodeId, Objective, PlanBody, Shard, ShardId, ShardLoad, ShardState, Slot, SlotRange,
+    SlotTable, Statistics, Tolerance, Weight,
 };
-use slotkeeper::plan::{Input, check, plan};
+use slotkeeper::plan::{Input, check, plan_for};
 
 const SLOTS: usize = 16384;
 const SEEDS: u64 = 4;
@@ -236,7 +236,7 @@ fn plans(skew: usize, seed: u64) -> Vec<Row> {
             let Cluster { table, shards: all } = &Cluster::new(shards, kind);
             let input = Input { table, shards: all, lost: &lost, statistics: Some(&statistics) };
             let started = cpu_ms();
-            let body = plan(&input, goal, &limits).expect("feasible");
+            let body = plan_for(&input, goal, Objective::Moves, &limits).expect("feasible");
             let cpu_ms = cpu_ms() - started;
             if let Err(violations) = check(&input, goal, &limits, &body) {
                 panic!("{}, {shards} shards, {event}, seed {seed}: {violations:#?}", SKEWS[skew]);

@@ -104,7 +104,7 @@ fn with_statistics(group: &mut BenchmarkGroup<'_, WallTime>) {
         let load = (1e6 * (0.6 * normal).exp()) as u64;
         statistics.add(Slot::at(slot), &[load]).expect("slot is added once");
     }
-    for shards in [10, 100, 1000] {
+    for shards in [10, 100, 1000, 4096] {
         let cluster = Cluster::typical(shards);
         let input = Input { statistics: Some(&statistics), ..cluster.input() };
         let goal = Goal::BalanceLoad { metric: LoadMetric::Bytes, tolerance: Tolerance(50_000) };

@@ -74,7 +74,9 @@ pub use plan::{
     Action, ActionKind, Band, Base, Certificate, Check, CheckLevel, PairMove, Plan, PlanBody, Quota, ShardBounds,
     ShardChange, Summary,
 };
-pub use plan_metrics::{Cost, Costs, CurvePoint, HotSlot, LoadReport, Objective, PlanMetrics, ShardLoad};
+pub use plan_metrics::{
+    Cost, Costs, CurvePoint, HotSlot, LoadCost, LoadCosts, LoadReport, Objective, PlanMetrics, ShardLoad,
+};
 pub use plan_state::{PlanState, PlanVerb};
 pub use policy::Policy;
 pub use principal::{Permission, Principal, Role};

@@ -352,6 +352,13 @@ pub struct PairMove {
 }
 
 impl PlanBody {
+    /// Whether the plan reaches its goal with a move count that is proven to be the minimum.
+    #[must_use]
+    pub fn is_minimal(&self) -> bool {
+        self.summary.slots == self.summary.lower_bound
+            && self.figures.load.as_ref().is_none_or(|load| load.unreached.is_none())
+    }
+
     /// Whether the plan repairs drift instead of implementing the desired state.
     #[must_use]
     pub fn is_repair(&self) -> bool {

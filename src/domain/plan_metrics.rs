@@ -6,15 +6,17 @@ use serde::{Deserialize, Serialize};
 
 use super::{LoadMetric, ShardId, Slot, Tolerance};
 
-/// What to minimize when selecting slots, once the number of moves is fixed.
+/// What to minimize when selecting slots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Objective {
-    /// Minimize the number of contiguous ranges.
+    /// Minimize the number of contiguous ranges. A load plan may move more slots and up to 10% more data to do so.
     #[default]
     Ranges,
     /// Minimize the bytes moved. Requires slot statistics.
     Bytes,
+    /// Minimize the slots that a load plan moves. Other plans always do, and treat this as [`Self::Ranges`].
+    Moves,
 }
 
 impl Objective {
@@ -24,6 +26,7 @@ impl Objective {
         match self {
             Self::Ranges => "ranges",
             Self::Bytes => "bytes",
+            Self::Moves => "moves",
         }
     }
 }
@@ -46,6 +49,30 @@ pub struct Costs {
     pub chosen: Cost,
     /// The cost of the same number of moves under the other objective.
     pub other: Cost,
+}
+
+/// The cost of balancing load under one objective.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LoadCost {
+    /// Number of moved slots.
+    pub slots: u32,
+    /// Number of contiguous slot ranges after the plan.
+    pub ranges: u32,
+    /// Keys in the moved slots, if the statistics include keys.
+    pub keys: Option<u64>,
+    /// Bytes in the moved slots, if the statistics include bytes.
+    pub bytes: Option<u64>,
+}
+
+/// The costs of a load plan under both objectives. They are equal if the planner found no worthwhile trade-off.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LoadCosts {
+    /// The objective that the plan uses: `ranges` or `moves`.
+    pub objective: Objective,
+    /// The cost when contiguous ranges are preferred.
+    pub ranges: LoadCost,
+    /// The cost with the fewest moves that the planner found.
+    pub moves: LoadCost,
 }
 
 /// The number of moves needed to bring every shard within a tolerance.
@@ -112,6 +139,8 @@ pub struct LoadReport {
     /// Number of branch-and-bound cases explored. Zero if the bound follows from `shards` alone.
     #[serde(default)]
     pub cases: u32,
+    /// The costs under both objectives.
+    pub costs: LoadCosts,
     /// Every shard, sorted by id.
     pub shards: Vec<ShardLoad>,
 }
@@ -131,6 +160,12 @@ pub struct PlanMetrics {
 }
 
 impl PlanMetrics {
+    /// Returns the objective that selected the slots, if the plan records it.
+    #[must_use]
+    pub fn objective(&self) -> Option<Objective> {
+        self.load.as_ref().map(|load| load.costs.objective).or_else(|| self.costs.map(|costs| costs.objective))
+    }
+
     /// Whether no metrics are present.
     #[must_use]
     pub fn is_empty(&self) -> bool {

@@ -86,6 +86,7 @@ pub struct NewPlan<'a> {
 impl NewPlan<'_> {
     fn has_options(&self) -> bool {
         ["replica_of", "drain", "tolerance", "slots_per_second"].iter().any(|name| self.form.text(name).is_some())
+            || self.form.text("metric").is_some_and(|metric| metric != "slots")
     }
 
     fn buttons(&self) -> Buttons {

@@ -90,6 +90,12 @@ impl<'a> Explainer<'a> {
         let (figures, summary) = (&self.plan.body.figures, &self.plan.body.summary);
         let bytes = figures.costs.as_ref().filter(|costs| costs.objective == Objective::Bytes);
         match (&figures.load, bytes) {
+            (Some(load), _) if summary.slots > load.costs.moves.slots => format!(
+                "selected by {} to keep ranges contiguous ({} after; {} with the fewest moves)",
+                load.metric.as_str(),
+                summary.ranges_after,
+                load.costs.moves.ranges
+            ),
             (Some(load), _) => format!("selected by {}", load.metric.as_str()),
             (None, Some(costs)) => format!("selected to minimize bytes moved ({} in total)", costs.chosen.bytes),
             (None, None) => {

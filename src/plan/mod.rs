@@ -77,7 +77,7 @@ pub fn plan(input: &Input<'_>, goal: Goal, limits: &Limits) -> Result<PlanBody, 
     plan_for(input, goal, Objective::Ranges, limits)
 }
 
-/// Like [`plan`], but selects slots for `objective`. The objective does not affect the number of moves.
+/// Like [`plan`], but selects slots for `objective`. Only for a load goal does this affect the number of moves.
 ///
 /// # Errors
 /// As for [`plan`]. [`Objective::Bytes`] also requires byte statistics and cannot be combined with a load goal.
@@ -101,10 +101,11 @@ pub fn plan_with_history(
     let indexed = IndexedInput::new(input)?;
     if let Goal::BalanceLoad { metric, tolerance } = goal {
         return match objective {
-            Objective::Ranges => load::plan(&indexed, metric, tolerance, limits),
+            Objective::Ranges | Objective::Moves => load::plan(&indexed, metric, tolerance, objective, limits),
             Objective::Bytes => Err(PlanError::ObjectiveMismatch),
         };
     }
+    let objective = if objective == Objective::Moves { Objective::Ranges } else { objective };
     if objective == Objective::Bytes {
         indexed.slot_metric(LoadMetric::Bytes, "the objective bytes")?;
     }

@@ -19,7 +19,9 @@ pub use diff::{PlanDiff, ShardCount};
 pub use parse::PlanTextError;
 pub use placement::{PlacedHostView, PlacedShardView, PlacementGoalView, PlacementView, SpreadView};
 
-pub use metrics::{CostView, CostsView, CurvePointView, HotSlotView, LoadView, ShardLoadView};
+pub use metrics::{
+    CostView, CostsView, CurvePointView, HotSlotView, LoadCostView, LoadCostsView, LoadView, ShardLoadView,
+};
 pub use parts::{
     ActionKindView, ActionName, ActionView, ApprovalView, BandView, BaseView, CertificateView, CheckView,
     DeviationView, EndedView, FreshnessView, GoalView, IntentView, LimitsView, MoveView, ShardChangeView, ShardWeight,
@@ -229,7 +231,7 @@ impl PlanView {
                 fingerprint: base.fingerprint,
             },
             freshness: status.freshness,
-            summary: SummaryView::from(&plan.body.summary),
+            summary: SummaryView::from(&plan.body),
             certificate: CertificateView::from(&plan.body.certificate),
             shards: plan.body.shards.iter().map(shard).collect(),
             moves: plan.body.moves().into_iter().map(MoveView::from).collect(),

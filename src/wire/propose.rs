@@ -38,7 +38,8 @@ pub struct PlanRequest {
     /// Planning goal. Defaults to `balance` with zero tolerance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub goal: Option<GoalView>,
-    /// What to minimize when selecting the slots to move: `ranges` (default) or `bytes`, which requires `statistics`.
+    /// What to minimize when selecting the slots to move: `ranges` (default), `bytes` or `moves`. `bytes` requires
+    /// `statistics`. `moves` affects only the goal `balance_load`, where `ranges` may move up to 10% more data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(schema_with = schema::objective, required = false)]
     pub objective: Option<Objective>,
@@ -100,7 +101,7 @@ pub struct PlanItem {
     pub reason: String,
     /// Number of slots that change owner.
     pub slots: u32,
-    /// Whether the number of moved slots equals the lower bound.
+    /// Whether the plan reaches its goal and the number of moved slots equals the lower bound.
     pub minimal: bool,
     /// Epoch that the plan was computed from.
     pub base_epoch: u64,

@@ -85,7 +85,7 @@ pub fn load_metric() -> Object {
 /// The names of [`crate::domain::Objective`].
 #[must_use]
 pub fn objective() -> Object {
-    one_of(["ranges", "bytes"])
+    one_of(["ranges", "bytes", "moves"])
 }
 
 /// A name or id: a letter or digit first, then letters, digits, `.`, `_` and `-`.

@@ -291,6 +291,22 @@ class OneMember(Case):
             browser.expect("main", MARKUP)
             self.assertEqual(browser.count("#injected, main script"), 0, page)
 
+    def test_load_plan_compares_objectives_and_keeps_its_choice(self):
+        ports = self.servers.redis_cluster("sessions")
+        redis_cli(ports[0], stdin="".join(f"set key:{n} {n}\n" for n in range(3000)))
+        browser.sign_in(self.url("/clusters/sessions/new-plan"), self.admin)
+        browser.find("summary").click()
+        browser.find("#field-metric").send_keys("keys")
+        browser.submit("#preview", reweight=f"127.0.0.1:{ports[0]}=3")
+        browser.expect("#objectives tr:has(.badge)", "Ranges")
+        self.assertNotIn("Minimal", browser.text("#summary"))
+        browser.find("#field-objective").send_keys("moves")
+        browser.submit("#propose")
+        browser.expect("#objectives tr:has(.badge)", "Moves")
+        self.assertIn("Minimal", browser.text("#summary"))
+        refreshed = self.api(f"{browser.current_url.removeprefix(self.url())}/refresh", {})["plan"]["id"]
+        self.assertEqual(self.api(f"/clusters/sessions/plans/{refreshed}")["load"]["costs"]["objective"], "moves")
+
     def test_failed_form_keeps_its_input(self):
         browser.sign_in(self.url("/clusters/shop/new-plan"), self.admin)
         for field, value in ("add", MARKUP), ("zone", "<b>"), ("weight", "10001"), ("reweight", "nowhere:1=2"):

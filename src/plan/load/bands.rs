@@ -10,6 +10,7 @@ const MILLION: u128 = 1_000_000;
 ///
 /// If pinned load or a hot slot exceeds a shard's band, the shard's share is clamped to that load and the other shards
 /// divide the remainder. A shard being emptied keeps only its pinned load.
+#[derive(Clone)]
 pub(crate) struct LoadBands {
     pub lo: Vec<u64>,
     pub hi: Vec<u64>,

@@ -5,15 +5,18 @@
 //! 1. [`bands`] computes each shard's allowed load. A *hot slot* has more load than any remaining band allows.
 //! 2. [`bound`] computes the lower bound.
 //! 3. [`search`] finds an assignment.
-//! 4. [`compact`] reduces its range count.
-//! 5. [`order`] orders the moves.
+//! 4. [`compact`] reduces its range count without adding moves.
+//! 5. [`contiguous`] finds an alternative with more moves and fewer ranges. The objective selects one of the two.
+//! 6. [`order`] orders the moves.
 
 use super::explain::no_load_message;
 use super::model::goal::TargetCounts;
 use super::model::index::IndexedInput;
 use super::model::targets::Bands;
 use super::{PlanError, schedule, tolerance_curve};
-use crate::domain::{HotSlot, Limits, LoadMetric, LoadReport, PlanBody, ShardLoad, Slot, Tolerance};
+use crate::domain::{
+    HotSlot, Limits, LoadCosts, LoadMetric, LoadReport, Objective, PlanBody, ShardLoad, Slot, Tolerance,
+};
 
 use assignment::Assignment;
 use bands::LoadBands;
@@ -25,15 +28,18 @@ mod assignment;
 mod bands;
 mod bound;
 mod compact;
+mod contiguous;
 mod order;
 mod ranking;
 mod search;
 mod sets;
+mod sweep;
 
 pub(super) fn plan(
     indexed: &IndexedInput<'_>,
     metric: LoadMetric,
     tolerance: Tolerance,
+    objective: Objective,
     limits: &Limits,
 ) -> Result<PlanBody, PlanError> {
     let loads = indexed.slot_metric(metric, "the goal balance_load")?;
@@ -43,7 +49,14 @@ pub(super) fn plan(
     let bound = Bound::of(indexed, loads, &ranking, &bands);
     let mut proven = ProvenBound { moves: bound.moves, cases: 0 };
     let after = search::owners(indexed, loads, &ranking, &bands, &mut proven);
-    let after = compact::owners(indexed, loads, &bands, after);
+    let mut few_moves = compact::owners(indexed, loads, &bands, after);
+    let few_ranges = contiguous::owners(indexed, loads, &bands, &few_moves);
+    let cost = |owners: &[u16]| contiguous::cost(indexed, owners);
+    if cost(&few_ranges).slots <= cost(&few_moves).slots {
+        few_moves.clone_from(&few_ranges);
+    }
+    let costs = LoadCosts { objective, ranges: cost(&few_ranges), moves: cost(&few_moves) };
+    let after = if objective == Objective::Moves { few_moves } else { few_ranges };
     let mut targets = vec![0_u32; indexed.shards.len()];
     after.iter().filter(|&&owner| owner != indexed.no_owner).for_each(|&owner| targets[usize::from(owner)] += 1);
     let within = indexed.bounds.iter().map(|b| (b.lb, b.ub)).unzip();
@@ -56,6 +69,7 @@ pub(super) fn plan(
     let floor = bands.floor(indexed, loads, &ranking);
     let mut figures = figures(indexed, metric, [tolerance, floor], loads, &bands, &bound, [&before, &after]);
     figures.cases = proven.cases;
+    figures.costs = costs;
     body.figures.curve = tolerance_curve::sample(|wide| {
         let narrow = LoadBands::new(indexed, loads, &ranking, wide);
         // A bound for wider bands also holds for bands nested within them.
@@ -123,6 +137,7 @@ fn figures(
         unreached: None,
         hot: hot.collect(),
         cases: 0,
+        costs: LoadCosts::default(),
         shards: (0..indexed.shards.len()).map(shard).collect(),
     };
     // Compare with the unclamped shares, because pins and hot slots may have shifted the bands.

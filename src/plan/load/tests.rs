@@ -4,8 +4,8 @@ use super::assignment::Assignment;
 use super::bands::LoadBands;
 use super::bound::Bound;
 use super::ranking::Ranking;
-use super::search;
 use super::search::branch_and_bound::ProvenBound;
+use super::{contiguous, search};
 use crate::domain::{NodeId, Shard, ShardId, Slot, SlotSet, Tolerance, Weight};
 use crate::plan::model::index::IndexedInput;
 use crate::plan::model::quota::{Bounds, water_fill};
@@ -264,4 +264,25 @@ fn no_assignment_beats_the_tolerance_floor() {
         exact += u32::from(nearest > 50_000 && nearest - u128::from(floor.0) <= 1);
     }
     assert!(exact * 10 > unbalanced * 7, "{exact} of {unbalanced}");
+}
+
+#[test]
+fn contiguous_layout_preserves_feasibility() {
+    let (mut rng, mut changed) = (Rng(7), 0);
+    for case in 0..1000 {
+        let table = SmallTable::random(&mut rng);
+        let indexed = table.indexed();
+        let ranking = Ranking::new(&indexed, &table.loads);
+        let bands = LoadBands::new(&indexed, &table.loads, &ranking, table.tolerance);
+        let mut proven = ProvenBound { moves: Bound::of(&indexed, &table.loads, &ranking, &bands).moves, cases: 0 };
+        let baseline = search::owners(&indexed, &table.loads, &ranking, &bands, &mut proven);
+        let after = contiguous::owners(&indexed, &table.loads, &bands, &baseline);
+        assert!(!after.contains(&indexed.no_owner), "case {case}");
+        if after != baseline && table.is_feasible(&indexed, &bands, &baseline) {
+            changed += 1;
+            assert!(table.is_feasible(&indexed, &bands, &after), "case {case}");
+            assert!(after.chunk_by(PartialEq::eq).count() < baseline.chunk_by(PartialEq::eq).count(), "case {case}");
+        }
+    }
+    assert!(changed > 20, "only {changed} layouts changed");
 }

@@ -72,10 +72,10 @@ pub(crate) fn choose(
     };
     let by_bytes = |cost: &Cost| (cost.bytes, cost.ranges.into());
     let (chosen, other) = match (objective, restored) {
-        (Objective::Ranges, Some((desired, after))) => {
+        (Objective::Ranges | Objective::Moves, Some((desired, after))) => {
             (Choice::new(indexed, desired, after), few_bytes.or(&few_ranges, by_bytes).cost)
         }
-        (Objective::Ranges, None) => {
+        (Objective::Ranges | Objective::Moves, None) => {
             let chosen = for_ranges(few_ranges);
             let other = few_bytes.or(&chosen, by_bytes).cost;
             (chosen, other)

@@ -314,7 +314,7 @@ fn goals() -> impl Strategy<Value = (Goal, Objective)> {
     ];
     let by_load = (prop::sample::select(LoadMetric::ALL.to_vec()), tolerance())
         .prop_map(|(metric, tolerance)| (Goal::BalanceLoad { metric, tolerance }, Objective::Ranges));
-    let objective = prop::sample::select(vec![Objective::Ranges, Objective::Bytes]);
+    let objective = prop::sample::select(vec![Objective::Ranges, Objective::Bytes, Objective::Moves]);
     prop_oneof![4 => (goal, objective), 1 => by_load]
 }
 

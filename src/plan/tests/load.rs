@@ -8,6 +8,7 @@ use crate::plan::{check, plan, plan_for};
 
 mod uniform;
 mod capped;
+mod contiguous;
 mod hot;
 
 /// Knuth's MMIX generator.
@@ -108,7 +109,7 @@ fn skewed_loads_are_near_bound_or_report_a_reason() {
         for shards in [10, 30, 100] {
             for event in 0..3 {
                 let cluster = cluster(shards, event, &loads(&mut rng, skew));
-                let body = cluster.plan(goal("5"));
+                let body = cluster.plan_fewest_moves(goal("5"));
                 let load = body.figures.load.as_ref().unwrap();
                 if let Some(reason) = &load.unreached {
                     assert!(reason.starts_with("slot ") || reason.contains("s-0"), "{reason}");
@@ -141,7 +142,7 @@ fn large_cluster_plans_are_near_bound() {
         (Skew::Zipf(0.3), 1000, 1.1),
         (Skew::LogNormal(0.8), 1000, 1.25),
     ] {
-        let body = cluster(shards, 1, &loads(&mut rng, skew)).plan(goal("5"));
+        let body = cluster(shards, 1, &loads(&mut rng, skew)).plan_fewest_moves(goal("5"));
         assert_eq!(body.figures.load.unwrap().unreached, None, "{skew:?} {shards}");
         let (slots, bound) = (f64::from(body.summary.slots), f64::from(body.summary.lower_bound));
         assert!(slots <= bound * single, "{skew:?} {shards}: {slots} moves, bound {bound}");
@@ -155,7 +156,7 @@ fn branch_and_bound_is_tight_with_shard_sized_slot() {
         [(Skew::Zipf(0.8), 30, 1, 8), (Skew::Zipf(0.9), 10, 1, 3), (Skew::Zipf(0.9), 10, 0, 5)]
     {
         let cluster = cluster(shards, event, &loads(&mut Rng::from_seed(seed), skew));
-        let body = cluster.plan(goal("5"));
+        let body = cluster.plan_fewest_moves(goal("5"));
         let (slots, bound, cases) =
             (body.summary.slots, body.summary.lower_bound, body.figures.load.as_ref().unwrap().cases);
         assert!(slots * 10 <= bound * 11, "{skew:?} {shards} #{seed}: {slots} moves, bound {bound}");
@@ -226,7 +227,7 @@ fn load_is_balanced_despite_slot_count_bounds() {
 /// With few moves, staying within 10% requires an almost exact bound.
 #[test]
 fn short_plans_are_near_bound() {
-    let body = cluster(100, 1, &loads(&mut Rng::from_seed(2), Skew::Zipf(0.3))).plan(goal("5"));
+    let body = cluster(100, 1, &loads(&mut Rng::from_seed(2), Skew::Zipf(0.3))).plan_fewest_moves(goal("5"));
     let (slots, bound) = (body.summary.slots, body.summary.lower_bound);
     assert!(slots <= 31 && slots * 10 <= bound * 11, "{slots} moves, bound {bound}");
 }
@@ -242,7 +243,7 @@ fn plans_with_large_slots_are_near_bound() {
         (Skew::Zipf(0.8), 30, 0, 2),
         (Skew::LogNormal(0.8), 1000, 1, 1),
     ] {
-        let body = cluster(shards, event, &loads(&mut Rng::from_seed(seed), skew)).plan(goal("5"));
+        let body = cluster(shards, event, &loads(&mut Rng::from_seed(seed), skew)).plan_fewest_moves(goal("5"));
         assert_eq!(body.figures.load.unwrap().unreached, None, "{skew:?} {shards}");
         let (slots, bound) = (body.summary.slots, body.summary.lower_bound);
         assert!(slots * 10 <= bound * 11, "{skew:?} {shards}: {slots} moves, bound {bound}");

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Input, ReviewInput, check, checks, plan};
+use super::{Input, ReviewInput, check, checks, plan_for};
 use crate::domain::{
-    Check, DriverKind, Goal, Limits, NodeId, PlanBody, Shard, ShardId, ShardState, Slot, SlotRange, SlotTable,
-    Statistics, Tolerance, Weight,
+    Check, DriverKind, Goal, Limits, NodeId, Objective, PlanBody, Shard, ShardId, ShardState, Slot, SlotRange,
+    SlotTable, Statistics, Tolerance, Weight,
 };
 
 mod budgets;
@@ -117,7 +117,15 @@ impl Cluster {
     }
 
     pub fn plan_within(&self, goal: Goal, limits: &Limits) -> PlanBody {
-        let body = plan(&self.input(), goal, limits).unwrap();
+        self.plan_for(goal, Objective::Ranges, limits)
+    }
+
+    pub fn plan_fewest_moves(&self, goal: Goal) -> PlanBody {
+        self.plan_for(goal, Objective::Moves, &limits())
+    }
+
+    fn plan_for(&self, goal: Goal, objective: Objective, limits: &Limits) -> PlanBody {
+        let body = plan_for(&self.input(), goal, objective, limits).unwrap();
         if let Err(violations) = check(&self.input(), goal, limits, &body) {
             panic!("the verifier rejected the plan: {violations:#?}\n{:#?}", body.summary);
         }

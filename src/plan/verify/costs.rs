@@ -3,7 +3,9 @@
 use super::bands::within;
 use super::share::Share;
 use super::{Input, Replay, Violations, replay};
-use crate::domain::{Costs, CurvePoint, Goal, LoadMetric, Objective, PlanBody, Slot, Statistics};
+use crate::domain::{
+    Costs, CurvePoint, Goal, LoadCost, LoadCosts, LoadMetric, LoadReport, Objective, PlanBody, Slot, Statistics,
+};
 
 pub(super) fn check(input: &Input<'_>, replay: &Replay, body: &PlanBody, violations: &mut Violations) {
     let (summary, costs) = (&body.summary, &body.figures.costs);
@@ -69,6 +71,29 @@ pub(super) fn other(
             violations.add("costs: the other objective costs less, although this plan claims to minimize bytes");
         }
         Objective::Bytes => {}
+        Objective::Moves => violations.add("costs: only load plans have the objective moves"),
+    }
+}
+
+/// Verifies the costs of a load plan against its summary, which is verified separately. The plan for the other
+/// objective is unavailable, so its cost is checked only for consistency.
+pub(super) fn load(body: &PlanBody, report: &LoadReport, violations: &mut Violations) {
+    let (summary, LoadCosts { objective, ranges, moves }) = (&body.summary, report.costs);
+    let chosen = match objective {
+        Objective::Ranges => ranges,
+        Objective::Moves => moves,
+        Objective::Bytes => return violations.add("load costs: the objective must be ranges or moves"),
+    };
+    let (keys, bytes) = (summary.keys_est, summary.bytes_est);
+    if chosen != (LoadCost { slots: summary.slots, ranges: summary.ranges_after, keys, bytes }) {
+        violations.add("load costs: the cost of the chosen objective does not match the summary");
+    }
+    if ranges != moves && (ranges.ranges >= moves.ranges || moves.slots >= ranges.slots) {
+        violations.add("load costs: each objective must be better at what it minimizes");
+    }
+    let data = |cost: LoadCost| u128::from(cost.bytes.or(cost.keys).unwrap_or_else(|| cost.slots.into()));
+    if data(ranges) * 10 > data(moves) * 11 {
+        violations.add("load costs: the objective ranges moves over 10 % more data than the objective moves");
     }
 }
 

@@ -58,6 +58,7 @@ pub(super) fn check(
     if (claimed.metric, claimed.requested) != (metric, tolerance) {
         violations.add("load: metric or tolerance does not match the goal");
     }
+    costs::load(body, claimed, violations);
     let problem = LoadInput::new(input, loads);
     let (bands, bound) = match problem.bands(tolerance.0, &claimed.hot, true) {
         Ok(bands) => {

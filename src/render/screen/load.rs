@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use super::{ShortIds, WIDTH, fit};
 use crate::domain::{LoadMetric, ShardId, ShardState, Tolerance};
-use crate::render::format::iec;
+use crate::render::format::{iec, si};
 use crate::render::text::{escape, plural, wrap};
 use crate::wire::plan::{CostView, LoadView, PlanView, ShardChangeView};
 
@@ -26,6 +26,16 @@ pub(super) fn lines(plan: &PlanView, names: &ShortIds) -> String {
             writeln!(text, "  minimizing {chosen} (chosen): {} | {other}: {}", cost(&costs.chosen), cost(&costs.other));
     }
     if let Some(load) = &plan.load {
+        if load.costs.ranges != load.costs.moves {
+            for (objective, cost) in load.costs.by_objective() {
+                let mark = if objective == load.costs.objective { " (chosen)" } else { "" };
+                let mut moved = vec![plural(cost.slots, "slot")];
+                moved.extend(cost.keys.map(|keys| format!("{} keys", si(keys))));
+                moved.extend(cost.bytes.map(iec));
+                let (name, ranges) = (objective.as_str(), plural(cost.ranges, "range"));
+                let _ = writeln!(text, "  --objective {name:6}  leaves {ranges}; moves {}{mark}", moved.join(", "));
+            }
+        }
         let percent = |ppm| Tolerance(ppm).percent();
         let _ = writeln!(
             text,

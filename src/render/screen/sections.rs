@@ -35,6 +35,8 @@ impl Screen<'_> {
             self.paint(Style::Warn, "tolerance not reached")
         } else if summary.minimal {
             self.paint(Style::Good, "MINIMAL")
+        } else if self.plan.load.as_ref().is_some_and(|load| summary.slots > load.costs.moves.slots) {
+            "fewer ranges preferred".to_owned()
         } else {
             let gap = i64::from(summary.slots) - i64::from(summary.lower_bound);
             self.paint(Style::Warn, &format!("gap {gap}"))

@@ -109,7 +109,7 @@ pub async fn refresh_plan(
     let (cluster, record) = app.plan(&path)?;
     let plan = &record.plan;
     // Statistics are not stored. If the plan needs them, planning fails and the operator must propose it again.
-    let objective = plan.body.figures.costs.map(|costs| costs.objective);
+    let objective = plan.body.figures.objective();
     let choice = Choice { objective, statistics: None };
     let propose = Propose {
         goal: plan.intent.goal,

@@ -58,15 +58,22 @@ fn body(request: &PageRequest<'_>, topology: &Topology) -> Result<Value> {
         reweight.insert(find_shard(topology, "reweight", shard)?.to_string(), weight.into());
     }
     let drain_shards = form.list("drain_shards").into_iter().map(|text| find_shard(topology, "drain_shards", text));
-    let percent = form.text("tolerance").unwrap_or("0");
+    let metric = form.text("metric").filter(|metric| *metric != "slots");
+    let default_percent = if metric.is_some() { "5" } else { "0" };
+    let percent = form.text("tolerance").unwrap_or(default_percent);
     let tolerance = Tolerance::from_percent(percent).map_err(|_| invalid("tolerance", percent, "a percentage"))?;
+    let goal = match metric {
+        Some(metric) => json!({"kind": "balance_load", "metric": metric, "tolerance_ppm": tolerance.0}),
+        None => json!({"kind": "balance", "tolerance_ppm": tolerance.0}),
+    };
     let rate: Option<u32> = request.parse("slots_per_second", "a positive integer")?;
     Ok(json!({
         "add": add,
         "drain": form.list("drain"),
         "drain_shards": drain_shards.collect::<Result<Vec<_>>>()?,
         "reweight": reweight,
-        "goal": {"kind": "balance", "tolerance_ppm": tolerance.0},
+        "goal": goal,
+        "objective": form.text("objective").filter(|_| metric.is_some()),
         "limits": rate.map(|rate| json!({"slots_per_second": rate})),
         "reason": form.text("reason"),
     }))

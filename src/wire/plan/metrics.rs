@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::domain::{
-    Cost, Costs, CurvePoint, HotSlot, Invalid, LoadMetric, LoadReport, Objective, PlanMetrics, ShardId, ShardLoad,
-    Slot, Tolerance,
+    Cost, Costs, CurvePoint, HotSlot, Invalid, LoadCost, LoadCosts, LoadMetric, LoadReport, Objective, PlanMetrics,
+    ShardId, ShardLoad, Slot, Tolerance,
 };
 use crate::wire::schema;
 
@@ -28,6 +28,39 @@ pub struct CostView {
     pub ranges: u32,
     /// Bytes in the moved slots.
     pub bytes: u64,
+}
+
+/// The cost of balancing load under one objective.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct LoadCostView {
+    /// Number of moved slots.
+    pub slots: u32,
+    /// Number of contiguous slot ranges after the plan.
+    pub ranges: u32,
+    /// Keys in the moved slots, if the statistics include keys.
+    pub keys: Option<u64>,
+    /// Bytes in the moved slots, if the statistics include bytes.
+    pub bytes: Option<u64>,
+}
+
+/// The costs of a load plan under both objectives. They are equal if the planner found no worthwhile trade-off.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct LoadCostsView {
+    /// The objective that the plan uses: `ranges` or `moves`.
+    #[schema(schema_with = schema::objective)]
+    pub objective: Objective,
+    /// The cost when contiguous ranges are preferred.
+    pub ranges: LoadCostView,
+    /// The cost with the fewest moves that the planner found.
+    pub moves: LoadCostView,
+}
+
+impl LoadCostsView {
+    /// Returns each objective with its cost.
+    #[must_use]
+    pub const fn by_objective(&self) -> [(Objective, LoadCostView); 2] {
+        [(Objective::Ranges, self.ranges), (Objective::Moves, self.moves)]
+    }
 }
 
 /// The minimum number of moves at a given tolerance.
@@ -64,6 +97,8 @@ pub struct LoadView {
     /// Number of branch-and-bound cases used to prove the lower bound. 0 if the bound follows directly from `shards`.
     #[serde(default)]
     pub cases: u32,
+    /// Costs under both objectives.
+    pub costs: LoadCostsView,
     /// Loads sorted by shard ID. The lower bound is `max(Σ shed, Σ fill - unassigned)`, or higher if `cases` is not 0.
     pub shards: Vec<ShardLoadView>,
 }
@@ -115,6 +150,20 @@ impl From<CostsView> for Costs {
     }
 }
 
+impl From<LoadCosts> for LoadCostsView {
+    fn from(costs: LoadCosts) -> Self {
+        let cost = |LoadCost { slots, ranges, keys, bytes }| LoadCostView { slots, ranges, keys, bytes };
+        Self { objective: costs.objective, ranges: cost(costs.ranges), moves: cost(costs.moves) }
+    }
+}
+
+impl From<LoadCostsView> for LoadCosts {
+    fn from(costs: LoadCostsView) -> Self {
+        let cost = |LoadCostView { slots, ranges, keys, bytes }| LoadCost { slots, ranges, keys, bytes };
+        Self { objective: costs.objective, ranges: cost(costs.ranges), moves: cost(costs.moves) }
+    }
+}
+
 impl From<CurvePoint> for CurvePointView {
     fn from(point: CurvePoint) -> Self {
         Self { tolerance_ppm: point.tolerance.0, moves: point.moves }
@@ -143,6 +192,7 @@ impl From<&LoadReport> for LoadView {
             unreached: load.unreached.clone(),
             hot: load.hot.iter().map(hot).collect(),
             cases: load.cases,
+            costs: load.costs.into(),
             shards: load.shards.iter().map(shard).collect(),
         }
     }
@@ -170,6 +220,7 @@ impl From<&LoadView> for LoadReport {
             unreached: load.unreached.clone(),
             hot: load.hot.iter().map(hot).collect(),
             cases: load.cases,
+            costs: load.costs.into(),
             shards: load.shards.iter().map(shard).collect(),
         }
     }

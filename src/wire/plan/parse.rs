@@ -168,8 +168,9 @@ fn parse_body(view: &PlanView) -> Result<PlanBody, Invalid> {
     let mut listed = SlotSet::new();
     let actions = (1..).zip(&view.actions).map(|(number, view)| parse_action(number, view, &mut listed));
     let actions = actions.collect::<Result<Vec<_>, _>>()?;
-    if view.summary.minimal != (view.summary.slots == view.summary.lower_bound) {
-        return Err(Invalid::new("summary.minimal", "inconsistent with `slots` and `lower_bound`"));
+    let is_reached = view.load.as_ref().is_none_or(|load| load.unreached.is_none());
+    if view.summary.minimal != (is_reached && view.summary.slots == view.summary.lower_bound) {
+        return Err(Invalid::new("summary.minimal", "inconsistent with `slots`, `lower_bound` and `load.unreached`"));
     }
     Ok(PlanBody {
         summary: Summary {

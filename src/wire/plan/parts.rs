@@ -125,7 +125,7 @@ pub struct SummaryView {
     /// Lower bound on the number of moves for this goal. If there are hot slots, the bound applies only to plans that
     /// place them on the same shards.
     pub lower_bound: u32,
-    /// Whether `slots` equals `lower_bound`.
+    /// Whether the plan reaches its goal and `slots` equals `lower_bound`.
     pub minimal: bool,
     /// Number of waves.
     pub waves: u32,

@@ -5,7 +5,7 @@ use super::parts::{
     LimitsView, MoveView, ShardChangeView, ShardWeight, SummaryView,
 };
 use crate::domain::{
-    Action, ActionKind, Band, Certificate, Check, Goal, Intent, Limits, PairMove, ShardChange, Summary,
+    Action, ActionKind, Band, Certificate, Check, Goal, Intent, Limits, PairMove, PlanBody, ShardChange,
 };
 
 impl From<Goal> for GoalView {
@@ -36,15 +36,16 @@ impl From<&Intent> for IntentView {
     }
 }
 
-impl From<&Summary> for SummaryView {
-    fn from(summary: &Summary) -> Self {
+impl From<&PlanBody> for SummaryView {
+    fn from(body: &PlanBody) -> Self {
+        let summary = &body.summary;
         Self {
             slots: summary.slots,
             assigned: summary.assigned,
             ranges_before: summary.ranges_before,
             ranges_after: summary.ranges_after,
             lower_bound: summary.lower_bound,
-            minimal: summary.slots == summary.lower_bound,
+            minimal: body.is_minimal(),
             waves: summary.waves,
             waves_lower_bound: summary.waves_lower_bound,
             keys_est: summary.keys_est,

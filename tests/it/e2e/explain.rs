@@ -95,3 +95,41 @@ async fn http_and_cli_explain_load_and_byte_plans_identically() {
     assert_eq!(m.cli(&["plan", "show", id, "--slot", "16384"]).status.code(), Some(2));
     assert_eq!(m.cli(&["plan", "show", id, "--shard", "missing"]).status.code(), Some(5));
 }
+
+/// Slots have 560 to 640 keys, and the largest ones are spread over the table.
+#[tokio::test(flavor = "multi_thread")]
+async fn load_plans_show_the_costs_of_both_objectives() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let member = Member::dev(temp_dir.path());
+    member.ready().await;
+    import(&member, "01-3m3r.nodes.txt").await;
+    let stats = temp_dir.path().join("stats.csv");
+    let rows: Vec<_> = (0..16384).map(|slot| format!("{slot},{}\n", 560 + slot * 37 % 81)).collect();
+    std::fs::write(&stats, format!("slot,keys\n{}", rows.concat())).unwrap();
+    let create = ["plan", "create", "--metric", "keys", "--tolerance", "2", "--stats", stats.to_str().unwrap()];
+
+    // The second plan replaces the first and keeps its new shard.
+    for (flags, objective, ranges) in
+        [(["--add", "127.0.0.1:21003"], "ranges", 5..=30), (["--objective", "moves"], "moves", 5000..=16384)]
+    {
+        let plan = cli_json(&member, &[&create[..], &flags].concat())["plan"].clone();
+        let (id, summary, costs) = (plan["id"].as_str().unwrap(), &plan["summary"], &plan["load"]["costs"]);
+        let is_minimal = objective == "moves";
+        assert!(ranges.contains(&summary["ranges_after"].as_u64().unwrap()), "{summary}");
+        assert_eq!((costs["objective"].as_str(), summary["minimal"].as_bool()), (Some(objective), Some(is_minimal)));
+        let path = format!("{CLUSTER}/plans/{id}");
+        let markdown = member.request_with(Method::GET, &path, None, &[("accept", "text/markdown")]).await.unwrap();
+        for text in [member.cli_ok(&["plan", "show", id]), markdown.expect(200).as_str().unwrap().to_owned()] {
+            assert_eq!(text.contains("MINIMAL"), is_minimal, "{text}");
+            for name in ["ranges", "moves"] {
+                let cost = format!("leaves {} ranges; moves {} slots", costs[name]["ranges"], costs[name]["slots"]);
+                let line = text.lines().find(|line| line.contains(&cost)).expect(&text);
+                assert_eq!(line.ends_with("(chosen)"), name == objective, "{text}");
+            }
+        }
+        let html = member.cli_ok(&["plan", "show", id, "-o", "html"]);
+        assert_eq!((html.contains("Ranges after"), html.contains("Minimal.")), (true, is_minimal));
+        let lines = explain(&member, id, "slot", &plan["moves"][0]["ranges"][0][0].to_string()).await;
+        assert_eq!(lines.concat().contains("to keep ranges contiguous"), !is_minimal, "{lines:#?}");
+    }
+}

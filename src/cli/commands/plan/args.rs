@@ -87,7 +87,7 @@ pub struct CreateArgs {
     /// Balance this metric instead of slot counts; needs --stats, except for keys and bytes with the redis driver
     #[arg(long, value_enum, conflicts_with_all = ["max_moves", "drain_only"])]
     pub metric: Option<Metric>,
-    /// What to minimize when choosing slots; bytes needs --stats, except with the redis driver
+    /// What to minimize when choosing slots (ranges by default); bytes needs --stats, except with the redis driver
     #[arg(long, value_enum)]
     pub objective: Option<ObjectiveArg>,
     /// Per-slot statistics (- for stdin): CSV with the columns slot and any of keys, bytes, ops; or JSON such as
@@ -213,10 +213,12 @@ impl Metric {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum ObjectiveArg {
-    /// Minimize the number of slot ranges
+    /// Minimize the number of slot ranges; with --metric, moves up to 10% more data to do so
     Ranges,
     /// Minimize the bytes moved
     Bytes,
+    /// With --metric, minimize the slots moved, even if that fragments the slot table
+    Moves,
 }
 
 impl ObjectiveArg {
@@ -225,6 +227,7 @@ impl ObjectiveArg {
         match self {
             Self::Ranges => Objective::Ranges,
             Self::Bytes => Objective::Bytes,
+            Self::Moves => Objective::Moves,
         }
     }
 }

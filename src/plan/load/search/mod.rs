@@ -10,7 +10,7 @@ use branch_and_bound::ProvenBound;
 
 mod anneal;
 pub(super) mod branch_and_bound;
-mod fixup;
+pub(super) mod fixup;
 mod merge_moves;
 
 /// Returns the new owner of every slot. May also tighten `proven`.

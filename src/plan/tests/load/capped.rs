@@ -40,7 +40,7 @@ fn capped_shard_with_drains_is_near_optimal() {
         let mut cluster = cluster(10, 2, &loads);
         cluster.drain(1);
         cluster.shards[2].max_slots = Some(cap);
-        let body = cluster.plan(goal(percent));
+        let body = cluster.plan_fewest_moves(goal(percent));
         let (slots, load) = (body.summary.slots as usize, body.figures.load.unwrap());
         assert_eq!(load.unreached, None, "{skew:?}");
         let fewest = fewest_moves(&cluster, &loads, 2, load.shards[2].lo);

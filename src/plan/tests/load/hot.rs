@@ -29,12 +29,12 @@ fn hot_slot_is_reported_with_tolerance_floor() {
 fn hot_slot_goes_to_shard_needing_fewest_moves() {
     let mut loads = vec![1_u64; 16384];
     loads[7000] = 16384;
-    let body = cluster(4, 1, &loads).plan(goal("5"));
+    let body = cluster(4, 1, &loads).plan_fewest_moves(goal("5"));
     let after: Vec<u64> = body.figures.load.unwrap().shards.iter().map(|shard| shard.after).collect();
     assert_eq!((body.summary.slots, after), (1, vec![4096, 4095, 4096, 4096, 16384]));
     // The hottest slot has 1.07 shares. It should move to the new shard instead of displacing its owner's other slots.
     let loads = self::loads(&mut Rng::from_seed(1), Skew::Zipf(1.0));
-    let body = cluster(10, 1, &loads).plan(goal("5"));
+    let body = cluster(10, 1, &loads).plan_fewest_moves(goal("5"));
     assert_eq!(body.figures.load.unwrap().hot.len(), 1);
     assert!(body.summary.slots <= 20, "{}", body.summary.slots);
 }
@@ -43,7 +43,7 @@ fn hot_slot_goes_to_shard_needing_fewest_moves() {
 #[test]
 fn plans_with_hot_slots_are_near_bound() {
     for (skew, shards, seed) in [(Skew::Zipf(0.9), 100, 1), (Skew::Keys(100_000, 0.9), 100, 2)] {
-        let body = cluster(shards, 1, &loads(&mut Rng::from_seed(seed), skew)).plan(goal("5"));
+        let body = cluster(shards, 1, &loads(&mut Rng::from_seed(seed), skew)).plan_fewest_moves(goal("5"));
         let load = body.figures.load.unwrap();
         assert!(!load.hot.is_empty() && load.cases > 0, "{skew:?}");
         let (slots, bound) = (body.summary.slots, body.summary.lower_bound);

@@ -31,6 +31,6 @@ fn slots_leave_hot_shard_in_few_ranges() {
 #[test]
 fn symmetry_breaking_proves_bound_for_equal_slots() {
     let loads: Vec<u64> = (0..16384).map(|slot| if slot < 10 { 1000 } else { 10 }).collect();
-    let body = cluster(3, 0, &loads).plan(goal("1"));
+    let body = cluster(3, 0, &loads).plan_fewest_moves(goal("1"));
     assert_eq!((body.summary.slots, body.summary.lower_bound), (9, 9));
 }

@@ -4,7 +4,9 @@
 use super::*;
 use crate::domain::{LoadMetric, Slot};
 use crate::render::curve;
-use crate::wire::plan::{CheckView, CurvePointView, GoalView, HotSlotView, LoadView, MoveView, ShardLoadView};
+use crate::wire::plan::{
+    CheckView, CurvePointView, GoalView, HotSlotView, LoadCostView, LoadCostsView, LoadView, MoveView, ShardLoadView,
+};
 
 const REASON: &str = "slot 7000 has 16383 of 32766 ops, more than a 5 % tolerance allows on any shard; the best possible deviation \
  is 100 %: read its keys from replicas, or split its hottest key";
@@ -33,6 +35,7 @@ fn hot() -> PlanView {
     }
     let slot = Slot::new(7000).unwrap();
     let at = view.shards[1].id.clone();
+    let cost = LoadCostView { slots: 3983, ranges: 9, keys: None, bytes: None };
     view.load = Some(LoadView {
         metric: LoadMetric::Ops,
         total: 32_766,
@@ -43,6 +46,7 @@ fn hot() -> PlanView {
         unreached: Some(REASON.to_owned()),
         hot: vec![HotSlotView { slot, load: 16_383, shard: at.clone() }],
         cases: 0,
+        costs: LoadCostsView { ranges: cost, moves: cost, ..LoadCostsView::default() },
         shards,
     });
     view.moves = [(2, 1397, "4274-5670"), (0, 1370, "5671-6999,7001-7041"), (3, 1216, "7042-8257")]

@@ -348,7 +348,7 @@ fn claims(plan: &Plan, are_roles_sound: bool) -> Vec<String> {
     let unreached = plan.body.figures.load.as_ref().is_some_and(|load| load.unreached.is_some());
     let verdict = if unreached {
         "the tolerance is not reached".to_owned()
-    } else if summary.slots == summary.lower_bound {
+    } else if plan.body.is_minimal() {
         "MINIMAL".to_owned()
     } else {
         format!("gap {}", i64::from(summary.slots) - i64::from(summary.lower_bound))

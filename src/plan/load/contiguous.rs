@@ -1,0 +1,91 @@
+//! Trades moves for ranges. The plan with the fewest moves, the *baseline*, takes the largest slots wherever they are.
+//! Contiguous ranges often transfer the same load with about the same amount of data.
+
+use std::cmp::Reverse;
+
+use super::assignment::Assignment;
+use super::bands::LoadBands;
+use super::search::fixup;
+use super::sweep::{MOVES_PER_RANGE, Sweep};
+use crate::domain::{LoadCost, LoadMetric, Slot};
+use crate::plan::model::index::IndexedInput;
+use crate::plan::schedule;
+
+/// How much more data than the baseline a plan may move.
+const EXTRA_DATA_PERCENT: u64 = 10;
+
+/// Candidates with more shards outside their bands are discarded, because each swap scans the entire table.
+const UNBALANCED_MAX: usize = 128;
+
+/// Returns the cost of changing the slot owners to `after`.
+pub(super) fn cost(indexed: &IndexedInput<'_>, after: &[u16]) -> LoadCost {
+    let moves = indexed.owners.iter().zip(after).filter(|(from, to)| from != to && **from != indexed.no_owner);
+    LoadCost {
+        slots: u32::try_from(moves.count()).expect("at most 16384"),
+        ranges: schedule::ranges(after, indexed.no_owner),
+        keys: schedule::moved(indexed, after, LoadMetric::Keys),
+        bytes: schedule::moved(indexed, after, LoadMetric::Bytes),
+    }
+}
+
+/// Returns slot owners with fewer ranges than `baseline`, or `baseline` itself if no candidate is worth its cost. No
+/// shard ends farther from its band than in `baseline`, and hot slots have the same owners.
+pub(super) fn owners(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBands, baseline: &[u16]) -> Vec<u16> {
+    let targets = Assignment::loads(indexed, loads, baseline);
+    let mut bands = bands.clone();
+    for (shard, &target) in targets.iter().enumerate() {
+        bands.lo[shard] = bands.lo[shard].min(target);
+        bands.hi[shard] = bands.hi[shard].max(target);
+    }
+    let mut moved: Vec<usize> = (0..baseline.len()).filter(|&slot| baseline[slot] != indexed.owners[slot]).collect();
+    moved.sort_by_key(|&slot| Reverse(loads[slot]));
+    let hot = || bands.hot.iter().map(|&(slot, _)| usize::from(slot));
+    let data = |cost: LoadCost| cost.bytes.or(cost.keys).unwrap_or_else(|| cost.slots.into());
+    let score = |cost: LoadCost| cost.ranges as usize * MOVES_PER_RANGE + cost.slots as usize;
+    let limit = cost(indexed, baseline);
+    let (mut best, mut best_score) = (baseline.to_vec(), score(limit));
+    // Large slots are hard to fit and transfer much load per move, so later candidates keep the largest baseline moves.
+    let mut sizes = [0, 1, 4, 16, 64, 128, 192].map(|part| (moved.len() * part).div_ceil(256)).to_vec();
+    sizes.dedup();
+    for kept in sizes {
+        let (mut owners, mut fixed) = (indexed.owners.clone(), vec![false; baseline.len()]);
+        for slot in moved[..kept].iter().copied().chain(hot()).chain(indexed.pinned.iter().map(Slot::index)) {
+            (owners[slot], fixed[slot]) = (baseline[slot], true);
+        }
+        let is_better = |owners: &[u16]| {
+            let cost = cost(indexed, owners);
+            score(cost) < best_score
+                && cost.ranges < limit.ranges
+                && data(cost) * 100 <= data(limit) * (100 + EXTRA_DATA_PERCENT)
+                && hot().all(|slot| owners[slot] == baseline[slot])
+        };
+        let mut sweep = Sweep::new(indexed, loads, &bands, &fixed, owners);
+        sweep.run(&targets);
+        if sweep.unbalanced() <= UNBALANCED_MAX
+            && is_better(&sweep.owners)
+            && let Some(owners) = complete(indexed, loads, &bands, &sweep.owners)
+            && is_better(&owners)
+        {
+            best_score = score(cost(indexed, &owners));
+            best = owners;
+        }
+    }
+    best
+}
+
+/// Moves and swaps single slots until `owners` satisfies the bands and slot bounds. Returns `None` if that fails.
+fn complete(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBands, owners: &[u16]) -> Option<Vec<u16>> {
+    let mut counts = vec![0; indexed.shards.len() + 1];
+    for &owner in owners {
+        counts[usize::from(owner)] += 1;
+    }
+    let unassigned = counts.pop()?;
+    // Starting from `owners` lets the search move received slots too. A new shard has no others.
+    let indexed = IndexedInput { owners: owners.to_vec(), counts, unassigned, ..indexed.clone() };
+    let mut assignment = Assignment::new(&indexed, loads, bands);
+    assignment.place_orphans();
+    assignment.level();
+    fixup::swaps(&mut assignment);
+    fixup::counts(&mut assignment);
+    assignment.is_feasible().then_some(assignment.owner)
+}
