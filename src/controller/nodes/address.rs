@@ -12,7 +12,8 @@ impl Controller {
     /// decides whether the change needs this.
     pub(in crate::controller) async fn verify_address(&self, caller: &Caller, name: &ClusterName, change: &mut Change) {
         let changes_address = matches!(change, Change::SetNode { host, port, .. } if host.is_some() || port.is_some());
-        if !changes_address || caller.principal.role.may(Permission::Administer) || self.linearize().await.is_err() {
+        let is_exempt = || caller.principal.role.may(Permission::Administer) && self.scope(&caller.principal).is_all();
+        if !changes_address || is_exempt() || self.linearize().await.is_err() {
             return;
         }
         if let Ok(before) = self.cluster(name)

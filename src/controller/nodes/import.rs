@@ -75,6 +75,12 @@ impl Controller {
         if let Some(before) = self.previous_import(caller, cluster).await? {
             return Ok(before);
         }
+        // The state machine would reject the import, but errors of the discovery would describe the servers.
+        let scope = self.scope(&caller.principal);
+        if !scope.is_all() {
+            let action = format!("import Redis servers: the token is limited to clusters {scope}");
+            return Err(Rejection::Forbidden { role: caller.principal.role.to_string(), action }.into());
+        }
         let before = self.cluster(cluster)?;
         let (name, shards, driver) = (&before.name, before.shards.len(), before.driver);
         if shards > 0 && !options.replace {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{ChangeLog, Context, Outcome, import, nodes, propose, review};
-use crate::domain::{Permission, Plan, Rejection, SLOT_COUNT, Shard, ShardState, Version};
+use crate::domain::{NodeId, Permission, Plan, Rejection, SLOT_COUNT, Shard, ShardState, Version};
 use crate::state::cluster::{NODES_MAX, SHARDS_MAX};
 use crate::state::{AuditEvent, Change, Cluster, Receipt, UndoLog};
 
@@ -95,16 +95,13 @@ fn authorize_addresses(cluster: &Cluster, context: &Context<'_>, changes: &[Chan
     if context.by.role.may(Permission::Administer) {
         return Ok(());
     }
-    for change in changes {
-        let Change::SetNode { node, host, port, verified: false, .. } = change else { continue };
-        let (Some(current), Some(shard)) = (cluster.nodes.get(node), cluster.shards.containing(node)) else { continue };
-        let moves = host.as_ref().is_some_and(|host| *host != current.value.host)
-            || port.is_some_and(|port| port != current.value.port);
+    for node in changes.iter().filter_map(|change| unverified_move(cluster, change)) {
+        let Some(shard) = cluster.shards.containing(node) else { continue };
         let is_target = || {
             let mut actions = cluster.open_plan().into_iter().flat_map(|open| &open.plan.body.actions);
             !cluster.undo.added.contains_key(node) && actions.any(|action| action.kind.target() == Some(shard))
         };
-        if moves && (cluster.table.count_of(shard) > 0 || is_target()) {
+        if cluster.table.count_of(shard) > 0 || is_target() {
             let action = format!(
                 "change the address of node {node}: its shard serves or is about to serve slots, and the driver could \
                  not verify that the new address is the same server; propose a plan that adds the new address and \
@@ -114,6 +111,15 @@ fn authorize_addresses(cluster: &Cluster, context: &Context<'_>, changes: &[Chan
         }
     }
     Ok(())
+}
+
+/// Returns the node to which `change` gives a new address that the driver has not verified.
+pub(super) fn unverified_move<'a>(cluster: &Cluster, change: &'a Change) -> Option<&'a NodeId> {
+    let Change::SetNode { node, host, port, verified: false, .. } = change else { return None };
+    let current = &cluster.nodes.get(node)?.value;
+    let moves =
+        host.as_ref().is_some_and(|host| *host != current.host) || port.is_some_and(|port| port != current.port);
+    moves.then_some(node)
 }
 
 fn apply_changes(cluster: &mut Cluster, changes: &[Change]) -> Result<ChangeLog, Rejection> {

@@ -1,8 +1,12 @@
 //! Enforces the cluster scope of a token.
+//!
+//! The Redis driver uses the same credentials for all clusters. A scoped token may therefore give it only servers whose
+//! identity the driver has verified, and none that another cluster lists.
 
 use std::slice;
 use std::sync::Arc;
 
+use super::change::unverified_move;
 use crate::domain::{Node, Rejection};
 use crate::state::{Change, Cluster, Op, State, Token};
 
@@ -17,8 +21,10 @@ impl State {
         if !scope.allows_resource(op.cluster()) {
             return forbidden(op.name());
         }
+        if let Some(action) = self.find_unverified_servers(op) {
+            return forbidden(action);
+        }
         let (Op::Change { changes, .. } | Op::Settle { changes, .. }) = op else { return Ok(()) };
-        // A driver uses the same credentials for all clusters, so importing a server would give control over it.
         let is_protected =
             |other: &&Arc<Cluster>| !scope.allows(&other.name) && other.driver.capabilities().observes_nodes;
         for other in self.clusters.values().filter(is_protected) {
@@ -29,6 +35,24 @@ impl State {
             }
         }
         Ok(())
+    }
+
+    /// Describes the part of `op` that would make a driver connect to servers that it has not verified.
+    fn find_unverified_servers(&self, op: &Op) -> Option<&'static str> {
+        let cluster = self.clusters.get(op.cluster()?).filter(|cluster| cluster.driver.capabilities().observes_nodes);
+        match (op, cluster) {
+            // Other drivers accept any node without verifying it.
+            (Op::CreateCluster { driver, .. } | Op::ConfigureCluster { driver: Some(driver), .. }, None) => {
+                driver.capabilities().observes_nodes.then_some("select the redis driver")
+            }
+            (Op::Change { changes, .. } | Op::Settle { changes, .. }, Some(cluster)) => {
+                changes.iter().find_map(|change| match change {
+                    Change::Import { .. } => Some("import Redis servers"),
+                    _ => unverified_move(cluster, change).map(|_| "set an address that the driver could not verify"),
+                })
+            }
+            _ => None,
+        }
     }
 }
 

@@ -8,6 +8,7 @@ mod import;
 mod leadership;
 mod membership;
 mod pending_changes;
+mod scoped_tokens;
 mod stats;
 mod tls;
 mod unassigned_slots;
