@@ -28,7 +28,15 @@ fn principal() -> Principal {
 }
 
 fn command(op: Op) -> Command {
-    Command { version: COMMAND_VERSION, at: NOW, by: principal(), reason: None, idempotency: None, op }
+    Command {
+        version: COMMAND_VERSION,
+        at: NOW,
+        by: principal(),
+        reason: None,
+        idempotency: None,
+        precondition: None,
+        op,
+    }
 }
 
 fn name() -> ClusterName {

@@ -22,7 +22,7 @@ const PHASE_DURATION: Duration = Duration::from_secs(15);
 
 fn command(op: Op) -> Command {
     let (version, by) = (COMMAND_VERSION, Principal::system("bench"));
-    Command { version, at: Time(1_000), by, reason: None, idempotency: None, op }
+    Command { version, at: Time(1_000), by, reason: None, idempotency: None, precondition: None, op }
 }
 
 fn create(name: &str) -> Command {

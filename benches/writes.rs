@@ -33,7 +33,7 @@ fn command(client: usize, turn: u64) -> Command {
         Op::RevokeToken { id, may_be_last: true }
     };
     let by = Principal::system("bench");
-    Command { version: COMMAND_VERSION, at: At(1), by, reason: None, idempotency: None, op }
+    Command { version: COMMAND_VERSION, at: At(1), by, reason: None, idempotency: None, precondition: None, op }
 }
 
 async fn writes_per_second(raft: &Raft, clients: usize) -> f64 {

@@ -193,6 +193,10 @@ impl Controller {
         dry_run: bool,
         observations: Option<&Observations>,
     ) -> Result<PreparedChange, ControlError> {
+        // A request that commits nothing does not reach the state machine's check.
+        if let Some(precondition) = &caller.precondition {
+            precondition.check(before)?;
+        }
         let mut changes = changes.to_vec();
         let requested = changes.len();
         if let Some(propose) = propose {

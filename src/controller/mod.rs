@@ -46,8 +46,8 @@ pub use self::tokens::Bearer;
 pub use crate::driver::nodes::Candidate;
 pub use crate::raft::{BOUNDS_US, Backup, CommitLatency, Freshness, LEADER_SILENCE_MAX_MS, LeaderStatus, Status};
 pub use crate::state::{
-    Approval, AuditRecord, Change, Cluster, Failover, Idempotency, Op, Place, PlanRecord, Receipt, StateChange,
-    SteerVerb, Token, Transition, Versioned,
+    Approval, AuditRecord, Change, Cluster, Failover, Idempotency, Op, Place, PlanRecord, Precondition, Receipt,
+    Resource, StateChange, SteerVerb, Token, Transition, Versioned,
 };
 
 /// One member's handle to the controller. Cheap to clone.
@@ -82,6 +82,8 @@ pub struct Caller {
     pub reason: Option<String>,
     /// `Idempotency-Key` and request hash.
     pub idempotency: Option<Idempotency>,
+    /// The condition from `If-Match`.
+    pub precondition: Option<Precondition>,
 }
 
 /// The parameters of a new plan.
@@ -362,6 +364,7 @@ impl Controller {
             by: caller.principal.clone(),
             reason: caller.reason.clone(),
             idempotency: caller.idempotency.clone(),
+            precondition: caller.precondition.clone(),
             op,
         }
     }
@@ -453,7 +456,7 @@ impl Caller {
     /// Creates the caller for an internal component, such as `executor`.
     #[must_use]
     pub fn system(name: &str) -> Self {
-        Self { principal: Principal::system(name), reason: None, idempotency: None }
+        Self { principal: Principal::system(name), reason: None, idempotency: None, precondition: None }
     }
 }
 

@@ -121,6 +121,9 @@ fn add_common_responses(operation: &mut Operation, route: &Route) {
             ("422", "A value is invalid. `field` identifies it."),
         ]);
     }
+    if route.method != "GET" && route.path.contains("{cluster}") {
+        problems.push(("412", "The resource's revision does not match `If-Match`."));
+    }
     for (status, description) in problems {
         operation.responses.responses.entry(status.to_owned()).or_insert_with(|| RefOr::T(problem(description)));
     }

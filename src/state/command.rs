@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::Precondition;
 use crate::domain::{
     ActionId, Cause, ClusterId, ClusterName, ClusterScope, DataLossReport, Digest, DriverKind, Host, Instant, MemberId,
     Node, NodeId, Permission, Plan, PlanId, Policy, Principal, PrincipalName, Role, Shard, ShardId, SlotRange,
@@ -27,6 +28,9 @@ pub struct Command {
     pub reason: Option<String>,
     /// Makes a retry safe.
     pub idempotency: Option<Idempotency>,
+    /// A condition on the operation's cluster, for operations without an `if_match` field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub precondition: Option<Precondition>,
     /// The operation.
     pub op: Op,
 }

@@ -21,7 +21,7 @@ pub(crate) fn principal(name: &str, role: Role) -> Principal {
 pub(crate) fn command(seconds: u64, op: Op) -> Command {
     let at = Instant(1_767_225_600_000 + seconds * 1000);
     let by = principal("root", Role::Admin);
-    Command { version: COMMAND_VERSION, at, by, reason: None, idempotency: None, op }
+    Command { version: COMMAND_VERSION, at, by, reason: None, idempotency: None, precondition: None, op }
 }
 
 /// Creates a cluster without approvals.

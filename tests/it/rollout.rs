@@ -89,7 +89,7 @@ fn default_cluster() -> ClusterName {
 
 fn admin() -> Caller {
     let principal = Principal { name: PrincipalName::new("root").unwrap(), role: Role::Admin, token: None };
-    Caller { principal, reason: None, idempotency: None }
+    Caller { principal, reason: None, idempotency: None, precondition: None }
 }
 
 async fn start_three_members() -> (Vec<TempDir>, Vec<Member>) {

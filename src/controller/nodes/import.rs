@@ -100,13 +100,15 @@ impl Controller {
         };
         let Discovery { mut imported, keys } = inspector.nodes().discover(seed).await?;
         imported.notes.push(format!("the primaries hold {}", plural(keys, "key")));
+        let mut caller = caller.clone();
         if before.driver != DriverKind::Redis {
             imported.notes.push(format!("changed the driver from {} to redis", before.driver.as_str()));
-            let caller = Caller { idempotency: None, ..caller.clone() };
+            // The switch changes the cluster's revision, so the precondition applies only to this commit.
+            let caller = Caller { idempotency: None, precondition: caller.precondition.take(), ..caller.clone() };
             self.submit(&caller, switch_to_redis(&before)).await?;
         }
         let replaced = options.replace.then_some(before);
-        self.adopt(caller, cluster, imported, options, replaced).await
+        self.adopt(&caller, cluster, imported, options, replaced).await
     }
 
     /// Returns the result of an earlier request with the same idempotency key.

@@ -215,7 +215,7 @@ impl Controller {
         self.linearize().await?;
         let current = self.cluster(&cluster)?;
         let inspector = self.require_inspector(&current)?;
-        let caller = Caller { principal: by, reason: None, idempotency: None };
+        let caller = Caller { principal: by, reason: None, idempotency: None, precondition: None };
         let guard = LeaseGuard { cluster: cluster.clone(), lease: self.lease(term) };
         let changes = match &op {
             NodeOp::Admit { changes, .. } => changes.clone(),
@@ -317,7 +317,7 @@ mod tests {
         let (group, recorder) = (InMemoryGroup::new(), Arc::new(ThreadRecorder::default()));
         let controller = Controller::new(group.clone());
         let by = principal("root", Role::Admin);
-        let caller = Caller { principal: by.clone(), reason: None, idempotency: None };
+        let caller = Caller { principal: by.clone(), reason: None, idempotency: None, precondition: None };
         controller.submit(&caller, create("main", DriverKind::Manual)).await.unwrap();
         controller.set_drivers([(DriverKind::Manual, Arc::clone(&recorder) as Arc<dyn Driver>)].into());
         let request = NodeRequest { by, cluster: id("main"), op: NodeOp::Forget { node: id("n"), if_match: None } };

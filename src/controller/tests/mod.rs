@@ -84,7 +84,7 @@ fn main() -> ClusterName {
 }
 
 fn admin() -> Caller {
-    Caller { principal: principal("root", Role::Admin), reason: None, idempotency: None }
+    Caller { principal: principal("root", Role::Admin), reason: None, idempotency: None, precondition: None }
 }
 
 fn node(name: &str, port: u16) -> Node {

@@ -40,7 +40,7 @@ fn main_cluster() -> ClusterName {
 }
 
 fn admin() -> Caller {
-    Caller { principal: principal("root", Role::Admin), reason: None, idempotency: None }
+    Caller { principal: principal("root", Role::Admin), reason: None, idempotency: None, precondition: None }
 }
 
 /// Returns ten moves of `slots` slots each to shard `c`, alternating between the sources `a` and `b`.

@@ -325,7 +325,7 @@ mod tests {
             let (driver, by) = (DriverKind::Manual, Principal::system("test"));
             let op = Op::CreateCluster { name, id, driver, policy: Policy::default_for(driver) };
             let (version, at) = (COMMAND_VERSION, Instant(1));
-            let command = Command { version, at, by, reason: None, idempotency: None, op };
+            let command = Command { version, at, by, reason: None, idempotency: None, precondition: None, op };
             state.apply(&command).audit.unwrap()
         });
         (state, records.into())

@@ -129,7 +129,15 @@ fn entry(index: u64) -> Entry {
         Op::DeleteCluster { name, if_match: None }
     };
     let by = Principal::system("test");
-    let command = Command { version: COMMAND_VERSION, at: Instant(index), by, reason: None, idempotency: None, op };
+    let command = Command {
+        version: COMMAND_VERSION,
+        at: Instant(index),
+        by,
+        reason: None,
+        idempotency: None,
+        precondition: None,
+        op,
+    };
     Entry { log_id: log_id(index), payload: EntryPayload::Normal(Request::new(command)) }
 }
 

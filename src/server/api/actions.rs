@@ -5,13 +5,13 @@ use axum::extract::State;
 use serde::{Deserialize, Deserializer};
 use utoipa::IntoParams;
 
-use super::{PlanPath, WriteHeaders};
-use crate::controller::{Caller, Op};
+use super::{ConditionalHeaders, PlanPath};
+use crate::controller::{Caller, Op, Resource};
 use crate::domain::{ActionId, Cause, CauseCode, ClusterName, PlanId, Rejection};
 use crate::server::error::ApiError;
 use crate::server::extract::pagination::page;
 use crate::server::extract::query::{Consistency, HasConsistency, ListQuery, PathParams, Read, number};
-use crate::server::extract::write::{Json as Body, MaybeJson, WriteRequest};
+use crate::server::extract::write::{ConditionalWrite, Json as Body, MaybeJson};
 use crate::server::{App, Shared};
 use crate::wire::{
     ActionStatus, DoneRequest, FailedRequest, Page, ReasonRequest, RolloutAction, RolloutResponse, schema,
@@ -108,14 +108,14 @@ pub async fn list_actions(
 /// The claim is idempotent for the same principal and rejected for all others, so each mover process needs a token with
 /// a unique name. An admin can release an abandoned action with the `failed` endpoint.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/actions/{action}/begin", tag = "rollouts",
-    params(ActionPath, WriteHeaders), request_body = Option<ReasonRequest>,
+    params(ActionPath, ConditionalHeaders), request_body = Option<ReasonRequest>,
     responses((status = 200, description = "The rollout and the claimed action.", body = RolloutResponse)))]
 pub async fn begin_action(
     State(app): State<Shared>,
     PathParams(path): PathParams<ActionPath>,
-    input: WriteRequest<MaybeJson<ReasonRequest>>,
+    input: ConditionalWrite<MaybeJson<ReasonRequest>>,
 ) -> Result<Json<RolloutResponse>, ApiError> {
-    let caller = input.caller(input.body.0.reason.as_ref());
+    let caller = input.caller_for(Resource::Plan(path.plan.clone()), input.body.0.reason.as_ref());
     let op = Op::Begin { cluster: path.cluster.clone(), plan: path.plan.clone(), actions: vec![path.action] };
     app.acknowledge(&caller, path, op).await
 }
@@ -124,15 +124,16 @@ pub async fn begin_action(
 ///
 /// Set `undone` so that a delayed request cannot be mistaken for the completion of a later rollback.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/actions/{action}/done", tag = "rollouts",
-    params(ActionPath, WriteHeaders), request_body = Option<DoneRequest>,
+    params(ActionPath, ConditionalHeaders), request_body = Option<DoneRequest>,
     responses((status = 200, description = "The rollout and the completed action.", body = RolloutResponse)))]
 pub async fn finish_action(
     State(app): State<Shared>,
     PathParams(path): PathParams<ActionPath>,
-    input: WriteRequest<MaybeJson<DoneRequest>>,
+    input: ConditionalWrite<MaybeJson<DoneRequest>>,
 ) -> Result<Json<RolloutResponse>, ApiError> {
     let MaybeJson(done) = &input.body;
-    let (caller, actions) = (input.caller(done.reason.as_ref()), vec![path.action]);
+    let (caller, actions) =
+        (input.caller_for(Resource::Plan(path.plan.clone()), done.reason.as_ref()), vec![path.action]);
     let op = Op::Finish { cluster: path.cluster.clone(), plan: path.plan.clone(), actions, undone: done.undone };
     app.acknowledge(&caller, path, op).await
 }
@@ -141,14 +142,17 @@ pub async fn finish_action(
 ///
 /// Slot ownership does not change.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/actions/{action}/failed", tag = "rollouts",
-    params(ActionPath, WriteHeaders), request_body = FailedRequest,
+    params(ActionPath, ConditionalHeaders), request_body = FailedRequest,
     responses((status = 200, description = "The rollout and the failed action.", body = RolloutResponse)))]
 pub async fn fail_action(
     State(app): State<Shared>,
     PathParams(path): PathParams<ActionPath>,
-    input: WriteRequest<Body<FailedRequest>>,
+    input: ConditionalWrite<Body<FailedRequest>>,
 ) -> Result<Json<RolloutResponse>, ApiError> {
-    let (caller, error) = (input.caller(None), Cause::new(CauseCode::MoverFailed, input.body.0.error.as_str()));
+    let (caller, error) = (
+        input.caller_for(Resource::Plan(path.plan.clone()), None),
+        Cause::new(CauseCode::MoverFailed, input.body.0.error.as_str()),
+    );
     let op = Op::Fail { cluster: path.cluster.clone(), plan: path.plan.clone(), action: path.action, error };
     app.acknowledge(&caller, path, op).await
 }

@@ -16,7 +16,7 @@ use crate::server::extract::pagination::page;
 use crate::server::extract::query::{PathParams, Read};
 use crate::server::extract::write::{ConditionalWrite, Json as Body, NoBody, WriteRequest};
 use crate::server::views;
-use crate::wire::{ClusterCreate, ClusterPatch, ClusterResponse, ClusterView, Page, Problem, Receipt, Text};
+use crate::wire::{ClusterCreate, ClusterPatch, ClusterResponse, ClusterView, Page, Receipt, Text};
 
 /// Query parameters of a deletion.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -81,7 +81,6 @@ pub async fn show_cluster(
     request_body = ClusterPatch,
     responses(
         (status = 200, description = "Changed.", body = ClusterResponse, headers(("ETag" = String))),
-        (status = 412, description = "Revision mismatch.", body = Problem, content_type = "application/problem+json"),
     ))]
 pub async fn configure_cluster(
     State(app): State<Shared>,
@@ -89,7 +88,7 @@ pub async fn configure_cluster(
     input: ConditionalWrite<Body<ClusterPatch>>,
 ) -> Result<Response, ApiError> {
     let Body(patch) = &input.body;
-    let (required_revision, caller) = (input.if_match()?, input.caller(patch.reason.as_ref()));
+    let (required_revision, caller) = (input.if_match, input.caller(patch.reason.as_ref()));
     // The patch is merged into the local state, so the command always checks the revision. Without `If-Match`, a
     // concurrent change causes another merge instead of an error.
     let receipt = loop {
@@ -120,14 +119,13 @@ pub async fn configure_cluster(
     params(ClusterPath, RemovalQuery, ConditionalHeaders),
     responses(
         (status = 200, description = "The last version of the deleted cluster.", body = Receipt),
-        (status = 412, description = "Revision mismatch.", body = Problem, content_type = "application/problem+json"),
     ))]
 pub async fn delete_cluster(
     State(app): State<Shared>,
     PathParams(ClusterPath { cluster: name }): PathParams<ClusterPath>,
     input: ConditionalWrite<NoBody, RemovalQuery>,
 ) -> Result<Json<Receipt>, ApiError> {
-    let if_match = input.if_match()?;
+    let if_match = input.if_match;
     let before = app.controller.cluster(&name).ok();
     let caller = input.caller(input.query.reason.as_ref());
     let op = Op::DeleteCluster { name: name.clone(), if_match };

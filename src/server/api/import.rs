@@ -5,12 +5,12 @@ use axum::extract::State;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::{ClusterPath, WriteHeaders};
-use crate::controller::{ImportOptions, ImportResult};
+use super::{ClusterPath, ConditionalHeaders};
+use crate::controller::{ImportOptions, ImportResult, Resource};
 use crate::domain::{Address, Host, Zones};
 use crate::server::error::ApiError;
 use crate::server::extract::query::PathParams;
-use crate::server::extract::write::{Json as Body, Payload, WriteRequest, unsupported};
+use crate::server::extract::write::{ConditionalWrite, Json as Body, Payload, unsupported};
 use crate::server::{Shared, views};
 use crate::wire::{ImportRequest, ImportResponse, Text, schema};
 
@@ -73,16 +73,16 @@ impl Payload for ImportPayload {
 /// Reads nodes, shards and slots from `CLUSTER NODES` output, or from all primaries known to a seed node. The cluster
 /// must have no shards unless `replace` is set.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/import", tag = "clusters",
-    params(ClusterPath, ImportQuery, WriteHeaders),
+    params(ClusterPath, ImportQuery, ConditionalHeaders),
     request_body(content((ImportRequest = "application/json"), (String = "text/plain"))),
     responses((status = 200, description = "The cluster was imported in one new epoch.", body = ImportResponse)))]
 pub async fn import_cluster(
     State(app): State<Shared>,
     PathParams(ClusterPath { cluster: name }): PathParams<ClusterPath>,
-    input: WriteRequest<ImportPayload, ImportQuery>,
+    input: ConditionalWrite<ImportPayload, ImportQuery>,
 ) -> Result<Json<ImportResponse>, ApiError> {
     let (body, query) = (&input.body, &input.query);
-    let caller = input.caller(body.reason.as_ref().or(query.reason.as_ref()));
+    let caller = input.caller_for(Resource::Cluster, body.reason.as_ref().or(query.reason.as_ref()));
     let options = ImportOptions { replace: body.options.replace || query.replace, ..body.options.clone() };
     let imported = match &body.source {
         Source::Seed(seed) => app.controller.import_seed(&caller, &name, seed, &options).await,

@@ -168,7 +168,7 @@ pub struct WriteHeaders {
 #[into_params(parameter_in = Header)]
 #[expect(dead_code, reason = "only used for OpenAPI; the extractor parses the headers")]
 pub struct ConditionalHeaders {
-    /// Applies the request only if the resource still has this `ETag`. `*` matches any revision.
+    /// Applies the request only if the last cluster, node, shard or plan in the path has this `ETag`. `*` matches any.
     #[param(rename = "If-Match", pattern = "^([*]|\"r(0|[1-9][0-9]{0,18})\")$", example = "\"r1\"")]
     if_match: Option<String>,
     /// Makes retries safe. A repeated request with the same key returns the result without being applied again.

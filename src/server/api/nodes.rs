@@ -10,19 +10,15 @@ use utoipa::IntoParams;
 
 use super::clusters::RemovalQuery;
 use super::node_spec::InspectedNodes;
-use super::{
-    ClusterPath, ConditionalHeaders, ListQuery, NodePath, ReadQuery, WriteHeaders, missing_resource, node_id, with_etag,
-};
-use crate::controller::{Caller, Change, ChangeResult, Choice, Propose};
+use super::{ClusterPath, ConditionalHeaders, ListQuery, NodePath, ReadQuery, missing_resource, node_id, with_etag};
+use crate::controller::{Caller, Change, ChangeResult, Choice, Propose, Resource};
 use crate::domain::{ClusterName, Goal, NodeId, Rejection, Tolerance};
 use crate::server::error::ApiError;
 use crate::server::extract::pagination::page;
 use crate::server::extract::query::{PathParams, Read};
-use crate::server::extract::write::{ConditionalWrite, Json as Body, MaybeJson, NoBody, WriteRequest};
+use crate::server::extract::write::{ConditionalWrite, Json as Body, MaybeJson, NoBody};
 use crate::server::{App, Shared, views};
-use crate::wire::{
-    DrainRequest, NodeAdd, NodePatch, NodeRemoved, NodeResponse, NodeSpec, NodeView, Page, Problem, Text,
-};
+use crate::wire::{DrainRequest, NodeAdd, NodePatch, NodeRemoved, NodeResponse, NodeSpec, NodeView, Page, Text};
 
 /// Query parameters for cancelling a drain.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -99,18 +95,18 @@ pub async fn list_nodes(
 ///
 /// The node becomes the primary of a new shard or a replica of an existing one. By default, a rebalancing plan is
 /// proposed. It supersedes the open plan and includes that plan's changes.
-#[utoipa::path(post, path = "/v1/clusters/{cluster}/nodes", tag = "nodes", params(ClusterPath, WriteHeaders),
+#[utoipa::path(post, path = "/v1/clusters/{cluster}/nodes", tag = "nodes", params(ClusterPath, ConditionalHeaders),
     request_body = NodeAdd,
     responses((status = 201, description = "Added; no slot has moved yet.", body = NodeResponse,
         headers(("ETag" = String), ("Location" = String)))))]
 pub async fn add_node(
     State(app): State<Shared>,
     PathParams(ClusterPath { cluster: name }): PathParams<ClusterPath>,
-    input: WriteRequest<Body<NodeAdd>>,
+    input: ConditionalWrite<Body<NodeAdd>>,
 ) -> Result<Response, ApiError> {
     let Body(add) = &input.body;
     app.controller.linearize().await?;
-    let caller = input.caller(add.reason.as_ref());
+    let caller = input.caller_for(Resource::Cluster, add.reason.as_ref());
     let spec = NodeSpec::from(add.clone());
     let InspectedNodes { specs, candidates } = app.inspect(&caller, &name, vec![(&spec, String::new())]).await?;
     let change = app.add_node_changes(&name, &[(&specs[0], String::new())])?.remove(0);
@@ -148,7 +144,6 @@ pub async fn show_node(
     params(NodePath, ConditionalHeaders), request_body = NodePatch,
     responses(
         (status = 200, description = "Changed.", body = NodeResponse, headers(("ETag" = String))),
-        (status = 412, description = "Revision mismatch.", body = Problem, content_type = "application/problem+json"),
     ))]
 pub async fn change_node(
     State(app): State<Shared>,
@@ -159,7 +154,7 @@ pub async fn change_node(
     let Body(patch) = &input.body;
     let change = Change::SetNode {
         node: node.clone(),
-        if_match: input.if_match()?,
+        if_match: input.if_match,
         host: patch.host.clone(),
         port: patch.port.map(std::num::NonZeroU16::get),
         zone: patch.zone.clone(),
@@ -177,7 +172,6 @@ pub async fn change_node(
     params(NodePath, RemovalQuery, ConditionalHeaders),
     responses(
         (status = 200, description = "Removed.", body = NodeRemoved),
-        (status = 412, description = "Revision mismatch.", body = Problem, content_type = "application/problem+json"),
     ))]
 pub async fn remove_node(
     State(app): State<Shared>,
@@ -185,7 +179,7 @@ pub async fn remove_node(
     input: ConditionalWrite<NoBody, RemovalQuery>,
 ) -> Result<Json<NodeRemoved>, ApiError> {
     let node = app.resolve_node(&cluster, node).await?;
-    let (if_match, caller) = (input.if_match()?, input.caller(input.query.reason.as_ref()));
+    let (if_match, caller) = (input.if_match, input.caller(input.query.reason.as_ref()));
     let removed = app.controller.remove_node(&caller, &cluster, &node, if_match).await;
     let (changed, notes) = removed.map_err(|error| app.cluster_error(&cluster, error))?;
     let version = changed.version;
@@ -196,18 +190,18 @@ pub async fn remove_node(
 ///
 /// By default, proposes a plan that moves the node's slots or promotes a replica.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/nodes/{node}/drain", tag = "nodes",
-    params(NodePath, WriteHeaders), request_body = Option<DrainRequest>,
+    params(NodePath, ConditionalHeaders), request_body = Option<DrainRequest>,
     responses((status = 200, description = "Marked as draining; no slot has moved yet.", body = NodeResponse)))]
 pub async fn drain_node(
     State(app): State<Shared>,
     PathParams(NodePath { cluster, node }): PathParams<NodePath>,
-    input: WriteRequest<MaybeJson<DrainRequest>>,
+    input: ConditionalWrite<MaybeJson<DrainRequest>>,
 ) -> Result<Json<NodeResponse>, ApiError> {
     let node = app.resolve_node(&cluster, node).await?;
     let MaybeJson(drain) = &input.body;
     let change = Change::DrainNode { node: node.clone(), lost: drain.lost };
     let propose = rebalance_proposal(drain.propose, drain.reason.as_ref());
-    let caller = input.caller(drain.reason.as_ref());
+    let caller = input.caller_for(Resource::Node(node.clone()), drain.reason.as_ref());
     app.change_node(&caller, &cluster, &node, change, propose).await.map(Json)
 }
 
@@ -215,17 +209,17 @@ pub async fn drain_node(
 ///
 /// By default, proposes a rebalancing plan if slots have already moved.
 #[utoipa::path(delete, path = "/v1/clusters/{cluster}/nodes/{node}/drain", tag = "nodes",
-    params(NodePath, UndrainQuery, WriteHeaders),
+    params(NodePath, UndrainQuery, ConditionalHeaders),
     responses((status = 200, description = "The drain was cancelled.", body = NodeResponse)))]
 pub async fn undrain_node(
     State(app): State<Shared>,
     PathParams(NodePath { cluster, node }): PathParams<NodePath>,
-    input: WriteRequest<NoBody, UndrainQuery>,
+    input: ConditionalWrite<NoBody, UndrainQuery>,
 ) -> Result<Json<NodeResponse>, ApiError> {
     let node = app.resolve_node(&cluster, node).await?;
     let query = &input.query;
     let change = Change::UndrainNode { node: node.clone() };
     let propose = rebalance_proposal(query.propose, query.reason.as_ref());
-    let caller = input.caller(query.reason.as_ref());
+    let caller = input.caller_for(Resource::Node(node.clone()), query.reason.as_ref());
     app.change_node(&caller, &cluster, &node, change, propose).await.map(Json)
 }

@@ -11,9 +11,9 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::node_spec::InspectedNodes;
-use super::{ClusterPath, ListQuery, PlanPath, ReadQuery, WriteHeaders, node_id, with_etag};
+use super::{ClusterPath, ConditionalHeaders, ListQuery, PlanPath, ReadQuery, node_id, with_etag};
 use crate::controller::{
-    Caller, Candidate, Change, ChangeResult, Choice, Cluster, ControlError, PlanRecord, Propose, Subject,
+    Caller, Candidate, Change, ChangeResult, Choice, Cluster, ControlError, PlanRecord, Propose, Resource, Subject,
 };
 use crate::domain::{ClusterName, Goal, Invalid, PlanId, Rejection, ShardId, Slot, Statistics, Tolerance};
 use crate::render::screen::Screen;
@@ -21,7 +21,7 @@ use crate::server::error::ApiError;
 use crate::server::extract::accept::{JSON, MARKDOWN, TEXT, negotiate};
 use crate::server::extract::pagination::page;
 use crate::server::extract::query::{Consistency, HasConsistency, PathParams, Read, flag, number};
-use crate::server::extract::write::{Json as Body, WriteRequest};
+use crate::server::extract::write::{ConditionalWrite, Json as Body};
 use crate::server::{App, Shared, views};
 use crate::wire::{FieldError, Page, PlanDiff, PlanExplainView, PlanItem, PlanRequest, PlanResponse, PlanView, schema};
 
@@ -174,7 +174,7 @@ pub fn respond(app: &App, changed: &ChangeResult, dry_run: bool) -> Response {
 /// The plan supersedes the open plan and includes all pending changes. They are discarded if the plan is rejected,
 /// withdrawn, rolled back or expires. No slot moves until the plan is approved and started.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans", tag = "plans",
-    params(ClusterPath, ProposeQuery, WriteHeaders), request_body = PlanRequest,
+    params(ClusterPath, ProposeQuery, ConditionalHeaders), request_body = PlanRequest,
     responses(
         (status = 201, description = "The plan was created.", body = PlanResponse,
             headers(("ETag" = String), ("Location" = String))),
@@ -184,14 +184,14 @@ pub fn respond(app: &App, changed: &ChangeResult, dry_run: bool) -> Response {
 pub async fn propose_plan(
     State(app): State<Shared>,
     PathParams(ClusterPath { cluster: name }): PathParams<ClusterPath>,
-    input: WriteRequest<Body<PlanRequest>, ProposeQuery>,
+    input: ConditionalWrite<Body<PlanRequest>, ProposeQuery>,
 ) -> Result<Response, ApiError> {
     let Body(request) = &input.body;
     request.validate()?;
     app.controller.linearize().await?;
     let cluster = app.controller.cluster(&name)?;
     let propose = build_proposal(request, &cluster)?;
-    let caller = input.caller(request.reason.as_ref());
+    let caller = input.caller_for(Resource::Cluster, request.reason.as_ref());
     let (desired, candidates) = desired_changes(&app, &caller, &name, request).await?;
     if !input.query.dry_run {
         let admitted = app.controller.admit(&caller, &name, &desired, &candidates).await;

@@ -5,12 +5,12 @@ use axum::http::StatusCode;
 use axum::response::Response;
 
 use super::plans::respond;
-use super::{PlanPath, WriteHeaders, with_etag};
-use crate::controller::{Caller, Choice, Op, Propose};
+use super::{ConditionalHeaders, PlanPath, with_etag};
+use crate::controller::{Caller, Choice, Op, Propose, Resource};
 use crate::domain::{ClusterName, PlanId};
 use crate::server::error::ApiError;
 use crate::server::extract::query::PathParams;
-use crate::server::extract::write::{Json as Body, MaybeJson, WriteRequest};
+use crate::server::extract::write::{ConditionalWrite, Json as Body, MaybeJson};
 use crate::server::{App, Shared, views};
 use crate::wire::{ApprovalRequest, PlanResponse, ReasonRequest};
 
@@ -35,24 +35,24 @@ impl App {
     async fn end(
         &self,
         path: &PlanPath,
-        input: &WriteRequest<MaybeJson<ReasonRequest>>,
+        input: &ConditionalWrite<MaybeJson<ReasonRequest>>,
         op: impl FnOnce(ClusterName, PlanId) -> Op,
     ) -> Result<Response, ApiError> {
         let MaybeJson(end) = &input.body;
         let op = op(path.cluster.clone(), path.plan.clone());
-        self.review(&input.caller(end.reason.as_ref()), path, op).await
+        self.review(&input.caller_for(Resource::Plan(path.plan.clone()), end.reason.as_ref()), path, op).await
     }
 }
 
 /// Approve a plan by its digest.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/approvals", tag = "review",
-    params(PlanPath, WriteHeaders), request_body = ApprovalRequest,
+    params(PlanPath, ConditionalHeaders), request_body = ApprovalRequest,
     responses((status = 200, description = "The approval was recorded.",
         body = PlanResponse, headers(("ETag" = String)))))]
 pub async fn approve_plan(
     State(app): State<Shared>,
     PathParams(path): PathParams<PlanPath>,
-    input: WriteRequest<Body<ApprovalRequest>>,
+    input: ConditionalWrite<Body<ApprovalRequest>>,
 ) -> Result<Response, ApiError> {
     let Body(approval) = &input.body;
     let op = Op::Approve {
@@ -61,29 +61,29 @@ pub async fn approve_plan(
         digest: approval.digest,
         acks: approval.acks.iter().map(|ack| ack.as_str().to_owned()).collect(),
     };
-    app.review(&input.caller(approval.reason.as_ref()), &path, op).await
+    app.review(&input.caller_for(Resource::Plan(path.plan.clone()), approval.reason.as_ref()), &path, op).await
 }
 
 /// Reject a plan and discard its changes.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rejection", tag = "review",
-    params(PlanPath, WriteHeaders), request_body = Option<ReasonRequest>,
+    params(PlanPath, ConditionalHeaders), request_body = Option<ReasonRequest>,
     responses((status = 200, description = "Rejected.", body = PlanResponse, headers(("ETag" = String)))))]
 pub async fn reject_plan(
     State(app): State<Shared>,
     PathParams(path): PathParams<PlanPath>,
-    input: WriteRequest<MaybeJson<ReasonRequest>>,
+    input: ConditionalWrite<MaybeJson<ReasonRequest>>,
 ) -> Result<Response, ApiError> {
     app.end(&path, &input, |cluster, plan| Op::Reject { cluster, plan }).await
 }
 
 /// Withdraw a plan and discard its changes.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/withdrawal", tag = "review",
-    params(PlanPath, WriteHeaders), request_body = Option<ReasonRequest>,
+    params(PlanPath, ConditionalHeaders), request_body = Option<ReasonRequest>,
     responses((status = 200, description = "Withdrawn.", body = PlanResponse, headers(("ETag" = String)))))]
 pub async fn withdraw_plan(
     State(app): State<Shared>,
     PathParams(path): PathParams<PlanPath>,
-    input: WriteRequest<MaybeJson<ReasonRequest>>,
+    input: ConditionalWrite<MaybeJson<ReasonRequest>>,
 ) -> Result<Response, ApiError> {
     app.end(&path, &input, |cluster, plan| Op::Withdraw { cluster, plan }).await
 }
@@ -93,7 +93,7 @@ pub async fn withdraw_plan(
 /// Computes a replacement from the current state. For an aborted plan, proposes the remaining changes. Approvals do not
 /// carry over.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/refresh", tag = "review",
-    params(PlanPath, WriteHeaders), request_body = Option<ReasonRequest>,
+    params(PlanPath, ConditionalHeaders), request_body = Option<ReasonRequest>,
     responses(
         (status = 201, description = "The replacement plan.", body = PlanResponse,
             headers(("ETag" = String), ("Location" = String))),
@@ -102,7 +102,7 @@ pub async fn withdraw_plan(
 pub async fn refresh_plan(
     State(app): State<Shared>,
     PathParams(path): PathParams<PlanPath>,
-    input: WriteRequest<MaybeJson<ReasonRequest>>,
+    input: ConditionalWrite<MaybeJson<ReasonRequest>>,
 ) -> Result<Response, ApiError> {
     let MaybeJson(request) = &input.body;
     app.controller.linearize().await?;
@@ -121,7 +121,7 @@ pub async fn refresh_plan(
         placement: plan.intent.placement,
         repair: plan.body.is_repair(),
     };
-    let caller = input.caller(request.reason.as_ref());
+    let caller = input.caller_for(Resource::Plan(path.plan.clone()), request.reason.as_ref());
     let changed = app.controller.change(&caller, &path.cluster, Vec::new(), Some(propose), false).await;
     let changed = changed.map_err(|error| app.cluster_error(&path.cluster, error))?;
     Ok(respond(&app, &changed, false))

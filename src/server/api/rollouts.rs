@@ -10,13 +10,13 @@ use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
 use super::waiting::{STALE_MAX, WAIT_MAX};
-use super::{PlanPath, WriteHeaders};
-use crate::controller::{Caller, Op, PlanRecord, SteerVerb};
+use super::{ConditionalHeaders, PlanPath};
+use crate::controller::{Caller, Op, PlanRecord, Resource, SteerVerb};
 use crate::domain::{Instant, Rejection, RolloutState};
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
 use crate::server::extract::query::{Consistency, HasConsistency, PathParams, Read, duration};
-use crate::server::extract::write::{Json as Body, MaybeJson, WriteRequest};
+use crate::server::extract::write::{ConditionalWrite, Json as Body, MaybeJson};
 use crate::server::{App, Shared, views};
 use crate::wire::{
     ActionStatus, Problem, ReasonRequest, RolloutAction, RolloutResponse, RolloutView, SteerRequest, ThrottleRequest,
@@ -118,13 +118,13 @@ impl App {
     async fn steer_with_verb(
         &self,
         path: &PlanPath,
-        input: &WriteRequest<MaybeJson<SteerRequest>>,
+        input: &ConditionalWrite<MaybeJson<SteerRequest>>,
         verb: SteerVerb,
     ) -> Result<Json<RolloutResponse>, ApiError> {
         let MaybeJson(request) = &input.body;
         let acks = request.acks.iter().map(|ack| ack.as_str().to_owned()).collect();
         let op = Op::Steer { cluster: path.cluster.clone(), plan: path.plan.clone(), verb, acks };
-        let caller = input.caller(request.reason.as_ref());
+        let caller = input.caller_for(Resource::Plan(path.plan.clone()), request.reason.as_ref());
         self.steer(&caller, path, op, |action| ActionFilter::Open.matches(action)).await.map(Json)
     }
 }
@@ -160,16 +160,16 @@ pub async fn show_rollout(
 
 /// Start an approved plan.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout", tag = "rollouts",
-    params(PlanPath, WriteHeaders), request_body = Option<ReasonRequest>,
+    params(PlanPath, ConditionalHeaders), request_body = Option<ReasonRequest>,
     responses((status = 201, description = "Started.", body = RolloutResponse)))]
 pub async fn start_rollout(
     State(app): State<Shared>,
     PathParams(path): PathParams<PlanPath>,
-    input: WriteRequest<MaybeJson<ReasonRequest>>,
+    input: ConditionalWrite<MaybeJson<ReasonRequest>>,
 ) -> Result<Response, ApiError> {
     let MaybeJson(request) = &input.body;
     let op = Op::Start { cluster: path.cluster.clone(), plan: path.plan.clone() };
-    let caller = input.caller(request.reason.as_ref());
+    let caller = input.caller_for(Resource::Plan(path.plan.clone()), request.reason.as_ref());
     let response = app.steer(&caller, &path, op, |action| ActionFilter::Open.matches(action)).await?;
     Ok((StatusCode::CREATED, Json(response)).into_response())
 }
@@ -178,12 +178,12 @@ pub async fn start_rollout(
 ///
 /// In-flight actions finish, but no new actions start.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/pause", tag = "rollouts",
-    params(PlanPath, WriteHeaders), request_body = Option<SteerRequest>,
+    params(PlanPath, ConditionalHeaders), request_body = Option<SteerRequest>,
     responses((status = 200, description = "Paused.", body = RolloutResponse)))]
 pub async fn pause_rollout(
     State(app): State<Shared>,
     PathParams(path): PathParams<PlanPath>,
-    input: WriteRequest<MaybeJson<SteerRequest>>,
+    input: ConditionalWrite<MaybeJson<SteerRequest>>,
 ) -> Result<Json<RolloutResponse>, ApiError> {
     app.steer_with_verb(&path, &input, SteerVerb::Pause).await
 }
@@ -192,12 +192,12 @@ pub async fn pause_rollout(
 ///
 /// Failed actions are retried. After a restore, an interrupted abort or rollback continues.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/resume", tag = "rollouts",
-    params(PlanPath, WriteHeaders), request_body = Option<SteerRequest>,
+    params(PlanPath, ConditionalHeaders), request_body = Option<SteerRequest>,
     responses((status = 200, description = "Resumed.", body = RolloutResponse)))]
 pub async fn resume_rollout(
     State(app): State<Shared>,
     PathParams(path): PathParams<PlanPath>,
-    input: WriteRequest<MaybeJson<SteerRequest>>,
+    input: ConditionalWrite<MaybeJson<SteerRequest>>,
 ) -> Result<Json<RolloutResponse>, ApiError> {
     app.steer_with_verb(&path, &input, SteerVerb::Resume).await
 }
@@ -206,12 +206,12 @@ pub async fn resume_rollout(
 ///
 /// The rollout ends once no actions are in flight. Completed moves are not reverted.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/abort", tag = "rollouts",
-    params(PlanPath, WriteHeaders), request_body = Option<SteerRequest>,
+    params(PlanPath, ConditionalHeaders), request_body = Option<SteerRequest>,
     responses((status = 200, description = "Aborting.", body = RolloutResponse)))]
 pub async fn abort_rollout(
     State(app): State<Shared>,
     PathParams(path): PathParams<PlanPath>,
-    input: WriteRequest<MaybeJson<SteerRequest>>,
+    input: ConditionalWrite<MaybeJson<SteerRequest>>,
 ) -> Result<Json<RolloutResponse>, ApiError> {
     app.steer_with_verb(&path, &input, SteerVerb::Abort).await
 }
@@ -220,12 +220,12 @@ pub async fn abort_rollout(
 ///
 /// Reverts the actions that were executed.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/rollback", tag = "rollouts",
-    params(PlanPath, WriteHeaders), request_body = Option<SteerRequest>,
+    params(PlanPath, ConditionalHeaders), request_body = Option<SteerRequest>,
     responses((status = 200, description = "Rolling back.", body = RolloutResponse)))]
 pub async fn roll_back_rollout(
     State(app): State<Shared>,
     PathParams(path): PathParams<PlanPath>,
-    input: WriteRequest<MaybeJson<SteerRequest>>,
+    input: ConditionalWrite<MaybeJson<SteerRequest>>,
 ) -> Result<Json<RolloutResponse>, ApiError> {
     app.steer_with_verb(&path, &input, SteerVerb::RollBack).await
 }
@@ -234,17 +234,17 @@ pub async fn roll_back_rollout(
 ///
 /// Lowers the rate limit or restores the approved one.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/throttle", tag = "rollouts",
-    params(PlanPath, WriteHeaders), request_body = ThrottleRequest,
+    params(PlanPath, ConditionalHeaders), request_body = ThrottleRequest,
     responses((status = 200, description = "The rate limit was updated.", body = RolloutResponse)))]
 pub async fn throttle_rollout(
     State(app): State<Shared>,
     PathParams(path): PathParams<PlanPath>,
-    input: WriteRequest<Body<ThrottleRequest>>,
+    input: ConditionalWrite<Body<ThrottleRequest>>,
 ) -> Result<Json<RolloutResponse>, ApiError> {
     let Body(request) = &input.body;
     request.validate()?;
     let slots_per_second = request.slots_per_second;
     let op = Op::Throttle { cluster: path.cluster.clone(), plan: path.plan.clone(), slots_per_second };
-    let caller = input.caller(request.reason.as_ref());
+    let caller = input.caller_for(Resource::Plan(path.plan.clone()), request.reason.as_ref());
     app.steer(&caller, &path, op, |action| ActionFilter::Open.matches(action)).await.map(Json)
 }

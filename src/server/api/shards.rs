@@ -6,17 +6,15 @@ use axum::http::StatusCode;
 use axum::response::Response;
 
 use super::nodes::{UndrainQuery, rebalance_proposal};
-use super::{
-    ClusterPath, ConditionalHeaders, ListQuery, ReadQuery, ShardPath, WriteHeaders, missing_resource, with_etag,
-};
-use crate::controller::{Caller, Change, Propose};
+use super::{ClusterPath, ConditionalHeaders, ListQuery, ReadQuery, ShardPath, missing_resource, with_etag};
+use crate::controller::{Caller, Change, Propose, Resource};
 use crate::domain::{Rejection, ShardId};
 use crate::server::error::ApiError;
 use crate::server::extract::pagination::page;
 use crate::server::extract::query::{PathParams, Read};
-use crate::server::extract::write::{ConditionalWrite, Json as Body, MaybeJson, NoBody, WriteRequest};
+use crate::server::extract::write::{ConditionalWrite, Json as Body, MaybeJson, NoBody};
 use crate::server::{App, Shared, views};
-use crate::wire::{Page, Problem, ShardDrainRequest, ShardPatch, ShardResponse, ShardView};
+use crate::wire::{Page, ShardDrainRequest, ShardPatch, ShardResponse, ShardView};
 
 impl App {
     async fn change_shard(
@@ -76,7 +74,6 @@ pub async fn show_shard(
     responses(
         (status = 200, description = "Changed; no slot has moved yet.", body = ShardResponse,
             headers(("ETag" = String))),
-        (status = 412, description = "Revision mismatch.", body = Problem, content_type = "application/problem+json"),
     ))]
 pub async fn change_shard(
     State(app): State<Shared>,
@@ -84,7 +81,7 @@ pub async fn change_shard(
     input: ConditionalWrite<Body<ShardPatch>>,
 ) -> Result<Response, ApiError> {
     let Body(update) = &input.body;
-    let if_match = input.if_match()?;
+    let if_match = input.if_match;
     update.validate()?;
     let change = Change::SetShard {
         shard: path.shard.clone(),
@@ -103,32 +100,34 @@ pub async fn change_shard(
 ///
 /// By default, proposes a plan that moves all of the shard's slots.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/shards/{shard}/drain", tag = "shards",
-    params(ShardPath, WriteHeaders), request_body = Option<ShardDrainRequest>,
+    params(ShardPath, ConditionalHeaders), request_body = Option<ShardDrainRequest>,
     responses((status = 200, description = "Marked as draining; no slot has moved yet.", body = ShardResponse)))]
 pub async fn drain_shard(
     State(app): State<Shared>,
     PathParams(path): PathParams<ShardPath>,
-    input: WriteRequest<MaybeJson<ShardDrainRequest>>,
+    input: ConditionalWrite<MaybeJson<ShardDrainRequest>>,
 ) -> Result<Json<ShardResponse>, ApiError> {
     let MaybeJson(drain) = &input.body;
     let change = Change::DrainShard { shard: path.shard.clone() };
     let propose = rebalance_proposal(drain.propose, drain.reason.as_ref());
-    app.change_shard(&input.caller(drain.reason.as_ref()), &path, change, propose).await.map(Json)
+    let caller = input.caller_for(Resource::Shard(path.shard.clone()), drain.reason.as_ref());
+    app.change_shard(&caller, &path, change, propose).await.map(Json)
 }
 
 /// Cancel a shard's drain.
 ///
 /// By default, proposes a rebalancing plan if slots have already moved.
 #[utoipa::path(delete, path = "/v1/clusters/{cluster}/shards/{shard}/drain", tag = "shards",
-    params(ShardPath, UndrainQuery, WriteHeaders),
+    params(ShardPath, UndrainQuery, ConditionalHeaders),
     responses((status = 200, description = "The drain was cancelled.", body = ShardResponse)))]
 pub async fn undrain_shard(
     State(app): State<Shared>,
     PathParams(path): PathParams<ShardPath>,
-    input: WriteRequest<NoBody, UndrainQuery>,
+    input: ConditionalWrite<NoBody, UndrainQuery>,
 ) -> Result<Json<ShardResponse>, ApiError> {
     let query = &input.query;
     let change = Change::UndrainShard { shard: path.shard.clone() };
     let propose = rebalance_proposal(query.propose, query.reason.as_ref());
-    app.change_shard(&input.caller(query.reason.as_ref()), &path, change, propose).await.map(Json)
+    let caller = input.caller_for(Resource::Shard(path.shard.clone()), query.reason.as_ref());
+    app.change_shard(&caller, &path, change, propose).await.map(Json)
 }

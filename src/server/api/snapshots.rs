@@ -45,7 +45,7 @@ pub async fn download_snapshot(
     Extension(context): Extension<Context>,
 ) -> Result<Response, ApiError> {
     let principal = context.principal.ok_or_else(|| ApiError::internal("download request has no principal"))?;
-    let caller = Caller { principal, reason: None, idempotency: None };
+    let caller = Caller { principal, reason: None, idempotency: None, precondition: None };
     let backup = app.controller.backup(&caller, query.consistency != Consistency::Local).await?;
     let headers = [
         (CONTENT_TYPE, "application/x-ndjson".to_owned()),

@@ -5,12 +5,12 @@ use std::time::Duration;
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{FromRequest, Request};
 use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE, IF_MATCH};
-use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::http::{HeaderMap, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use serde::de::DeserializeOwned;
 use sha2::{Digest as _, Sha256};
 
-use crate::controller::{Caller, Idempotency};
+use crate::controller::{Caller, Idempotency, Precondition, Resource};
 use crate::domain::Principal;
 use crate::server::Shared;
 use crate::server::conn::context::Context;
@@ -51,7 +51,8 @@ pub struct WriteRequest<P, Q = NoQuery, const CONDITIONAL: bool = false> {
     pub query: Q,
     principal: Principal,
     idempotency: Option<Idempotency>,
-    if_match: Vec<HeaderValue>,
+    /// The revision that `If-Match` requires.
+    pub if_match: Option<u64>,
 }
 
 /// A write request that supports `If-Match`.
@@ -64,25 +65,32 @@ impl<P, Q, const CONDITIONAL: bool> WriteRequest<P, Q, CONDITIONAL> {
             principal: self.principal.clone(),
             reason: reason.map(|text| text.as_str().to_owned()),
             idempotency: self.idempotency.clone(),
+            precondition: None,
         }
     }
 }
 
 impl<P, Q> ConditionalWrite<P, Q> {
-    /// Returns the revision that `If-Match` requires, or `None` if the header is absent or `*`.
-    pub fn if_match(&self) -> Result<Option<u64>, ApiError> {
-        let value = match self.if_match.as_slice() {
-            [] => return Ok(None),
-            [value] if value == "*" => return Ok(None),
-            [value] => value,
-            _ => return Err(ApiError::malformed("duplicate If-Match header").field("If-Match")),
-        };
-        let revision = value.to_str().ok().filter(|text| text.starts_with('"')).and_then(|text| text.parse().ok());
-        let Revision(revision) = revision.ok_or_else(|| {
-            ApiError::malformed("invalid If-Match: expected * or one ETag such as \"r3\"").field("If-Match")
-        })?;
-        Ok(Some(revision))
+    /// Like [`Self::caller`], and applies `If-Match` to `resource`.
+    pub fn caller_for(&self, resource: Resource, reason: Option<&Text>) -> Caller {
+        let precondition = self.if_match.map(|revision| Precondition { resource, revision });
+        Caller { precondition, ..self.caller(reason) }
     }
+}
+
+/// Returns the revision that `If-Match` requires, or `None` if the header is absent or `*`.
+fn parse_if_match(headers: &HeaderMap) -> Result<Option<u64>, ApiError> {
+    let value = match headers.get_all(IF_MATCH).iter().collect::<Vec<_>>()[..] {
+        [] => return Ok(None),
+        [value] if value == "*" => return Ok(None),
+        [value] => value,
+        _ => return Err(ApiError::malformed("duplicate If-Match header").field("If-Match")),
+    };
+    let revision = value.to_str().ok().filter(|text| text.starts_with('"')).and_then(|text| text.parse().ok());
+    let Revision(revision) = revision.ok_or_else(|| {
+        ApiError::malformed("invalid If-Match: expected * or one ETag such as \"r3\"").field("If-Match")
+    })?;
+    Ok(Some(revision))
 }
 
 impl<P: Payload, Q: DeserializeOwned + Send, const CONDITIONAL: bool> FromRequest<Shared>
@@ -117,9 +125,9 @@ impl<P: Payload, Q: DeserializeOwned + Send, const CONDITIONAL: bool> FromReques
             let request = crate::domain::hex(&hash.finalize());
             Idempotency { key, request }
         });
-        let if_match: Vec<_> = parts.headers.get_all(IF_MATCH).iter().cloned().collect();
-        if !CONDITIONAL && if_match.iter().any(|value| value != "*") {
-            let detail = "this operation does not support If-Match; remove the header";
+        let if_match = parse_if_match(&parts.headers)?;
+        if !CONDITIONAL && if_match.is_some() {
+            let detail = "this resource has no ETag; remove the If-Match header";
             return Err(ApiError::malformed(detail).field("If-Match"));
         }
         Ok(Self { body, query, principal, idempotency, if_match })

@@ -114,17 +114,17 @@ async fn unknown_paths_return_404_and_wrong_methods_405() {
 }
 
 #[tokio::test]
-async fn unconditional_writes_reject_if_match() {
+async fn unmet_if_match_is_never_ignored() {
     let server = Server::start().await;
     server.import_two().await;
     let node = format!("/v1/clusters/default/nodes/{}", "a".repeat(40));
     let drain = format!("{node}/drain");
-    for (method, path, body) in
-        [("POST", "/v1/clusters", r#"{"name":"x","driver":"flip"}"#), ("POST", &drain, "{}"), ("DELETE", &drain, "")]
-    {
-        let response = server.send(Role::Admin, method, path, &[JSON, "if-match: \"r1\""], body.as_bytes()).await;
-        assert_eq!("malformed", response.problem(400), "{method} {path}");
-        assert_eq!("If-Match", response.json()["field"]);
+    let (headers, body) = ([JSON, "if-match: \"r9\""], br#"{"name":"x","driver":"flip"}"#);
+    let response = server.send(Role::Admin, "POST", "/v1/clusters", &headers, body).await;
+    assert_eq!("malformed", response.problem(400));
+    assert_eq!("If-Match", response.json()["field"]);
+    for method in ["POST", "DELETE"] {
+        assert_eq!(412, server.send(Role::Admin, method, &drain, &headers, b"").await.status, "{method}");
     }
     assert_eq!("active", server.get(&node).await.json()["state"]);
 }

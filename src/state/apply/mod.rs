@@ -94,6 +94,11 @@ impl State {
         if let Some(receipt) = self.cached_receipt(&command.by, command.idempotency.as_ref())? {
             return Ok(Applied { outcome: Ok(receipt), events: Vec::new(), audit: None });
         }
+        if let Some(precondition) = &command.precondition
+            && let Some(cluster) = command.op.cluster().and_then(|name| self.clusters.get(name))
+        {
+            precondition.check(cluster)?;
+        }
         let context = Context { now: self.now, by: &command.by, reason: command.reason.as_deref() };
         let outcome = self.dispatch(&context, &command.op)?;
         self.cache_receipt(&command.by, command.idempotency.as_ref(), &outcome.receipt);
@@ -283,7 +288,12 @@ fn scoped_key(by: &Principal, idempotency: &Idempotency) -> String {
     format!("{}/{}", by.name, idempotency.key)
 }
 
-fn check_revision(what: &str, id: &dyn std::fmt::Display, actual: u64, if_match: Option<u64>) -> Result<(), Rejection> {
+pub(super) fn check_revision(
+    what: &str,
+    id: &dyn std::fmt::Display,
+    actual: u64,
+    if_match: Option<u64>,
+) -> Result<(), Rejection> {
     match if_match {
         Some(expected) if expected != actual => {
             Err(Rejection::RevisionMismatch { what: what.to_owned(), id: id.to_string(), expected, actual })

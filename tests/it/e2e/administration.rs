@@ -97,7 +97,15 @@ async fn write_pruned_backup(path: &std::path::Path) -> Vec<AuditRecord> {
     for number in 0..20 {
         let op = Op::Note { what: AuditOnlyOp::Transfer { member: number } };
         let at = Instant(1_700_000_000_000 + number);
-        let command = Command { version: COMMAND_VERSION, at, by: by.clone(), reason: None, idempotency: None, op };
+        let command = Command {
+            version: COMMAND_VERSION,
+            at,
+            by: by.clone(),
+            reason: None,
+            idempotency: None,
+            precondition: None,
+            op,
+        };
         records.extend(state.apply(&command).audit);
     }
     let retained = records.split_off(12);

@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use reqwest::Method;
 use serde_json::{Value, json};
+use slotkeeper::server::routes::ROUTES;
 use tokio::time::timeout;
 
 use super::{CLUSTER, approve_and_start, cli_json, import};
-use crate::support::harness::Member;
+use crate::support::harness::{Member, fixture};
 
 /// Starts a controller with the manual driver and proposes a fourth shard. Returns the plan's summary.
 async fn proposed_plan(dir: &Path) -> (Member, Value) {
@@ -37,6 +38,42 @@ async fn concurrent_unconditional_patches_lose_no_update() {
     let policy = &patched.expect(200)["cluster"]["policy"];
     assert!(fields.iter().all(|(key, value)| policy[key] == *value), "{policy}");
     assert_eq!(policy["limits"]["overlap"], "90s");
+}
+
+#[tokio::test]
+async fn every_write_to_a_cluster_checks_if_match() {
+    let dir = tempfile::tempdir().unwrap();
+    let (member, plan) = proposed_plan(dir.path()).await;
+    let (audit, id) = (member.get("/v1/audit").await.expect(200), plan["id"].as_str().unwrap());
+    let names = [("cluster", "default"), ("node", "new-1"), ("shard", "new-1"), ("plan", id), ("action", "a-1")];
+    for route in ROUTES.iter().filter(|route| route.method != "GET" && route.path.contains("{cluster}")) {
+        let body = (route.method != "DELETE").then(|| match route.path.rsplit('/').next().unwrap() {
+            "import" => json!(fixture("01-3m3r.nodes.txt")),
+            "nodes" | "{node}" => json!({"host": "h", "port": 1}),
+            "{shard}" => json!({"weight": 2}),
+            "approvals" => json!({"digest": plan["digest"]}),
+            "throttle" => json!({"slots_per_second": 1}),
+            "failed" => json!({"error": "disk full"}),
+            _ => json!({}),
+        });
+        let path = names.iter().fold(route.path.to_owned(), |path, (key, id)| path.replace(&format!("{{{key}}}"), id));
+        let headers = [("if-match", "\"r99\"")];
+        let response = member.request_with(route.method.parse().unwrap(), &path, body, &headers).await.unwrap();
+        assert_eq!(response.status, 412, "{} {path}: {}", route.method, response.body);
+        let (resource, _) = names[..4].iter().rfind(|(key, _)| route.path.contains(&format!("{{{key}}}"))).unwrap();
+        assert!(response.body["detail"].as_str().unwrap().starts_with(resource), "{path}: {}", response.body);
+    }
+    assert_eq!(member.get("/v1/audit").await.expect(200), audit);
+
+    for (resource, verb, status) in [(format!("plans/{id}"), "refresh", 201), ("nodes/new-1".into(), "drain", 200)] {
+        let current = member.get(&format!("{CLUSTER}/{resource}")).await;
+        let path = format!("{CLUSTER}/{resource}/{verb}");
+        let headers = [("if-match", current.headers["etag"].to_str().unwrap()), ("idempotency-key", verb)];
+        // The write changes the revision, so only an idempotent retry succeeds again.
+        for (count, status) in [(2, status), (2, status), (1, 412)] {
+            member.request_with(Method::POST, &path, None, &headers[..count]).await.unwrap().expect(status);
+        }
+    }
 }
 
 #[tokio::test]

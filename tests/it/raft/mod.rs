@@ -36,6 +36,7 @@ pub fn create(name: &str) -> Command {
         by: Principal::system("test"),
         reason: None,
         idempotency: None,
+        precondition: None,
         op: Op::CreateCluster {
             name: ClusterName::new(name).unwrap(),
             id: ClusterId::new(&format!("id-{name}")).unwrap(),

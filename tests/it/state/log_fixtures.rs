@@ -98,6 +98,7 @@ fn members_and_terms() -> Vec<Command> {
         by,
         reason: None,
         idempotency: None,
+        precondition: None,
         op,
     };
     (0_u64..).zip(all).map(command).collect()

@@ -88,6 +88,7 @@ pub fn command(state: &State, line: &str, at: Instant) -> Command {
         by,
         reason: words.get::<String>("reason").map(|reason| reason.replace('_', " ")),
         idempotency: key.map(|key| Idempotency { key, request }),
+        precondition: None,
         op,
     }
 }

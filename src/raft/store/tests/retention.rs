@@ -12,7 +12,15 @@ fn note(index: u64) -> Entry {
     let by = Principal::system("test");
     let by = Principal { role: crate::domain::Role::Admin, ..by };
     let op = Op::Note { what: AuditOnlyOp::Backup };
-    let command = Command { version: COMMAND_VERSION, at: Instant(index), by, reason: None, idempotency: None, op };
+    let command = Command {
+        version: COMMAND_VERSION,
+        at: Instant(index),
+        by,
+        reason: None,
+        idempotency: None,
+        precondition: None,
+        op,
+    };
     Entry { log_id: log_id(index), payload: EntryPayload::Normal(Request::new(command)) }
 }
 

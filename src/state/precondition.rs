@@ -1,0 +1,46 @@
+//! Makes a command depend on the revision of a resource, for `If-Match`.
+
+use serde::{Deserialize, Serialize};
+
+use super::Cluster;
+use super::apply::check_revision;
+use crate::domain::{NodeId, PlanId, Rejection, ShardId};
+
+/// The revision that a resource must have when a command is applied.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Precondition {
+    /// The resource.
+    pub resource: Resource,
+    /// The expected revision.
+    pub revision: u64,
+}
+
+/// A part of a cluster that has a revision.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Resource {
+    /// The cluster's configuration.
+    Cluster,
+    /// A node.
+    Node(NodeId),
+    /// A shard.
+    Shard(ShardId),
+    /// A plan and its rollout.
+    Plan(PlanId),
+}
+
+impl Precondition {
+    /// Compares the resource's revision in `cluster` with the expected one.
+    ///
+    /// # Errors
+    /// Returns [`Rejection::RevisionMismatch`], or [`Rejection::NotFound`] if the resource does not exist.
+    pub fn check(&self, cluster: &Cluster) -> Result<(), Rejection> {
+        let (what, id, actual) = match &self.resource {
+            Resource::Cluster => ("cluster", cluster.name.as_str(), Some(cluster.revision)),
+            Resource::Node(id) => ("node", id.as_str(), cluster.nodes.get(id).map(|node| node.revision)),
+            Resource::Shard(id) => ("shard", id.as_str(), cluster.shards.get(id).map(|shard| shard.revision)),
+            Resource::Plan(id) => ("plan", id.as_str(), cluster.plans.get(id).map(|record| record.revision)),
+        };
+        check_revision(what, &id, actual.ok_or_else(|| Rejection::not_found(what, &id))?, Some(self.revision))
+    }
+}
