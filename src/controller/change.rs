@@ -182,6 +182,27 @@ impl Controller {
         }
     }
 
+    /// Checks that [`Self::change`] would accept a request, without the preflight checks.
+    pub(super) async fn validate_change(
+        &self,
+        caller: &Caller,
+        before: &Cluster,
+        changes: &[Change],
+        propose: Option<Propose>,
+    ) -> Result<(), ControlError> {
+        let propose = match propose {
+            Some(propose) => Some(self.with_live_statistics(before, propose).await),
+            None => None,
+        };
+        let PreparedChange { changes, draft, .. } =
+            self.prepare(caller, before, changes, propose.as_ref(), true, None)?;
+        let op = Op::Change { cluster: before.name.clone(), changes, plan: draft.plan.map(Arc::new) };
+        match self.dry_run_op(caller, op).map_err(ControlError::from) {
+            Err(error) if !is_concurrent_change(&error) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
     /// Applies the changes to a copy of the cluster and plans for it. Also applies the changes that the proposal
     /// implies, except for a revert without actions.
     fn prepare(
@@ -235,7 +256,7 @@ impl Controller {
     }
 
     /// Builds the result of a commit. `record` is the fallback if the plan is not in the local state.
-    fn change_result(
+    pub(super) fn change_result(
         &self,
         cluster: &ClusterName,
         receipt: Receipt,

@@ -96,6 +96,13 @@ pub enum Op {
         /// The version that the planner examined, before the changes.
         base: Version,
     },
+    /// Schedule servers to leave the Redis cluster, because the request that joined them failed.
+    CancelJoin {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The servers, in the order in which they leave.
+        nodes: Vec<Node>,
+    },
     /// Record that a node of a discarded plan has left the Redis cluster.
     NodeLeft {
         /// The cluster name.
@@ -482,6 +489,7 @@ impl Op {
             Self::CreateCluster { .. } => "cluster.create",
             Self::ConfigureCluster { .. } => "cluster.configure",
             Self::DeleteCluster { .. } => "cluster.delete",
+            Self::CancelJoin { .. } => "node.cancel_join",
             Self::NodeLeft { .. } => "node.leave",
             Self::Change { changes, plan: Some(_), .. } if changes.is_empty() => "plan.propose",
             Self::Change { changes, .. } | Self::Settle { changes, .. } => match changes.as_slice() {
@@ -536,6 +544,7 @@ impl Op {
             | Self::DeleteCluster { name, .. } => Some(name),
             Self::Change { cluster, .. }
             | Self::Settle { cluster, .. }
+            | Self::CancelJoin { cluster, .. }
             | Self::NodeLeft { cluster, .. }
             | Self::Approve { cluster, .. }
             | Self::Reject { cluster, .. }
@@ -594,6 +603,7 @@ impl Op {
             | Self::ReportDataLoss { .. }
             | Self::Complete { .. }
             | Self::Observe { .. }
+            | Self::CancelJoin { .. }
             | Self::NodeLeft { .. }
             | Self::Expire
             | Self::AdvanceWebhook { .. }

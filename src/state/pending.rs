@@ -65,6 +65,17 @@ impl UndoLog {
     }
 }
 
+impl PlanRecord {
+    /// Whether the plan adds this node or changes its state.
+    #[must_use]
+    pub fn changes_node(&self, id: &NodeId) -> bool {
+        self.changes.iter().any(|change| match change {
+            PendingChange::AddNode { node, .. } | PendingChange::SetState { node, .. } => node == id,
+            PendingChange::SetShard { .. } => false,
+        })
+    }
+}
+
 impl Cluster {
     /// Lists the pending changes: added nodes, then node states, then shard settings, each sorted by id.
     #[must_use]

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 
 use super::survey::NodeInspector;
 use crate::controller::events::DRIFT_CALL;
-use crate::controller::{Caller, Change, ChangeResult, Cluster, ControlError, Controller, Op, Place};
+use crate::controller::{Caller, Change, ChangeResult, Cluster, ControlError, Controller, Op, Place, Propose};
 use crate::domain::{Address, ClusterName, Node, NodeId, Principal, Rejection, Topology};
 use crate::driver::DriverError;
 use crate::driver::nodes::{Candidate, LeaseGuard, NodesError};
@@ -113,28 +113,50 @@ impl Controller {
         Ok(Some(inspector.nodes().inspect(&current.topology(), address, together).await?))
     }
 
-    /// Validates `changes`, then joins the candidates to the Redis cluster. Does not commit the changes.
+    /// Like [`Self::change`], but first joins the candidates to the Redis cluster. They leave again if the request is
+    /// then rejected.
     ///
     /// # Errors
-    /// Fails if the changes are invalid or the nodes do not converge in time. A retry continues the join.
-    pub async fn admit(
+    /// Fails like [`Self::change`], or if the nodes do not converge in time. A retry continues the join.
+    pub async fn add_nodes(
         &self,
         caller: &Caller,
         cluster: &ClusterName,
-        changes: &[Change],
+        changes: Vec<Change>,
         candidates: &[Candidate],
-    ) -> Result<(), ControlError> {
-        let current = self.cluster(cluster)?;
-        if candidates.is_empty() || self.inspector(current.driver).is_none() {
-            return Ok(());
+        propose: Option<Propose>,
+    ) -> Result<ChangeResult, ControlError> {
+        let (current, nodes) = (self.cluster(cluster)?, added_nodes(&changes));
+        if nodes.is_empty() || self.inspector(current.driver).is_none() {
+            return self.change(caller, cluster, changes, propose, false).await;
         }
-        self.dry_run_op(caller, Op::Change { cluster: cluster.clone(), changes: changes.to_vec(), plan: None })?;
+        if let Some(receipt) = self.previous_receipt(caller)? {
+            return self.change_result(cluster, receipt, None, None);
+        }
+        // The inspection was skipped for a driver or an idempotency record that has changed since.
+        if candidates.len() != nodes.len() {
+            return Err(Rejection::conflict("the new servers were not inspected; retry the request").into());
+        }
+        // The first node has no peers to meet.
         if current.shards.is_empty() && candidates.len() == 1 {
-            // The first node has no peers to meet.
-            return Ok(());
+            return self.change(caller, cluster, changes, propose, false).await;
         }
-        let op = NodeOp::Admit { changes: changes.to_vec(), candidates: candidates.to_vec() };
-        self.call_leader(caller, cluster, op).await.map(drop)
+        self.validate_change(caller, &current, &changes, propose.clone()).await?;
+        let op = NodeOp::Admit { changes: changes.clone(), candidates: candidates.to_vec() };
+        self.call_leader(caller, cluster, op).await?;
+        let result = self.change(caller, cluster, changes, propose, false).await;
+        if let Err(ControlError::Rejected(_) | ControlError::Planning(_) | ControlError::PlanDefect(_)) = result {
+            self.cancel_join(cluster, &nodes).await;
+        }
+        result
+    }
+
+    /// Schedules servers to leave in the reverse order of joining, so that replicas leave before their primaries.
+    async fn cancel_join(&self, cluster: &ClusterName, joined: &[Node]) {
+        let op = Op::CancelJoin { cluster: cluster.clone(), nodes: joined.iter().rev().cloned().collect() };
+        if let Err(error) = self.submit(&Caller::system("cleanup"), op).await {
+            tracing::warn!(%cluster, %error, "could not remove the servers of a failed request; run `cluster check`");
+        }
     }
 
     /// Removes a node that serves no slots, after making the other nodes forget it if the driver supports that. Also
@@ -232,7 +254,13 @@ impl Controller {
                     // Each candidate also meets those that joined before it.
                     let topology = without_candidates(after.topology(), &candidates[done..]);
                     let primary = primary_of(&after, &changes, candidate);
-                    inspector.nodes().admit(&guard, &topology, candidate, primary).await?;
+                    let result = inspector.nodes().admit(&guard, &topology, candidate, primary).await;
+                    if done > 0 && matches!(result, Err(NodesError::Refused(_) | NodesError::Denied(_))) {
+                        let mut joined = added_nodes(&changes);
+                        joined.retain(|node| candidates[..done].iter().any(|candidate| candidate.id == node.id));
+                        self.cancel_join(&guard.cluster, &joined).await;
+                    }
+                    result?;
                 }
                 inspector.nodes().wait_until_serving(&current.topology(), &candidates).await?;
                 Ok(Vec::new())
@@ -254,6 +282,14 @@ impl NodeInspector {
             other => Rejection::conflict(other.reason().message.as_str()).into(),
         })
     }
+}
+
+fn added_nodes(changes: &[Change]) -> Vec<Node> {
+    let nodes = changes.iter().filter_map(|change| match change {
+        Change::AddNode { node, .. } => Some(node.clone()),
+        _ => None,
+    });
+    nodes.collect()
 }
 
 /// Removes the candidates from a topology.

@@ -273,7 +273,8 @@ async fn revert_of_an_aborted_plan_moves_only_its_own_slots() {
     fixture.begin(&first, 1).await;
     let (cluster, plan) = (main(), first.plan.id.clone());
     fixture.submit(Op::Steer { cluster, plan, verb: SteerVerb::Abort, acks: [].into() }).await.unwrap();
-    let second = fixture.change(Vec::new(), balance()).await.unwrap().plan.unwrap();
+    let refresh = Propose { supersedes: Some(first.plan.id.clone()), ..balance() };
+    let second = fixture.change(Vec::new(), refresh).await.unwrap().plan.unwrap();
     fixture.execute(&second).await;
     let revert = Propose { reverts: Some(first.plan.id.clone()), ..balance() };
     let undo = fixture.change(Vec::new(), revert).await.unwrap().plan.unwrap();

@@ -10,6 +10,7 @@ use utoipa::IntoParams;
 
 use super::clusters::RemovalQuery;
 use super::node_spec::InspectedNodes;
+use super::review::refresh_proposal;
 use super::{ClusterPath, ConditionalHeaders, ListQuery, NodePath, ReadQuery, missing_resource, node_id, with_etag};
 use crate::controller::{Caller, Change, ChangeResult, Choice, Propose, Resource};
 use crate::domain::{ClusterName, Goal, NodeId, Rejection, Tolerance};
@@ -57,13 +58,13 @@ impl App {
     ) -> Result<NodeResponse, ApiError> {
         let changed = self.controller.change(caller, cluster, vec![change], propose, false).await;
         let changed = changed.map_err(|error| self.cluster_error(cluster, error))?;
-        // An idempotent replay must return the ID that the original request generated.
-        let node = changed.receipt.as_ref().and_then(|receipt| receipt.node.clone()).unwrap_or_else(|| node.clone());
-        node_response(self, &changed, &node)
+        node_response(self, &changed, node)
     }
 }
 
 fn node_response(app: &App, changed: &ChangeResult, node: &NodeId) -> Result<NodeResponse, ApiError> {
+    // An idempotent replay must return the ID that the original request generated.
+    let node = changed.receipt.as_ref().and_then(|receipt| receipt.node.as_ref()).unwrap_or(node);
     let cluster = &changed.cluster;
     let node = views::node(cluster, node).ok_or_else(|| missing_resource(changed.receipt.as_ref(), "node", node))?;
     let version = changed.version;
@@ -112,10 +113,9 @@ pub async fn add_node(
     let change = app.add_node_changes(&name, &[(&specs[0], String::new())])?.remove(0);
     let Change::AddNode { node, .. } = &change else { unreachable!("add_node_changes returns only AddNode") };
     let id = node.id.clone();
-    let admitted = app.controller.admit(&caller, &name, std::slice::from_ref(&change), &candidates).await;
-    admitted.map_err(|error| app.cluster_error(&name, error))?;
     let propose = rebalance_proposal(add.propose, add.reason.as_ref());
-    let mut response = app.change_node(&caller, &name, &id, change, propose).await?;
+    let changed = app.controller.add_nodes(&caller, &name, vec![change], &candidates, propose).await;
+    let mut response = node_response(&app, &changed.map_err(|error| app.cluster_error(&name, error))?, &id)?;
     response.notes = candidates.into_iter().flat_map(|candidate| candidate.notes).collect();
     let location = format!("/v1/clusters/{name}/nodes/{}", response.node.id);
     let revision = response.node.revision.0;
@@ -167,7 +167,8 @@ pub async fn change_node(
 
 /// Remove a node.
 ///
-/// The node must not serve any slots. If it is the last node of its shard, the shard is removed too.
+/// The node must not serve any slots. If it is the last node of its shard, the shard is removed too. An open plan
+/// that adds or drains the node is refreshed, or withdrawn if it has no other changes.
 #[utoipa::path(delete, path = "/v1/clusters/{cluster}/nodes/{node}", tag = "nodes",
     params(NodePath, RemovalQuery, ConditionalHeaders),
     responses(
@@ -181,7 +182,17 @@ pub async fn remove_node(
     let node = app.resolve_node(&cluster, node).await?;
     let (if_match, caller) = (input.if_match, input.caller(input.query.reason.as_ref()));
     let removed = app.controller.remove_node(&caller, &cluster, &node, if_match).await;
-    let (changed, notes) = removed.map_err(|error| app.cluster_error(&cluster, error))?;
+    let (changed, mut notes) = removed.map_err(|error| app.cluster_error(&cluster, error))?;
+    let after = &changed.cluster;
+    if let Some(open) = after.open_plan().filter(|open| open.changes_node(&node) && !after.nodes.contains_key(&node)) {
+        // This is a second commit, because the server has left and a planning error must not undo its removal.
+        let (old, propose) = (&open.plan.id, Some(refresh_proposal(after, &open.plan)));
+        let caller = Caller { idempotency: None, ..caller };
+        notes.extend(match app.controller.change(&caller, &cluster, Vec::new(), propose, false).await {
+            Ok(new) => new.plan.map(|new| format!("plan {} supersedes {old} and has its other changes", new.plan.id)),
+            Err(error) => Some(format!("could not refresh plan {old}: {error}; run `plan create`")),
+        });
+    }
     let version = changed.version;
     Ok(Json(NodeRemoved { generation: version.generation.0, epoch: version.epoch.0, removed: node, notes }))
 }

@@ -193,11 +193,11 @@ pub async fn propose_plan(
     let propose = build_proposal(request, &cluster)?;
     let caller = input.caller_for(Resource::Cluster, request.reason.as_ref());
     let (desired, candidates) = desired_changes(&app, &caller, &name, request).await?;
-    if !input.query.dry_run {
-        let admitted = app.controller.admit(&caller, &name, &desired, &candidates).await;
-        admitted.map_err(|error| app.cluster_error(&name, error))?;
-    }
-    let changed = app.controller.change(&caller, &name, desired, Some(propose), input.query.dry_run).await;
+    let changed = if input.query.dry_run {
+        app.controller.change(&caller, &name, desired, Some(propose), true).await
+    } else {
+        app.controller.add_nodes(&caller, &name, desired, &candidates, Some(propose)).await
+    };
     let changed = changed.map_err(|error| app.cluster_error(&name, map_field_name(error)))?;
     Ok(respond(&app, &changed, input.query.dry_run))
 }

@@ -6,8 +6,8 @@ use axum::response::Response;
 
 use super::plans::respond;
 use super::{ConditionalHeaders, PlanPath, with_etag};
-use crate::controller::{Caller, Choice, Op, Propose, Resource};
-use crate::domain::{ClusterName, PlanId};
+use crate::controller::{Caller, Choice, Cluster, Op, Propose, Resource};
+use crate::domain::{ClusterName, Plan, PlanId};
 use crate::server::error::ApiError;
 use crate::server::extract::query::PathParams;
 use crate::server::extract::write::{ConditionalWrite, Json as Body, MaybeJson};
@@ -107,22 +107,26 @@ pub async fn refresh_plan(
     let MaybeJson(request) = &input.body;
     app.controller.linearize().await?;
     let (cluster, record) = app.plan(&path)?;
-    let plan = &record.plan;
-    // Statistics are not stored. If the plan needs them, planning fails and the operator must propose it again.
-    let objective = plan.body.figures.costs.map(|costs| costs.objective);
-    let choice = Choice { objective, statistics: None };
-    let propose = Propose {
-        goal: plan.intent.goal,
-        reason: plan.intent.reason.clone(),
-        limits: Some(plan.limits.within(&cluster.policy.limits)),
-        choice,
-        supersedes: Some(path.plan.clone()),
-        reverts: plan.reverts.clone(),
-        placement: plan.intent.placement,
-        repair: plan.body.is_repair(),
-    };
+    let propose = refresh_proposal(&cluster, &record.plan);
     let caller = input.caller_for(Resource::Plan(path.plan.clone()), request.reason.as_ref());
     let changed = app.controller.change(&caller, &path.cluster, Vec::new(), Some(propose), false).await;
     let changed = changed.map_err(|error| app.cluster_error(&path.cluster, error))?;
     Ok(respond(&app, &changed, false))
+}
+
+/// Returns the proposal that replaces `plan` and keeps its options.
+pub fn refresh_proposal(cluster: &Cluster, plan: &Plan) -> Propose {
+    // Statistics are not stored. If the plan needs them, planning fails and the operator must propose it again.
+    let objective = plan.body.figures.costs.map(|costs| costs.objective);
+    let choice = Choice { objective, statistics: None };
+    Propose {
+        goal: plan.intent.goal,
+        reason: plan.intent.reason.clone(),
+        limits: Some(plan.limits.within(&cluster.policy.limits)),
+        choice,
+        supersedes: Some(plan.id.clone()),
+        reverts: plan.reverts.clone(),
+        placement: plan.intent.placement,
+        repair: plan.body.is_repair(),
+    }
 }

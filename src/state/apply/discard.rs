@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{ChangeLog, Outcome, nodes};
-use crate::domain::{NodeId, NodeState, PlanId, PlanState, Shard, ShardId, ShardState};
-use crate::state::{AuditEvent, Cluster, NODES_MAX, PendingChange, UndoLog};
+use crate::domain::{Node, NodeId, NodeState, PlanId, PlanState, Shard, ShardId, ShardState};
+use crate::state::{AuditEvent, Cluster, NODES_MAX, PendingChange, ShardSettings, UndoLog};
 
 /// Makes the pending changes final if the plan completed, and discards them otherwise. The plan must have just ended.
 pub(super) fn resolve_pending(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEvent> {
@@ -21,7 +21,11 @@ pub(super) fn resolve_pending(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEv
     let aborted = state == PlanState::Aborted;
     let counts = cluster.table.shards().iter().zip(cluster.table.counts());
     let owners: BTreeSet<&ShardId> = counts.filter(|(_, count)| *count > 0).map(|(shard, _)| shard).collect();
+    let caps = if aborted { slot_caps(cluster, id, &changes) } else { Vec::new() };
     changes.retain(|change| !has_taken_effect(cluster, change, &owners, aborted));
+    for (shard, cap) in caps {
+        discard_growth(cluster, &mut changes, shard, cap);
+    }
     // In reverse, so that an added node ends as draining whatever happened to it later.
     for change in changes.iter().rev() {
         undo(cluster, change);
@@ -33,6 +37,45 @@ pub(super) fn resolve_pending(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEv
     let audit = changes.iter().map(|change| AuditEvent::ChangeDiscarded { change: change.clone() }).collect();
     cluster.record_mut(id).expect("the plan exists").discarded = Arc::new(changes);
     audit
+}
+
+/// Returns the `max_slots` that keeps each shard that an aborted plan was filling at its current size. Without it,
+/// any later plan would include the remaining moves.
+fn slot_caps(cluster: &Cluster, id: &PlanId, changes: &[PendingChange]) -> Vec<(ShardId, Option<u16>)> {
+    // Any later plan must be able to assign the unassigned slots.
+    if cluster.table.unassigned_count() > 0 {
+        return Vec::new();
+    }
+    let shards = &cluster.plans[id].plan.body.shards;
+    let cap = |change: &PendingChange| {
+        let (shard, old_limit) = match change {
+            PendingChange::AddNode { shard, .. } => (shard, 0),
+            PendingChange::SetState { node, .. } => (cluster.shards.containing(node)?, 0),
+            PendingChange::SetShard { shard, from, .. } => (shard, u32::from(from.max_slots?)),
+        };
+        let planned = shards.iter().find(|planned| planned.id == *shard && planned.before <= old_limit)?;
+        let count = cluster.table.count_of(shard);
+        let cap = if count < planned.after { u16::try_from(count).ok() } else { planned.bounds.max_slots };
+        (count > old_limit).then(|| (shard.clone(), cap))
+    };
+    changes.iter().filter_map(cap).collect()
+}
+
+/// Makes `cap` the `max_slots` to which discarding `changes` returns a shard. Refreshing the plan then lifts it.
+fn discard_growth(cluster: &Cluster, changes: &mut Vec<PendingChange>, shard: ShardId, cap: Option<u16>) {
+    let to = ShardSettings::from(&cluster.shards[&shard].value);
+    let mut from = to.clone();
+    changes.retain(|change| match change {
+        PendingChange::SetShard { shard: id, from: original, .. } if *id == shard => {
+            from.clone_from(original);
+            false
+        }
+        _ => true,
+    });
+    from.max_slots = cap.map(|cap| cap.max(from.min_slots.unwrap_or(0)));
+    if from != to {
+        changes.push(PendingChange::SetShard { shard, from, to });
+    }
 }
 
 /// Whether undoing the change would drop a copy of data or contradict the completed actions of an aborted rollout.
@@ -82,12 +125,28 @@ fn remove_added_nodes(cluster: &mut Cluster, changes: &[PendingChange]) {
     });
     for (_, id) in added.collect::<BTreeSet<_>>() {
         let node = cluster.nodes[id].value.clone();
-        let is_removed = nodes::remove(cluster, id, None, &mut ChangeLog::default()).is_ok();
-        if is_removed && cluster.driver.capabilities().observes_nodes && cluster.leaving.len() < NODES_MAX {
-            cluster.leaving.push(node);
-            nodes::add_tombstone(cluster, id);
+        if nodes::remove(cluster, id, None, &mut ChangeLog::default()).is_ok() {
+            mark_leaving(cluster, node);
         }
     }
+}
+
+/// Schedules a server that is not in the topology to leave the Redis cluster. Returns whether this had an effect.
+fn mark_leaving(cluster: &mut Cluster, node: Node) -> bool {
+    let is_listed = cluster.nodes.contains_key(&node.id) || cluster.leaving.iter().any(|other| other.id == node.id);
+    if is_listed || !cluster.driver.capabilities().observes_nodes || cluster.leaving.len() >= NODES_MAX {
+        return false;
+    }
+    nodes::add_tombstone(cluster, &node.id);
+    cluster.leaving.push(node);
+    true
+}
+
+/// Schedules the servers of a failed request to leave, except those that another request has added.
+pub(super) fn cancel_join(cluster: &mut Cluster, nodes: &[Node]) -> Outcome {
+    let leaving = nodes.iter().filter(|&node| mark_leaving(cluster, node.clone()));
+    let audit = leaving.map(|node| AuditEvent::JoinCancelled { node: node.id.clone(), address: node.into() });
+    Outcome { audit: audit.collect(), ..Outcome::default() }
 }
 
 /// Records that a server has left the Redis cluster. Repeating this has no effect.

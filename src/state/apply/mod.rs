@@ -136,6 +136,9 @@ impl State {
             Op::Settle { cluster, changes, base } => {
                 self.update_cluster(context, cluster, |cluster| change::settle(cluster, context, changes, *base))
             }
+            Op::CancelJoin { cluster, nodes } => {
+                self.update_cluster(context, cluster, |cluster| Ok(discard::cancel_join(cluster, nodes)))
+            }
             Op::NodeLeft { cluster, node } => {
                 self.update_cluster(context, cluster, |cluster| Ok(discard::node_left(cluster, node)))
             }

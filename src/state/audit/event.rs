@@ -31,6 +31,7 @@ pub enum AuditEvent {
     NodeStateChanged { node: NodeId, shard: ShardId, state: NodeState },
     NodeRecovered { node: NodeId },
     NodeRemoved { node: NodeId, shard: ShardId, shard_removed: bool },
+    JoinCancelled { node: NodeId, address: Address },
     NodeLeft { node: NodeId, address: Address },
 
     ShardConfigured { shard: ShardId, changes: Vec<SettingChange> },

@@ -116,6 +116,42 @@ async fn aborted_changes_continue_only_after_a_refresh() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn unrelated_add_does_not_continue_an_aborted_add() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = start(dir.path()).await;
+    let mut plan = show(&member, &add(&member, 1).await).await;
+    // The second round aborts the plan that continues the first.
+    for _ in 0..2 {
+        approve_and_start(&member, &member, &plan).await;
+        for step in ["actions/a-1/begin", "actions/a-1/done", "abort"] {
+            member.post(&format!("{}/rollout/{step}", href(&plan)), json!({})).await.expect(200);
+        }
+        wait_for_state(&member, &plan, "aborted").await;
+        let unrelated = show(&member, &add(&member, 2).await).await;
+        assert_eq!(target_counts(&unrelated)["shard-1"], slot_counts(&member).await["shard-1"]);
+        reject(&member, &unrelated).await;
+        let refreshed = member.post(&format!("{}/refresh", href(&plan)), json!({})).await.expect(201);
+        plan = show(&member, &refreshed["plan"]).await;
+        assert_eq!(target_counts(&plan).into_values().collect::<Vec<_>>(), [4096; 4]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn removing_a_pending_node_refreshes_or_withdraws_its_plan() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = start(dir.path()).await;
+    add(&member, 1).await;
+    let both = add(&member, 2).await;
+    member.cli_ok(&["node", "remove", "cache:2", "--yes"]);
+    let both = show(&member, &both).await;
+    assert_eq!(both["state"], "superseded");
+    let rest = show(&member, &json!({"id": both["superseded_by"]})).await;
+    assert_eq!(rest["changes"], json!(["add node node-1 at cache:1 to shard shard-1"]));
+    member.cli_ok(&["node", "remove", "cache:1", "--yes"]);
+    assert_eq!(show(&member, &rest).await["state"], "withdrawn");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn operator_cannot_redirect_a_serving_node() {
     let dir = tempfile::tempdir().unwrap();
     let mut member = start(dir.path()).await;

@@ -170,6 +170,7 @@ kinds!(
         DeleteCluster,
         Change,
         Settle,
+        CancelJoin,
         NodeLeft,
         Approve,
         Reject,

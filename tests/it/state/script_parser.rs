@@ -67,7 +67,7 @@ pub fn principal(name: &str, role: Role) -> Principal {
 /// Parses a command. Every command accepts `by=NAME:ROLE[:TOKEN]`, `reason=A_B`, `key=K` and `version=N`.
 pub fn command(state: &State, line: &str, at: Instant) -> Command {
     let words = Words::of(line);
-    let system = matches!(words.word(0), "block" | "complete" | "observe" | "expire" | "left");
+    let system = matches!(words.word(0), "block" | "complete" | "observe" | "expire" | "left" | "cancel-join");
     let by = words.get::<String>("by").map_or_else(
         || if system { Principal::system("executor") } else { principal("root", Role::Admin) },
         |by| {
@@ -113,6 +113,11 @@ fn op(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
         }
         "delete" => Op::DeleteCluster { name: name(), if_match: words.get("if") },
         "change" | "plan" | "settle" => change(state, words, by, at),
+        "cancel-join" => {
+            let (node, host) = (id(words.word(2)), Host::new(words.word(2)).unwrap());
+            let nodes = vec![Node { id: node, host, port: 6379, zone: None, state: NodeState::Active }];
+            Op::CancelJoin { cluster: name(), nodes }
+        }
         "left" => Op::NodeLeft { cluster: name(), node: id(words.word(2)) },
         "approve" => {
             let digest = words.get("digest").unwrap_or_else(|| {

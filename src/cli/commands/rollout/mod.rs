@@ -163,6 +163,7 @@ fn steer(api: &Api, args: SteerArgs, verb: Steer, settings: &Settings) -> Result
     show_response(&response, settings)?;
     if matches!(verb, Steer::Abort) && settings.output.is_human_readable() {
         let flags = settings.global_flags();
+        settings.output.text("A partly filled new shard is limited to its current size with max_slots.")?;
         settings.output.text(&format!("To continue later: slotkeeper{flags} plan refresh {plan}"))?;
     }
     Ok(())

@@ -44,6 +44,33 @@ async fn servers_of_a_rejected_plan_leave_the_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn server_does_not_stay_joined_if_its_plan_is_invalid() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = Fixture::new(dir.path(), 3, 0).await;
+    let (server, peer) = (Server::start(dir.path(), &Options::default()), &fixture.cluster.servers[0]);
+    let (path, id) = (format!("{CLUSTER}/plans"), server.id());
+    let request = json!({"add": [{"host": "127.0.0.1", "port": server.port}], "limits": {"slots_per_second": 100}});
+    let set_policy = |rate| fixture.member.cli_ok(&["cluster", "configure", "--slots-per-second", rate]);
+    set_policy("10");
+    fixture.member.post(&path, request.clone()).await.expect(422);
+    assert_eq!((known_nodes(&server), server.id()), (1, id), "the server never joined");
+
+    // A join waits for all handshakes, so an unanswered one delays it until the policy has changed.
+    set_policy("100");
+    peer.query(&["CONFIG", "SET", "cluster-node-timeout", "600000"]);
+    peer.query(&["CLUSTER", "MEET", "127.0.0.1", "1", "1"]);
+    let nodes = peer.query(&["CLUSTER", "NODES"]).text();
+    let handshake = &nodes.lines().find(|line| line.contains("127.0.0.1:1@")).unwrap()[..40];
+    let (response, ()) = tokio::join!(fixture.member.post(&path, request), async {
+        eventually("the server joins", || async { (known_nodes(&server) > 1).then_some(()) }).await;
+        set_policy("10");
+        peer.query(&["CLUSTER", "FORGET", handshake]);
+    });
+    response.expect(422);
+    assert_servers_leave(&fixture, &[&server]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn server_leaves_after_a_rollback() {
     let dir = tempfile::tempdir().unwrap();
     let fixture = Fixture::new(dir.path(), 3, 0).await;
