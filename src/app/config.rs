@@ -347,7 +347,7 @@ pub(super) fn parse_members(text: &str) -> Result<BTreeMap<MemberId, String>, Co
         if !is_peer_address(address) {
             return Err(invalid(part, "has no HOST:PORT after the ="));
         }
-        if members.values().any(|known| known == address) {
+        if members.values().any(|known: &String| known.eq_ignore_ascii_case(address)) {
             return Err(invalid(part, "has a duplicate address"));
         }
         if members.insert(id, address.to_owned()).is_some() {
@@ -403,6 +403,7 @@ mod tests {
             ("needs --member-id", |a| a.member_id = None),
             ("needs --peer-listen", |a| a.peer_listen = None),
             ("duplicate member ID", |a| a.initial_members = vec!["2=a:1,2=b:1".into()]),
+            ("duplicate address", |a| a.initial_members = vec!["1=a:1,2=A:1".into()]),
             ("duplicate address", |a| a.initial_members = vec!["1=a:1,2=a:1".into()]),
             ("is not N=HOST:PORT", |a| a.initial_members = vec!["1".into()]),
             ("positive member ID", |a| a.initial_members = vec!["0=a:1".into()]),

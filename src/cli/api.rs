@@ -11,7 +11,7 @@ use crate::cli::error::{CliError, Exit};
 use crate::cli::settings::Settings;
 use crate::cli::term::prefix::resolve_prefix;
 use crate::client::{Client, ClientError, Cluster};
-use crate::domain::{ClusterName, NodeId, ShardId};
+use crate::domain::{ClusterName, NodeId, ShardId, normalize_address};
 use crate::wire::Problem;
 
 /// A longer problem detail is replaced by the title if the changes are listed separately.
@@ -70,7 +70,8 @@ impl Api {
         let address = |host: &str, port: u16| {
             if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
         };
-        if let Some(node) = nodes.iter().find(|node| address(node.host.as_str(), node.port) == text) {
+        if let Some(node) = nodes.iter().find(|node| address(node.host.as_str(), node.port) == normalize_address(text))
+        {
             return Ok(node.id.clone());
         }
         resolve_prefix("node", text, nodes.iter().map(|node| node.id.as_str()), Exit::NotFound)?

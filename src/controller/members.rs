@@ -128,7 +128,7 @@ impl Controller {
     pub async fn add_member(&self, caller: &Caller, address: &str) -> Result<Invitation, ControlError> {
         self.linearize().await?;
         let members = self.group().members().await;
-        if let Some(member) = members.iter().find(|member| member.address == address) {
+        if let Some(member) = members.iter().find(|member| member.address.eq_ignore_ascii_case(address)) {
             return Err(Rejection::conflict(format!("member {} already uses the address {address}", member.id)).into());
         }
         if let [only] = members.as_slice()

@@ -40,6 +40,13 @@ impl FromStr for Address {
     }
 }
 
+/// Returns the standard spelling of a host or `HOST:PORT`, for comparisons. Other text is returned unchanged.
+#[must_use]
+pub fn normalize_address(text: &str) -> String {
+    let normalized = Host::new(text).map(String::from).or_else(|_| text.parse::<Address>().map(String::from));
+    normalized.unwrap_or_else(|_| text.to_owned())
+}
+
 impl From<&Node> for Address {
     fn from(node: &Node) -> Self {
         Self { host: node.host.clone(), port: node.port }

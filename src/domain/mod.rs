@@ -47,7 +47,7 @@ mod zones;
 #[cfg(test)]
 mod tests;
 
-pub use address::Address;
+pub use address::{Address, normalize_address};
 pub use cause::{Cause, CauseCode, LOST_NODE_ACK};
 pub use comparison::{
     Balance, Comparison, Evenness, Family, FamilyMetrics, HotKeys, Millionths, MissCurve, Outcome, PlacedNode,

@@ -14,7 +14,8 @@ use super::{Invalid, NodeId, Zone};
 pub struct Host(Arc<str>);
 
 impl Host {
-    /// Validates a host name, IPv4 address or IPv6 address.
+    /// Validates a host name, IPv4 address or IPv6 address. Converts a name to lowercase and an IPv6 address to the
+    /// form of RFC 5952, so that different spellings compare equal.
     ///
     /// # Errors
     /// Returns [`Invalid`] if `text` is none of these.
@@ -27,8 +28,10 @@ impl Host {
                 && l.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
         };
         let is_name = text.len() <= 253 && text.strip_suffix('.').unwrap_or(text).split('.').all(label);
-        if text.parse::<IpAddr>().is_ok() || is_name {
-            Ok(Self(text.into()))
+        if let Ok(ip) = text.parse::<IpAddr>() {
+            Ok(Self(ip.to_string().into()))
+        } else if is_name {
+            Ok(Self(text.to_ascii_lowercase().into()))
         } else {
             let shown: String = text.chars().take(64).collect();
             Err(Invalid::new("host", format!("{shown:?} is neither a host name nor an IP address")))

@@ -79,7 +79,7 @@ impl FromStr for ZonePattern {
         if let Some(bad) = before.chars().chain(after.chars()).find(|c| !is_allowed(*c)) {
             return invalid(&format!("contains {bad:?}, which is not allowed in a host name"));
         }
-        Ok(Self { before: before.to_owned(), after: after.to_owned() })
+        Ok(Self { before: before.to_ascii_lowercase(), after: after.to_ascii_lowercase() })
     }
 }
 

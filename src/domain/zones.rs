@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Address, Host, Node, NodeId, Zone, ZonePattern};
+use super::{Address, Host, Node, NodeId, Zone, ZonePattern, normalize_address};
 
 /// Rules that assign zones to imported nodes, since `CLUSTER NODES` does not report zones.
 #[derive(Clone, Debug, Default)]
@@ -21,6 +21,8 @@ impl Zones {
         if self.named.is_empty() && self.pattern.is_none() {
             return Vec::new();
         }
+        let normalized: BTreeMap<_, _> = self.named.iter().map(|entry| (normalize_address(entry.0), entry)).collect();
+        let find = |key: &String| self.named.get_key_value(key).or_else(|| normalized.get(key).copied());
         let (mut used, mut unzoned) = (BTreeSet::new(), Vec::new());
         for node in nodes {
             let name = announced.get(&node.id);
@@ -28,7 +30,7 @@ impl Zones {
             let addresses = hosts.clone().map(|host| Address { host: host.clone(), port: node.port }.to_string());
             let lookup_keys: Vec<String> =
                 [node.id.to_string()].into_iter().chain(addresses).chain(hosts.map(ToString::to_string)).collect();
-            let named = lookup_keys.iter().find_map(|name| self.named.get_key_value(name.as_str()));
+            let named = lookup_keys.iter().find_map(find);
             used.extend(named.map(|(name, _)| name.as_str()));
             let by_host = self.pattern.as_ref().and_then(|pattern| {
                 name.and_then(|name| pattern.zone_of(name)).or_else(|| pattern.zone_of(&node.host))

@@ -194,7 +194,7 @@ async fn add_learner(core: &Core, metrics: &RaftMetrics<Types>, id: MemberId, ad
         }
         return ChangeOutcome::Refused(format!("member {id} is at {}, not at {address}", node.addr));
     }
-    if let Some((other, _)) = membership.nodes().find(|(_, node)| node.addr == address) {
+    if let Some((other, _)) = membership.nodes().find(|(_, node)| node.addr.eq_ignore_ascii_case(address)) {
         return ChangeOutcome::Refused(format!("member {other} already uses {address}"));
     }
     to_outcome(core.add_learner(id, BasicNode::new(address), false).await)
@@ -469,7 +469,9 @@ pub(crate) async fn update_address(
 ) -> ChangeOutcome {
     let membership = metrics.membership_config.membership();
     let Some(node) = membership.get_node(&id) else { return ChangeOutcome::NotFound };
-    if let Some((other, _)) = membership.nodes().find(|(other, node)| **other != id && node.addr == address) {
+    if let Some((other, _)) =
+        membership.nodes().find(|(other, node)| **other != id && node.addr.eq_ignore_ascii_case(address))
+    {
         return ChangeOutcome::Refused(format!("member {other} already uses {address}"));
     }
     // Check the committed membership, because an uncommitted change can be rolled back.

@@ -39,7 +39,9 @@ impl State {
         if !is_peer_address(address) {
             return Err(Rejection::invalid("peer_address", &"is not HOST:PORT"));
         }
-        if let Some((id, _)) = self.members.invited.iter().find(|(_, invited)| invited.address == *address) {
+        if let Some((id, _)) =
+            self.members.invited.iter().find(|(_, invited)| invited.address.eq_ignore_ascii_case(address))
+        {
             return Err(Rejection::conflict(format!("member {id} was added with the address {address}")));
         }
         let member = self.members.highest.max(*above) + 1;

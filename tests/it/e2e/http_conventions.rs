@@ -105,6 +105,21 @@ async fn nodes_are_addressed_by_host_and_port() {
 }
 
 #[tokio::test]
+async fn spellings_of_an_address_name_the_same_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = Member::dev(dir.path());
+    member.ready().await;
+    let line = |id: &str, host| format!("{} {host}:1@2 master - 0 0 1 connected\n", id.repeat(40));
+    let text = line("a", "Cache.z1") + &line("b", "fd00::a").replace("master", "myself,master");
+    let body = json!({"nodes_text": text, "zones": {"FD00:0::A": "z2"}, "zone_pattern": "CACHE.{zone}"});
+    member.post(&format!("{CLUSTER}/import"), body).await.expect(200);
+    for (host, address, zone) in [("cACHE.z1", "CACHE.Z1:1", "z1"), ("FD00:0::a", "[fd00::000A]:1", "z2")] {
+        member.post(&format!("{CLUSTER}/nodes"), json!({"host": host, "port": 1})).await.expect(409);
+        assert_eq!(cli_json(&member, &["node", "show", address])["zone"], zone);
+    }
+}
+
+#[tokio::test]
 async fn bad_input_names_the_field_and_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let (member, plan) = proposed_plan(dir.path()).await;

@@ -7,7 +7,9 @@ use crate::cli::shared::zones::ZoneArgs;
 use crate::cli::term::input;
 use crate::cli::term::prefix::resolve_prefix;
 use crate::cluster_nodes::{self, ParseError};
-use crate::domain::{ClusterId, Host, Node, NodeId, NodeState, Serving, Shard, ShardId, SlotTable, Topology, Version};
+use crate::domain::{
+    ClusterId, Host, Node, NodeId, NodeState, Serving, Shard, ShardId, SlotTable, Topology, Version, normalize_address,
+};
 use crate::wire::TopologyBody;
 
 /// The cluster id used for `CLUSTER NODES` output, which has none.
@@ -107,7 +109,7 @@ impl ClusterFile {
 
     /// Resolves a node id, unique id prefix or `host:port`.
     pub fn node(&self, text: &str) -> Result<NodeId, CliError> {
-        if let Some(node) = self.nodes.iter().find(|node| node.to_string() == text) {
+        if let Some(node) = self.nodes.iter().find(|node| node.to_string() == normalize_address(text)) {
             return Ok(node.id.clone());
         }
         let ids = self.nodes.iter().map(|node| node.id.as_str());
