@@ -18,16 +18,16 @@ use futures::{Stream, StreamExt as _, stream};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, sleep_until};
-use utoipa::IntoParams;
+use utoipa::{IntoParams, ToSchema};
 
 use super::ClusterPath;
 use super::waiting::STALE_MAX;
 use crate::controller::{Event, EventKind};
-use crate::domain::{ClusterName, Rejection, Version};
+use crate::domain::{ClusterName, Rejection, Version, parse_duration};
 use crate::server::conn::context::Context;
 use crate::server::error::ApiError;
 use crate::server::extract::accept::EVENT_STREAM;
-use crate::server::extract::query::{PathParams, Query, duration, version};
+use crate::server::extract::query::{PathParams, Query, version};
 use crate::server::middleware::auth;
 use crate::server::{App, Shared, views};
 use crate::wire::Problem;
@@ -37,6 +37,20 @@ const HEARTBEAT: &[u8] = b": heartbeat\n\n";
 
 /// One encoded event. It consists of several buffers so that all streams can share a rendered topology.
 type Frame = Vec<Bytes>;
+
+/// A duration such as `10s`.
+#[derive(Clone, Copy, Debug, Deserialize, ToSchema)]
+#[serde(try_from = "String")]
+#[schema(value_type = String, example = "5s")]
+struct TimeLimit(Duration);
+
+impl TryFrom<String> for TimeLimit {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        parse_duration(&text).map(Self).map_err(|invalid| invalid.reason)
+    }
+}
 
 /// Query parameters of the topology stream.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -50,13 +64,11 @@ pub struct TopologyEventsQuery {
     /// Send a delta when it is smaller than the full topology. Defaults to `true`.
     delta: Option<bool>,
     /// End the stream when this member's state is older than this duration. By default there is no limit.
-    #[serde(default, deserialize_with = "duration")]
-    #[param(value_type = Option<String>, example = "10s")]
-    max_stale: Option<Duration>,
+    #[param(inline)]
+    max_stale: Option<TimeLimit>,
     /// End the stream after this duration. By default the stream stays open.
-    #[serde(default, deserialize_with = "duration")]
-    #[param(value_type = Option<String>, example = "5s")]
-    timeout: Option<Duration>,
+    #[param(inline)]
+    timeout: Option<TimeLimit>,
 }
 
 /// Query parameters of the event stream.
@@ -68,13 +80,11 @@ pub struct EventsQuery {
     #[param(value_type = Option<String>)]
     cluster: Option<ClusterName>,
     /// End the stream when this member's state is older than this duration. Defaults to `10s`.
-    #[serde(default, deserialize_with = "duration")]
-    #[param(value_type = Option<String>, example = "10s")]
-    max_stale: Option<Duration>,
+    #[param(inline)]
+    max_stale: Option<TimeLimit>,
     /// End the stream after this duration. By default the stream stays open.
-    #[serde(default, deserialize_with = "duration")]
-    #[param(value_type = Option<String>, example = "5s")]
-    timeout: Option<Duration>,
+    #[param(inline)]
+    timeout: Option<TimeLimit>,
 }
 
 /// Stream topology changes.
@@ -164,7 +174,7 @@ pub async fn stream_events(
         let is_selected = scope.allows(&event.cluster) && cluster.as_ref().is_none_or(|name| *name == event.cluster);
         ready(if is_selected { encode(&shared, event).map(Ok) } else { None })
     });
-    respond(app, context, max_stale.or(Some(STALE_MAX)), timeout, frames)
+    respond(app, context, max_stale.or(Some(TimeLimit(STALE_MAX))), timeout, frames)
 }
 
 fn encode(app: &App, Event { cluster, kind }: Event) -> Option<Frame> {
@@ -188,15 +198,16 @@ fn frame(name: &str, data: &Value) -> Frame {
 fn respond(
     app: Shared,
     context: Context,
-    max_stale: Option<Duration>,
-    timeout: Option<Duration>,
+    max_stale: Option<TimeLimit>,
+    timeout: Option<TimeLimit>,
     frames: impl Stream<Item = Result<Frame, ApiError>> + Send + 'static,
 ) -> Result<Response, ApiError> {
+    let max_stale = max_stale.map(|limit| limit.0);
     if let Some(max_stale) = max_stale {
         app.time_until_stale(max_stale)?;
     }
     let permit = app.admit_waiter()?;
-    let deadline = timeout.map(|timeout| Instant::now() + timeout);
+    let deadline = timeout.map(|timeout| Instant::now() + timeout.0);
     let body = stream::unfold(Some((app, context, frames.boxed(), permit)), move |state| async move {
         let (app, context, mut frames, permit) = state?;
         let next = tokio::select! {

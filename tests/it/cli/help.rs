@@ -2,91 +2,27 @@
 
 use super::*;
 
-/// The commands covered by the help snapshot.
-const COMMANDS: &[&str] = &[
-    "status",
-    "cluster",
-    "cluster create",
-    "cluster list",
-    "cluster show",
-    "cluster configure",
-    "cluster import",
-    "cluster check",
-    "cluster stats",
-    "cluster export",
-    "cluster delete",
-    "node",
-    "node add",
-    "node drain",
-    "node undrain",
-    "node list",
-    "node show",
-    "node set",
-    "node remove",
-    "shard",
-    "shard list",
-    "shard show",
-    "shard set",
-    "shard drain",
-    "shard undrain",
-    "plan",
-    "plan create",
-    "plan list",
-    "plan show",
-    "plan diff",
-    "plan check",
-    "plan approve",
-    "plan reject",
-    "plan withdraw",
-    "plan refresh",
-    "plan start",
-    "rollout",
-    "rollout show",
-    "rollout watch",
-    "rollout pause",
-    "rollout resume",
-    "rollout abort",
-    "rollout rollback",
-    "rollout throttle",
-    "topology",
-    "topology get",
-    "topology watch",
-    "slot",
-    "slot show",
-    "slot explain",
-    "slot of-key",
-    "compare",
-    "member",
-    "member list",
-    "token",
-    "token create",
-    "token list",
-    "token revoke",
-    "cert",
-    "cert generate",
-    "audit",
-    "audit list",
-    "audit tail",
-    "config",
-    "config check",
-    "config show",
-    "completions",
-    "man",
-    "version",
-];
+/// Returns every command below `parent`, as listed in the help, so that no new command can be missed.
+fn subcommands(parent: &[&str]) -> Vec<String> {
+    let help = run(&[parent, &["-h"]].concat()).stdout;
+    let section = help.lines().skip_while(|line| *line != "Commands:").take_while(|line| !line.is_empty());
+    let names = section.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+    let paths = names.filter(|name| !["", "help"].contains(name)).map(|name| [parent, &[name]].concat());
+    paths.flat_map(|path| std::iter::once(path.join(" ")).chain(subcommands(&path))).collect()
+}
 
 #[test]
 fn help_of_every_command() {
     let mut all_help = String::new();
-    for name in COMMANDS {
+    for name in &subcommands(&[]) {
         let mut args: Vec<&str> = name.split(' ').collect();
         args.push("-h");
         let run = run(&args);
         assert_eq!(run.code, 0, "{name}: {}", run.stderr);
         // Global options are identical for all commands, so include them only once.
         let own = run.stdout.split("\nGlobal options:").next().unwrap();
-        let shown = if all_help.is_empty() { run.stdout.as_str() } else { own };
-        all_help.extend(["$ slotkeeper ", name, " -h\n", shown.trim_end(), "\n\n"]);
+        let shown = if name == "status" { run.stdout.as_str() } else { own };
+        all_help.extend(["$ slotkeeper ", name.as_str(), " -h\n", shown.trim_end(), "\n\n"]);
     }
     insta::assert_snapshot!(all_help);
 }
@@ -96,7 +32,7 @@ fn man_writes_a_page_per_command() {
     let dir = tempfile::tempdir().unwrap();
     let pages = dir.path().join("man");
     assert_eq!(run(&["man", pages.to_str().unwrap()]).code, 0);
-    for name in COMMANDS {
+    for name in subcommands(&[]) {
         let page = pages.join(format!("slotkeeper-{}.1", name.replace(' ', "-")));
         let text = std::fs::read_to_string(&page).unwrap_or_else(|error| panic!("{}: {error}", page.display()));
         assert!(text.contains(".SH OPTIONS"), "{name}");
