@@ -96,8 +96,8 @@ impl Config {
     /// Returns [`ConfigError`] if settings are missing, invalid or in conflict.
     pub fn from_serve_args(args: ServeArgs) -> Result<Self, ConfigError> {
         let data_dir = args.data_dir.clone().ok_or_else(|| inconsistent("--data-dir is required"))?;
-        let webhook = super::webhook::resolve(&args)?;
         let listen = resolve_address("--listen", args.listen.as_deref().unwrap_or(DEFAULT_LISTEN))?;
+        let webhook = super::webhook::resolve(&args, listen)?;
         let peer_listen = args.peer_listen.as_deref().map(|text| resolve_address("--peer-listen", text)).transpose()?;
         let members = (!args.initial_members.is_empty()).then(|| args.initial_members.join(","));
         let initial_members = members.as_deref().map(parse_members).transpose()?.unwrap_or_default();

@@ -1,5 +1,6 @@
 //! Validates the webhook options.
 
+use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use crate::monitor::{SigningKey, WebhookConfig};
 
 const DEFAULT_RETRY_PERIOD: Duration = Duration::from_secs(3600);
 
-pub(super) fn resolve(args: &ServeArgs) -> Result<Option<WebhookConfig>, ConfigError> {
+pub(super) fn resolve(args: &ServeArgs, listen: SocketAddr) -> Result<Option<WebhookConfig>, ConfigError> {
     let invalid = |reason: &str| ConfigError::Inconsistent(reason.to_owned());
     let Some(url) = &args.webhook_url else {
         if args.webhook_secret_file.is_some() || args.webhook_retry_period.is_some() {
@@ -22,6 +23,11 @@ pub(super) fn resolve(args: &ServeArgs) -> Result<Option<WebhookConfig>, ConfigE
     // The message omits the URL, which may contain a secret.
     let url = Url::parse(url).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
     let url = url.ok_or_else(|| invalid("invalid --webhook-url: expected an http:// or https:// URL"))?;
+    if args.public_url.is_none() && listen.ip().is_unspecified() {
+        return Err(invalid(
+            "--webhook-url requires --public-url for its links, because --listen is a wildcard address",
+        ));
+    }
     let path = args.webhook_secret_file.as_deref().ok_or_else(|| {
         invalid(
             "--webhook-url requires --webhook-secret-file. Create one with:\n  \

@@ -96,7 +96,7 @@ class Kubelet(threading.Thread):
         volumes = {volume["name"]: self.volume(pod, volume) for volume in pod["spec"]["volumes"]}
         if uid not in self.processes:
             fields = {"metadata.name": name}
-            env = {e["name"]: e.get("value") or fields[e["valueFrom"]["fieldRef"]["fieldPath"]] for e in spec["env"]}
+            env = {e["name"]: e.get("value") or self.resolve(e["valueFrom"], fields) for e in spec["env"]}
             args = [re.sub(r"\$\((\w+)\)", lambda match: env[match[1]], arg) for arg in spec["args"]]
             # The pods share one network interface, so each must listen on its own address.
             args = [arg.replace("0.0.0.0", address(pod)) for arg in args]
@@ -107,6 +107,12 @@ class Kubelet(threading.Thread):
         ready = all(probe(pod, kind) for kind in ("startupProbe", "livenessProbe", "readinessProbe"))
         status = {"phase": "Running", "conditions": [{"type": "Ready", "status": str(ready)}]}
         self.api(f"pods/{name}/status", {"metadata": {"uid": uid}, "status": status})
+
+    def resolve(self, source, fields):
+        """Returns the value of an environment variable's `valueFrom`."""
+        if reference := source.get("secretKeyRef"):
+            return self.secret(reference["name"])[reference["key"]].decode()
+        return fields[source["fieldRef"]["fieldPath"]]
 
     def hosts(self, pod):
         """Returns the DNS records of the Services that select `pod`. A cluster IP always leads to the first pod."""

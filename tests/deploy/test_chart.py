@@ -1,6 +1,7 @@
 """Installs the Helm chart on a real control plane and runs the pods that the StatefulSet creates."""
 
 import json
+import socket
 import ssl
 import unittest
 
@@ -100,7 +101,10 @@ class Chart(unittest.TestCase):
               kubectl create secret generic $name --from-file=tls.crt=$name.pem,tls.key=$name.key,ca.crt=ca.pem
             done
             kubectl create secret generic token --from-literal=token=$SLOTKEEPER_TOKEN
+            kubectl create secret generic webhook --from-literal=url=http://127.0.0.1:8099/hidden \
+              --from-literal=secret=whsec_{"A" * 32}
             helm install slotkeeper {ROOT / CHART} --wait --set image.repository=$IMAGE \
+              --set webhook.existingSecret=webhook \
               --set adminToken.existingSecret=token,tls.api.existingSecret=server,tls.peer.existingSecret=peer \
               --set 'podLabels.a=b,podAnnotations.a=b,nodeSelector.a=b,tolerations[0].operator=Exists' \
               --set 'extraEnv[0].name=A,extraEnv[0].value=b,imagePullSecrets[0].name=a,persistence.storageClass=a'""")
@@ -109,6 +113,16 @@ class Chart(unittest.TestCase):
         curl = "curl -so /dev/null -w %{http_code} --cacert $SLOTKEEPER_CACERT $SLOTKEEPER_ENDPOINT"
         topology = curl + "/v1/clusters/default/topology --oauth2-bearer ${SLOTKEEPER_TOKEN}"
         self.assertEqual((self.sh(topology), self.sh(topology + "8")), ("200", "401"))
+
+        self.assertNotIn("/hidden", self.sh("kubectl get configmaps,statefulsets -o yaml"))
+        with socket.create_server(("127.0.0.1", 8099)) as receiver:
+            receiver.settimeout(120)
+            self.sh("slotkeeper node add cache:1")
+            with receiver.accept()[0] as connection, connection.makefile() as stream:
+                # The controller closes the connection when its request times out.
+                request = stream.read()
+        self.assertIn("POST /hidden ", request)
+        self.assertIn("https://slotkeeper.supplied.svc.cluster.local:7373/ui/clusters/default/plans/", request)
 
         first, second, third = self.kubelet.pods()
         eventually(lambda: self.evict("slotkeeper-0"))
@@ -127,6 +141,8 @@ class Chart(unittest.TestCase):
         run("helm", "lint", "--strict", CHART, "--set", "image.repository=a,serviceMonitor.tokenSecret=b")
         version = run(BINARY, "--version").split()[1]
         self.assertIn(f'image: "a:{version}"', run("helm", "template", CHART, "--set", "image.repository=a"))
+        with self.assertRaisesRegex(AssertionError, "webhook.existingSecret"):
+            run("helm", "template", CHART, "--set", "image.repository=a,config=webhook_url = 'https://a'")
         for value in ("replicas=5", "initialMembers=2"):
             with self.assertRaisesRegex(AssertionError, "schema"):
                 run("helm", "template", CHART, "--set", f"image.repository=a,{value}")

@@ -31,6 +31,10 @@ tls:
   peer:
     existingSecret: ""
 
+webhook:
+  # A Secret with the keys `url` and `secret`. Setting it enables notifications.
+  existingSecret: ""
+
 # TOML text for the configuration file of every member, such as public_url or a [redis] table.
 config: ""
 # Names of Secrets to mount. Each key becomes the file /etc/slotkeeper/secrets/KEY.

@@ -7,6 +7,9 @@
 {{- if ne $members (lookup "v1" "ConfigMap" .Release.Namespace $name | dig "data" "initial-members" $members) }}
 {{- fail "initialMembers and clusterDomain identify the group and cannot change; to grow it, set addedMembers" }}
 {{- end }}
+{{- if regexMatch `(?m)^\s*["']?webhook_url\b` .Values.config }}
+{{- fail "config is stored in a ConfigMap and must not contain webhook_url; set webhook.existingSecret" }}
+{{- end }}
 # Each pod has its own file, because initial members and members that join later need different options.
 apiVersion: v1
 kind: ConfigMap
@@ -25,6 +28,9 @@ data:
     member_id = "{{ $name }}-{{ . }}"
     initial_members = "{{ $members }}"
     initial_admin_token_file = "/etc/slotkeeper/secrets/admin.token"
+    {{- end }}
+    {{- if and $.Values.webhook.existingSecret (not (regexMatch `(?m)^\s*["']?public_url\b` $.Values.config)) }}
+    public_url = "https://{{ include "slotkeeper.apiHost" $ }}:7373"
     {{- end }}
     {{- $.Values.config | nindent 4 }}
   {{- end }}

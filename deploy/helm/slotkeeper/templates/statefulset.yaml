@@ -63,6 +63,12 @@ spec:
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
+            {{- with .Values.webhook.existingSecret }}
+            - name: SLOTKEEPER_WEBHOOK_URL
+              valueFrom:
+                secretKeyRef: {name: {{ . }}, key: url}
+            - {name: SLOTKEEPER_WEBHOOK_SECRET_FILE, value: /etc/slotkeeper/secrets/webhook.secret}
+            {{- end }}
             {{- with .Values.extraEnv }}{{ toYaml . | nindent 12 }}{{ end }}
           ports:
             - {name: https, containerPort: 7373}
@@ -115,6 +121,11 @@ spec:
                   name: {{ include "slotkeeper.tokenSecret" . }}
                   items: [{key: token, path: admin.token}]
               - secret: {name: {{ $name }}-join, optional: true}
+              {{- with .Values.webhook.existingSecret }}
+              - secret:
+                  name: {{ . }}
+                  items: [{key: secret, path: webhook.secret}]
+              {{- end }}
               {{- range .Values.extraSecrets }}
               - secret: {name: {{ . }}}
               {{- end }}
