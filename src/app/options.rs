@@ -7,11 +7,11 @@ use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
 use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Args as _, Command, FromArgMatches as _};
+use clap::{Arg, ArgMatches, Args as _, Command, FromArgMatches as _, ValueEnum as _};
 use serde::Deserialize;
 use toml::{Table, Value};
 
-use super::args::ServeArgs;
+use super::args::{LogFormat, ServeArgs};
 use super::redis::RedisTable;
 use super::validation::ConfigError;
 
@@ -57,6 +57,16 @@ pub(super) fn resolve(matches: &ArgMatches) -> Result<(ServeArgs, Table), Config
         (!values.is_empty()).then(|| (arg.get_id().to_string(), Value::String(text)))
     });
     Ok((ServeArgs { redis: file.redis, ..args }, explicit.collect()))
+}
+
+/// Returns the log format even if other options are invalid, so that their errors can use it.
+pub(super) fn log_format(matches: &ArgMatches) -> LogFormat {
+    let from_file = || {
+        let file: Table = toml::from_str(&std::fs::read_to_string(matches.get_one::<PathBuf>("config")?).ok()?).ok()?;
+        LogFormat::from_str(file.get("log_format")?.as_str()?, false).ok()
+    };
+    let is_default = matches.value_source("log_format") == Some(ValueSource::DefaultValue);
+    if is_default { from_file() } else { matches.get_one("log_format").copied() }.unwrap_or_default()
 }
 
 /// Keeps only the origin, because chat tools put their credentials in the rest of the URL.

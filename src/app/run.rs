@@ -11,7 +11,7 @@ use anyhow::Context;
 use futures::future::select_all;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
-use tracing::{error, info, warn};
+use tracing::{Level, error, info, warn};
 
 use crate::client::Client;
 use crate::controller::{BootstrapConfig, Caller, Controller, ImportOptions};
@@ -23,7 +23,7 @@ use crate::monitor::{self, Webhook};
 use crate::raft::{self, OpenError, Raft, Tuning};
 use crate::server::{self, ServerConfig, listener};
 
-use super::args::DevArgs;
+use super::args::{DevArgs, LogFormat};
 use super::config::{Config, InitialToken, is_special};
 use super::dev_welcome::print_banner;
 use super::listeners::{Listener, wait_for_stop};
@@ -46,17 +46,18 @@ const IMPORT_RETRY_DELAY: Duration = Duration::from_millis(500);
 pub fn serve(matches: &clap::ArgMatches) -> ExitCode {
     let (args, explicit) = match options::resolve(matches) {
         Ok(resolved) => resolved,
-        Err(error) => return config_failure(&error),
+        Err(error) => return config_failure(options::log_format(matches), &error),
     };
     if args.print_config {
         return write!(std::io::stdout(), "{explicit}").map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
     }
+    let format = args.log_format;
     match Config::from_serve_args(args) {
         Ok(config) => {
             telemetry::start(config.log_format, telemetry::filter(config.log_level));
             run(config, |_, _| {})
         }
-        Err(error) => config_failure(&error),
+        Err(error) => config_failure(format, &error),
     }
 }
 
@@ -67,7 +68,7 @@ pub fn dev(args: DevArgs) -> ExitCode {
     let (count, base) = (args.with_redis, args.redis_port);
     let mut config = match Config::from_dev_args(args) {
         Ok(config) => config,
-        Err(error) => return config_failure(&error),
+        Err(error) => return config_failure(LogFormat::Text, &error),
     };
     telemetry::start(config.log_format, "warn,openraft=error");
     // The servers exit with the thread that spawned them, so start them from the main thread.
@@ -78,29 +79,29 @@ pub fn dev(args: DevArgs) -> ExitCode {
             let ports: Vec<u16> = servers.iter().flat_map(RedisServers::ports).collect();
             run(config, move |address, controller| print_banner(address, &data_dir, &ports, controller))
         }
-        Err(error) => fail(&error),
+        Err(error) => fail(config.log_format, &error),
     }
 }
 
-fn config_failure(error: &dyn std::fmt::Display) -> ExitCode {
-    eprintln!("slotkeeper: {error}");
+fn config_failure(format: LogFormat, error: &dyn std::fmt::Display) -> ExitCode {
+    telemetry::report(format, Level::ERROR, &error.to_string());
     ExitCode::from(EXIT_CONFIGURATION)
 }
 
 fn run(config: Config, started: impl FnOnce(SocketAddr, &Controller)) -> ExitCode {
+    let format = config.log_format;
     let runtimes = match Runtimes::start() {
         Ok(runtimes) => runtimes,
-        Err(error) => return fail(&anyhow::Error::new(error).context("failed to start the async runtime")),
+        Err(error) => return fail(format, &anyhow::Error::new(error).context("failed to start the async runtime")),
     };
     match runtimes.serving.block_on(run_controller(config, &runtimes, started)) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => fail(&error),
+        Err(error) => fail(format, &error),
     }
 }
 
-fn fail(error: &anyhow::Error) -> ExitCode {
-    // `eprintln!` panics if stderr is on a full disk, which would change the exit code.
-    drop(writeln!(std::io::stderr(), "slotkeeper: {error:#}"));
+fn fail(format: LogFormat, error: &anyhow::Error) -> ExitCode {
+    telemetry::report(format, Level::ERROR, &format!("{error:#}"));
     error.downcast_ref::<OpenError>().map_or(ExitCode::FAILURE, |error| ExitCode::from(error.exit_code()))
 }
 
@@ -325,6 +326,8 @@ fn publish_admin_token(config: &Config, token: &str) {
     if config.insecure_dev {
         return;
     }
+    let print =
+        || telemetry::report(config.log_format, Level::WARN, &format!("first admin token, shown only once: {token}"));
     match &config.admin_token_file {
         Some(path) => match write_secret(path, token) {
             Ok(backup) => {
@@ -339,10 +342,10 @@ fn publish_admin_token(config: &Config, token: &str) {
             }
             Err(error) => {
                 error!(path = %path.display(), %error, "failed to write the first admin token");
-                eprintln!("slotkeeper: first admin token, shown only once: {token}");
+                print();
             }
         },
-        None => eprintln!("slotkeeper: first admin token, shown only once: {token}"),
+        None => print(),
     }
 }
 
@@ -411,7 +414,7 @@ mod tests {
     fn full_disk_and_config_error_have_different_exit_codes() {
         for (kind, code) in [(ErrorKind::StorageFull, 10), (ErrorKind::PermissionDenied, 2)] {
             let error = OpenError::Directory { path: "data".into(), cause: kind.into() };
-            let exit_code = fail(&anyhow::Error::new(error));
+            let exit_code = fail(LogFormat::Text, &anyhow::Error::new(error));
             assert_eq!(format!("{exit_code:?}"), format!("{:?}", ExitCode::from(code)), "{kind}");
         }
     }

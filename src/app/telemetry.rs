@@ -1,6 +1,7 @@
 //! Logging to stderr.
 
 use std::collections::HashMap;
+use std::io::Write as _;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -47,6 +48,21 @@ pub fn start(format: LogFormat, default_filter: &str) {
     };
     // Tests initialize logging more than once; the first subscriber stays.
     drop(started);
+}
+
+/// Writes a message that no log filter may hide, such as the reason for an exit. `level` is `ERROR` or `WARN`.
+pub fn report(format: LogFormat, level: Level, message: &str) {
+    if format == LogFormat::Text {
+        // `eprintln!` panics if stderr is on a full disk, which would change the exit code.
+        return drop(writeln!(std::io::stderr(), "slotkeeper: {message}"));
+    }
+    let log = tracing_subscriber::fmt().log_internal_errors(false).with_writer(std::io::stderr);
+    let _guard = log.json().finish().set_default();
+    if level == Level::ERROR {
+        tracing::error!(target: "slotkeeper", "{message}");
+    } else {
+        tracing::warn!(target: "slotkeeper", "{message}");
+    }
 }
 
 /// Suppresses repeated warnings about authentication, which any client can cause, and from openraft, such as one per

@@ -59,7 +59,12 @@ async fn run(controller: Controller, drivers: Arc<Drivers>) {
 /// Runs one task for each cluster that has an active rollout.
 async fn run_term(controller: &Controller, drivers: &Arc<Drivers>, term: u64) {
     while let Err(error) = begin_term(controller, term).await {
-        warn!(term, %error, "could not confirm leadership; retrying");
+        if matches!(error, ControlError::Unavailable(_)) {
+            // A new leader cannot commit until a quorum has acknowledged it.
+            debug!(term, "executor is waiting for a quorum");
+        } else {
+            warn!(term, %error, "could not start the executor; retrying");
+        }
         sleep(TERM_RETRY_DELAY).await;
     }
     debug!(term, "executor started");

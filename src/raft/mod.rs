@@ -159,9 +159,12 @@ impl FatalHook {
     #[must_use]
     pub fn exit() -> Self {
         Self::new(|reason| {
-            tracing::error!("fatal error: {reason}");
-            // `eprintln!` would panic if stderr is not writable.
-            drop(writeln!(std::io::stderr(), "slotkeeper: fatal error: {reason}"));
+            if tracing::enabled!(tracing::Level::ERROR) {
+                tracing::error!("fatal error: {reason}");
+            } else {
+                // `eprintln!` would panic if stderr is not writable.
+                drop(writeln!(std::io::stderr(), "slotkeeper: fatal error: {reason}"));
+            }
             std::process::exit(10);
         })
     }

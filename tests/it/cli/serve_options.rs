@@ -95,3 +95,19 @@ fn print_config_redacts_the_webhook_url() {
         assert_eq!(run.stdout, format!("webhook_url = \"{printed}\"\n"));
     }
 }
+
+#[test]
+fn startup_errors_use_the_log_format_and_ignore_the_filter() {
+    for (flags, file, error) in [
+        ("--log-format=json", "not toml", "c.toml"),
+        ("", "log_format = 'json'\n[redis]\nusrname = 'a'", "usrname"),
+        ("--listen=0.0.0.0:1 --webhook-url=http://a", "log_format = 'json'", "requires --public-url"),
+        ("--log-format=json --listen=192.0.2.1:1 --allow-plaintext", "", "192.0.2.1:1"),
+    ] {
+        let flags: Vec<&str> = flags.split_whitespace().chain(["--data-dir=d"]).collect();
+        let run = serve(&flags, Some(("SLOTKEEPER_LOG", "off")), file);
+        let line: serde_json::Value = serde_json::from_str(&run.stderr).expect(&run.stderr);
+        assert!(run.code != 0 && line["level"] == "ERROR", "{line}");
+        assert!(line["fields"]["message"].as_str().unwrap().contains(error), "{line}");
+    }
+}

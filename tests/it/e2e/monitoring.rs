@@ -122,6 +122,9 @@ async fn new_leader_delivers_what_the_killed_leader_could_not() {
     for member in group.members.iter().filter(|member| member.is_running()) {
         assert_logged_states(member, "plan state changed", &["proposed", "approved", "running", "succeeded"]).await;
         assert_logged_states(member, "rollout state changed", &["running", "succeeded"]).await;
+        let log = member.log_text();
+        let mut executor = log.lines().filter(|line| line.contains(r#""target":"slotkeeper::executor""#));
+        assert_eq!(executor.find(|line| line.contains("no leader")), None, "an election is not an executor failure");
         let changes = log_lines(member, "leader changed", 2).await;
         assert!(changes.windows(2).all(|pair| pair[0]["term"].as_u64() < pair[1]["term"].as_u64()), "{changes:?}");
     }
