@@ -11,7 +11,7 @@ use crate::cli::error::{CliError, Exit};
 use crate::cli::settings::Settings;
 use crate::cli::term::prefix::resolve_prefix;
 use crate::client::{Client, ClientError, Cluster};
-use crate::domain::{ClusterName, NodeId, ShardId, normalize_address};
+use crate::domain::{Address, ClusterName, NodeId, ShardId};
 use crate::wire::Problem;
 
 /// A longer problem detail is replaced by the title if the changes are listed separately.
@@ -67,10 +67,9 @@ impl Api {
     /// Resolves a node id, unique id prefix or `host:port`.
     pub fn node(&self, text: &str) -> Result<NodeId, CliError> {
         let nodes = self.call(self.cluster.nodes())?;
-        let address = |host: &str, port: u16| {
-            if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
-        };
-        if let Some(node) = nodes.iter().find(|node| address(node.host.as_str(), node.port) == normalize_address(text))
+        let address = text.parse::<Address>().ok();
+        if let Some(node) =
+            nodes.iter().find(|node| address.as_ref().is_some_and(|at| at.host == node.host && at.port == node.port))
         {
             return Ok(node.id.clone());
         }

@@ -149,10 +149,8 @@ pub async fn fail_action(
     PathParams(path): PathParams<ActionPath>,
     input: ConditionalWrite<Body<FailedRequest>>,
 ) -> Result<Json<RolloutResponse>, ApiError> {
-    let (caller, error) = (
-        input.caller_for(Resource::Plan(path.plan.clone()), None),
-        Cause::new(CauseCode::MoverFailed, input.body.0.error.as_str()),
-    );
+    let caller = input.caller_for(Resource::Plan(path.plan.clone()), None);
+    let error = Cause::new(CauseCode::MoverFailed, input.body.0.error.as_str());
     let op = Op::Fail { cluster: path.cluster.clone(), plan: path.plan.clone(), action: path.action, error };
     app.acknowledge(&caller, path, op).await
 }

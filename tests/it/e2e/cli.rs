@@ -388,6 +388,8 @@ async fn rollouts_are_watched_and_controlled() {
     assert_eq!(cli_json(m, &["rollout", "show", id])["state"], "aborted");
 
     // Plan the remaining moves, roll them back, then plan again and run to completion.
+    let lift_limit = ["shard", "set", "new-1", "--max-slots", "none", "--no-propose"];
+    m.cli_ok(&lift_limit);
     let plan = create_plan(m, &SLOW);
     approve(m, &plan);
     m.cli_ok(&["plan", "start", text(&plan, "id"), "--yes"]);
@@ -397,6 +399,7 @@ async fn rollouts_are_watched_and_controlled() {
     assert_exit(m, &["rollout", "watch", text(&plan, "id")], 7);
     assert_eq!(cli_json(m, &["rollout", "show", text(&plan, "id")])["state"], "rolled_back");
     assert_prints(m, &[&["cluster", "configure"][..], &FAST].concat(), &["slots/s 4000"]);
+    m.cli_ok(&lift_limit);
     let plan = create_plan(m, &[]);
     approve(m, &plan);
     let lines = m.cli_ok(&["plan", "start", text(&plan, "id"), "--yes", "--watch", "-o", "jsonl"]);
