@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::Precondition;
 use crate::domain::{
     ActionId, Cause, ClusterId, ClusterName, ClusterScope, DataLossReport, Digest, DriverKind, Host, Instant, MemberId,
     Node, NodeId, Permission, Plan, PlanId, Policy, Principal, PrincipalName, Role, Shard, ShardId, SlotRange,
@@ -27,6 +28,9 @@ pub struct Command {
     pub reason: Option<String>,
     /// Makes a retry safe.
     pub idempotency: Option<Idempotency>,
+    /// A condition on the operation's cluster, for operations without an `if_match` field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub precondition: Option<Precondition>,
     /// The operation.
     pub op: Op,
 }
@@ -91,6 +95,13 @@ pub enum Op {
         changes: Vec<Change>,
         /// The version that the planner examined, before the changes.
         base: Version,
+    },
+    /// Schedule servers to leave the Redis cluster, because the request that joined them failed.
+    CancelJoin {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The servers, in the order in which they leave.
+        nodes: Vec<Node>,
     },
     /// Record that a node of a discarded plan has left the Redis cluster.
     NodeLeft {
@@ -478,6 +489,7 @@ impl Op {
             Self::CreateCluster { .. } => "cluster.create",
             Self::ConfigureCluster { .. } => "cluster.configure",
             Self::DeleteCluster { .. } => "cluster.delete",
+            Self::CancelJoin { .. } => "node.cancel_join",
             Self::NodeLeft { .. } => "node.leave",
             Self::Change { changes, plan: Some(_), .. } if changes.is_empty() => "plan.propose",
             Self::Change { changes, .. } | Self::Settle { changes, .. } => match changes.as_slice() {
@@ -532,6 +544,7 @@ impl Op {
             | Self::DeleteCluster { name, .. } => Some(name),
             Self::Change { cluster, .. }
             | Self::Settle { cluster, .. }
+            | Self::CancelJoin { cluster, .. }
             | Self::NodeLeft { cluster, .. }
             | Self::Approve { cluster, .. }
             | Self::Reject { cluster, .. }
@@ -590,6 +603,7 @@ impl Op {
             | Self::ReportDataLoss { .. }
             | Self::Complete { .. }
             | Self::Observe { .. }
+            | Self::CancelJoin { .. }
             | Self::NodeLeft { .. }
             | Self::Expire
             | Self::AdvanceWebhook { .. }
