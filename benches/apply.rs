@@ -61,7 +61,14 @@ fn state(shards: usize) -> State {
         let [primary, replica] = ["a", "b"].map(|which| NodeId::new(&format!("node-{number}{which}")).unwrap());
         for id in [&primary, &replica] {
             let host = Host::new(id.as_str()).unwrap();
-            nodes.push(Node { id: id.clone(), host, port: 6379, zone: None, state: NodeState::Active });
+            nodes.push(Node {
+                id: id.clone(),
+                host,
+                port: 6379,
+                zone: None,
+                state: NodeState::Active,
+                announced: None,
+            });
         }
         values.push(Shard { replicas: vec![replica], ..Shard::new(shard(number), primary, Weight::ONE) });
     }

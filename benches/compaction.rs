@@ -45,7 +45,7 @@ fn import(name: &str) -> Command {
         let (first, last) = (number * 16384 / SHARDS, (number + 1) * 16384 / SHARDS - 1);
         table.assign(format!("{first}-{last}").parse().unwrap(), Some(&shard)).unwrap();
         let host = Host::new(&node).unwrap();
-        nodes.push(Node { id: id.clone(), host, port: 6379, zone: None, state: NodeState::Active });
+        nodes.push(Node { id: id.clone(), host, port: 6379, zone: None, state: NodeState::Active, announced: None });
         shards.push(Shard::new(shard, id, Weight::ONE));
     }
     let changes = vec![Change::Import { nodes, shards, table, replaces: None }];

@@ -138,6 +138,7 @@ fn placement(criterion: &mut Criterion) {
         port: u16::try_from(7000 + number / 300).expect("port fits"),
         zone: Some(Zone::new(&format!("zone-{}", number % 300 % 6)).expect("valid")),
         state: NodeState::Active,
+        announced: None,
     };
     let mut nodes: Vec<Node> = (0..3000).map(node).collect();
     let mut order: Vec<usize> = (0..3000).collect();

@@ -288,7 +288,7 @@ fn members(lines: &Lines, is_live: bool) -> Result<(BTreeMap<&NodeId, Member<'_>
             }
         };
         let host = line.host.clone().expect("only noaddr nodes lack a host");
-        let node = Node { id: id.clone(), host, port: line.port, zone: None, state };
+        let node = Node { id: id.clone(), host, port: line.port, zone: None, state, announced: None };
         members.insert(id, Member { node, number: *number, line });
     }
     Ok((members, notes))

@@ -307,6 +307,7 @@ fn topologies() -> impl Strategy<Value = Topology> {
             port: 60_000 + u16::try_from(n).unwrap(),
             zone: None,
             state,
+            announced: None,
         };
         let shards: Vec<TopologyShard> = (0..shard_count)
             .map(|n| TopologyShard {

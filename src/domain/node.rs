@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Invalid, NodeId, Zone};
+use super::{Address, Invalid, NodeId, Zone};
 
 /// A host name or IP address without port or brackets, at most 253 bytes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -78,7 +78,7 @@ pub enum NodeState {
 pub struct Node {
     /// The id, unique in the cluster.
     pub id: NodeId,
-    /// The host that clients connect to.
+    /// The host that the controller connects to. So do clients, unless [`Self::announced`] is set.
     pub host: Host,
     /// Port for clients, 1..=65535.
     pub port: u16,
@@ -86,6 +86,17 @@ pub struct Node {
     pub zone: Option<Zone>,
     /// Desired state.
     pub state: NodeState,
+    /// The address that the server gives to clients, if it differs from `host` and `port`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub announced: Option<Address>,
+}
+
+impl Node {
+    /// Returns the address that clients connect to.
+    #[must_use]
+    pub fn client_address(&self) -> Address {
+        self.announced.clone().unwrap_or_else(|| self.into())
+    }
 }
 
 /// Formats the node as `host:port`, with IPv6 hosts in brackets.

@@ -19,6 +19,13 @@ pub struct Topology {
     pub moving: Vec<Moving>,
 }
 
+impl Topology {
+    /// Returns all nodes, each shard's primary first.
+    pub fn nodes(&self) -> impl Iterator<Item = &Node> {
+        self.shards.iter().flat_map(|shard| std::iter::once(&shard.primary).chain(&shard.replicas))
+    }
+}
+
 /// A shard as clients see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopologyShard {

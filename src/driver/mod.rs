@@ -154,6 +154,10 @@ pub trait Driver: Send + Sync {
         Box::pin(std::future::ready(Ok(())))
     }
 
+    /// Sets the current node addresses, which take precedence over those in [`Job::topology`]. Called before the first
+    /// action of a rollout and whenever an address changes during it.
+    fn set_addresses(&self, _cluster: &ClusterName, _topology: &Topology) {}
+
     /// Drops the connections and other state of the term that has ended.
     fn step_down(&self) {}
 

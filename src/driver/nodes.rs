@@ -1,6 +1,7 @@
 //! Node administration: discovery, inspection and membership changes. See [`super::Driver::nodes`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -9,7 +10,7 @@ use tokio::time::timeout;
 
 use super::Lease;
 use crate::cluster_nodes::{ImportedCluster, View};
-use crate::domain::{Address, ClusterName, NodeId, Route, RouteMethods, ShardId, SlotSet, Topology};
+use crate::domain::{Address, ClusterName, Host, NodeId, Route, RouteMethods, ShardId, SlotSet, Topology};
 
 /// Inspects, adds and removes data nodes. Every call has a timeout and a reply size limit.
 pub trait NodeAdmin: Send + Sync {
@@ -63,6 +64,15 @@ pub trait NodeAdmin: Send + Sync {
         &'a self,
         topology: &'a Topology,
         candidates: &'a [Candidate],
+    ) -> BoxFuture<'a, Result<(), NodesError>>;
+
+    /// Asks `peers` to connect to `node` at the address in `survey`. Does not wait for the result. Idempotent.
+    fn introduce<'a>(
+        &'a self,
+        guard: &'a LeaseGuard,
+        survey: &'a Survey,
+        node: &'a NodeId,
+        peers: &'a [&'a NodeId],
     ) -> BoxFuture<'a, Result<(), NodesError>>;
 
     /// Resets `node` if it is reachable and makes all other nodes forget it. Idempotent.
@@ -124,7 +134,7 @@ pub enum NodesError {
 /// How much a survey reads from each node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Depth {
-    /// Only the cluster view and [`Facts::serves`].
+    /// Only the cluster view, [`Facts::serves`] and [`Facts::endpoints`].
     Views,
     /// The cluster view and all [`Facts`].
     Full,
@@ -190,6 +200,8 @@ pub struct Facts {
     pub cluster: bool,
     /// Whether `cluster_state` is `ok`, if known. Read at every [`Depth`].
     pub serves: Option<bool>,
+    /// The server's addresses, if known. Read at every [`Depth`].
+    pub endpoints: Option<Endpoints>,
     /// Whether the server is loading its data from disk.
     pub loading: bool,
     /// The number of keys in all databases.
@@ -223,6 +235,19 @@ pub struct Facts {
     pub acl_hidden: bool,
     /// The settings and `INFO` fields that could not be read.
     pub unknown: Vec<&'static str>,
+}
+
+/// The addresses at which clients and peers reach a server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Endpoints {
+    /// The address that clients should use, or `None` if the server's settings could not be read.
+    pub preferred: Option<Address>,
+    /// The hosts that are current if a peer's `CLUSTER NODES` lists them for this server.
+    pub hosts: Vec<Host>,
+    /// The announced IP address, or else the one that the controller connected to.
+    pub bus_ip: IpAddr,
+    /// The cluster bus port, if reported.
+    pub bus_port: Option<u16>,
 }
 
 /// A server's persistence level, from weakest to strongest.

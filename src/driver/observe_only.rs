@@ -91,6 +91,16 @@ impl<T: ObserveOnlyDriver> NodeAdmin for T {
         unreachable!("unexpected wait_until_serving")
     }
 
+    fn introduce<'a>(
+        &'a self,
+        _: &'a LeaseGuard,
+        _: &'a Survey,
+        _: &'a NodeId,
+        _: &'a [&'a NodeId],
+    ) -> BoxFuture<'a, Result<(), NodesError>> {
+        unreachable!("unexpected introduce")
+    }
+
     fn forget<'a>(
         &'a self,
         _: &'a LeaseGuard,

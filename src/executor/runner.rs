@@ -32,6 +32,10 @@ const VERIFICATIONS_MAX: u32 = 13;
 const FENCE_REPORT_AFTER: Duration = Duration::from_secs(2);
 const FENCE_REPORT_ATTEMPTS: u32 = 3;
 const FENCE_RETRY_MS_MAX: u64 = 2_000;
+/// How long failures do not count after an address change. Peers keep a restarted primary marked as failed for twice
+/// the `cluster-node-timeout`, which is 30 s by default.
+const REJOIN_MS: u64 = 60_000;
+const REJOIN_RETRY_MS: u64 = 1_000;
 
 /// What to wait for before the next step.
 enum WaitFor {
@@ -62,6 +66,10 @@ pub struct RolloutRunner {
     /// Whether the driver has fenced the leaders of earlier terms.
     fenced: bool,
     fence_attempts: u32,
+    /// The cluster state whose node addresses the driver has.
+    addresses: Option<Arc<Cluster>>,
+    /// When the grace period after the last address change ends.
+    rejoin_until_ms: u64,
 }
 
 impl RolloutRunner {
@@ -81,6 +89,8 @@ impl RolloutRunner {
             progress: ProgressReporter::default(),
             fenced: false,
             fence_attempts: 0,
+            addresses: None,
+            rejoin_until_ms: 0,
         }
     }
 
@@ -102,6 +112,7 @@ impl RolloutRunner {
             let Some(driver) = self.drivers.get(&cluster.driver).cloned() else {
                 return self.block_without_driver(&cluster, record).await;
             };
+            self.update_addresses(&cluster, driver.as_ref(), &mut local);
             if driver.is_executor_driven() && !self.fenced && needs_fence(record) {
                 match driver.fence(&self.cluster, &cluster.topology(), &self.controller.lease(self.term)).await {
                     Ok(()) => self.fenced = true,
@@ -159,6 +170,26 @@ impl RolloutRunner {
                 () = self.wait(wait_for, &cluster, &mut applied) => {}
             }
         }
+    }
+
+    /// Passes the node addresses to the driver, and starts the grace period if one has changed.
+    fn update_addresses(&mut self, cluster: &Arc<Cluster>, driver: &dyn Driver, local: &mut LocalProgress) {
+        if self.addresses.as_ref().is_some_and(|previous| previous.nodes.is_same(&cluster.nodes)) {
+            return;
+        }
+        driver.set_addresses(&self.cluster, &cluster.topology());
+        let Some(previous) = self.addresses.replace(Arc::clone(cluster)) else { return };
+        let mut kept = previous.nodes.values().map(|old| &old.value).filter(|old| cluster.nodes.contains_key(&old.id));
+        if kept.any(|old| cluster.nodes.at(&old.host, old.port) != Some(&old.id)) {
+            self.rejoin_until_ms = self.now_ms() + REJOIN_MS;
+            local.retries.clear();
+            local.incomplete.clear();
+        }
+    }
+
+    /// Returns whether a node may still be rejoining at a new address. An abort or a rollback does not wait for that.
+    fn is_rejoining(&self) -> bool {
+        self.now_ms() < self.rejoin_until_ms && !self.progress.is_ending()
     }
 
     /// Must run after results are recorded and before scheduling. The scheduler then never sees an action's result
@@ -243,6 +274,10 @@ impl RolloutRunner {
         };
         let cause = |code| error.reason().to_cause(code).for_action(id);
         let message = match &error {
+            DriverError::Retry(_) | DriverError::Failed(_) | DriverError::Incomplete(_) if self.is_rejoining() => {
+                local.retry_at(id, self.now_ms() + REJOIN_RETRY_MS);
+                "action failed after an address change; retrying"
+            }
             DriverError::Retry(_) => {
                 local.retry_later(id, cause(CauseCode::ActionFailed), self.now_ms());
                 "action failed with a transient error"
@@ -348,6 +383,9 @@ impl RolloutRunner {
             (driver.verify(&topology).await, VERIFICATIONS_MAX, VERIFY_RETRY_MS)
         };
         let Err(error) = result else { return Verification::Passed };
+        if self.is_rejoining() {
+            return Verification::RetryAfter(REJOIN_RETRY_MS);
+        }
         if matches!(error, DriverError::Retry(_)) && self.verifications < retries_max {
             self.verifications += 1;
             warn!(cluster = %self.cluster, %error, "nodes do not match the slot table yet; retrying");

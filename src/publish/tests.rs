@@ -174,6 +174,7 @@ fn mutate(before: &Topology, rng: &mut Rng) -> Topology {
                 port: 7000,
                 zone: None,
                 state: NodeState::Active,
+                announced: None,
             };
             let shard = TopologyShard {
                 id: id.clone(),

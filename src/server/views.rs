@@ -48,10 +48,20 @@ pub fn version_after(receipt: Option<&Receipt>, cluster: &Cluster) -> Version {
 /// Returns `None` if the node does not exist.
 pub fn node(cluster: &Cluster, id: &NodeId) -> Option<NodeView> {
     let Versioned { revision, value } = &**cluster.nodes.get(id)?;
-    let Node { id, host, port, zone, state } = value.clone();
+    let Node { id, host, port, zone, state, announced } = value.clone();
     let shard = &cluster.shard_of(&id).expect("every node belongs to a shard").value;
     let role = if shard.primary == id { NodeRole::Primary } else { NodeRole::Replica };
-    Some(NodeView { id, host, port, zone, state, shard: shard.id.clone(), role, revision: Revision(*revision) })
+    Some(NodeView {
+        id,
+        host,
+        port,
+        announced,
+        zone,
+        state,
+        shard: shard.id.clone(),
+        role,
+        revision: Revision(*revision),
+    })
 }
 
 /// Returns `None` if the shard does not exist.

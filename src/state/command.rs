@@ -6,9 +6,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::domain::{
-    ActionId, Cause, ClusterId, ClusterName, ClusterScope, DataLossReport, Digest, DriverKind, Host, Instant, MemberId,
-    Node, NodeId, Permission, Plan, PlanId, Policy, Principal, PrincipalName, Role, Shard, ShardId, SlotRange,
-    SlotTable, TokenId, Version, Weight, Zone, double_option,
+    ActionId, Address, Cause, ClusterId, ClusterName, ClusterScope, DataLossReport, Digest, DriverKind, Host, Instant,
+    MemberId, Node, NodeId, Permission, Plan, PlanId, Policy, Principal, PrincipalName, Role, Shard, ShardId,
+    SlotRange, SlotTable, TokenId, Version, Weight, Zone, double_option,
 };
 
 /// The command version that this build writes. The behavior of a released version must never change.
@@ -233,6 +233,13 @@ pub enum Op {
         /// The failovers, at most one per shard.
         failovers: Vec<Failover>,
     },
+    /// Record the addresses at which the leader found data nodes. Nodes may exchange addresses.
+    ObserveAddresses {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The nodes that changed.
+        addresses: Vec<ObservedAddress>,
+    },
     /// Expire plans and idempotency keys. Submitted by the leader.
     Expire,
     /// Record a membership change. Raft's own membership entries perform the change.
@@ -296,6 +303,19 @@ pub struct Failover {
     pub from: NodeId,
     /// The promoted replica.
     pub to: NodeId,
+}
+
+/// The current addresses of a data node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ObservedAddress {
+    /// The node id.
+    pub node: NodeId,
+    /// The node's revision before the survey. A later change by an operator takes precedence.
+    pub revision: u64,
+    /// The address that the controller connects to.
+    pub address: Address,
+    /// The address for clients, if it differs.
+    pub announced: Option<Address>,
 }
 
 /// A change to the membership of the Raft group.
@@ -504,6 +524,7 @@ impl Op {
             Self::ReportDataLoss { .. } => "rollout.data_loss",
             Self::Complete { .. } => "rollout.complete",
             Self::Observe { .. } => "cluster.observe",
+            Self::ObserveAddresses { .. } => "node.observe",
             Self::Expire => "expire",
             Self::Member { change } => match change {
                 MemberChange::Add { .. } => "member.add",
@@ -547,6 +568,7 @@ impl Op {
             | Self::ReportDataLoss { cluster, .. }
             | Self::Block { cluster, .. }
             | Self::Complete { cluster, .. }
+            | Self::ObserveAddresses { cluster, .. }
             | Self::Observe { cluster, .. } => Some(cluster),
             Self::InTerm { what, .. } => what.cluster(),
             Self::Expire
@@ -590,6 +612,7 @@ impl Op {
             | Self::ReportDataLoss { .. }
             | Self::Complete { .. }
             | Self::Observe { .. }
+            | Self::ObserveAddresses { .. }
             | Self::NodeLeft { .. }
             | Self::Expire
             | Self::AdvanceWebhook { .. }

@@ -41,7 +41,7 @@ pub(crate) fn import(cluster: &str, shards: &[(&str, &str)]) -> Op {
             table.assign(id(range), Some(&shard)).unwrap();
         }
         let host = Host::new("127.0.0.1").unwrap();
-        nodes.push(Node { id: node.clone(), host, port, zone: None, state: NodeState::Active });
+        nodes.push(Node { id: node.clone(), host, port, zone: None, state: NodeState::Active, announced: None });
         values.push(Shard::new(shard, node, Weight::ONE));
     }
     let changes = vec![Change::Import { nodes, shards: values, table, replaces: None }];

@@ -24,9 +24,9 @@ pub struct DriftView {
 /// A difference between the data nodes and the slot table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DriftItem {
-    /// One of `cluster-down`, `marked-failed`, `uncovered`, `two-owners`, `foreign-claim`, `open-slot`, `unreachable`,
-    /// `open-at-replica`, `other-node`, `failover`, `replica-elsewhere`, `unknown-node`, `missing-node` or
-    /// `disagreement`.
+    /// One of `stale-address`, `cluster-down`, `marked-failed`, `uncovered`, `two-owners`, `foreign-claim`,
+    /// `open-slot`, `unreachable`, `open-at-replica`, `other-node`, `failover`, `replica-elsewhere`, `unknown-node`,
+    /// `missing-node` or `disagreement`.
     pub kind: String,
     /// Affected node, if any.
     #[schema(value_type = Option<schema::Name>)]

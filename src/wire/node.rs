@@ -24,11 +24,15 @@ pub struct NodeView {
     /// Node ID.
     #[schema(value_type = schema::Name)]
     pub id: NodeId,
-    /// Host name or IP address that clients connect to.
+    /// Host name or IP address that the controller connects to. So do clients, unless `announced` is present.
     #[schema(value_type = schema::HostText)]
     pub host: Host,
     /// Client port.
     pub port: u16,
+    /// The `HOST:PORT` that the server announces to clients, if it differs. The topology contains this address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub announced: Option<Address>,
     /// Failure domain.
     #[schema(value_type = Option<schema::Name>)]
     pub zone: Option<Zone>,
@@ -225,7 +229,7 @@ impl NodeSpec {
     #[must_use]
     pub fn node(&self, id: NodeId) -> Node {
         let (host, port, zone) = (self.host.clone(), self.port.get(), self.zone.clone());
-        Node { id, host, port, zone, state: NodeState::Active }
+        Node { id, host, port, zone, state: NodeState::Active, announced: None }
     }
 }
 

@@ -88,6 +88,7 @@ pub struct PlanExplainView {
 
 impl From<&Node> for NodeAddress {
     fn from(node: &Node) -> Self {
-        Self { id: node.id.clone(), host: node.host.clone(), port: node.port, zone: node.zone.clone() }
+        let address = node.client_address();
+        Self { id: node.id.clone(), host: address.host, port: address.port, zone: node.zone.clone() }
     }
 }

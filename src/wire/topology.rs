@@ -186,10 +186,11 @@ impl TryFrom<TopologyBody> for Topology {
 
 impl From<&Node> for TopologyNodeBody {
     fn from(node: &Node) -> Self {
+        let address = node.client_address();
         Self {
             id: node.id.to_string(),
-            host: node.host.to_string(),
-            port: node.port,
+            host: address.host.to_string(),
+            port: address.port,
             zone: node.zone.as_ref().map(Zone::to_string),
         }
     }
@@ -274,6 +275,7 @@ fn parse_node(body: TopologyNodeBody) -> Result<Node, Invalid> {
         port: body.port,
         zone: body.zone.map(Zone::try_from).transpose()?,
         state: NodeState::Active,
+        announced: None,
     })
 }
 

@@ -143,7 +143,7 @@ fn import_three_shards() -> Change {
 
 fn node(shard: &str, port: u16) -> Node {
     let host = Host::new("10.0.0.1").unwrap();
-    Node { id: id(&format!("node-{shard}")), host, port, zone: None, state: NodeState::Active }
+    Node { id: id(&format!("node-{shard}")), host, port, zone: None, state: NodeState::Active, announced: None }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,13 +1,78 @@
-//! Verifies that a node's new address leads to the same server.
+//! Follows nodes to new addresses, and verifies the addresses that operators set.
+
+use std::sync::Arc;
 
 use futures::future::join;
+use tracing::info;
 
-use crate::controller::{Caller, Change, Cluster, Controller};
+use super::survey::NodeInspector;
+use crate::controller::{Caller, Change, Cluster, ControlError, Controller, Op};
 use crate::domain::{ClusterName, Node, Permission};
-use crate::driver::NodeAdmin;
-use crate::driver::nodes::Depth;
+use crate::driver::nodes::{Depth, Survey};
+use crate::driver::{LeaseGuard, NodeAdmin, drift};
+use crate::raft::off_thread;
+use crate::state::ObservedAddress;
 
 impl Controller {
+    /// Commits the address changes that `survey` of `cluster` reveals, after querying each node at its new address.
+    pub(super) async fn follow_addresses(
+        &self,
+        term: u64,
+        nodes: &dyn NodeAdmin,
+        cluster: &Cluster,
+        survey: Survey,
+    ) -> Result<(), ControlError> {
+        let topology = Arc::new(cluster.topology());
+        let recorded = Arc::clone(&topology);
+        let compared = off_thread(move || (drift::relocate(&recorded, &survey), survey));
+        // The tasks are only cancelled at shutdown.
+        let Ok((relocated, mut survey)) = compared.await else { return Ok(()) };
+        if let Some(relocated) = relocated {
+            survey = nodes.survey(&relocated, Depth::Views).await;
+        }
+        let updates = off_thread(move || drift::address_updates(&topology, &survey)).await.unwrap_or_default();
+        if updates.is_empty() {
+            return Ok(());
+        }
+        let observed = |node: &Node| ObservedAddress {
+            node: node.id.clone(),
+            revision: cluster.nodes[&node.id].revision,
+            address: node.into(),
+            announced: node.announced.clone(),
+        };
+        let op =
+            Op::ObserveAddresses { cluster: cluster.name.clone(), addresses: updates.iter().map(observed).collect() };
+        self.submit_in(term, &Caller::system("observer"), Op::InTerm { term, what: Box::new(op) }).await?;
+        for node in updates {
+            let published = node.client_address();
+            info!(cluster = %cluster.name, node = %node.id, address = %node, %published, "recorded address change");
+        }
+        Ok(())
+    }
+
+    /// Introduces nodes to the peers that lost their address. A repair plan cannot start during a rollout, and the
+    /// rollout cannot end while its nodes are disconnected.
+    pub(super) async fn reconnect_during_rollout(
+        &self,
+        term: u64,
+        inspector: &NodeInspector,
+        cluster: &Cluster,
+        survey: &Survey,
+    ) -> Result<(), ControlError> {
+        if cluster.active_plan().and_then(|record| record.rollout.as_ref()).is_none_or(|rollout| rollout.restored) {
+            return Ok(());
+        }
+        let (topology, guard) =
+            (cluster.topology(), LeaseGuard { cluster: cluster.name.clone(), lease: self.lease(term) });
+        guard.confirm().await?;
+        inspector.fence(&guard, &topology).await?;
+        for (node, peers) in drift::misaddressed(&topology, survey) {
+            inspector.nodes().introduce(&guard, survey, node, &peers).await?;
+            info!(cluster = %cluster.name, %node, peers = peers.len(), "introduced a node at its current address");
+        }
+        Ok(())
+    }
+
     /// Marks an address change as verified if the driver finds the same server at the new address. The state machine
     /// decides whether the change needs this.
     pub(in crate::controller) async fn verify_address(&self, caller: &Caller, name: &ClusterName, change: &mut Change) {

@@ -1,4 +1,4 @@
-//! Monitors the nodes from the leader. Failovers within a shard are committed; all other drift is only reported.
+//! Monitors the nodes from the leader. Failovers and address changes are committed; other drift is only reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::PoisonError;
@@ -30,10 +30,10 @@ pub(in crate::controller) struct DriftTracker {
 }
 
 impl Controller {
-    /// Surveys a cluster once as the leader of `term`, logs drift and commits failovers.
+    /// Surveys a cluster once as the leader of `term`, logs drift and commits failovers and address changes.
     ///
     /// # Errors
-    /// Fails if a failover cannot be committed because the group is unavailable.
+    /// Fails if a change cannot be committed because the group is unavailable.
     pub async fn observe(&self, term: u64, cluster: &ClusterName) -> Result<(), ControlError> {
         let Ok(before) = self.cluster(cluster) else { return Ok(()) };
         let Some(inspector) = self.inspector(before.driver).filter(|_| !before.shards.is_empty()) else {
@@ -48,10 +48,10 @@ impl Controller {
         let health = survey.nodes.iter().map(|(id, node)| (id.clone(), node.report.is_ok())).collect();
         let compared = off_thread(move || {
             let drift = drift::drift(&topology, &survey, &expected_changes);
-            (drift, drift::failovers(&topology, &survey, &expected_changes))
+            (drift, drift::failovers(&topology, &survey, &expected_changes), survey)
         });
         // The task is only cancelled at shutdown.
-        let Ok((drift, failovers)) = compared.await else { return Ok(()) };
+        let Ok((drift, failovers, survey)) = compared.await else { return Ok(()) };
         self.record_survey(cluster, &drift, health);
         let failovers: Vec<Failover> = failovers
             .into_iter()
@@ -70,7 +70,12 @@ impl Controller {
                 Err(error) => return Err(error),
             }
         }
-        Ok(())
+        if drift.iter().any(|drift| drift.kind == DriftKind::StaleAddress)
+            && let Err(error) = self.reconnect_during_rollout(term, &inspector, &after, &survey).await
+        {
+            warn!(%cluster, %error, "could not reconnect the nodes; retrying");
+        }
+        self.follow_addresses(term, inspector.nodes(), &before, survey).await
     }
 
     /// Counts the persistent drift items by cluster and kind. Only the leader has any.

@@ -89,7 +89,7 @@ fn admin() -> Caller {
 
 fn node(name: &str, port: u16) -> Node {
     let host = Host::new("10.0.0.1").unwrap();
-    Node { id: id(name), host, port, zone: None, state: NodeState::Active }
+    Node { id: id(name), host, port, zone: None, state: NodeState::Active, announced: None }
 }
 
 fn add(shard: &str, port: u16) -> Change {

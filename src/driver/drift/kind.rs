@@ -5,6 +5,8 @@ use super::hints;
 /// The kinds of drift, most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum DriftKind {
+    /// Peers cannot reach a running node because they have an outdated address for it, or none.
+    StaleAddress,
     /// Primaries reply to clients with `CLUSTERDOWN`.
     ClusterDown,
     /// A reachable node is marked as failed.
@@ -40,6 +42,7 @@ impl DriftKind {
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
+            Self::StaleAddress => "stale-address",
             Self::ClusterDown => "cluster-down",
             Self::MarkedFailed => "marked-failed",
             Self::Uncovered => "uncovered",
@@ -60,6 +63,9 @@ impl DriftKind {
     /// Returns the default hint.
     pub(super) const fn hint(self) -> &'static str {
         match self {
+            Self::StaleAddress => {
+                "run `plan create --repair`, which reconnects the nodes; during a rollout, the leader reconnects them"
+            }
             Self::ClusterDown => {
                 "wait for gossip to converge; if this persists, check CLUSTER INFO and the logs of those nodes"
             }

@@ -1,8 +1,9 @@
-//! Detects drift: differences between the recorded topology and a survey of the nodes. Performs no I/O. Only the result
-//! of [`failovers`] is applied to the topology automatically.
+//! Detects drift: differences between the recorded topology and a survey of the nodes. Performs no I/O. Only the results
+//! of [`failovers`] and [`address_updates`] are applied to the topology automatically.
 //!
 //! A reachable node is the authority on its own slots. For other nodes, the majority of the primaries decides.
 
+mod addresses;
 mod claims;
 pub(super) mod hints;
 mod index;
@@ -15,6 +16,7 @@ use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
+pub use self::addresses::{address_updates, misaddressed, relocate};
 use self::index::SurveyIndex;
 pub use self::kind::DriftKind;
 pub(super) use self::members::{has_expected_id, live_shards, members};
@@ -91,6 +93,7 @@ pub fn drift(topology: &Topology, survey: &Survey, expected_changes: &ExpectedCh
     found.extend(open::on_primaries(&index, expected_changes));
     found.extend(open::on_replicas(&index, expected_changes));
     found.extend(unreachable_nodes(&index));
+    found.extend(addresses::stale_addresses(&index));
     found.extend(roles(&index, expected_changes));
     found.extend(membership(&index, expected_changes));
     found.extend(owners::disagreement(&index, expected_changes));
@@ -205,8 +208,9 @@ fn unreachable_nodes(index: &SurveyIndex<'_>) -> Vec<Drift> {
         } else if let Some(Address { host, port }) = peers.first().and_then(|peer| index.moved(id, peer)) {
             let peers = index.names(&peers);
             drift.hint = format!(
-                "the node is connected to {peers} at another address; if it moved, run `node set {} --host {host} \
-                 --port {port}`; otherwise check the controller's access to it",
+                "the node is connected to {peers} at another address, which the leader records once it can reach the \
+                 node there; if this persists, check allow_networks in [redis] and the controller's access to the \
+                 node, or, if it moved, run `node set {} --host {host} --port {port}`",
                 node.address
             )
             .into();
@@ -221,6 +225,10 @@ fn unreachable_nodes(index: &SurveyIndex<'_>) -> Vec<Drift> {
                 .into(),
                 NodesError::Loading(_) => "the node is running; wait until it has loaded its data".into(),
                 NodesError::Denied(_) => "the node is running; check the controller's password and ACL user".into(),
+                // Without a majority of the primaries, the nodes may all have moved.
+                _ if 2 * index.primaries().count() < index.topology.shards.len() => {
+                    format!("{}; if it moved, run `node set ADDRESS --host HOST --port PORT`", kind.hint()).into()
+                }
                 NodesError::Refused(_) | NodesError::Unavailable(_) => kind.hint().into(),
             };
         }
@@ -349,7 +357,7 @@ fn membership(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Ve
 fn down(index: &SurveyIndex<'_>, found: &[Drift]) -> Vec<Drift> {
     let is_primary = |node: &NodeId| index.topology.shards.iter().any(|shard| shard.primary.id == *node);
     let explains = |drift: &Drift| match drift.kind {
-        DriftKind::Uncovered | DriftKind::TwoOwners => true,
+        DriftKind::Uncovered | DriftKind::TwoOwners | DriftKind::StaleAddress => true,
         kind => is_node_absent(kind) && drift.node.as_ref().is_some_and(is_primary),
     };
     let mut failed: BTreeMap<&NodeId, Vec<&NodeId>> = BTreeMap::new();
@@ -359,6 +367,11 @@ fn down(index: &SurveyIndex<'_>, found: &[Drift]) -> Vec<Drift> {
                 failed.entry(node).or_default().push(observer);
             }
         }
+    }
+    for node in
+        found.iter().filter(|drift| drift.kind == DriftKind::StaleAddress).filter_map(|drift| drift.node.as_ref())
+    {
+        failed.remove(node);
     }
     let mut drifts: Vec<Drift> = Vec::new();
     for (node, peers) in failed {

@@ -50,6 +50,7 @@ pub(crate) fn for_connection_error(error: &ConnectionError) -> Hint {
             Hint::fix("change allow_networks in [redis], or the node's address with `node set`")
         }
         ConnectionError::Server { reply, .. } => for_error_reply(reply, "this controller"),
+        ConnectionError::OtherNode { .. } => abort_and_reimport(),
         ConnectionError::SteppedDown => Hint::default(),
     }
 }

@@ -290,6 +290,10 @@ impl Driver for Redis {
         Box::pin(fence::fence(&self.pool, cluster, topology, lease))
     }
 
+    fn set_addresses(&self, cluster: &ClusterName, topology: &Topology) {
+        self.pool.set_addresses(cluster, topology);
+    }
+
     fn step_down(&self) {
         self.pool.step_down();
     }

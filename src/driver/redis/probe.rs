@@ -345,12 +345,13 @@ pub async fn probe_primary(
         let conn = pool.shared_at(cluster, &node.host, node.port).await?;
         let probe = NodeProbe::fetch(&conn, node, slots).await?;
         if probe.id != node.id {
-            let reason = format!("{node} has an unexpected node id: expected {}, found {}", node.id, probe.id);
-            return Err(NodeError::Permanent(Reason::new(reason, hints::abort_and_reimport())));
+            let (address, expected) = (node.to_string(), node.id.clone());
+            return Err(ConnectionError::OtherNode { address, expected, found: probe.id }.into());
         }
         Ok(probe)
     };
     let probe_and_record = async |node: &Node| {
+        let node = &cluster.map_or_else(|| node.clone(), |cluster| pool.locate(cluster, node));
         let probe = probe_node(node).await;
         if !matches!(probe, Err(NodeError::Permanent(_))) {
             pool.record_probe(node, probe.is_ok());

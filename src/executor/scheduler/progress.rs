@@ -149,6 +149,11 @@ impl LocalProgress {
         }
     }
 
+    /// Schedules a retry and resets the count of failed attempts.
+    pub fn retry_at(&mut self, id: ActionId, not_before_ms: u64) {
+        self.retries.insert(id, Backoff { attempts: 0, not_before_ms });
+    }
+
     /// Schedules a retry of a partly applied action. These retries are unlimited.
     pub fn mark_incomplete(&mut self, id: ActionId, cause: Cause, now_ms: u64) {
         self.incomplete.insert(id, cause);

@@ -27,6 +27,7 @@ impl Cluster {
             port: u16::try_from(7000 + number).unwrap(),
             zone: zone.map(|zone| Zone::new(zone).unwrap()),
             state: NodeState::Active,
+            announced: None,
         };
         let shard = |(number, members): (usize, &&[usize])| {
             let name = ShardId::new(&format!("s{number}")).unwrap();

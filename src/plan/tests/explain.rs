@@ -377,6 +377,7 @@ fn explains_placement_and_its_bound() {
         port: 1,
         zone: Some(crate::domain::Zone::new(zone).unwrap()),
         state: crate::domain::NodeState::Active,
+        announced: None,
     };
     let nodes = [
         place_of("s-0000", "h1", "a"),

@@ -104,7 +104,7 @@ fn authorize_addresses(cluster: &Cluster, context: &Context<'_>, changes: &[Chan
             let mut actions = cluster.open_plan().into_iter().flat_map(|open| &open.plan.body.actions);
             !cluster.undo.added.contains_key(node) && actions.any(|action| action.kind.target() == Some(shard))
         };
-        if moves && (cluster.table.count_of(shard) > 0 || is_target()) {
+        if moves && (cluster.table.count_of(shard) > 0 || cluster.active.is_some() || is_target()) {
             let action = format!(
                 "change the address of node {node}: its shard serves or is about to serve slots, and the driver could \
                  not verify that the new address is the same server; propose a plan that adds the new address and \
@@ -121,7 +121,11 @@ fn apply_changes(cluster: &mut Cluster, changes: &[Change]) -> Result<ChangeLog,
     if changes.is_empty() {
         return Ok(log);
     }
-    cluster.ensure_no_rollout()?;
+    // Plans name nodes by id, and a driver that observes its nodes checks the id at each address.
+    let sets_addresses = changes.iter().all(|change| matches!(change, Change::SetNode { zone: None, .. }));
+    if !sets_addresses || !cluster.driver.capabilities().observes_nodes {
+        cluster.ensure_no_rollout()?;
+    }
     let mut before = cluster.clone();
     for change in changes {
         match change {

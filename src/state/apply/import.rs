@@ -28,7 +28,10 @@ pub(super) fn import(
         if !addresses.insert((&node.host, node.port)) {
             return Err(Rejection::Exists { what: "address".to_owned(), id: node.to_string() });
         }
-        if cluster.nodes.insert(Versioned::above(cluster.revision_high, node.clone())) {
+        // Clients keep the announced address until the leader has read it again.
+        let old = before.0.at(&node.host, node.port).filter(|id| **id == node.id);
+        let announced = old.and_then(|id| before.0[id].value.announced.clone());
+        if cluster.nodes.insert(Versioned::above(cluster.revision_high, Node { announced, ..node.clone() })) {
             return Err(Rejection::Exists { what: "node".to_owned(), id: node.id.to_string() });
         }
     }

@@ -175,6 +175,9 @@ impl State {
             Op::Observe { cluster, failovers } => {
                 self.update_cluster(context, cluster, |cluster| observe::observe(cluster, context.now, failovers))
             }
+            Op::ObserveAddresses { cluster, addresses } => {
+                self.update_cluster(context, cluster, |cluster| observe::addresses(cluster, context, addresses))
+            }
             Op::Expire => Ok(self.expire(context)),
             Op::Member { change } => self.change_members(change),
             Op::Note { what } => Ok(members::note(what)),

@@ -74,6 +74,10 @@ pub(super) fn set(
         value.zone.clone_from(zone);
     }
     check_address(cluster, id, &value.host, value.port)?;
+    if (&value.host, value.port) != (&current.value.host, current.value.port) {
+        // The leader reads it again from the server at the new address.
+        value.announced = None;
+    }
     log.audit.push(AuditEvent::NodeUpdated { node: id.clone(), address: (&value).into(), zone: value.zone.clone() });
     let revision = cluster.nodes.set(value);
     let shard = cluster.shard_of(id).map(|shard| shard.value.id.clone());

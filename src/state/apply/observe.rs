@@ -1,21 +1,20 @@
-//! Recording failovers that the data nodes performed on their own.
+//! Recording failovers and address changes that happened without a plan.
 
 use std::collections::BTreeSet;
 
-use super::Outcome;
 use super::effect::promote;
-use super::nodes::set_node_state;
-use crate::domain::{Instant, NodeId, NodeState, Rejection, ShardState};
-use crate::state::{AuditEvent, Cluster, Failover};
+use super::nodes::{check_port, set_node_state};
+use super::{Context, Outcome, check_revision, rollout};
+use crate::domain::{
+    ActionState, Address, CauseCode, Instant, Node, NodeId, NodeState, Rejection, RolloutState, ShardState,
+};
+use crate::state::{AuditEvent, Cluster, Failover, ObservedAddress, SteerVerb};
 
 /// Applies all `failovers` atomically in one epoch and skips those that are already recorded.
 ///
 /// Fails if an in-flight action changes the role of an affected node. In-flight slot moves do not prevent a failover.
 pub(super) fn observe(cluster: &mut Cluster, now: Instant, failovers: &[Failover]) -> Result<Outcome, Rejection> {
-    if !cluster.driver.capabilities().observes_nodes {
-        let reason = format!("driver {} does not support observing nodes", cluster.driver.as_str());
-        return Err(Rejection::conflict(reason));
-    }
+    check_observable(cluster)?;
     let mut audit = Vec::new();
     let mut shards = BTreeSet::new();
     for Failover { shard: id, from, to } in failovers {
@@ -45,6 +44,66 @@ pub(super) fn observe(cluster: &mut Cluster, now: Instant, failovers: &[Failover
     }
     let subject = if let [failover] = failovers { Some(failover.shard.to_string()) } else { None };
     Ok(Outcome { subject, audit, ..Outcome::default() })
+}
+
+/// Applies all `addresses` atomically in one epoch. Fails if a node has changed since it was surveyed.
+pub(super) fn addresses(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    addresses: &[ObservedAddress],
+) -> Result<Outcome, Rejection> {
+    check_observable(cluster)?;
+    let mut audit = Vec::new();
+    for ObservedAddress { node: id, revision, address, announced } in addresses {
+        let current = cluster.nodes.get(id).ok_or_else(|| Rejection::not_found("node", id))?;
+        check_revision("node", id, current.revision, Some(*revision))?;
+        check_port(id, address.port)?;
+        let old = &current.value;
+        let new = Node { host: address.host.clone(), port: address.port, announced: announced.clone(), ..old.clone() };
+        if Address::from(old) != *address {
+            audit.push(AuditEvent::NodeMoved { node: id.clone(), from: old.into(), to: address.clone() });
+        }
+        if old.announced != new.announced {
+            audit.push(AuditEvent::NodeAnnounced { node: id.clone(), address: new.client_address() });
+        }
+        cluster.nodes.set(new);
+    }
+    let mut taken = BTreeSet::new();
+    if let Some(node) = cluster.nodes.values().find(|node| !taken.insert(Address::from(&node.value))) {
+        return Err(Rejection::Exists { what: "address".to_owned(), id: node.value.to_string() });
+    }
+    let has_moved = audit.iter().any(|event| matches!(event, AuditEvent::NodeMoved { .. }));
+    let retry = if has_moved { retry_rollout(cluster, context)? } else { Outcome::default() };
+    audit.extend(retry.audit);
+    let subject = if let [observed] = addresses { Some(observed.node.to_string()) } else { None };
+    Ok(Outcome { subject, audit, events: retry.events, ..Outcome::default() })
+}
+
+/// Retries what may have failed because a node was unreachable. A pause, a restore and data loss still need an operator.
+fn retry_rollout(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
+    use CauseCode::{ActionFailed, ActionIncomplete, FencingFailed, VerificationFailed};
+    let active = cluster.active_plan().and_then(|record| record.rollout.as_ref());
+    let Some(active) = active.filter(|active| !active.restored && active.data_loss.unacknowledged().is_empty()) else {
+        return Ok(Outcome::default());
+    };
+    let (plan, has_failures) = (active.plan.clone(), active.in_state(&[ActionState::Failed]).next().is_some());
+    match (active.state, active.cause.as_ref().map(|cause| cause.code)) {
+        (RolloutState::Blocked, Some(ActionFailed | ActionIncomplete | FencingFailed | VerificationFailed)) => {
+            rollout::steer(cluster, context, &plan, SteerVerb::Resume, &BTreeSet::new())
+        }
+        (RolloutState::Running, _) if has_failures => {
+            rollout::active_rollout_mut(cluster, &plan)?.actions.forget_failed();
+            Ok(rollout::rollout_outcome(cluster, &plan, Vec::new()))
+        }
+        _ => Ok(Outcome::default()),
+    }
+}
+
+fn check_observable(cluster: &Cluster) -> Result<(), Rejection> {
+    if cluster.driver.capabilities().observes_nodes {
+        return Ok(());
+    }
+    Err(Rejection::conflict(format!("driver {} does not support observing nodes", cluster.driver.as_str())))
 }
 
 /// Clears the lost flag of a node that became primary. The node is set to draining if its shard is being drained.

@@ -71,6 +71,7 @@ fn scale_out_completes_with_flip_and_manual_drivers() {
             port: 7002,
             zone: None,
             state: NodeState::Active,
+            announced: None,
         };
         let place = Place::NewShard { shard: id("c"), weight: Weight::ONE };
         let changes = vec![Change::AddNode { node, place }];
@@ -173,7 +174,7 @@ fn import_adopts_a_leaving_node() {
     fixture.accept(import("main", &[("a", "0-16383")]));
     let cluster = |fixture: &Fixture| Cluster::clone(fixture.state.clusters.values().next().unwrap());
     let host = Host::new("127.0.0.1").unwrap();
-    let node = Node { id: id("node-c"), host, port: 7002, zone: None, state: NodeState::Active };
+    let node = Node { id: id("node-c"), host, port: 7002, zone: None, state: NodeState::Active, announced: None };
     let changes = vec![Change::AddNode { node, place: Place::NewShard { shard: id("c"), weight: Weight::ONE } }];
     let plan = plan(&cluster(&fixture).with_changes(&changes).unwrap(), "p-1", &[("a", "c", "0-9")]);
     fixture.accept(Op::Change { cluster: id("main"), changes, plan: Some(Arc::new(plan)) });
@@ -194,7 +195,7 @@ fn only_failovers_during_an_action_are_reported() {
     fixture.accept(create("main", DriverKind::Redis));
     fixture.accept(import("main", &[("a", "0-8191"), ("b", "8192-16383")]));
     let host = Host::new("127.0.0.1").unwrap();
-    let node = Node { id: id("r1"), host, port: 7100, zone: None, state: NodeState::Active };
+    let node = Node { id: id("r1"), host, port: 7100, zone: None, state: NodeState::Active, announced: None };
     let changes = vec![Change::AddNode { node, place: Place::ReplicaOf { shard: id("a") } }];
     fixture.accept(Op::Change { cluster: id("main"), changes, plan: None });
     let cluster = &fixture.state.clusters[&id::<crate::domain::ClusterName>("main")];
@@ -228,7 +229,7 @@ fn with_replicas() -> Fixture {
     fixture.accept(import("main", &[("a", "0-16383"), ("b", "")]));
     let add = |(name, shard, port): (&str, &str, u16)| {
         let host = Host::new("127.0.0.1").unwrap();
-        let node = Node { id: id(name), host, port, zone: None, state: NodeState::Active };
+        let node = Node { id: id(name), host, port, zone: None, state: NodeState::Active, announced: None };
         Change::AddNode { node, place: Place::ReplicaOf { shard: id(shard) } }
     };
     let changes = [("ra", "a", 7100), ("rb", "b", 7101)].map(add).into();

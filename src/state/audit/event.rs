@@ -27,6 +27,8 @@ pub enum AuditEvent {
     ClusterDeleted { shards: usize, epoch: Epoch },
 
     NodeAdded { node: NodeId, address: Address, shard: ShardId, new_shard_weight: Option<Weight> },
+    NodeMoved { node: NodeId, from: Address, to: Address },
+    NodeAnnounced { node: NodeId, address: Address },
     NodeUpdated { node: NodeId, address: Address, zone: Option<Zone> },
     NodeStateChanged { node: NodeId, shard: ShardId, state: NodeState },
     NodeRecovered { node: NodeId },

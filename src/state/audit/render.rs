@@ -34,6 +34,8 @@ impl Display for AuditEvent {
                     None => write!(f, "replica of shard {shard}"),
                 }
             }
+            Self::NodeMoved { node, from, to } => write!(f, "the address of node {node} changed from {from} to {to}"),
+            Self::NodeAnnounced { node, address } => write!(f, "node {node} announces {address} to clients"),
             Self::NodeUpdated { node, address, zone } => {
                 write!(f, "node {node} is at {address}, zone {}", zone.as_ref().map_or("none", Zone::as_str))
             }

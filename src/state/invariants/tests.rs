@@ -186,7 +186,7 @@ fn tamper(c: &mut Cluster, [mutation, x, y]: [usize; 3]) {
             // A new node, with a shard of its own or without.
             let (node, shard): (NodeId, ShardId) = (id("new"), id("new"));
             let host = Host::new("new").unwrap();
-            let value = Node { id: node.clone(), host, port: 1, zone: None, state: NodeState::Active };
+            let value = Node { id: node.clone(), host, port: 1, zone: None, state: NodeState::Active, announced: None };
             c.nodes.insert(Versioned { revision: 1, value });
             if !x.is_multiple_of(3) {
                 c.shards.insert(Versioned { revision: 1, value: Shard::new(shard.clone(), node, Weight::ONE) });

@@ -63,6 +63,8 @@ pub fn until<T>(condition: &str, mut poll: impl FnMut() -> Result<T, String>) ->
 
 pub struct Server {
     child: Option<Child>,
+    /// The address to bind at the next start.
+    pub ip: Ipv4Addr,
     pub port: u16,
     pub bus_port: u16,
     pub dir: PathBuf,
@@ -75,13 +77,13 @@ impl Server {
         let (port, bus_port) = (free_port(), free_port());
         let dir = dir.join(format!("redis-{port}"));
         std::fs::create_dir_all(&dir).unwrap();
-        let mut server = Self { child: None, port, bus_port, dir, options: options.clone() };
+        let mut server = Self { child: None, ip: Ipv4Addr::LOCALHOST, port, bus_port, dir, options: options.clone() };
         server.restart();
         server
     }
 
     pub fn address(&self) -> SocketAddr {
-        SocketAddr::from((Ipv4Addr::LOCALHOST, self.port))
+        SocketAddr::from((self.ip, self.port))
     }
 
     pub fn is_running(&self) -> bool {
@@ -112,10 +114,10 @@ impl Server {
         let Options { durable, node_timeout_ms, access, extra_args, .. } = &self.options;
         let (plain, tls) = if access.tls { (0, self.port) } else { (self.port, 0) };
         let mut arguments = format!(
-            "--port {plain} --tls-port {tls} --cluster-port {} --bind 127.0.0.1 --cluster-enabled yes \
+            "--port {plain} --tls-port {tls} --cluster-port {} --bind {} --cluster-enabled yes \
              --cluster-node-timeout {node_timeout_ms} --cluster-allow-replica-migration no \
              --repl-diskless-sync-delay 0 --daemonize no",
-            self.bus_port
+            self.bus_port, self.ip
         );
         if *durable {
             arguments.push_str(" --appendonly yes --appendfsync always");
@@ -124,6 +126,10 @@ impl Server {
         arguments.extend(["--save", ""].map(str::to_owned));
         if let (None, Some(password)) = (&access.user, &access.password) {
             arguments.extend(["--requirepass", password, "--masterauth", password].map(str::to_owned));
+        }
+        if self.ip != Ipv4Addr::LOCALHOST {
+            // Peers learn a node's address from the source address of its connections.
+            arguments.extend(["--bind-source-addr".to_owned(), self.ip.to_string()]);
         }
         if access.tls {
             let file = |name: &str| certificate(name).to_str().unwrap().to_owned();

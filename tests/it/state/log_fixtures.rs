@@ -185,6 +185,7 @@ kinds!(
         ReportDataLoss,
         Complete,
         Observe,
+        ObserveAddresses,
         Expire,
         Member,
         Note,

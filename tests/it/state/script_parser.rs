@@ -12,7 +12,7 @@ use slotkeeper::domain::{
     PrincipalName, Quota, Role, Shard, ShardBounds, ShardChange, ShardId, SlotTable, Summary, Tolerance, Weight,
 };
 use slotkeeper::state::{
-    COMMAND_VERSION, Change, Cluster, Command, Failover, Idempotency, Op, Place, State, SteerVerb,
+    COMMAND_VERSION, Change, Cluster, Command, Failover, Idempotency, ObservedAddress, Op, Place, State, SteerVerb,
 };
 
 /// A line split into positional words and `key=value` pairs.
@@ -151,6 +151,7 @@ fn op(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
             };
             Op::Observe { cluster: name(), failovers: words.bare[2..].iter().map(|word| failover(word)).collect() }
         }
+        "addresses" => Op::ObserveAddresses { cluster: name(), addresses: observed_addresses(&words.bare[2..]) },
         "expire" => Op::Expire,
         "token" => Op::CreateToken {
             id: id(words.word(1)),
@@ -290,7 +291,7 @@ fn import(words: &Words<'_>) -> Change {
 /// Builds an active node. The host defaults to its name.
 pub fn node_at(name: &str, host: Option<String>, port: Option<u16>) -> Node {
     let host = Host::new(&host.unwrap_or_else(|| name.to_owned())).unwrap();
-    Node { id: id(name), host, port: port.unwrap_or(6379), zone: None, state: NodeState::Active }
+    Node { id: id(name), host, port: port.unwrap_or(6379), zone: None, state: NodeState::Active, announced: None }
 }
 
 /// Parses `PLAN ACTION…`. An action is `FROM>TO:RANGES`, `!LOST>TO:RANGES`, `>TO:RANGES`, `promote:SHARD:FROM:TO`,
@@ -391,4 +392,14 @@ pub fn plan(cluster: &Cluster, name: &str, kinds: Vec<ActionKind>, by: &Principa
         created_at,
         expires_at: created_at.plus_ms(cluster.policy.ttl_ms),
     }
+}
+
+/// Parses words of the form `NODE,REVISION,ADDRESS[,ANNOUNCED]`.
+fn observed_addresses(words: &[&str]) -> Vec<ObservedAddress> {
+    let parse = |word: &&str| {
+        let parts: Vec<_> = word.split(',').collect();
+        let announced = parts.get(3).copied().map(id);
+        ObservedAddress { node: id(parts[0]), revision: id(parts[1]), address: id(parts[2]), announced }
+    };
+    words.iter().map(parse).collect()
 }

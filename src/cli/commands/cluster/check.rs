@@ -124,7 +124,7 @@ mod tests {
 
     fn node(name: &str, zone: &str) -> Node {
         let (host, zone) = (Host::new(name).unwrap(), Some(zone.parse().unwrap()));
-        Node { id: name.parse().unwrap(), host, port: 6379, zone, state: NodeState::Active }
+        Node { id: name.parse().unwrap(), host, port: 6379, zone, state: NodeState::Active, announced: None }
     }
 
     /// Eight shards, with their primaries in one zone and their replicas in another.

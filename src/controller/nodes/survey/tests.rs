@@ -16,7 +16,7 @@ fn replica_move_is_not_drift_in_any_overlapping_survey() {
     apply(&mut state, create("main", DriverKind::Manual));
     apply(&mut state, import("main", &[("a", "0-8191"), ("b", "8192-16383")]));
     let host = Host::new("127.0.0.1").unwrap();
-    let node = Node { id: id("r"), host, port: 7100, zone: None, state: NodeState::Active };
+    let node = Node { id: id("r"), host, port: 7100, zone: None, state: NodeState::Active, announced: None };
     let changes = vec![Change::AddNode { node, place: Place::ReplicaOf { shard: id("a") } }];
     let cluster = apply(&mut state, Op::Change { cluster: id("main"), changes, plan: None });
     let mut moves = plan(&cluster, "p-1", &[]);

@@ -31,6 +31,7 @@ fn hint_commands_parse_and_state_the_database_limit() {
     let kinds = [
         DriftKind::ClusterDown,
         DriftKind::MarkedFailed,
+        DriftKind::StaleAddress,
         DriftKind::Uncovered,
         DriftKind::TwoOwners,
         DriftKind::ForeignClaim,

@@ -11,6 +11,7 @@ use crate::domain::{
 };
 use crate::driver::nodes::{Facts, NodeReport, NodeSurvey};
 
+mod addresses;
 mod departed_nodes;
 mod failovers;
 mod hint_commands;

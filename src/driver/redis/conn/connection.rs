@@ -18,8 +18,9 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::error::{ConnectionError, ErrorReply, Reply};
+use super::reply::{command, text};
 use super::stream::{Budget, Stream, detect_tls_mismatch};
-use crate::domain::Host;
+use crate::domain::{Host, NodeId};
 use crate::driver::nodes::NodesError;
 use crate::driver::redis::config::{Credentials, Settings};
 
@@ -46,6 +47,8 @@ pub struct Connection {
     /// The timeout that expired, if one closed the connection.
     timed_out_ms: OnceLock<u128>,
     waiting: AtomicUsize,
+    /// The node ID that the server has confirmed on this connection.
+    node_id: OnceLock<NodeId>,
 }
 
 impl Drop for Connection {
@@ -141,9 +144,28 @@ impl Connection {
             has_replied: AtomicBool::new(credentials.is_some()),
             timed_out_ms: OnceLock::new(),
             waiting: AtomicUsize::new(0),
+            node_id: OnceLock::new(),
             address,
             table,
         })
+    }
+
+    /// Fails unless the server has the node ID `expected`. Only the first successful check sends a command.
+    pub(super) async fn check_node_id(&self, expected: &NodeId) -> Result<(), ConnectionError> {
+        if self.node_id.get() == Some(expected) {
+            return Ok(());
+        }
+        let reply = self.call(&command(&["CLUSTER", "MYID"])).await?;
+        let found = text(&reply).and_then(|id| NodeId::new(id).ok()).ok_or_else(|| self.unexpected("a node ID"))?;
+        if found != *expected {
+            return Err(ConnectionError::OtherNode {
+                address: self.address.clone(),
+                expected: expected.clone(),
+                found,
+            });
+        }
+        self.node_id.get_or_init(|| found);
+        Ok(())
     }
 
     pub(crate) const fn ip(&self) -> std::net::IpAddr {

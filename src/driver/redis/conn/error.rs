@@ -4,6 +4,8 @@ use std::fmt;
 
 use redis::Value;
 
+use crate::domain::NodeId;
+
 /// An error reply from a server, such as `ERR I'm already the owner of hash slot 7`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ErrorReply {
@@ -102,6 +104,16 @@ pub enum ConnectionError {
         /// The configuration table that holds the credentials.
         table: String,
     },
+    /// Another node has taken the address. No command was sent.
+    #[error("{address} has an unexpected node id: expected {expected}, found {found}")]
+    OtherNode {
+        /// The server's `host:port`.
+        address: String,
+        /// The node that the command was meant for.
+        expected: NodeId,
+        /// The ID that the server reports.
+        found: NodeId,
+    },
     /// The connection was lost. The server may have executed the command.
     #[error("the connection to {address} ended: {reason}")]
     Lost {
@@ -138,7 +150,7 @@ impl ConnectionError {
         match self {
             Self::Unreachable { .. } | Self::Lost { .. } | Self::Timeout { .. } => true,
             Self::Server { reply, .. } => reply.is_transient(),
-            Self::Address { .. } | Self::Denied { .. } | Self::SteppedDown => false,
+            Self::Address { .. } | Self::Denied { .. } | Self::OtherNode { .. } | Self::SteppedDown => false,
         }
     }
 }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::acl::{TermUser, install_user};
 use super::connection::{Connection, format_address};
 use super::error::ConnectionError;
-use crate::domain::{ClusterName, Host, Node, NodeId};
+use crate::domain::{Address, ClusterName, Host, Node, NodeId, Topology};
 use crate::driver::redis::capabilities::CapabilityCache;
 use crate::driver::redis::config::{Credentials, Settings};
 use crate::driver::redis::migration_state::InDoubtSlots;
@@ -39,6 +39,8 @@ struct Term {
     ended: watch::Sender<bool>,
     shared: BTreeMap<Key, Arc<Connection>>,
     idle: BTreeMap<Key, Vec<Connection>>,
+    /// The current node addresses of each cluster that has had a rollout.
+    addresses: BTreeMap<ClusterName, BTreeMap<NodeId, Address>>,
     /// The ACL user for each fenced cluster.
     users: BTreeMap<ClusterName, TermUser>,
     /// The ACL user for each cluster whose fencing has started.
@@ -53,6 +55,7 @@ impl Term {
             ended: watch::Sender::new(false),
             shared: BTreeMap::new(),
             idle: BTreeMap::new(),
+            addresses: BTreeMap::new(),
             users: BTreeMap::new(),
             pending_users: BTreeMap::new(),
             claims: BTreeMap::new(),
@@ -125,12 +128,42 @@ impl ConnectionPool {
         *last_probe = now;
     }
 
+    /// Sets the addresses at which the nodes of `cluster` are dialed. From then on, [`Self::shared`] and
+    /// [`Self::exclusive`] check the node ID, so that no command reaches a server that took over a node's address.
+    pub(crate) fn set_addresses(&self, cluster: &ClusterName, topology: &Topology) {
+        let addresses = topology.nodes().map(|node| (node.id.clone(), node.into())).collect();
+        self.locked(|term| term.addresses.insert(cluster.clone(), addresses));
+    }
+
+    /// Returns `node` with its current address.
+    pub(crate) fn locate(&self, cluster: &ClusterName, node: &Node) -> Node {
+        let address = self.locked(|term| term.addresses.get(cluster)?.get(&node.id).cloned());
+        let Address { host, port } = address.unwrap_or_else(|| node.into());
+        Node { host, port, ..node.clone() }
+    }
+
+    async fn check_node_id(
+        &self,
+        cluster: &ClusterName,
+        node: &Node,
+        conn: &Connection,
+    ) -> Result<(), ConnectionError> {
+        if self.locked(|term| term.addresses.contains_key(cluster)) {
+            conn.check_node_id(&node.id).await
+        } else {
+            Ok(())
+        }
+    }
+
     /// Returns a shared connection, for commands that do not block.
     ///
     /// # Errors
     /// Fails if a new connection is needed and cannot be established.
     pub async fn shared(&self, cluster: &ClusterName, node: &Node) -> Result<Arc<Connection>, ConnectionError> {
-        self.shared_at(Some(cluster), &node.host, node.port).await
+        let node = &self.locate(cluster, node);
+        let conn = self.shared_at(Some(cluster), &node.host, node.port).await?;
+        self.check_node_id(cluster, node, &conn).await?;
+        Ok(conn)
     }
 
     /// Like [`Self::shared`], for a server that need not belong to a cluster.
@@ -166,6 +199,7 @@ impl ConnectionPool {
         cluster: &ClusterName,
         node: &Node,
     ) -> Result<PooledConnection, ConnectionError> {
+        let node = &self.locate(cluster, node);
         let key = (Some(cluster.clone()), format_address(&node.host, node.port));
         let reused = self.locked(|term| {
             let idle = term.idle.get_mut(&key)?;
@@ -180,11 +214,13 @@ impl ConnectionPool {
             Some(conn) => conn,
             None => self.dial(Some(cluster), &node.host, node.port).await?,
         };
+        self.check_node_id(cluster, node, &conn).await?;
         Ok(PooledConnection { conn: Some(conn), key, pool: Arc::clone(self) })
     }
 
     /// Opens a new connection outside the pool.
     pub(crate) async fn connect(&self, cluster: &ClusterName, node: &Node) -> Result<Connection, ConnectionError> {
+        let node = self.locate(cluster, node);
         self.dial(Some(cluster), &node.host, node.port).await
     }
 

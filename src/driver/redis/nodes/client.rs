@@ -7,7 +7,7 @@ use std::time::Duration;
 use redis::{Cmd, Value};
 use tokio::time::{Instant, sleep};
 
-use super::facts;
+use super::{endpoints, facts, join};
 use crate::cluster_nodes::{self, Role, View};
 use crate::domain::Address;
 use crate::driver::nodes::{Depth, Facts, LeaseGuard, NodeReport, NodesError};
@@ -152,16 +152,20 @@ impl<'a> NodeClient<'a> {
     }
 
     pub async fn report(&self, depth: Depth) -> Result<NodeReport, NodesError> {
-        if depth == Depth::Views {
+        let (text, mut facts) = if depth == Depth::Views {
             let commands = [&["CLUSTER", "NODES"], &["CLUSTER", "INFO"]].map(|args| command(args));
             let mut replies = self.pipeline(commands.into()).await?.into_iter();
             let mut next = || replies.next().expect("one reply per command");
-            let text = self.nodes_reply(next())?;
-            let facts = Facts { serves: serves(next()), ..Facts::default() };
-            return Ok(NodeReport { view: self.parse_view(&text)?, facts });
-        }
-        let (text, facts) = self.status().await?;
-        Ok(NodeReport { view: self.parse_view(&text)?, facts })
+            (self.nodes_reply(next())?, Facts { serves: serves(next()), ..Facts::default() })
+        } else {
+            self.status().await?
+        };
+        let view = self.parse_view(&text)?;
+        let config = self.pipeline(vec![command(&["CONFIG", "GET", "cluster-*"])]).await?.pop().and_then(Result::ok);
+        let server = (self.address, self.link().await?.ip().to_canonical());
+        facts.endpoints =
+            view.myself().map(|me| endpoints::parse(server, (me.port, join::bus_port(&text)), config.as_ref()));
+        Ok(NodeReport { view, facts })
     }
 
     /// Like [`Self::status`], but first waits for handshakes, during which peers have temporary IDs.

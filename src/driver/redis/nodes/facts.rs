@@ -61,6 +61,7 @@ pub(super) fn of(info: &str, settings: &BTreeMap<&'static str, String>) -> Facts
         version: version.unwrap_or_default().to_owned(),
         cluster: flag("cluster_enabled"),
         serves: None,
+        endpoints: None,
         loading: flag("loading"),
         keys: keys(info),
         used_bytes: number("used_memory").unwrap_or(0),

@@ -114,7 +114,7 @@ fn check_candidate(
 }
 
 /// Parses the bus port from the `host:port@bus` field of the `myself` line.
-fn bus_port(text: &[u8]) -> Option<u16> {
+pub(super) fn bus_port(text: &[u8]) -> Option<u16> {
     let line = std::str::from_utf8(text).ok()?.lines().find(|line| line.contains("myself"))?;
     let digits = line.split(' ').nth(1)?.split('@').nth(1)?.split(',').next()?;
     digits.parse().ok().filter(|port| *port > 0)
@@ -382,7 +382,7 @@ async fn meet(
 }
 
 /// Whether `server` can connect to `other`. A host's own name often resolves to a loopback address.
-const fn can_reach(server: IpAddr, other: IpAddr) -> bool {
+pub(super) const fn can_reach(server: IpAddr, other: IpAddr) -> bool {
     !other.is_loopback() || server.is_loopback()
 }
 

@@ -3,6 +3,7 @@
 mod agreement;
 mod client;
 mod discover;
+mod endpoints;
 mod facts;
 mod join;
 mod leave;
@@ -158,6 +159,16 @@ impl NodeAdmin for Servers {
         Box::pin(join::wait_until_serving(self, topology, candidates))
     }
 
+    fn introduce<'a>(
+        &'a self,
+        guard: &'a LeaseGuard,
+        survey: &'a Survey,
+        node: &'a NodeId,
+        peers: &'a [&'a NodeId],
+    ) -> BoxFuture<'a, Result<(), NodesError>> {
+        Box::pin(self.send_meet(guard, survey, node, peers))
+    }
+
     fn forget<'a>(
         &'a self,
         guard: &'a LeaseGuard,
@@ -170,8 +181,7 @@ impl NodeAdmin for Servers {
 
 /// Returns all nodes with their addresses, each shard's primary first.
 fn nodes_of(topology: &Topology) -> impl Iterator<Item = (&NodeId, Address)> {
-    let nodes = topology.shards.iter().flat_map(|shard| std::iter::once(&shard.primary).chain(&shard.replicas));
-    nodes.map(|node| (&node.id, Address::from(node)))
+    topology.nodes().map(|node| (&node.id, Address::from(node)))
 }
 
 #[cfg(test)]

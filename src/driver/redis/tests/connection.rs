@@ -16,7 +16,7 @@ fn pem(name: &str) -> String {
 
 pub(super) fn node(port: u16) -> Node {
     let host = Host::new("127.0.0.1").unwrap();
-    Node { id: NodeId::new("n").unwrap(), host, port, zone: None, state: NodeState::Active }
+    Node { id: NodeId::new("n").unwrap(), host, port, zone: None, state: NodeState::Active, announced: None }
 }
 
 /// Sends `PING` over a new connection.

@@ -1,5 +1,6 @@
 //! Import, drift detection, preflight, repair and node membership on real servers.
 
+mod addresses;
 mod blocked_rollouts;
 mod compatibility;
 mod drain;

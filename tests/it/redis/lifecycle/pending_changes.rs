@@ -2,8 +2,9 @@
 
 use serde_json::{Value, json};
 
-use super::{CLUSTER, Fixture};
+use super::{CLUSTER, Fixture, controller};
 use crate::e2e::cli_json;
+use crate::redis::cluster::Cluster;
 use crate::redis::server::{Options, Server};
 use crate::support::harness::eventually;
 
@@ -89,7 +90,10 @@ async fn server_with_keys_stays_until_empty_across_a_restart() {
 #[tokio::test(flavor = "multi_thread")]
 async fn operator_changes_an_address_only_to_the_same_server() {
     let dir = tempfile::tempdir().unwrap();
-    let mut fixture = Fixture::new(dir.path(), 3, 0).await;
+    let cluster = Cluster::start(dir.path(), 3, 0, &Options::default());
+    // The leader would otherwise correct the address before the operator does.
+    let mut fixture = Fixture { member: controller(dir.path(), "[redis]\nobserve_interval = '1m'").await, cluster };
+    fixture.import(0).await;
     let (id, port) = (fixture.cluster.servers[0].id(), fixture.cluster.servers[0].port.to_string());
     let mut impostor = Server::start(dir.path(), &Options::default());
     let (file, own_id) = (impostor.dir.join("nodes.conf"), impostor.id());

@@ -1,0 +1,132 @@
+//! Finds nodes that changed their address, and peers that missed such a change.
+//!
+//! `docs/decisions/0036-address-changes.md` explains which servers are trusted.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use super::{Drift, DriftKind, SurveyIndex, has_expected_id, members, new_drift};
+use crate::cluster_nodes::{Health, NodeEntry, Role, View};
+use crate::domain::{Address, Node, NodeId, Topology};
+use crate::driver::nodes::{NodesError, Survey};
+
+/// Returns `topology` with the likely addresses of the nodes that moved, or `None` if no node did. Survey the result
+/// and pass that survey to [`address_updates`].
+#[must_use]
+pub fn relocate(topology: &Topology, survey: &Survey) -> Option<Topology> {
+    let is_absent = |node: &&Node| match survey.nodes.get(&node.id).map(|node| &node.report) {
+        Some(Ok(report)) => !has_expected_id(&node.id, report),
+        None | Some(Err(NodesError::Loading(_) | NodesError::Unresponsive(_))) => false,
+        Some(Err(_)) => true,
+    };
+    // An operator can add or redirect a shard without slots, so its servers are not trusted.
+    let owners = topology.shards.iter().filter(|shard| topology.table.count_of(&shard.id) > 0);
+    let absent: Vec<&Node> = topology.nodes().filter(is_absent).collect();
+    if absent.is_empty() {
+        return None;
+    }
+    let trusted: BTreeMap<&NodeId, &Node> =
+        owners.flat_map(|shard| shard.replicas.iter().chain([&shard.primary])).map(|node| (&node.id, node)).collect();
+    let (primaries, replicas): (Vec<&View>, Vec<&View>) = members(topology, survey)
+        .into_iter()
+        .filter(|(id, _)| trusted.contains_key(id))
+        .map(|(_, report)| &report.view)
+        .partition(|view| view.myself().is_some_and(|me| me.role == Role::Master));
+    let voters = if primaries.is_empty() { replicas } else { primaries };
+    let locate = |node: &Node| {
+        let address = majority_address(&voters, &node.id).or_else(|| {
+            // Nodes that all exchanged their addresses cannot reach each other, so none of them can vote.
+            let mut others = trusted.values().filter(|other| !has_dns_name(other) && !has_dns_name(node));
+            let other = others.find(|other| survey.report(&other.id).is_some_and(|r| has_expected_id(&node.id, r)));
+            other.map(|other| Address::from(*other))
+        })?;
+        // DNS follows the server, and certificates and credentials may depend on the name.
+        let address = if has_dns_name(node) { Address { host: node.host.clone(), ..address } } else { address };
+        (address != Address::from(node)).then(|| (node.id.clone(), address))
+    };
+    let mut moves: BTreeMap<NodeId, Address> = absent.into_iter().filter_map(locate).collect();
+    if moves.is_empty() {
+        return None;
+    }
+    let mut relocated = topology.clone();
+    for node in relocated.shards.iter_mut().flat_map(|shard| shard.replicas.iter_mut().chain([&mut shard.primary])) {
+        if let Some(Address { host, port }) = moves.remove(&node.id) {
+            (node.host, node.port) = (host, port);
+        }
+    }
+    Some(relocated)
+}
+
+/// An import gives a node without an address a name in the reserved domain `invalid`.
+fn has_dns_name(node: &Node) -> bool {
+    let host = node.host.as_str();
+    host.parse::<IpAddr>().is_err() && host.rsplit('.').next() != Some("invalid")
+}
+
+/// Returns the address at which most of the `voters` that have any address for `node` are connected to it.
+fn majority_address(voters: &[&View], node: &NodeId) -> Option<Address> {
+    let entries = voters.iter().filter_map(|view| view.node(node)).filter(|entry| entry.health != Health::Addressless);
+    let mut votes = BTreeMap::<Address, usize>::new();
+    for entry in entries.clone().filter(|entry| entry.connected) {
+        *votes.entry(Address { host: entry.host.clone()?, port: entry.port }).or_default() += 1;
+    }
+    let total = entries.count();
+    votes.into_iter().find(|(_, count)| 2 * count > total).map(|(address, _)| address)
+}
+
+/// Returns the nodes whose address or announced address must change, with their new values.
+///
+/// A node gets the address at which it was surveyed if it reported its ID there and still belongs to the cluster.
+/// Addresses stay unique: an absent node whose address was taken gets one that another node has left.
+#[must_use]
+pub fn address_updates(topology: &Topology, survey: &Survey) -> Vec<Node> {
+    let verified: BTreeMap<_, _> = members(topology, survey).into_iter().collect();
+    let taken: BTreeSet<&Address> = verified.keys().map(|id| &survey.nodes[*id].address).collect();
+    let previous = topology.nodes().filter(|node| verified.contains_key(&node.id)).map(Address::from);
+    let mut vacated = previous.filter(|address| !taken.contains(address));
+    let update = |node: &Node| {
+        let (address, announced) = match verified.get(&node.id) {
+            Some(report) => {
+                let address = survey.nodes[&node.id].address.clone();
+                let preferred = report.facts.endpoints.as_ref().and_then(|endpoints| endpoints.preferred.as_ref());
+                let announced = preferred.or(node.announced.as_ref()).filter(|other| **other != address).cloned();
+                (address, announced)
+            }
+            None if taken.contains(&Address::from(node)) => (vacated.next()?, node.announced.clone()),
+            None => return None,
+        };
+        Some(Node { host: address.host, port: address.port, announced, ..node.clone() }).filter(|new| new != node)
+    };
+    topology.nodes().filter_map(update).collect()
+}
+
+/// Returns the reachable nodes that some peers cannot reach because of a wrong or missing address, with those peers.
+#[must_use]
+pub fn misaddressed<'a>(topology: &Topology, survey: &'a Survey) -> BTreeMap<&'a NodeId, Vec<&'a NodeId>> {
+    let members: BTreeMap<_, _> = members(topology, survey).into_iter().collect();
+    let is_stale = |entry: &NodeEntry| {
+        let report = members.get(&entry.id)?;
+        let (endpoints, me) = (report.facts.endpoints.as_ref()?, report.view.myself()?);
+        let is_current =
+            entry.port == me.port && entry.host.as_ref().is_some_and(|host| endpoints.hosts.contains(host));
+        Some(entry.health == Health::Addressless || !is_current)
+    };
+    let mut found = BTreeMap::<_, Vec<_>>::new();
+    for (&peer, &report) in &members {
+        // A working link may use another interface of the node.
+        let broken = report.view.nodes.iter().filter(|entry| !entry.connected || entry.health != Health::Good);
+        for entry in broken.filter(|entry| !entry.myself && is_stale(entry) == Some(true)) {
+            found.entry(&entry.id).or_default().push(peer);
+        }
+    }
+    found
+}
+
+pub(super) fn stale_addresses(index: &SurveyIndex<'_>) -> Vec<Drift> {
+    let to_drift = |(node, peers): (&NodeId, Vec<&NodeId>)| {
+        let message = format!("the current address of {} is unknown to {}", index.name(node), index.names(&peers));
+        let (shard, node) = (index.shard_of(node).cloned(), Some(node.clone()));
+        Drift { node, shard, ..new_drift(DriftKind::StaleAddress, message) }
+    };
+    misaddressed(index.topology, index.survey).into_iter().map(to_drift).collect()
+}
