@@ -187,6 +187,7 @@ kinds!(
         ReportDataLoss,
         Complete,
         Observe,
+        ObserveAddresses,
         Expire,
         Member,
         Note,
