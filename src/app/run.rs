@@ -16,6 +16,7 @@ use tracing::{Level, error, info, warn};
 use crate::client::Client;
 use crate::controller::{BootstrapConfig, Caller, Controller, ImportOptions};
 use crate::domain::{Address, ClusterName, DriverKind, Policy};
+use crate::driver::health::Prober;
 use crate::driver::redis::{ConnectionPool, Redis};
 use crate::driver::{Driver, Flip, Manual};
 use crate::executor;
@@ -116,6 +117,7 @@ async fn run_controller(
     let own = std::iter::once(config.listen).chain(config.peer_listen).collect();
     let redis = config.redis.load(own).map_err(|error| OpenError::Config(error.to_string()))?;
     let observe_every = config.redis.observe_every().map_err(|error| OpenError::Config(error.to_string()))?;
+    let prober = Arc::new(Prober::new(redis.clone()));
     let links = Arc::new(ConnectionPool::new(redis));
     // Bind first so that a second process on the same ports fails before it opens the store.
     let (api_listener, peer_listener) = Listener::bind_all(&config, &runtimes.raft).await?;
@@ -140,6 +142,7 @@ async fn run_controller(
         let _guard = runtimes.executor.enter();
         controller.set_drivers(drivers.clone());
         tasks.push(executor::observe(controller.clone(), observe_every, stopping.clone()));
+        tasks.push(executor::check_health(controller.clone(), prober, stopping.clone()));
         tasks.push(executor::spawn(controller.clone(), drivers, stopping.clone()));
     }
     let (stop_peers, peers_stopping) = watch::channel(false);

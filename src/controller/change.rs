@@ -3,9 +3,11 @@
 use std::sync::Arc;
 
 use super::planning::draft::{self, Draft, Observations};
-use super::{Caller, Change, ChangeResult, Cluster, ControlError, Controller, Op, PlanRecord, Propose, Receipt};
+use super::{
+    Caller, Change, ChangeResult, Cluster, ControlError, Controller, Op, PlanRecord, Propose, Receipt, SteerVerb,
+};
 use crate::domain::{
-    Action, ActionKind, CheckLevel, ClusterName, Goal, Instant, Plan, PlanState, Rejection, Tolerance,
+    Action, ActionKind, CheckLevel, ClusterName, Goal, Instant, Plan, PlanState, Rejection, RolloutState, Tolerance,
 };
 use crate::plan;
 
@@ -120,6 +122,9 @@ impl Controller {
             (Some(propose), None) => self.observe_for_plan(caller, &*self.cluster(cluster)?, &changes, propose).await,
             _ => None,
         };
+        if !dry_run {
+            self.stop_moves_for(caller, cluster, &changes, propose.as_ref()).await?;
+        }
         loop {
             if let Some(receipt) = self.previous_receipt(caller)? {
                 return self.change_result(cluster, receipt, None, None);
@@ -200,6 +205,38 @@ impl Controller {
         match self.dry_run_op(caller, op).map_err(ControlError::from) {
             Err(error) if !is_concurrent_change(&error) => Err(error),
             _ => Ok(()),
+        }
+    }
+
+    /// Calls [`Self::stop_moves`] if the request is valid and will abort the running rollout.
+    async fn stop_moves_for(
+        &self,
+        caller: &Caller,
+        cluster: &ClusterName,
+        changes: &[Change],
+        propose: Option<&Propose>,
+    ) -> Result<(), ControlError> {
+        let Ok(cluster) = self.cluster(cluster) else { return Ok(()) };
+        if propose.is_some() && cluster.is_interrupted_by(changes) && self.previous_receipt(caller)?.is_none() {
+            self.prepare(caller, &cluster, changes, propose, true, None)?;
+            self.stop_moves(&Caller { idempotency: None, ..caller.clone() }, &cluster).await?;
+        }
+        Ok(())
+    }
+
+    /// Stops the rollout from changing slot owners, which would make the plan for a lost node stale before its commit.
+    /// Returns whether the rollout was moving slots.
+    pub(super) async fn stop_moves(&self, caller: &Caller, cluster: &Cluster) -> Result<bool, ControlError> {
+        let Some(rollout) = cluster.active_plan().and_then(|record| record.rollout.as_ref()) else { return Ok(false) };
+        let verb = match rollout.state {
+            RolloutState::Running => SteerVerb::Pause,
+            RolloutState::RollingBack => SteerVerb::Abort,
+            _ => return Ok(false),
+        };
+        let op = Op::Steer { cluster: cluster.name.clone(), plan: rollout.plan.clone(), verb, acks: [].into() };
+        match self.submit(caller, op).await {
+            Ok(_) | Err(ControlError::Rejected(Rejection::RolloutState { .. })) => Ok(true),
+            Err(error) => Err(error),
         }
     }
 

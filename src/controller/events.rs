@@ -36,7 +36,7 @@ pub struct Event {
 /// The subject of an [`Event`].
 #[derive(Clone, Debug)]
 pub enum EventKind {
-    /// The topology, driver or policy changed. `None` means that the cluster was deleted.
+    /// The topology, driver, policy or node health changed. `None` means that the cluster was deleted.
     Cluster(Option<Version>),
     /// A plan was proposed, received an approval or changed its state.
     Plan(Arc<PlanRecord>),
@@ -120,7 +120,9 @@ fn cluster_changes(before: Option<&Arc<Cluster>>, after: &Arc<Cluster>) -> Vec<E
     if before.is_some_and(|before| Arc::ptr_eq(before, after)) {
         return kinds;
     }
-    if before.is_none_or(|before| (before.version(), before.revision) != (after.version(), after.revision)) {
+    if before.is_none_or(|before| {
+        (before.version(), before.revision) != (after.version(), after.revision) || before.health != after.health
+    }) {
         kinds.push(EventKind::Cluster(Some(after.version())));
     }
     let is_current = |record: &PlanRecord| !record.state.is_final() || record.sequence + 1 == after.plans_proposed;

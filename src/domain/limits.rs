@@ -25,6 +25,9 @@ pub struct Limits {
 }
 
 impl Limits {
+    /// The largest value of [`Self::slots_per_move`].
+    pub const SLOTS_PER_MOVE_MAX: u32 = 1024;
+
     /// Clamps these limits to `policy`. The windows are replaced by the policy's unless they lie within them.
     #[must_use]
     pub fn within(&self, policy: &Self) -> Self {
@@ -57,7 +60,7 @@ impl Limits {
         };
         bounded("moves_per_source", self.moves_per_source.into(), 1, 1024)?;
         bounded("moves_per_target", self.moves_per_target.into(), 1, 1024)?;
-        bounded("slots_per_move", self.slots_per_move.into(), 1, 1024)?;
+        bounded("slots_per_move", self.slots_per_move.into(), 1, Self::SLOTS_PER_MOVE_MAX.into())?;
         bounded("slots_per_second", self.slots_per_second.unwrap_or(1).into(), 1, 1_000_000)?;
         bounded("bytes_per_second", self.bytes_per_second.unwrap_or(1), 1, 1 << 50)?;
         if self.overlap_ms > 86_400_000 {

@@ -12,6 +12,7 @@ pub(crate) mod double_option;
 mod duration;
 mod epoch;
 mod goal;
+mod health;
 mod ids;
 mod instant;
 mod invalid;
@@ -59,6 +60,7 @@ pub use driver_kind::{Capabilities, DriverKind};
 pub use duration::{format_millis, parse_duration};
 pub use epoch::{Epoch, Generation, Version};
 pub use goal::{Goal, Intent, LoadMetric, Tolerance};
+pub use health::{FailoverMode, HealthPolicy, HealthStatus, NodeHealth, ProbeKind};
 pub use ids::{
     ActionId, ClusterId, ClusterName, MemberId, NAME_MAX_BYTES, NodeId, PlanId, PrincipalName, ShardId, TokenId, Zone,
     is_peer_address, is_plain_number,

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ActionId, ClusterId, Fingerprint, Instant, Intent, Limits, NodeId, Placement, PlanId, PlanMetrics, Principal,
-    Shard, ShardId, ShardState, Slot, SlotRange, SlotSet, Version, Weight,
+    ActionId, ClusterId, DriverKind, Fingerprint, Instant, Intent, Limits, NodeId, Placement, PlanId, PlanMetrics,
+    Principal, Shard, ShardId, ShardState, Slot, SlotRange, SlotSet, Version, Weight,
 };
 
 /// The cluster state from which a plan was computed.
@@ -356,6 +356,15 @@ impl PlanBody {
     #[must_use]
     pub fn is_repair(&self) -> bool {
         self.actions.iter().any(|action| matches!(action.kind, ActionKind::RepairSlot { .. }))
+    }
+
+    /// Whether the plan assigns cache slots and moves none. Rollout limits have no cached values to protect then.
+    #[must_use]
+    pub fn is_unpaced(&self, driver: DriverKind) -> bool {
+        let kinds = || self.actions.iter().map(|action| &action.kind);
+        !driver.capabilities().moves_data
+            && kinds().any(|kind| matches!(kind, ActionKind::AssignSlots { .. }))
+            && !kinds().any(|kind| matches!(kind, ActionKind::MoveSlots { .. }))
     }
 
     /// The action with this id.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{ActionKind, DriverKind, Invalid, Limits, PlanBody};
+use super::{ActionKind, DriverKind, HealthPolicy, Invalid, Limits, PlanBody};
 
 /// The approval rules and rollout limits of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -17,6 +17,9 @@ pub struct Policy {
     pub auto_approve_max_slots: Option<u32>,
     /// Upper limits for rollouts.
     pub limits: Limits,
+    /// Health checks and failover.
+    #[serde(default, skip_serializing_if = "HealthPolicy::is_default")]
+    pub health: HealthPolicy,
 }
 
 impl Policy {
@@ -34,13 +37,14 @@ impl Policy {
     /// Returns the default policy: one approval by someone other than the author, a 24 h TTL and the driver's default
     /// limits.
     #[must_use]
-    pub const fn default_for(driver: DriverKind) -> Self {
+    pub fn default_for(driver: DriverKind) -> Self {
         Self {
             approvals: 1,
             author_may_approve: false,
             ttl_ms: 24 * 3600 * 1000,
             auto_approve_max_slots: None,
             limits: driver.default_limits(),
+            health: HealthPolicy::default(),
         }
     }
 
@@ -67,6 +71,7 @@ impl Policy {
                 format!("{} is not between 1s and 30d", super::format_millis(self.ttl_ms)),
             ));
         }
+        self.health.validate()?;
         self.limits.validate()
     }
 }

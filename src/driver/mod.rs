@@ -5,6 +5,7 @@
 
 pub mod drift;
 mod flip;
+pub mod health;
 mod lease;
 #[cfg(test)]
 pub mod observe_only;

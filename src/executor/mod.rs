@@ -1,8 +1,9 @@
-//! The leader's background loops: one executes rollouts, the other monitors the data nodes.
+//! The leader's background loops: they execute rollouts and monitor the data nodes.
 //!
 //! For each action, the executor commits the intent, calls the driver and commits the outcome. A new leader continues
 //! from the replicated rollout record.
 
+mod health;
 mod in_flight;
 mod leadership;
 mod observer;
@@ -19,6 +20,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
 use tracing::{debug, warn};
 
+pub use self::health::check_health;
 pub use self::leadership::run_while_leader;
 pub use self::observer::observe;
 

@@ -10,10 +10,12 @@ use super::slot_map::SlotMap;
 use super::text::{Markup, Number, ToHtml, Words};
 use super::{Form, Shards, review_path};
 use crate::domain::{
-    Node, NodeState, Permission, PlanState, RolloutState, ShardState, Slot, SlotRange, Topology, TopologyShard,
+    Node, NodeId, NodeState, Permission, PlanState, RolloutState, ShardState, Slot, SlotRange, Topology, TopologyShard,
 };
 use crate::render::short_ids::ShortIds;
-use crate::wire::{ClusterView, DriftItem, KeySlotView, MemberRole, MemberView, NodeView, PlanItem, WhoAmI};
+use crate::wire::{
+    ClusterHealthView, ClusterView, DriftItem, KeySlotView, MemberRole, MemberView, NodeView, PlanItem, WhoAmI,
+};
 
 const PLANS_SHOWN: usize = 4;
 
@@ -25,11 +27,17 @@ pub enum Health {
     /// The query has not finished, or has failed for this reason.
     Unknown(String),
     Checked(Arc<[DriftItem]>),
+    /// The results of a cache cluster's health checks.
+    Probed(ClusterHealthView),
 }
 
 impl Health {
     fn drift(&self) -> &[DriftItem] {
         if let Self::Checked(drift) = self { drift } else { &[] }
+    }
+
+    fn problems(&self) -> &[String] {
+        if let Self::Probed(health) = self { &health.problems } else { &[] }
     }
 
     fn state(&self) -> &'static str {
@@ -38,6 +46,7 @@ impl Health {
             Self::Unknown(_) => "unknown",
             Self::Checked(drift) if drift.is_empty() => "healthy",
             Self::Checked(_) => "drift",
+            Self::Probed(health) => health.status.as_str(),
         }
     }
 }
@@ -105,6 +114,9 @@ impl Overview {
             let (title, detail) = match (&summary.health, summary.health.drift().first()) {
                 (Health::Unknown(reason), _) => (format!("The node health of {name} is unknown"), reason.sentence()),
                 (_, Some(drift)) => (format!("Topology drift in {name}"), drift.message.sentence()),
+                (Health::Probed(health), _) if !health.problems.is_empty() => {
+                    (format!("Health checks fail in {name}"), health.problems[0].sentence())
+                }
                 _ => continue,
             };
             items.push(Item { state: summary.health.state(), title, detail, href: format!("/ui/clusters/{name}") });
@@ -113,7 +125,7 @@ impl Overview {
             let detail = ShortIds::within([item.detail.as_str()]).shorten(&item.detail);
             item.detail = detail;
         }
-        items.sort_by_key(|item| !matches!(item.state, "blocked" | "drift"));
+        items.sort_by_key(|item| !matches!(item.state, "blocked" | "drift" | "unhealthy"));
         items
     }
 }
@@ -123,8 +135,8 @@ impl Overview {
 pub struct ClusterPage<'a> {
     pub summary: ClusterSummary,
     pub topology: &'a Topology,
-    /// The nodes that are draining or lost. The topology has no node states.
-    pub inactive: Vec<NodeView>,
+    /// The state and health of each node, which the topology omits.
+    pub node_views: BTreeMap<NodeId, NodeView>,
     pub shards: Shards<'a>,
     pub lookup: Option<KeySlotView>,
     pub user: &'a WhoAmI,
@@ -169,8 +181,11 @@ impl<'a> ClusterPage<'a> {
                 Some(_) => Some("drift"),
                 None => matches!(health, Health::Checked(_)).then_some("healthy"),
             };
-            match self.inactive.iter().find(|other| other.id == node.id).map(|node| node.state) {
-                Some(NodeState::Lost) => vec!["lost"],
+            let view = self.node_views.get(&node.id);
+            let probed = view.and_then(|view| view.health.as_ref()).map(|health| health.status.as_str());
+            let observed = observed.or(probed);
+            match view.map(|view| view.state).filter(|state| *state != NodeState::Active) {
+                Some(NodeState::Lost) => probed.into_iter().chain(["lost"]).collect(),
                 Some(_) if shard.state == ShardState::Active => observed.into_iter().chain(["draining"]).collect(),
                 _ => observed.into_iter().collect(),
             }

@@ -72,7 +72,14 @@ impl Words for str {
             "approved" | "succeeded" | "healthy" | "passed" | "new" => "good",
             "proposed" | "running" | "leader" | "moving" => "info",
             "warning" | "stale" | "paused" | "aborting" | "rolling_back" | "draining" | "unknown" => "warn",
-            "failed" | "blocked" | "rejected" | "completed_with_data_loss" | "drift" | "unreachable" | "lost" => "bad",
+            "failed"
+            | "blocked"
+            | "rejected"
+            | "completed_with_data_loss"
+            | "drift"
+            | "unreachable"
+            | "unhealthy"
+            | "lost" => "bad",
             _ => "",
         };
         let label = if self == "proposed" { "awaiting review" } else { self };

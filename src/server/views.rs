@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use crate::controller::{AuditRecord, Cluster, Member, Membership, PlanRecord, Receipt, Status, Token, Versioned};
 use crate::domain::{
-    ClusterName, Instant, Moving, Node, NodeId, Rollout, RolloutState, Shard, ShardId, Slot, SlotRange, Version,
-    opens_at,
+    ClusterName, HealthStatus, Instant, Moving, Node, NodeId, Rollout, RolloutState, Shard, ShardId, Slot, SlotRange,
+    Version, opens_at,
 };
 use crate::wire::plan::{ApprovalView, EndedView, FreshnessView, PlanStatus};
 use crate::wire::{
-    AuditView, CauseView, ClusterView, DataLossView, DriftSummary, MemberRole, MemberView, MovingBody, NodeAddress,
-    NodeRole, NodeView, PlanItem, PlanSummary, PlanView, ProgressBody, Revision, RolloutAction, RolloutBrief,
-    RolloutView, ShardView, SlotView, TokenView,
+    AuditView, CauseView, ClusterHealthView, ClusterView, DataLossView, DriftSummary, MemberRole, MemberView,
+    MovingBody, NodeAddress, NodeHealthView, NodeRole, NodeView, PlanItem, PlanSummary, PlanView, ProgressBody,
+    Revision, RolloutAction, RolloutBrief, RolloutView, ShardView, SlotView, TokenView,
 };
 
 pub fn cluster(cluster: &Cluster) -> ClusterView {
@@ -31,6 +31,7 @@ pub fn cluster(cluster: &Cluster) -> ClusterView {
         unassigned: count(cluster.table.unassigned_count()),
         active_plan: cluster.active.clone(),
         pending_changes: cluster.pending_changes().iter().map(ToString::to_string).collect(),
+        health: cluster.policy.health.is_enabled().then(|| cluster_health(cluster)),
         leaving_nodes: cluster.leaving.iter().map(Into::into).collect(),
         rollout: rollout.map(|rollout| RolloutBrief {
             state: rollout.state,
@@ -38,6 +39,28 @@ pub fn cluster(cluster: &Cluster) -> ClusterView {
             reason: rollout.reason.clone(),
         }),
     }
+}
+
+fn cluster_health(cluster: &Cluster) -> ClusterHealthView {
+    const NODES_SHOWN: usize = 10;
+    let mut nodes: Vec<_> = cluster.nodes.keys().map(|id| (id, cluster.health_status(id))).collect();
+    nodes.retain(|(_, status)| *status != HealthStatus::Healthy);
+    nodes.sort_by_key(|(_, status)| *status != HealthStatus::Unhealthy);
+    let (mut problems, failover_suspended) = (Vec::new(), cluster.is_failover_suspended());
+    if failover_suspended {
+        problems.push(format!(
+            "failover is suspended: more than {}% of the nodes are unhealthy or lost; check the leader's network and \
+             remove the lost nodes",
+            cluster.policy.health.max_ejected_percent
+        ));
+    }
+    for (id, status) in nodes.iter().take(NODES_SHOWN) {
+        let error = cluster.health.get(*id).and_then(|health| health.error.as_deref()).unwrap_or("no result yet");
+        let state = if *status == HealthStatus::Unhealthy { "is unhealthy" } else { "has unknown health" };
+        problems.push(format!("node {} {state}: {error}", cluster.nodes[*id].value));
+    }
+    let status = nodes.first().map_or(HealthStatus::Healthy, |(_, status)| *status);
+    ClusterHealthView { status, failover_suspended, problems }
 }
 
 /// Returns the version that a write produced, or the current version if nothing was committed.
@@ -51,6 +74,13 @@ pub fn node(cluster: &Cluster, id: &NodeId) -> Option<NodeView> {
     let Node { id, host, port, zone, state, announced } = value.clone();
     let shard = &cluster.shard_of(&id).expect("every node belongs to a shard").value;
     let role = if shard.primary == id { NodeRole::Primary } else { NodeRole::Replica };
+    let recorded = cluster.health.get(&id);
+    let health = cluster.policy.health.is_enabled().then(|| NodeHealthView {
+        status: cluster.health_status(&id),
+        since: recorded.map(|health| health.since.into()),
+        error: recorded.and_then(|health| health.error.clone()),
+        outages: recorded.map_or(0, |health| health.outages),
+    });
     Some(NodeView {
         id,
         host,

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::{AuditHead, IdempotencyCache, Members, Nodes, PendingChange, Shards, Transitions, UndoLog, Versioned};
 use crate::domain::{
     ActionId, Check, ClusterId, ClusterName, ClusterScope, Digest, DriverKind, Epoch, Generation, Instant,
-    LOST_NODE_ACK, Moving, Node, NodeId, Plan, PlanId, PlanState, Policy, Principal, PrincipalName, Role, Rollout,
-    Shard, ShardId, SharedMap, SlotTable, TokenId, Version,
+    LOST_NODE_ACK, Moving, Node, NodeHealth, NodeId, Plan, PlanId, PlanState, Policy, Principal, PrincipalName, Role,
+    Rollout, Shard, ShardId, SharedMap, SlotTable, TokenId, Version,
 };
 
 /// Maximum number of clusters.
@@ -103,6 +103,9 @@ pub struct Cluster {
     /// Tombstones of removed nodes, oldest first. Recorded only if the driver observes nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<NodeId>,
+    /// The results of the health checks. Empty if the policy has no probe.
+    #[serde(default, skip_serializing_if = "SharedMap::is_empty")]
+    pub health: SharedMap<NodeId, NodeHealth>,
 }
 
 /// A plan with its mutable lifecycle state.

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::Precondition;
 use crate::domain::{
-    ActionId, Address, Cause, ClusterId, ClusterName, ClusterScope, DataLossReport, Digest, DriverKind, Host, Instant,
-    MemberId, Node, NodeId, Permission, Plan, PlanId, Policy, Principal, PrincipalName, Role, Shard, ShardId,
-    SlotRange, SlotTable, TokenId, Version, Weight, Zone, double_option,
+    ActionId, Address, Cause, ClusterId, ClusterName, ClusterScope, DataLossReport, Digest, DriverKind, HealthStatus,
+    Host, Instant, MemberId, Node, NodeId, Permission, Plan, PlanId, Policy, Principal, PrincipalName, Role, Shard,
+    ShardId, SlotRange, SlotTable, TokenId, Version, Weight, Zone, double_option,
 };
 
 /// The command version that this build writes. The behavior of a released version must never change.
@@ -251,6 +251,33 @@ pub enum Op {
         /// The nodes that changed.
         addresses: Vec<ObservedAddress>,
     },
+    /// Record changes in the health of cache nodes.
+    ReportHealth {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The changes.
+        reports: Vec<HealthReport>,
+    },
+    /// End the unfinished plan, discard all pending changes and fail over unhealthy cache nodes as the policy allows.
+    Eject {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The nodes to mark as lost. Empty if it is sufficient to end the rollout.
+        nodes: Vec<NodeId>,
+        /// The plan that replaces the nodes, unless they serve no slots.
+        plan: Option<Arc<Plan>>,
+    },
+    /// Propose the return of ejected nodes that have recovered.
+    Readmit {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The nodes to undrain.
+        nodes: Vec<NodeId>,
+        /// The plan that gives them slots.
+        plan: Arc<Plan>,
+        /// Whether the leader has deleted their values.
+        flushed: bool,
+    },
     /// Expire plans and idempotency keys. Submitted by the leader.
     Expire,
     /// Record a membership change. Raft's own membership entries perform the change.
@@ -303,6 +330,19 @@ pub enum Op {
         /// Allows revoking the last admin token, which locks out all administrators.
         may_be_last: bool,
     },
+}
+
+/// A new health status of a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HealthReport {
+    /// The node id.
+    pub node: NodeId,
+    /// The address that was probed.
+    pub address: Address,
+    /// The new status.
+    pub status: HealthStatus,
+    /// The error of the last probe.
+    pub error: Option<String>,
 }
 
 /// An unplanned change of a shard's primary.
@@ -537,6 +577,9 @@ impl Op {
             Self::Complete { .. } => "rollout.complete",
             Self::Observe { .. } => "cluster.observe",
             Self::ObserveAddresses { .. } => "node.observe",
+            Self::ReportHealth { .. } => "node.health",
+            Self::Eject { .. } => "node.eject",
+            Self::Readmit { .. } => "node.readmit",
             Self::Expire => "expire",
             Self::Member { change } => match change {
                 MemberChange::Add { .. } => "member.add",
@@ -567,6 +610,9 @@ impl Op {
             | Self::Settle { cluster, .. }
             | Self::CancelJoin { cluster, .. }
             | Self::NodeLeft { cluster, .. }
+            | Self::ReportHealth { cluster, .. }
+            | Self::Eject { cluster, .. }
+            | Self::Readmit { cluster, .. }
             | Self::Approve { cluster, .. }
             | Self::Reject { cluster, .. }
             | Self::Withdraw { cluster, .. }
@@ -622,6 +668,9 @@ impl Op {
             Self::Block { .. }
             | Self::SetCause { .. }
             | Self::Warn { .. }
+            | Self::ReportHealth { .. }
+            | Self::Eject { .. }
+            | Self::Readmit { .. }
             | Self::ReportDataLoss { .. }
             | Self::Complete { .. }
             | Self::Observe { .. }

@@ -98,6 +98,12 @@ impl Cluster {
         added.chain(states).chain(settings).collect()
     }
 
+    /// Lists the lost nodes that a pending change returns to service.
+    #[must_use]
+    pub fn returning_nodes(&self) -> Vec<NodeId> {
+        self.undo.states.iter().filter(|(_, from)| **from == NodeState::Lost).map(|(node, _)| node.clone()).collect()
+    }
+
     /// Whether a pending change affects a node of a draining shard that still owns slots, such as pinned ones.
     #[must_use]
     pub fn has_unfinished_drain(&self) -> bool {

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{CauseView, LimitsPatch, PolicyBody, PolicyPatch, Revision, Text, Timestamp, schema};
+use super::{CauseView, ClusterHealthView, LimitsPatch, PolicyBody, PolicyPatch, Revision, Text, Timestamp, schema};
 use crate::domain::{Address, ClusterId, ClusterName, DriverKind, PlanId, RolloutState};
 
 /// A cluster: a named slot table with its shards and nodes.
@@ -47,6 +47,9 @@ pub struct ClusterView {
     /// Status of the active rollout, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollout: Option<RolloutBrief>,
+    /// Results of the health checks, if the cluster has probes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<ClusterHealthView>,
 }
 
 /// A summary of the active rollout.

@@ -10,6 +10,7 @@ mod cluster;
 mod comparison;
 mod drift;
 mod duration;
+mod health;
 mod import;
 mod list;
 mod live_statistics;
@@ -44,6 +45,7 @@ pub use comparison::{
     HotKeysView, MissesView,
 };
 pub use drift::{DriftItem, DriftView};
+pub use health::{ClusterHealthView, HealthPolicyBody, HealthPolicyPatch, NodeHealthView};
 pub use import::{ImportRequest, ImportResponse};
 pub use list::Page;
 pub use live_statistics::{LiveSlotView, LiveStatisticsView};

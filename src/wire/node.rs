@@ -5,7 +5,7 @@ use std::num::NonZeroU16;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{FieldError, PlanSummary, Revision, Text, schema};
+use super::{FieldError, NodeHealthView, PlanSummary, Revision, Text, schema};
 use crate::domain::{Address, Host, Node, NodeId, NodeState, ShardId, Weight, Zone, double_option};
 
 /// A node's role in its shard.
@@ -46,6 +46,9 @@ pub struct NodeView {
     pub role: NodeRole,
     /// Revision of the node.
     pub revision: Revision,
+    /// Result of the health checks, if the cluster has probes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<NodeHealthView>,
 }
 
 /// A node to add.

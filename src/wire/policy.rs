@@ -5,7 +5,7 @@ use utoipa::ToSchema;
 
 use super::plan::LimitsView;
 use super::problem::FieldError;
-use super::schema;
+use super::{HealthPolicyBody, HealthPolicyPatch, schema};
 use crate::domain::{Limits, Policy, Window, double_option};
 
 /// The review policy and rollout limits of a cluster.
@@ -25,6 +25,8 @@ pub struct PolicyBody {
     pub auto_approve_max_slots: Option<u32>,
     /// Rollout limits.
     pub limits: LimitsView,
+    /// Health checks and failover.
+    pub health: HealthPolicyBody,
 }
 
 /// Changes to rollout limits. Omitted fields are unchanged.
@@ -86,6 +88,9 @@ pub struct PolicyPatch {
     /// Rollout limits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limits: Option<LimitsPatch>,
+    /// Health checks and failover.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<HealthPolicyPatch>,
 }
 
 impl LimitsPatch {
@@ -124,6 +129,7 @@ impl PolicyPatch {
             ttl_ms: self.ttl_ms.unwrap_or(base.ttl_ms),
             auto_approve_max_slots: self.auto_approve_max_slots.unwrap_or(base.auto_approve_max_slots),
             limits,
+            health: self.health.clone().unwrap_or_default().apply(base.health.clone()),
         };
         policy.validate().map_err(|invalid| FieldError::in_field(format!("{path}.{}", invalid.what), &invalid))?;
         Ok(policy)
@@ -138,6 +144,7 @@ impl From<&Policy> for PolicyBody {
             ttl_ms: policy.ttl_ms,
             auto_approve_max_slots: policy.auto_approve_max_slots,
             limits: (&policy.limits).into(),
+            health: policy.health.clone().into(),
         }
     }
 }

@@ -70,6 +70,12 @@ pub fn node_state() -> Object {
     one_of(["active", "draining", "lost"])
 }
 
+/// The names of [`crate::domain::HealthStatus`].
+#[must_use]
+pub fn health_status() -> Object {
+    one_of(["healthy", "unhealthy", "unknown"])
+}
+
 /// The names of [`crate::domain::CheckLevel`].
 #[must_use]
 pub fn check_level() -> Object {
@@ -138,6 +144,28 @@ pub enum Driver {
     Manual,
     /// Migrates slots between Redis or Valkey servers.
     Redis,
+}
+
+/// The request with which the leader checks a cache node.
+#[derive(ToSchema)]
+#[schema(rename_all = "snake_case")]
+#[expect(missing_docs, reason = "see `domain::ProbeKind`")]
+pub enum Probe {
+    Off,
+    Tcp,
+    Redis,
+    Memcached,
+    Http,
+}
+
+/// Whether the leader only reports a failed primary, proposes a plan, or also executes that plan.
+#[derive(ToSchema)]
+#[schema(rename_all = "snake_case")]
+#[expect(missing_docs, reason = "see `domain::FailoverMode`")]
+pub enum Failover {
+    Report,
+    Propose,
+    Automatic,
 }
 
 /// A weekly time window in UTC. If the end time is not after the start time, the window ends on the next day.

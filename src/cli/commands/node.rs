@@ -229,22 +229,26 @@ fn list(nodes: &[NodeView], settings: &Settings) -> Result<(), CliError> {
     }
     let ids = nodes.iter().flat_map(|node| [node.id.as_str(), node.shard.as_str()]);
     let names = if settings.output.format == Format::Wide { ShortIds::full() } else { ShortIds::of(ids) };
+    let has_health = nodes.iter().any(|node| node.health.is_some());
     let row = |node: &NodeView| {
         let state = match node.state {
             NodeState::Active => "active",
             NodeState::Draining => "draining",
             NodeState::Lost => "lost",
         };
-        vec![
+        let mut cells = vec![
             names.show(node.id.as_str()).to_owned(),
             node_address(node).to_string(),
             names.show(node.shard.as_str()).to_owned(),
             if node.role == NodeRole::Primary { "primary" } else { "replica" }.to_owned(),
             state.to_owned(),
             node.zone.as_ref().map_or_else(|| "-".to_owned(), ToString::to_string),
-        ]
+        ];
+        cells.extend(has_health.then(|| node.health.as_ref().map_or("-", |health| health.status.as_str()).to_owned()));
+        cells
     };
-    let columns = [left("NODE"), left("ADDRESS"), left("SHARD"), left("ROLE"), left("STATE"), left("ZONE")];
+    let mut columns = vec![left("NODE"), left("ADDRESS"), left("SHARD"), left("ROLE"), left("STATE"), left("ZONE")];
+    columns.extend(has_health.then(|| left("HEALTH")));
     settings.output.text(&render(&columns, &nodes.iter().map(row).collect::<Vec<_>>()))
 }
 

@@ -6,8 +6,8 @@ use clap::{Args, ValueEnum};
 
 use crate::cli::error::CliError;
 use crate::cli::settings::duration;
-use crate::domain::{DriverKind, Invalid, Limits, Window};
-use crate::wire::{LimitsPatch, PolicyPatch, Text};
+use crate::domain::{DriverKind, FailoverMode, Invalid, Limits, ProbeKind, Window};
+use crate::wire::{HealthPolicyPatch, LimitsPatch, PolicyPatch, Text};
 
 #[derive(Args, Clone, Debug, Default)]
 #[command(next_help_heading = "Review policy")]
@@ -27,6 +27,62 @@ pub struct PolicyArgs {
     pub auto_approve_max_slots: Option<Bound>,
     #[command(flatten)]
     pub limits: LimitArgs,
+    #[command(flatten)]
+    pub health: HealthArgs,
+}
+
+#[derive(Args, Clone, Debug, Default)]
+#[command(next_help_heading = "Health checks (flip driver)")]
+pub struct HealthArgs {
+    /// How the leader checks each node: off, tcp, redis, memcached or http
+    #[arg(long, value_name = "KIND", value_parser = variant::<ProbeKind>)]
+    pub probe: Option<ProbeKind>,
+    /// Path of the http probe
+    #[arg(long = "probe-path", value_name = "PATH")]
+    pub http_path: Option<String>,
+    /// Time between two probes of a node
+    #[arg(long = "probe-interval", value_name = "DURATION", value_parser = duration_ms)]
+    pub interval_ms: Option<u64>,
+    /// Time after which a probe fails
+    #[arg(long = "probe-timeout", value_name = "DURATION", value_parser = duration_ms)]
+    pub timeout_ms: Option<u64>,
+    /// Consecutive failed probes that make a node unhealthy
+    #[arg(long = "probe-failures", value_name = "N")]
+    pub failures: Option<u8>,
+    /// How long an unhealthy node must pass every probe; doubles with each repeated outage
+    #[arg(long = "probe-recovery", value_name = "DURATION", value_parser = duration_ms)]
+    pub recovery_ms: Option<u64>,
+    /// Response to an unhealthy primary: report, propose or automatic
+    #[arg(long, value_name = "MODE", value_parser = variant::<FailoverMode>)]
+    pub failover: Option<FailoverMode>,
+    /// Suspend failover while more than this share of the nodes is failing or lost
+    #[arg(long, value_name = "N")]
+    pub max_ejected_percent: Option<u8>,
+    /// Delete all values on an ejected node when it recovers
+    #[arg(long, value_name = "BOOL")]
+    pub flush_on_return: Option<bool>,
+}
+
+impl HealthArgs {
+    fn patch(&self) -> Option<HealthPolicyPatch> {
+        let patch = HealthPolicyPatch {
+            probe: self.probe,
+            http_path: self.http_path.clone(),
+            interval_ms: self.interval_ms,
+            timeout_ms: self.timeout_ms,
+            failures: self.failures,
+            recovery_ms: self.recovery_ms,
+            failover: self.failover,
+            max_ejected_percent: self.max_ejected_percent,
+            flush_on_return: self.flush_on_return,
+        };
+        (patch != HealthPolicyPatch::default()).then_some(patch)
+    }
+}
+
+/// Parses an enum by its name in the API.
+fn variant<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, serde_json::Error> {
+    serde_json::from_value(text.into())
 }
 
 /// A limit, or `None` to remove the limit.
@@ -52,6 +108,7 @@ impl PolicyArgs {
             ttl_ms: self.ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
             auto_approve_max_slots: self.auto_approve_max_slots.map(|bound| bound.0),
             limits: limits_patch(&self.limits),
+            health: self.health.patch(),
         };
         if patch == PolicyPatch::default() { None } else { Some(patch) }
     }

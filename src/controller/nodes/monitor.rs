@@ -8,7 +8,7 @@ use tracing::{info, warn};
 use super::survey;
 use crate::controller::events::DriftCounts;
 use crate::controller::{Caller, ControlError, Controller, Failover, Op};
-use crate::domain::{ClusterName, NodeId, ShardId};
+use crate::domain::{ClusterName, HealthStatus, NodeId, ShardId};
 use crate::driver::drift::{self, Drift, DriftKind};
 use crate::driver::nodes::Depth;
 use crate::raft::off_thread;
@@ -91,9 +91,16 @@ impl Controller {
         counts
     }
 
-    /// Returns whether each node replied to the last survey. The result is empty unless this member is the leader.
+    /// Returns whether each node replied to the last survey or is healthy. Only the leader returns any nodes.
     #[must_use]
     pub fn node_health(&self, cluster: &ClusterName) -> Vec<(NodeId, bool)> {
+        if let Ok(cluster) = self.cluster(cluster)
+            && !cluster.health.is_empty()
+            && self.leading().borrow().is_some()
+        {
+            let known = cluster.health.iter().filter(|(_, health)| health.status != HealthStatus::Unknown);
+            return known.map(|(id, health)| (id.clone(), health.status == HealthStatus::Healthy)).collect();
+        }
         let observed = self.inner.observed.lock().unwrap_or_else(PoisonError::into_inner);
         observed.get(cluster).map(|tracker| tracker.health.clone()).unwrap_or_default()
     }

@@ -44,7 +44,7 @@ pub fn draft(
     random: &dyn Fn() -> ids::Bits,
     observations: Option<&Observations>,
 ) -> Result<Draft, ControlError> {
-    let limits = propose.limits.clone().unwrap_or_else(|| cluster.policy.limits.clone());
+    let mut limits = propose.limits.clone().unwrap_or_else(|| cluster.policy.limits.clone());
     limits.validate().map_err(|invalid| Rejection::invalid("limits", &invalid))?;
     let shards: Vec<Shard> = cluster.shards.values().map(|shard| shard.value.clone()).collect();
     let lost = lost_shards(cluster);
@@ -64,6 +64,11 @@ pub fn draft(
         }
         return Ok(Draft { plan: None, no_plan_reason: Some(reason) });
     }
+    if body.is_unpaced(cluster.driver) && propose.limits.is_none() {
+        // All assignments take effect together, so small actions would only enlarge the plan.
+        limits.slots_per_move = Limits::SLOTS_PER_MOVE_MAX;
+        body = run_blocking(|| plan_goal(cluster, &input, propose, &limits, facts))?;
+    }
     estimate(&mut body, observations);
     body.summary.eta_seconds = plan::eta_seconds(&body, &limits, cluster.driver);
     let nodes: BTreeMap<_, _> = cluster.nodes.iter().map(|(id, node)| (id, &node.value)).collect();
@@ -77,6 +82,7 @@ pub fn draft(
         goal: propose.goal,
         limits: &limits,
         reverts: propose.reverts.is_some(),
+        returning: &cluster.returning_nodes(),
         facts,
     });
     let auto_approved = cluster.policy.is_small(&body, cluster.driver) && !checks.iter().any(|check| check.needs_ack);

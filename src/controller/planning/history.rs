@@ -25,7 +25,10 @@ pub fn owner_history(cluster: &Cluster, as_of: Option<&PlanRecord>) -> OwnerHist
                 (&action.kind, rollout.state_of(action.id))
                 && let (Some(from), Some(to)) = (action.kind.source(), action.kind.target())
             {
-                memory.record_move(from, to, action.kind.ranges());
+                match &action.kind {
+                    ActionKind::AssignSlots { ranges, .. } => memory.record_loss(from, to, ranges),
+                    kind => memory.record_move(from, to, kind.ranges()),
+                }
             }
         }
     }

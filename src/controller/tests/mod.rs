@@ -2,6 +2,7 @@
 
 mod background;
 mod change;
+mod failover;
 mod placement;
 mod review;
 mod preflight;

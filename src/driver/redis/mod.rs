@@ -44,6 +44,7 @@ use crate::driver::{Direction, Driver, DriverError, Hint, Job, Lease, NodeAdmin,
 
 pub use self::config::{Access, Addresses, Credentials, MethodSetting, Network, Networks, Secret, Settings, Tls};
 pub use self::conn::connection::Connection;
+pub(super) use self::conn::connection::resolve;
 pub use self::conn::error::{ConnectionError, ErrorReply, Reply};
 pub use self::conn::pool::{ConnectionPool, PooledConnection};
 pub use self::failpoints::Failpoints;

@@ -42,6 +42,8 @@ pub struct ReviewInput<'a> {
     pub limits: &'a Limits,
     /// Whether the plan reverts another plan.
     pub reverts: bool,
+    /// Lost nodes that return to service and were not flushed.
+    pub returning: &'a [NodeId],
     /// The live state of the nodes, if they were queried.
     pub facts: Option<&'a Facts>,
 }
@@ -300,6 +302,9 @@ fn stale_cache(review: &ReviewInput<'_>) -> Option<Finding> {
     }
     Some(if review.reverts {
         Finding::ack("stale-cache", "slots return to shards that may still cache stale values")
+    } else if !review.returning.is_empty() {
+        let names = format_list(review.returning.iter().map(NodeId::as_str));
+        Finding::ack("stale-cache", format!("{names} may still cache values from before the outage; flush them first"))
     } else {
         Finding::ok("stale-cache", "a rollback could expose stale cached values and requires an acknowledgement")
     })

@@ -11,6 +11,9 @@ const WAVE_MS_MAX: u64 = 100;
 /// limits do not determine.
 #[must_use]
 pub fn eta_seconds(body: &PlanBody, limits: &Limits, driver: DriverKind) -> Option<(u64, u64)> {
+    if body.is_unpaced(driver) {
+        return Some((0, 1));
+    }
     let has_estimate = |kind: &ActionKind| match kind {
         ActionKind::RepairSlot { .. } => false,
         ActionKind::SetReplicaOf { .. } => !driver.capabilities().moves_data,
@@ -19,7 +22,12 @@ pub fn eta_seconds(body: &PlanBody, limits: &Limits, driver: DriverKind) -> Opti
     if !body.actions.iter().all(|action| has_estimate(&action.kind)) {
         return None;
     }
-    let slots = u64::from(body.summary.slots + body.summary.assigned);
+    // A cache rollout completes its assignments when it starts.
+    let is_immediate =
+        |kind: &&ActionKind| !driver.capabilities().moves_data && matches!(kind, ActionKind::AssignSlots { .. });
+    let immediate: usize =
+        body.actions.iter().map(|action| &action.kind).filter(is_immediate).map(ActionKind::slots).sum();
+    let slots = u64::from(body.summary.slots + body.summary.assigned).saturating_sub(immediate as u64);
     let by_slots = limits.slots_per_second.map(|rate| slots.div_ceil(rate.into()));
     let bytes_per_second = limits.bytes_per_second.filter(|_| driver.capabilities().counts_bytes);
     let by_bytes = body.summary.bytes_est.zip(bytes_per_second).map(|(bytes, rate)| bytes.div_ceil(rate));

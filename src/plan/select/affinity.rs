@@ -20,6 +20,8 @@ pub struct OwnerHistory {
     /// The target of each slot's latest move.
     latest_target: BTreeMap<ShardId, SlotSet>,
     recorded: SlotSet,
+    /// Slots that were taken from a lost shard. Their earlier moves are ignored.
+    reassigned: SlotSet,
 }
 
 impl OwnerHistory {
@@ -32,9 +34,19 @@ impl OwnerHistory {
             if self.recorded.insert(slot) {
                 self.previous_owner.entry(from.clone()).or_default().insert(slot);
                 self.latest_target.entry(to.clone()).or_default().insert(slot);
-            } else if self.latest_target.get(from).is_some_and(|slots| slots.contains(slot)) {
+            } else if !self.reassigned.contains(slot)
+                && self.latest_target.get(from).is_some_and(|slots| slots.contains(slot))
+            {
                 self.previous_owner.values_mut().for_each(|slots| _ = slots.remove(slot));
             }
+        }
+    }
+
+    /// Like [`Self::record_move`], for the slots of a lost shard. That shard never counts as a temporary owner.
+    pub fn record_loss(&mut self, from: &ShardId, to: &ShardId, ranges: &[SlotRange]) {
+        self.record_move(from, to, ranges);
+        for range in ranges {
+            self.reassigned.insert_range(*range);
         }
     }
 

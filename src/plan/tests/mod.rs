@@ -106,6 +106,7 @@ impl Cluster {
             goal,
             limits: &limits(),
             reverts: false,
+            returning: &[],
             facts: None,
         };
         checks(&review).into_iter().find(|check| check.name == name)

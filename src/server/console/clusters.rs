@@ -3,7 +3,6 @@
 use futures::future::try_join_all;
 
 use super::{PageRequest, Reply, Result, encode};
-use crate::domain::NodeState;
 use crate::html::{ClusterPage, ClusterSummary, Overview, Page, Shards};
 use crate::wire::{self, ClusterView, NodeView};
 
@@ -25,13 +24,13 @@ pub async fn show(request: &PageRequest<'_>, name: &str) -> Result<Reply> {
     let path = format!("/v1/clusters/{name}");
     let summary = summarize(request, rest.read(&path).await?).await?;
     let topology = &rest.topology(name).await?;
-    let mut inactive: Vec<NodeView> = rest.list(&format!("{path}/nodes")).await?;
-    inactive.retain(|node| node.state != NodeState::Active);
+    let views: Vec<NodeView> = rest.list(&format!("{path}/nodes")).await?;
+    let node_views = views.into_iter().map(|node| (node.id.clone(), node)).collect();
     let lookup = match form.get("key") {
         "" => None,
         key => Some(rest.read(&format!("{path}/keyslot?{}", encode("key", key).replace('+', "%20"))).await?),
     };
     let shards = Shards::of_topology(topology, Some(form.get("shard")));
-    let page = ClusterPage { summary, topology, inactive, shards, lookup, user, form };
+    let page = ClusterPage { summary, topology, node_views, shards, lookup, user, form };
     Ok(Reply::Page(Page::new(name, &page).under(&[]).live()))
 }

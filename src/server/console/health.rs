@@ -31,6 +31,9 @@ pub struct HealthCache {
 impl HealthCache {
     /// The caller must have read `cluster` through `rest`, which proves that the user may see its drift.
     pub async fn get(&self, rest: &Rest, cluster: &ClusterView) -> Health {
+        if let Some(health) = &cluster.health {
+            return Health::Probed(health.clone());
+        }
         if !cluster.driver.capabilities().observes_nodes || cluster.nodes == 0 {
             return Health::Unmonitored;
         }

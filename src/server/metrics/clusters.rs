@@ -53,6 +53,8 @@ impl ClusterCollector {
         });
         gauges(encoder, "cluster_drift", "Topology drift observed by the leader, by kind", drift)?;
 
+        let suspended = self.series(|c| c.is_failover_suspended().into());
+        gauges(encoder, "cluster_failover_suspended", "1 if too many cache nodes are down to eject one", suspended)?;
         let mut health = Vec::new();
         for cluster in &self.clusters {
             for (id, is_up) in self.controller.node_health(&cluster.name) {
@@ -67,7 +69,7 @@ impl ClusterCollector {
                 health.push((labels, u64::from(is_up)));
             }
         }
-        gauges(encoder, "node_up", "1 if the leader's last query of the node succeeded, otherwise 0", health)
+        gauges(encoder, "node_up", "1 if the node passes the leader's checks, otherwise 0", health)
     }
 
     fn encode_rollouts(&self, encoder: &mut DescriptorEncoder) -> fmt::Result {

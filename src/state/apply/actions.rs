@@ -1,6 +1,7 @@
 //! Starting, finishing and failing actions. Repeating a start or finish is accepted and has no effect.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use super::effect::{Direction, apply_failure, apply_start, apply_success};
 use super::roles::role_change_blocker;
@@ -8,8 +9,8 @@ use super::rollout::{active_rollout, active_rollout_mut, end_when_idle};
 use super::staleness::invalid_plan_state;
 use super::{Context, Outcome, TEXT_MAX_BYTES};
 use crate::domain::{
-    Action, ActionId, ActionProgress, ActionState, Cause, PlanId, Rejection, Role, Rollout, RolloutState, ShardId,
-    opens_at, plural,
+    Action, ActionId, ActionKind, ActionProgress, ActionState, Cause, NodeState, PlanId, Rejection, Role, Rollout,
+    RolloutState, ShardId, opens_at, plural,
 };
 use crate::state::{ActionBatch, AuditEvent, Cluster};
 
@@ -161,6 +162,31 @@ pub(super) fn fail(
         error,
     };
     Ok(end_when_idle(cluster, context, id, vec![event]))
+}
+
+/// Completes the actions of a new cache rollout that give a server to slots without one: assignments, and promotions
+/// that replace a lost primary. They ignore limits and time windows, because a delay would only prolong the outage.
+pub(super) fn restore_service(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    id: &PlanId,
+) -> Result<Option<AuditEvent>, Rejection> {
+    let plan = Arc::clone(&cluster.plans[id].plan);
+    let is_urgent = |action: &&Action| match &action.kind {
+        ActionKind::AssignSlots { .. } => true,
+        ActionKind::Promote { shard, from, to } => {
+            cluster.nodes[from].value.state == NodeState::Lost && cluster.shards[shard].value.replicas.contains(to)
+        }
+        _ => false,
+    };
+    let urgent: Vec<_> = plan.body.actions.iter().filter(is_urgent).collect();
+    for action in &urgent {
+        apply_success(cluster, action, Direction::Forward, None);
+        update(cluster, context, id, action.id, ActionState::Done, |progress| {
+            (progress.attempts, progress.by) = (1, Some(context.by.name.clone()));
+        })?;
+    }
+    Ok((!urgent.is_empty()).then(|| AuditEvent::ActionsFinished(ActionBatch::new(&urgent, false))))
 }
 
 /// Looks up the actions and their rollout, which may have ended, and checks that the caller may operate on them.

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use super::{ChangeLog, Context, Outcome, import, nodes, propose, review};
-use crate::domain::{NodeId, Permission, Plan, Rejection, SLOT_COUNT, Shard, ShardState, Version};
+use super::{ChangeLog, Context, Outcome, import, nodes, propose, review, rollout};
+use crate::domain::{NodeId, NodeState, Permission, Plan, Rejection, SLOT_COUNT, Shard, ShardState, Version};
 use crate::state::cluster::{NODES_MAX, SHARDS_MAX};
 use crate::state::{AuditEvent, Change, Cluster, Receipt, UndoLog};
 
@@ -13,10 +13,29 @@ impl Cluster {
     /// # Errors
     /// Returns the rejection that applying the command would produce.
     pub fn with_changes(&self, changes: &[Change]) -> Result<Self, Rejection> {
-        let mut after = self.clone();
+        let mut after = if self.is_interrupted_by(changes) {
+            self.preview(|cluster, context| rollout::interrupt(cluster, context).map(drop))?
+        } else {
+            self.clone()
+        };
         apply_changes(&mut after, changes)?;
         after.update_epoch(self);
         Ok(after)
+    }
+
+    /// Whether `changes` aborts the running rollout. Only the loss of cache nodes does, because a flip can stop at once.
+    #[must_use]
+    pub fn is_interrupted_by(&self, changes: &[Change]) -> bool {
+        let loses_node = |change: &Change| match change {
+            Change::DrainNode { node, lost: true } => {
+                self.nodes.get(node).is_none_or(|node| node.value.state != NodeState::Lost)
+            }
+            _ => false,
+        };
+        self.active.is_some()
+            && !self.driver.capabilities().moves_data
+            && !changes.is_empty()
+            && changes.iter().all(loses_node)
     }
 }
 
@@ -31,11 +50,15 @@ pub(super) fn change(
     }
     authorize_addresses(cluster, context, changes)?;
     let before = cluster.clone();
+    let mut outcome = Outcome::default();
+    if cluster.is_interrupted_by(changes) {
+        let Outcome { audit, events, .. } = rollout::interrupt(cluster, context)?;
+        (outcome.audit, outcome.events) = (audit, events);
+    }
     let mut log = apply_changes(cluster, changes)?;
     if !cluster.undo.is_empty() && changes.iter().any(|change| needs_review(cluster, change)) {
         cluster.undo.authors.insert(context.by.name.clone());
     }
-    let mut outcome = Outcome::default();
     if let Some(plan) = plan {
         // A plan is validated against the changed cluster, so the epoch must advance first.
         cluster.update_epoch(&before);
@@ -48,7 +71,7 @@ pub(super) fn change(
         ([_], ChangeLog { shard: Some(shard), .. }) => Some(shard.to_string()),
         _ => outcome.subject,
     };
-    outcome.audit = log.audit;
+    outcome.audit.extend(log.audit);
     outcome.receipt = Receipt { revision: log.revision, node: log.node, shard: log.shard, ..outcome.receipt };
     // Removing a node can remove the last change of the open plan.
     if cluster.nodes.len() < before.nodes.len() && cluster.undo.is_empty() && !before.undo.is_empty() {
@@ -68,8 +91,10 @@ pub(super) fn settle(
         let changes = vec!["another request changed the cluster".to_owned()];
         return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes });
     }
-    cluster.ensure_no_rollout()?;
-    let had_pending = !cluster.undo.is_empty();
+    if !cluster.is_interrupted_by(changes) {
+        cluster.ensure_no_rollout()?;
+    }
+    let had_pending = cluster.active.is_none() && !cluster.undo.is_empty();
     let mut outcome = if changes.is_empty() { Outcome::default() } else { change(cluster, context, changes, None)? };
     if had_pending && !cluster.undo.is_empty() {
         outcome.audit.push(AuditEvent::ChangesSettled);

@@ -27,7 +27,7 @@ impl State {
         if self.clusters.len() >= CLUSTERS_MAX {
             return Err(Rejection::LimitExceeded { what: "clusters".to_owned(), limit: CLUSTERS_MAX as u64 });
         }
-        validate_policy(policy)?;
+        validate_policy(policy, driver)?;
         let generation = Generation((self.generation_high.0 + 1).max(context.now.unix_seconds()));
         let cluster = Cluster {
             id: id.clone(),
@@ -49,6 +49,7 @@ impl State {
             undo: UndoLog::default(),
             leaving: Vec::new(),
             removed: Vec::new(),
+            health: SharedMap::new(),
         };
         invariants::assert_cluster(&cluster);
         self.generation_high = generation;
@@ -84,7 +85,7 @@ pub(super) fn configure(
 ) -> Result<Outcome, Rejection> {
     check_revision("cluster", &cluster.name, cluster.revision, if_match)?;
     let (new_driver, new_policy) = (driver.unwrap_or(cluster.driver), policy.unwrap_or(&cluster.policy).clone());
-    validate_policy(&new_policy)?;
+    validate_policy(&new_policy, new_driver)?;
     let mut changes = Vec::new();
     if new_driver != cluster.driver {
         cluster.ensure_no_rollout()?;
@@ -111,7 +112,7 @@ pub(super) fn configure(
 
 fn policy_changes(before: &Policy, after: &Policy) -> Vec<SettingChange> {
     let fields = |policy: &Policy| {
-        let limits = &policy.limits;
+        let (limits, health) = (&policy.limits, &policy.health);
         [
             ("approvals", json!(policy.approvals)),
             ("author_may_approve", json!(policy.author_may_approve)),
@@ -124,13 +125,25 @@ fn policy_changes(before: &Policy, after: &Policy) -> Vec<SettingChange> {
             ("bytes_per_second", json!(limits.bytes_per_second)),
             ("overlap_ms", json!(limits.overlap_ms)),
             ("windows", json!(limits.windows)),
+            ("health.probe", json!(health.probe)),
+            ("health.http_path", json!(health.http_path)),
+            ("health.interval_ms", json!(health.interval_ms)),
+            ("health.timeout_ms", json!(health.timeout_ms)),
+            ("health.failures", json!(health.failures)),
+            ("health.recovery_ms", json!(health.recovery_ms)),
+            ("health.failover", json!(health.failover)),
+            ("health.max_ejected_percent", json!(health.max_ejected_percent)),
+            ("health.flush_on_return", json!(health.flush_on_return)),
         ]
     };
     let pairs = fields(before).into_iter().zip(fields(after)).filter(|(old, new)| old != new);
     pairs.map(|((name, old), (_, new))| SettingChange::new(name, old, new)).collect()
 }
 
-fn validate_policy(policy: &Policy) -> Result<(), Rejection> {
+fn validate_policy(policy: &Policy, driver: DriverKind) -> Result<(), Rejection> {
+    if policy.health.is_enabled() && driver.capabilities().moves_data {
+        return Err(Rejection::invalid("policy.health.probe", &"must be off unless the driver is flip"));
+    }
     let limits = policy.limits.validate();
     limits.map_err(|invalid| Rejection::invalid(&format!("policy.limits.{}", invalid.what), &invalid.reason))?;
     policy.validate().map_err(|invalid| Rejection::invalid(&format!("policy.{}", invalid.what), &invalid.reason))

@@ -13,27 +13,11 @@ pub(super) fn resolve_pending(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEv
     if cluster.plans[id].plan.body.is_repair() {
         return Vec::new();
     }
-    let mut changes = cluster.pending_changes();
-    cluster.undo = UndoLog::default();
     if matches!(state, PlanState::Succeeded | PlanState::CompletedWithDataLoss) {
+        cluster.undo = UndoLog::default();
         return Vec::new();
     }
-    let aborted = state == PlanState::Aborted;
-    let counts = cluster.table.shards().iter().zip(cluster.table.counts());
-    let owners: BTreeSet<&ShardId> = counts.filter(|(_, count)| *count > 0).map(|(shard, _)| shard).collect();
-    let caps = if aborted { slot_caps(cluster, id, &changes) } else { Vec::new() };
-    changes.retain(|change| !has_taken_effect(cluster, change, &owners, aborted));
-    for (shard, cap) in caps {
-        discard_growth(cluster, &mut changes, shard, cap);
-    }
-    // In reverse, so that an added node ends as draining whatever happened to it later.
-    for change in changes.iter().rev() {
-        undo(cluster, change);
-    }
-    // After an abort, the added nodes stay so that the plan can be continued.
-    if !aborted {
-        remove_added_nodes(cluster, &changes);
-    }
+    let changes = discard_pending(cluster, state == PlanState::Aborted);
     let audit = changes.iter().map(|change| AuditEvent::ChangeDiscarded { change: change.clone() }).collect();
     cluster.record_mut(id).expect("the plan exists").discarded = Arc::new(changes);
     audit
@@ -76,6 +60,28 @@ fn discard_growth(cluster: &Cluster, changes: &mut Vec<PendingChange>, shard: Sh
     if from != to {
         changes.push(PendingChange::SetShard { shard, from, to });
     }
+}
+
+/// Undoes the pending changes that have not taken effect and returns them. The others become final.
+pub(super) fn discard_pending(cluster: &mut Cluster, aborted: bool) -> Vec<PendingChange> {
+    let mut changes = cluster.pending_changes();
+    cluster.undo = UndoLog::default();
+    let counts = cluster.table.shards().iter().zip(cluster.table.counts());
+    let owners: BTreeSet<&ShardId> = counts.filter(|(_, count)| *count > 0).map(|(shard, _)| shard).collect();
+    let caps = if aborted { slot_caps(cluster, id, &changes) } else { Vec::new() };
+    changes.retain(|change| !has_taken_effect(cluster, change, &owners, aborted));
+    for (shard, cap) in caps {
+        discard_growth(cluster, &mut changes, shard, cap);
+    }
+    // In reverse, so that an added node ends as draining whatever happened to it later.
+    for change in changes.iter().rev() {
+        undo(cluster, change);
+    }
+    // After an abort, the added nodes stay so that the plan can be continued.
+    if !aborted {
+        remove_added_nodes(cluster, &changes);
+    }
+    changes
 }
 
 /// Whether undoing the change would drop a copy of data or contradict the completed actions of an aborted rollout.

@@ -11,6 +11,7 @@ mod clusters;
 mod discard;
 mod effect;
 mod expire;
+mod failover;
 mod import;
 mod members;
 mod nodes;
@@ -58,6 +59,15 @@ struct Outcome {
     audit: Vec<AuditEvent>,
     receipt: Receipt,
     events: Vec<Event>,
+}
+
+impl Outcome {
+    /// Adds the result of a later step of the same command. Its subject and receipt replace the earlier ones.
+    fn append(&mut self, later: Self) {
+        self.audit.extend(later.audit);
+        self.events.extend(later.events);
+        (self.subject, self.receipt) = (later.subject, later.receipt);
+    }
 }
 
 /// Collects the effects of desired-state changes. `node`, `shard` and `revision` refer to the last change.
@@ -121,6 +131,7 @@ impl State {
         Ok(Applied { outcome: Ok(outcome.receipt), events: outcome.events, audit })
     }
 
+    #[expect(clippy::too_many_lines, reason = "one match arm per operation")]
     fn dispatch(&mut self, context: &Context<'_>, op: &Op) -> Result<Outcome, Rejection> {
         match op {
             Op::CreateCluster { name, id, driver, policy } => self.create_cluster(context, name, id, *driver, policy),
@@ -186,6 +197,14 @@ impl State {
             Op::ObserveAddresses { cluster, addresses } => {
                 self.update_cluster(context, cluster, |cluster| observe::addresses(cluster, context, addresses))
             }
+            Op::ReportHealth { cluster, reports } => {
+                self.update_cluster(context, cluster, |cluster| Ok(failover::report_health(cluster, context, reports)))
+            }
+            Op::Eject { cluster, nodes, plan } => {
+                self.update_cluster(context, cluster, |cluster| failover::eject(cluster, context, nodes, plan.as_ref()))
+            }
+            Op::Readmit { cluster, nodes, plan, flushed } => self
+                .update_cluster(context, cluster, |cluster| failover::readmit(cluster, context, nodes, plan, *flushed)),
             Op::Expire => Ok(self.expire(context)),
             Op::Member { change } => self.change_members(change),
             Op::Note { what } => Ok(members::note(what)),
@@ -220,6 +239,7 @@ impl State {
             outcome.receipt.version = Some(before.version());
             return Ok(outcome);
         }
+        after.prune_health(before);
         after.bump_plan_revisions(before);
         if let (Some(plan), None) = (&outcome.receipt.plan, outcome.receipt.revision) {
             outcome.receipt.revision = Some(after.plans[plan].revision);
@@ -309,6 +329,18 @@ pub(super) fn check_revision(
 }
 
 impl Cluster {
+    /// Runs a handler on a copy that is used only for planning.
+    fn preview(
+        &self,
+        handler: impl FnOnce(&mut Self, &Context<'_>) -> Result<(), Rejection>,
+    ) -> Result<Self, Rejection> {
+        let rollout = self.active_plan().and_then(|record| record.rollout.as_ref());
+        let now = rollout.map_or(self.created_at, |rollout| rollout.started_at);
+        let mut copy = self.clone();
+        handler(&mut copy, &Context { now, by: &Principal::system("planner"), reason: None })?;
+        Ok(copy)
+    }
+
     fn record(&self, plan: &PlanId) -> Result<&Arc<PlanRecord>, Rejection> {
         self.plans.get(plan).ok_or_else(|| Rejection::not_found("plan", plan))
     }

@@ -55,7 +55,7 @@ pub(super) fn approve(
 }
 
 /// Checks that `acks` covers every warning that requires acknowledgement and names only checks of the plan.
-fn check_acks(plan: &Plan, acks: &BTreeSet<String>) -> Result<(), Rejection> {
+pub(super) fn check_acks(plan: &Plan, acks: &BTreeSet<String>) -> Result<(), Rejection> {
     if let Some(ack) =
         acks.iter().find(|ack| !plan.checks.iter().any(|check| check.code == **ack || check.name == **ack))
     {

@@ -6,7 +6,7 @@ use super::discard::resolve_pending;
 use super::policy::check_policy;
 use super::review::plan_outcome;
 use super::staleness::{check_startable, invalid_plan_state};
-use super::{Context, Outcome, TEXT_MAX_BYTES};
+use super::{Context, Outcome, TEXT_MAX_BYTES, actions};
 use crate::domain::{
     ActionState, Cause, DataLossReport, LOST_NODE_ACK, NodeId, PlanId, PlanState, PlanVerb, Rejection, Rollout,
     RolloutState, RolloutVerb,
@@ -34,7 +34,25 @@ pub(super) fn start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
     let event = AuditEvent::RolloutStarted { actions: body.actions.len(), slots: body.touched() };
     cluster.active = Some(id.clone());
     let mut outcome = rollout_outcome(cluster, id, vec![event]);
+    if !cluster.driver.capabilities().moves_data {
+        outcome.audit.extend(actions::restore_service(cluster, context, id)?);
+    }
     outcome.events.insert(0, cluster.plan_changed(id));
+    Ok(outcome)
+}
+
+/// Aborts the running cache rollout, if any, without waiting for its overlaps to end.
+pub(super) fn interrupt(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
+    let Some(id) = cluster.active.clone() else { return Ok(Outcome::default()) };
+    let rollout = active_rollout_mut(cluster, &id)?;
+    (rollout.state, rollout.reason) = (RolloutState::Aborting, context.reason.map(str::to_owned));
+    let in_flight: Vec<_> = rollout.in_flight().collect();
+    let mut outcome = if in_flight.is_empty() {
+        end_when_idle(cluster, context, &id, Vec::new())
+    } else {
+        actions::finish(cluster, context, &id, &in_flight, None)?
+    };
+    outcome.audit.insert(0, AuditEvent::PlanPreempted { plan: id });
     Ok(outcome)
 }
 

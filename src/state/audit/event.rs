@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::domain::{
     Action, ActionId, Address, Cause, ClusterName, ClusterScope, DataLossReport, Digest, DriverKind, Epoch, Generation,
-    MemberId, NodeId, NodeState, PlanId, PrincipalName, Role, ShardId, Version, Weight, Zone,
+    HealthStatus, MemberId, NodeId, NodeState, PlanId, PrincipalName, Role, ShardId, Version, Weight, Zone,
 };
 use crate::state::{PendingChange, ShardSettings, SteerVerb};
 
@@ -31,6 +31,8 @@ pub enum AuditEvent {
     NodeAnnounced { node: NodeId, address: Address },
     NodeUpdated { node: NodeId, address: Address, zone: Option<Zone> },
     NodeStateChanged { node: NodeId, shard: ShardId, state: NodeState },
+    NodeHealthChanged { node: NodeId, status: HealthStatus, error: Option<String> },
+    NodeFlushed { node: NodeId },
     NodeRecovered { node: NodeId },
     NodeRemoved { node: NodeId, shard: ShardId, shard_removed: bool },
     JoinCancelled { node: NodeId, address: Address },
@@ -47,6 +49,8 @@ pub enum AuditEvent {
     PlanWithdrawn,
     PlanExpired { cluster: ClusterName, plan: PlanId },
     PlanObsolete { plan: PlanId },
+    PlanPreempted { plan: PlanId },
+    FailoverApproved,
     ChangesSettled,
     ChangeDiscarded { change: PendingChange },
 

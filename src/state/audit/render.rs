@@ -42,6 +42,11 @@ impl Display for AuditEvent {
             Self::NodeStateChanged { node, shard, state } => {
                 write!(f, "node {node} of shard {shard} marked {}", state_name(*state))
             }
+            Self::NodeHealthChanged { node, status, error } => {
+                write!(f, "node {node} is {}", status.as_str())?;
+                error.as_ref().map_or(Ok(()), |error| write!(f, ": {error}"))
+            }
+            Self::NodeFlushed { node } => write!(f, "node {node} flushed"),
             Self::NodeRecovered { node } => write!(f, "node {node} is no longer marked lost"),
             Self::NodeRemoved { node, shard, shard_removed: true } => {
                 write!(f, "node {node} and its empty shard {shard} removed")
@@ -70,6 +75,8 @@ impl Display for AuditEvent {
             Self::PlanWithdrawn => f.write_str("withdrawn"),
             Self::PlanExpired { cluster, plan } => write!(f, "plan {cluster}/{plan} expired"),
             Self::PlanObsolete { plan } => write!(f, "plan {plan} withdrawn: it is no longer needed"),
+            Self::PlanPreempted { plan } => write!(f, "a lost node takes priority over plan {plan}"),
+            Self::FailoverApproved => f.write_str("approved by the failover policy"),
             Self::ChangesSettled => f.write_str("the pending changes need no plan and are final"),
             Self::ChangeDiscarded { change } => write!(f, "discarded: {change}"),
 

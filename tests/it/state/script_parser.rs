@@ -190,6 +190,7 @@ fn policy(words: &Words<'_>, base: &Policy) -> Policy {
         author_may_approve: words.get("author_may_approve").unwrap_or(base.author_may_approve),
         ttl_ms: words.get("ttl").map_or(base.ttl_ms, |seconds: u64| seconds * 1000),
         auto_approve_max_slots: words.get("auto").or(base.auto_approve_max_slots),
+        health: base.health.clone(),
         limits: limits(words, &base.limits),
     }
 }

@@ -15,8 +15,14 @@ const MAX_ITEMS: usize = 5;
 const UNREACHABLE: &str = "unreachable";
 
 /// Prints the report. Returns [`Exit::Conflict`] if it contains any problem.
-pub fn check(topology: &Topology, drift: Option<&DriftView>, settings: &Settings) -> Result<(), CliError> {
-    let violations = violations(topology);
+pub fn check(
+    topology: &Topology,
+    drift: Option<&DriftView>,
+    health: &[String],
+    settings: &Settings,
+) -> Result<(), CliError> {
+    let mut violations = violations(topology);
+    violations.extend_from_slice(health);
     let items = drift.map_or(&[][..], |drift| &drift.drift);
     if settings.output.is_human_readable() {
         let mut text = heading(topology, drift, &settings.cluster);

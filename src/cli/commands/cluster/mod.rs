@@ -17,8 +17,8 @@ use crate::cli::shared::prompt::{confirm, require_interactive};
 use crate::cli::term::output::{escape, plural};
 use crate::cli::term::table::{left, render, right};
 use crate::cluster_nodes;
-use crate::domain::{ClusterName, Topology, Window};
-use crate::wire::{ClusterCreate, ClusterPatch, ClusterView, StatusView, TopologyBody};
+use crate::domain::{ClusterName, ProbeKind, Topology, Window, format_millis};
+use crate::wire::{ClusterCreate, ClusterPatch, ClusterView, HealthPolicyBody, StatusView, TopologyBody};
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum ClusterCommand {
@@ -30,7 +30,7 @@ pub enum ClusterCommand {
     /// Show a cluster
     #[command(visible_alias = "status")]
     Show(NameArgs),
-    /// Change a cluster's driver, review policy or rollout limits
+    /// Change a cluster's driver, review policy, rollout limits or health checks
     #[command(visible_alias = "set")]
     Configure(ConfigureArgs),
     /// Import a running cluster from a seed node or from CLUSTER NODES output
@@ -124,10 +124,10 @@ pub fn run(command: ClusterCommand, settings: &Settings) -> Result<(), CliError>
         ClusterCommand::Check(args) => {
             let cluster = select(args.name);
             let topology = api.call(cluster.topology_linearizable())?;
-            let is_monitored =
-                api.call(cluster.show())?.driver.capabilities().observes_nodes && !topology.shards.is_empty();
+            let view = api.call(cluster.show())?;
+            let is_monitored = view.driver.capabilities().observes_nodes && !topology.shards.is_empty();
             let drift = if is_monitored { Some(api.call(cluster.drift())?) } else { None };
-            check::check(&topology, drift.as_ref(), &settings.for_cluster(cluster.name()))
+            check::check(&topology, drift.as_ref(), health_problems(&view), &settings.for_cluster(cluster.name()))
         }
         ClusterCommand::Stats(args) => stats::stats(&args, &select(args.name.clone()), &api, settings),
         ClusterCommand::Export(args) => export(&api.call(select(args.name).topology_linearizable())?, settings),
@@ -184,7 +184,7 @@ pub fn list(clusters: &[ClusterView], status: &StatusView, settings: &Settings) 
             rollout(cluster).unwrap_or_else(|| "-".to_owned()),
         ]
     };
-    let causes: String = clusters.iter().map(|cluster| cause(cluster, settings)).collect();
+    let causes: String = clusters.iter().map(|cluster| health(cluster) + &cause(cluster, settings)).collect();
     let text = nodes(clusters, status, settings) + &causes;
     render(&columns, &clusters.iter().map(row).collect::<Vec<_>>()) + &text
 }
@@ -267,10 +267,36 @@ fn show(cluster: &ClusterView, settings: &Settings) -> Result<(), CliError> {
             ),
         ),
         ("windows", windows(&limits.windows)),
+        ("probes", probes(&policy.health)),
         ("rollout", rollout(cluster).unwrap_or_else(|| "none".to_owned())),
     ];
     let text: Vec<String> = rows.iter().map(|(name, value)| format!("{name:<9}{value}\n")).collect();
-    settings.output.text(&(text.concat() + &cause(cluster, settings)))
+    settings.output.text(&(text.concat() + &health(cluster) + &cause(cluster, settings)))
+}
+
+fn probes(policy: &HealthPolicyBody) -> String {
+    if policy.probe == ProbeKind::Off {
+        return "off".to_owned();
+    }
+    let [interval, timeout, recovery] = [policy.interval_ms, policy.timeout_ms, policy.recovery_ms].map(format_millis);
+    format!(
+        "{} every {interval}, timeout {timeout}, unhealthy after {}, recovery {recovery}\n\
+         failover {}, at most {}% ejected, flush on return: {}",
+        policy.probe.as_str(),
+        plural(policy.failures, "failure"),
+        policy.failover.as_str(),
+        policy.max_ejected_percent,
+        policy.flush_on_return
+    )
+}
+
+fn health_problems(cluster: &ClusterView) -> &[String] {
+    cluster.health.as_ref().map_or(&[], |health| &health.problems)
+}
+
+fn health(cluster: &ClusterView) -> String {
+    let line = |problem: &String| format!("{}: {}\n", cluster.name, escape(problem));
+    health_problems(cluster).iter().map(line).collect()
 }
 
 fn windows(windows: &[Window]) -> String {
@@ -300,6 +326,7 @@ mod tests {
         ClusterView {
             pending_changes: Vec::new(),
             leaving_nodes: Vec::new(),
+            health: None,
             name: name.parse().unwrap(),
             id: "c-1".parse().unwrap(),
             generation: 1,

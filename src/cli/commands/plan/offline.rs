@@ -312,6 +312,7 @@ impl DesiredCluster {
             goal,
             limits,
             reverts: false,
+            returning: &[],
         });
         let fingerprint = Fingerprint::of(table, shards, &body.moved_slots());
         let drain = shards.iter().filter(|shard| shard.state == ShardState::Draining);

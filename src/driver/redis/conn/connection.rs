@@ -382,7 +382,12 @@ fn escape_error(error: &RedisError) -> String {
     error.to_string().escape_debug().to_string()
 }
 
-async fn resolve(settings: &Settings, host: &Host, port: u16, address: &str) -> Result<SocketAddr, ConnectionError> {
+pub(crate) async fn resolve(
+    settings: &Settings,
+    host: &Host,
+    port: u16,
+    address: &str,
+) -> Result<SocketAddr, ConnectionError> {
     let candidates = tokio::net::lookup_host((host.as_str(), port))
         .await
         .map_err(|error| ConnectionError::Unreachable { address: address.to_owned(), reason: error.to_string() })?;

@@ -44,6 +44,7 @@ fn found(cluster: &Cluster, body: &PlanBody, facts: &Facts) -> Vec<(CheckLevel, 
         goal: BALANCE,
         limits: &limits(),
         reverts: false,
+        returning: &[],
         facts: Some(facts),
     };
     checks(&review).into_iter().map(|check| (check.level, check.name, check.text, check.needs_ack)).collect()

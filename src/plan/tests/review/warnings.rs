@@ -78,6 +78,7 @@ fn unenforced_limits_are_listed() {
             goal: BALANCE,
             limits: &limits,
             reverts: false,
+            returning: &[],
             facts: None,
         };
         checks(&review).into_iter().find(|check| check.name == "unenforced-limit").map(|check| check.text)

@@ -1,0 +1,230 @@
+//! Checks the health of cache nodes, and plans their failover and return. See decision record 0035.
+
+mod tracker;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use tokio::time::{Instant, sleep_until};
+use tracing::{info, warn};
+
+use self::tracker::HealthTracker;
+use super::planning::draft::draft;
+use super::{Caller, Change, Choice, Cluster, ControlError, Controller, Op, Propose};
+use crate::domain::{
+    ClusterName, FailoverMode, Goal, HealthStatus, Node, NodeId, NodeState, Plan, Role, Shard, ShardState, Tolerance,
+};
+use crate::driver::health::{ProbeError, Prober};
+use crate::state::{PendingChange, UndoLog};
+
+/// Maximum concurrent probes per cluster, and status changes per log entry.
+const BATCH_SIZE: usize = 256;
+
+/// Checks one cluster during one leader term.
+pub struct HealthChecker {
+    controller: Controller,
+    prober: Arc<Prober>,
+    cluster: ClusterName,
+    term: u64,
+    tracker: HealthTracker,
+    /// Unhealthy nodes whose failover was proposed. A rejected proposal is not repeated during the same outage.
+    proposed: BTreeSet<NodeId>,
+}
+
+impl HealthChecker {
+    /// Creates a checker that commits only in `term`.
+    #[must_use]
+    pub fn new(controller: Controller, prober: Arc<Prober>, cluster: ClusterName, term: u64) -> Self {
+        Self { controller, prober, cluster, term, tracker: HealthTracker::default(), proposed: BTreeSet::new() }
+    }
+
+    /// Probes the nodes until the cluster is deleted or the future is dropped.
+    pub async fn run(mut self) {
+        let (started, mut last_error) = (Instant::now(), None);
+        while let Ok(cluster) = self.controller.cluster(&self.cluster) {
+            let (policy, prober) = (&cluster.policy.health, &self.prober);
+            let next_round = Instant::now() + Duration::from_millis(policy.interval_ms);
+            let nodes: Vec<Node> = cluster.nodes.values().map(|node| node.value.clone()).collect();
+            let probe = |node: Node| async move {
+                let result = prober.probe(policy, &node).await;
+                (node, result)
+            };
+            let results = stream::iter(nodes).map(probe).buffer_unordered(BATCH_SIZE).collect().await;
+            let now_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+            let error = Box::pin(self.handle_round(results, now_ms)).await.err().map(|error| error.to_string());
+            if let Some(message) = error.as_ref().filter(|_| error != last_error) {
+                warn!(cluster = %self.cluster, error = message, "could not act on node health; retrying");
+            }
+            last_error = error;
+            sleep_until(next_round).await;
+        }
+    }
+
+    pub(super) async fn handle_round(
+        &mut self,
+        results: Vec<(Node, Result<(), ProbeError>)>,
+        now_ms: u64,
+    ) -> Result<(), ControlError> {
+        let before = self.controller.cluster(&self.cluster)?;
+        let reports = self.tracker.record(&before, results, now_ms);
+        for reports in reports.chunks(BATCH_SIZE) {
+            let op = Op::ReportHealth { cluster: self.cluster.clone(), reports: reports.to_vec() };
+            self.submit(&Caller::system("health-check"), op).await?;
+            for report in reports {
+                let (cluster, node, address) = (&self.cluster, &report.node, &report.address);
+                if let Some(error) = &report.error {
+                    warn!(%cluster, %node, %address, status = report.status.as_str(), error, "health check failed");
+                } else {
+                    info!(%cluster, %node, %address, "node is healthy");
+                }
+            }
+        }
+        let cluster = self.controller.cluster(&self.cluster)?;
+        if cluster.policy.health.failover == FailoverMode::Report {
+            return Ok(());
+        }
+        self.proposed.retain(|node| cluster.health_status(node) == HealthStatus::Unhealthy);
+        let failed = self.tracker.failed_nodes(&cluster);
+        if failed.iter().any(|node| self.needs_failover(&cluster, node)) {
+            self.eject(&cluster, &failed).await
+        } else if cluster.is_idle() {
+            self.readmit(&cluster).await
+        } else {
+            self.withdraw_if_recovered(&cluster).await
+        }
+    }
+
+    /// Whether clients send requests to this failed node, and no reviewer is responsible for it yet.
+    fn needs_failover(&self, cluster: &Cluster, node: &NodeId) -> bool {
+        let shard = &cluster.shard_of(node).expect("every node is in a shard").value;
+        let is_previous_owner = cluster.moving.iter().any(|moving| moving.from == shard.id);
+        let is_proposed = self.proposed.contains(node) || cluster.nodes[node].value.state == NodeState::Lost;
+        shard.primary == *node
+            && (is_previous_owner || cluster.table.count_of(&shard.id) > 0)
+            && (!is_proposed || cluster.policy.health.failover == FailoverMode::Automatic)
+    }
+
+    async fn eject(&mut self, cluster: &Cluster, failed: &BTreeSet<NodeId>) -> Result<(), ControlError> {
+        let caller =
+            failover_caller("failover of", cluster, failed.iter().filter(|id| self.needs_failover(cluster, id)));
+        // Plan before pausing, so that an impossible failover leaves the rollout running.
+        let mut op = self.plan_ejection(&caller, cluster, failed)?;
+        if self.controller.stop_moves(&caller, cluster).await? {
+            op = self.plan_ejection(&caller, &*self.controller.cluster(&self.cluster)?, failed)?;
+        }
+        self.submit(&caller, op).await?;
+        self.proposed.extend(failed.iter().cloned());
+        Ok(())
+    }
+
+    /// Ejects all unhealthy nodes of each shard whose primary has failed, so that the plan promotes none of them.
+    fn plan_ejection(&self, caller: &Caller, cluster: &Cluster, failed: &BTreeSet<NodeId>) -> Result<Op, ControlError> {
+        let base = cluster.failover_base()?;
+        let is_affected = |shard: &&Shard| {
+            failed.contains(&shard.primary) && (shard.state == ShardState::Active || base.table.count_of(&shard.id) > 0)
+        };
+        let nodes = base.shards.values().map(|shard| &shard.value).filter(is_affected).flat_map(Shard::nodes);
+        let nodes: Vec<_> = nodes.filter(|id| base.health_status(id) == HealthStatus::Unhealthy).cloned().collect();
+        let changes: Vec<_> = nodes.iter().map(|node| Change::DrainNode { node: node.clone(), lost: true }).collect();
+        let plan = self.plan(caller, &base.with_changes(&changes)?, &changes, Goal::DrainOnly)?;
+        Ok(Op::Eject { cluster: self.cluster.clone(), plan: plan.filter(|_| !nodes.is_empty()), nodes })
+    }
+
+    /// Proposes the return of recovered nodes. Skips shards with replicas, where a flush could be replicated.
+    async fn readmit(&self, cluster: &Cluster) -> Result<(), ControlError> {
+        let can_return = |shard: &&Shard| {
+            cluster
+                .health
+                .get(&shard.primary)
+                .is_some_and(|health| health.ejected && health.status == HealthStatus::Healthy)
+                && shard.replicas.is_empty()
+                && self.tracker.failures(&cluster.nodes[&shard.primary].value) == 0
+        };
+        let shards = cluster.shards.values().map(|shard| &shard.value);
+        let nodes: Vec<_> = shards.filter(can_return).map(|shard| shard.primary.clone()).collect();
+        if nodes.is_empty() {
+            return Ok(());
+        }
+        let caller = failover_caller("return of", cluster, nodes.iter());
+        let changes: Vec<_> = nodes.iter().map(|node| Change::UndrainNode { node: node.clone() }).collect();
+        let (mut after, goal) = (cluster.with_changes(&changes)?, Goal::Balance { tolerance: Tolerance(0) });
+        let Some(mut plan) = self.plan(&caller, &after, &changes, goal)? else { return Ok(()) };
+        // A deposed leader must not flush a node that serves slots again.
+        self.controller.linearize().await?;
+        if self.controller.cluster(&self.cluster)?.version() != cluster.version() {
+            return Ok(());
+        }
+        let flushed = cluster.policy.health.flush_on_return && self.flush(cluster, &nodes).await;
+        if flushed {
+            // The `stale-cache` check finds returning nodes in the undo log.
+            after.undo = UndoLog::default();
+            plan = self.plan(&caller, &after, &changes, goal)?.unwrap_or(plan);
+        }
+        self.submit(&caller, Op::Readmit { cluster: self.cluster.clone(), nodes, plan, flushed }).await
+    }
+
+    async fn flush(&self, cluster: &Cluster, nodes: &[NodeId]) -> bool {
+        for node in nodes {
+            if let Err(error) = self.prober.flush(&cluster.policy.health, &cluster.nodes[node].value).await {
+                warn!(cluster = %self.cluster, %node, %error, "could not flush node; its return needs a review");
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Withdraws a proposed failover whose nodes have all recovered.
+    async fn withdraw_if_recovered(&self, cluster: &Cluster) -> Result<(), ControlError> {
+        let Some(open) = cluster.open_plan().filter(|open| open.plan.author.role == Role::System) else {
+            return Ok(());
+        };
+        let has_recovered = |change: &PendingChange| match change {
+            PendingChange::SetState { node, to: NodeState::Lost, .. } => {
+                cluster.health_status(node) == HealthStatus::Healthy
+            }
+            _ => false,
+        };
+        if *open.changes != cluster.pending_changes() || !open.changes.iter().all(has_recovered) {
+            return Ok(());
+        }
+        let caller = Caller { reason: Some("the nodes have recovered".to_owned()), ..Caller::system("failover") };
+        self.submit(&caller, Op::Withdraw { cluster: self.cluster.clone(), plan: open.plan.id.clone() }).await
+    }
+
+    fn plan(
+        &self,
+        caller: &Caller,
+        after: &Cluster,
+        changes: &[Change],
+        goal: Goal,
+    ) -> Result<Option<Arc<Plan>>, ControlError> {
+        let propose = Propose {
+            goal,
+            reason: caller.reason.clone().unwrap_or_default(),
+            limits: None,
+            choice: Choice::default(),
+            supersedes: None,
+            reverts: None,
+            placement: None,
+            repair: false,
+        };
+        let (now, random) = (self.controller.now(), &*self.controller.inner.random);
+        Ok(draft(after, changes, &propose, caller, now, random, None)?.plan.map(Arc::new))
+    }
+
+    async fn submit(&self, caller: &Caller, op: Op) -> Result<(), ControlError> {
+        let op = Op::InTerm { term: self.term, what: Box::new(op) };
+        self.controller.submit_in(self.term, caller, op).await.map(drop)
+    }
+}
+
+/// Returns a caller with a reason such as `failover of 10.0.0.1:11211 and 2 more`.
+fn failover_caller<'a>(prefix: &str, cluster: &Cluster, mut nodes: impl Iterator<Item = &'a NodeId>) -> Caller {
+    let reason = nodes.next().map(|first| match nodes.count() {
+        0 => format!("{prefix} {}", cluster.nodes[first].value),
+        more => format!("{prefix} {} and {more} more", cluster.nodes[first].value),
+    });
+    Caller { reason, ..Caller::system("failover") }
+}

@@ -1,0 +1,134 @@
+//! Lost cache nodes and failover, with scripted probe results.
+
+use super::*;
+use crate::domain::{FailoverMode, HealthPolicy, HealthStatus, PlanState, ProbeKind};
+use crate::driver::health::{ProbeError, Prober};
+use crate::driver::redis::Settings;
+
+struct Fleet {
+    fixture: Fixture,
+    checker: HealthChecker,
+}
+
+impl Fleet {
+    async fn new(failover: FailoverMode) -> Self {
+        let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
+        let health = HealthPolicy { probe: ProbeKind::Tcp, failover, ..HealthPolicy::default() };
+        let policy = Some(Policy { health, ..fixture.cluster().policy.clone() });
+        fixture.submit(Op::ConfigureCluster { name: main(), if_match: None, driver: None, policy }).await.unwrap();
+        let term = fixture.controller.leading().borrow().unwrap();
+        let prober = Arc::new(Prober::new(Settings::default()));
+        Self { checker: HealthChecker::new(fixture.controller.clone(), prober, main(), term), fixture }
+    }
+
+    /// Runs one round per second in which the nodes in `down` fail.
+    async fn probe(&mut self, rounds: u32, down: &[&str]) -> Arc<Cluster> {
+        let result = |node: &Node| {
+            let error = ProbeError::Failed("refused".to_owned());
+            (node.clone(), if down.contains(&node.id.as_str()) { Err(error) } else { Ok(()) })
+        };
+        for _ in 0..rounds {
+            self.fixture.advance_ms(1000);
+            let results = self.fixture.cluster().nodes.values().map(|node| result(&node.value)).collect();
+            self.checker.handle_round(results, self.fixture.controller.now().0).await.unwrap();
+        }
+        self.fixture.cluster()
+    }
+}
+
+fn replica(name: &str, port: u16) -> Change {
+    Change::AddNode { node: node(name, port), place: Place::ReplicaOf { shard: id("a") } }
+}
+
+#[tokio::test]
+async fn failover_takes_one_epoch_and_discards_unreviewed_changes() {
+    for propose in [Some(balance()), None] {
+        let mut fleet = Fleet::new(FailoverMode::Automatic).await;
+        let changes = vec![add("d", 9001), replica("r1", 9002), Change::DrainShard { shard: id("b") }];
+        let open = fleet.fixture.controller.change(&admin(), &main(), changes, propose, false).await.unwrap();
+        assert_eq!(fleet.probe(2, &["node-a"]).await.epoch, open.cluster.epoch);
+        let after = fleet.probe(1, &["node-a"]).await;
+        assert_eq!((after.table.counts(), after.nodes.len()), (vec![0, 8192, 8192], 3));
+        assert_eq!(after.epoch.0, open.cluster.epoch.0 + 1);
+        assert!(after.is_idle());
+        assert!(open.plan.is_none_or(|open| after.plans[&open.plan.id].state == PlanState::Withdrawn));
+    }
+}
+
+#[tokio::test]
+async fn failover_promotes_the_healthy_replica() {
+    let mut fleet = Fleet::new(FailoverMode::Automatic).await;
+    let replicas = vec![replica("r1", 9001), replica("r2", 9002), replica("r3", 9003)];
+    let before = fleet.fixture.change(replicas, balance()).await.unwrap().cluster;
+    assert_eq!(fleet.probe(5, &["r1"]).await.epoch, before.epoch);
+    let after = fleet.probe(3, &["r1", "node-a"]).await;
+    assert_eq!(after.shard_of(&id("node-a")).unwrap().value.primary.as_str(), "r2");
+    assert_eq!(after.table, before.table);
+}
+
+#[tokio::test]
+async fn partition_with_staggered_start_and_end_ejects_no_node() {
+    let mut fleet = Fleet::new(FailoverMode::Automatic).await;
+    fleet.probe(2, &["node-a"]).await;
+    assert!(fleet.probe(9, &["node-a", "node-b", "node-c"]).await.is_failover_suspended());
+    fleet.probe(5, &["node-c"]).await;
+    let after = fleet.probe(20, &[]).await;
+    assert!(after.plans.is_empty() && !after.is_failover_suspended());
+}
+
+#[tokio::test]
+async fn lost_nodes_count_against_the_ejection_limit() {
+    let mut fleet = Fleet::new(FailoverMode::Automatic).await;
+    fleet.probe(3, &["node-a"]).await;
+    assert_eq!(fleet.probe(9, &["node-a", "node-b"]).await.table.counts(), [0, 8192, 8192]);
+}
+
+#[tokio::test]
+async fn recovery_time_doubles_until_the_node_is_stable() {
+    let mut fleet = Fleet::new(FailoverMode::Report).await;
+    for (stable_ms, seconds) in [(0, 10), (0, 20), (0, 40), (600_000, 10)] {
+        fleet.fixture.advance_ms(stable_ms);
+        fleet.probe(3, &["node-a"]).await;
+        assert_eq!(fleet.probe(seconds, &[]).await.health_status(&id("node-a")), HealthStatus::Unhealthy);
+        assert_eq!(fleet.probe(1, &[]).await.health_status(&id("node-a")), HealthStatus::Healthy);
+    }
+    assert!(fleet.fixture.cluster().plans.is_empty());
+}
+
+#[tokio::test]
+async fn proposal_is_withdrawn_on_recovery_and_not_repeated_after_rejection() {
+    let mut fleet = Fleet::new(FailoverMode::Propose).await;
+    let proposed = fleet.probe(5, &["node-a"]).await;
+    assert_eq!(proposed.open_plan().unwrap().state, PlanState::Proposed);
+    assert_eq!((proposed.table.counts(), proposed.plans.len()), (vec![5461, 5462, 5461], 1));
+    assert!(fleet.probe(11, &[]).await.is_idle());
+    let plan = fleet.probe(3, &["node-a"]).await.open_plan().unwrap().plan.id.clone();
+    fleet.fixture.submit(Op::Reject { cluster: main(), plan }).await.unwrap();
+    assert!(fleet.probe(5, &["node-a"]).await.is_idle());
+}
+
+#[tokio::test]
+async fn return_waits_for_other_plans_and_is_proposed_once() {
+    let mut fleet = Fleet::new(FailoverMode::Automatic).await;
+    fleet.probe(3, &["node-a"]).await;
+    let plan = fleet.fixture.change(vec![add("d", 9001)], balance()).await.unwrap().plan.unwrap().plan.id.clone();
+    assert_eq!(fleet.probe(15, &[]).await.open_plan().unwrap().plan.id, plan);
+    fleet.fixture.submit(Op::Withdraw { cluster: main(), plan }).await.unwrap();
+    assert_eq!(fleet.probe(1, &[]).await.returning_nodes().len(), 1);
+    // A plan that inherits the return also inherits its warning.
+    let record = fleet.fixture.change(Vec::new(), balance()).await.unwrap().plan.unwrap();
+    assert!(record.plan.checks.iter().any(|check| check.name == "stale-cache" && check.needs_ack));
+    fleet.fixture.submit(Op::Reject { cluster: main(), plan: record.plan.id.clone() }).await.unwrap();
+    assert!(fleet.probe(5, &[]).await.is_idle());
+}
+
+#[tokio::test]
+async fn failover_does_not_continue_a_partial_drain() {
+    let mut fleet = Fleet::new(FailoverMode::Automatic).await;
+    let budget = Propose { goal: Goal::Budget { max_moves: 62 }, ..balance() };
+    let drain = fleet.fixture.change(vec![Change::DrainShard { shard: id("b") }], budget).await.unwrap();
+    fleet.fixture.execute(&drain.plan.unwrap()).await;
+    let after = fleet.probe(3, &["node-a"]).await;
+    assert_eq!(after.table.counts(), [0, 5400, 10_984]);
+    assert!(after.is_idle());
+}

@@ -1,0 +1,125 @@
+//! Probes and flushes cache servers. Every call opens a new connection, as a new client would.
+
+use std::time::Duration;
+
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::redis::{Connection, ConnectionError, Settings, resolve};
+use crate::domain::{HealthPolicy, Node, ProbeKind};
+
+const LINE_BYTES_MAX: u64 = 1024;
+const ERROR_CHARS_MAX: usize = 200;
+
+/// An unsuccessful probe or flush.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ProbeError {
+    /// The node is unreachable or did not send the expected reply.
+    #[error("{0}")]
+    Failed(String),
+    /// The controller may not connect to the node or cannot authenticate. The node may be healthy.
+    #[error("{0}")]
+    Inconclusive(String),
+}
+
+impl From<ConnectionError> for ProbeError {
+    fn from(error: ConnectionError) -> Self {
+        let message = error.to_string().chars().take(ERROR_CHARS_MAX).collect();
+        match error {
+            ConnectionError::Address { .. } | ConnectionError::Denied { .. } => Self::Inconclusive(message),
+            _ => Self::Failed(message),
+        }
+    }
+}
+
+impl From<std::io::Error> for ProbeError {
+    fn from(error: std::io::Error) -> Self {
+        Self::Failed(error.to_string())
+    }
+}
+
+/// Connects to cache servers under the address restrictions of the Redis driver.
+#[derive(Debug)]
+pub struct Prober(Settings);
+
+impl Prober {
+    /// Creates a prober. The credentials and TLS settings apply only to Redis servers.
+    #[must_use]
+    pub const fn new(mut settings: Settings) -> Self {
+        // The policy's timeout applies instead.
+        settings.connect_timeout = Duration::from_secs(3600);
+        settings.call_timeout = settings.connect_timeout;
+        settings.reply_bytes = 4 * LINE_BYTES_MAX;
+        Self(settings)
+    }
+
+    /// Probes a node once.
+    ///
+    /// # Errors
+    /// Fails unless the node sends the expected reply within the policy's timeout.
+    pub async fn probe(&self, policy: &HealthPolicy, node: &Node) -> Result<(), ProbeError> {
+        let probe = async {
+            match policy.probe {
+                ProbeKind::Off => Err(ProbeError::Inconclusive("health checks are off".to_owned())),
+                ProbeKind::Tcp => self.connect(node).await.map(drop),
+                ProbeKind::Redis => self.call_redis(node, &redis::cmd("PING")).await,
+                ProbeKind::Memcached => self.exchange(node, "version\r\n", &["VERSION "], "a memcached version").await,
+                ProbeKind::Http => {
+                    let request =
+                        format!("GET {} HTTP/1.1\r\nHost: {node}\r\nConnection: close\r\n\r\n", policy.http_path);
+                    self.exchange(node, &request, &["HTTP/1.1 2", "HTTP/1.0 2"], "an HTTP 2xx status").await
+                }
+            }
+        };
+        with_timeout(policy, probe).await
+    }
+
+    /// Deletes all values on a node.
+    ///
+    /// # Errors
+    /// Fails unless the node confirms the flush within the policy's timeout.
+    pub async fn flush(&self, policy: &HealthPolicy, node: &Node) -> Result<(), ProbeError> {
+        match policy.probe {
+            ProbeKind::Redis => with_timeout(policy, self.call_redis(node, redis::cmd("FLUSHALL").arg("ASYNC"))).await,
+            ProbeKind::Memcached => with_timeout(policy, self.exchange(node, "flush_all\r\n", &["OK\r\n"], "OK")).await,
+            other => Err(ProbeError::Inconclusive(format!("the {} probe cannot flush a node", other.as_str()))),
+        }
+    }
+
+    async fn connect(&self, node: &Node) -> Result<TcpStream, ProbeError> {
+        let address = resolve(&self.0, &node.host, node.port, &node.to_string()).await?;
+        Ok(TcpStream::connect(address).await?)
+    }
+
+    /// Checks that the reply starts with one of `prefixes`. Errors omit the reply, because API clients choose the
+    /// address and must not be able to read from other services.
+    async fn exchange(&self, node: &Node, request: &str, prefixes: &[&str], expected: &str) -> Result<(), ProbeError> {
+        let mut stream = self.connect(node).await?;
+        stream.write_all(request.as_bytes()).await?;
+        let mut line = Vec::new();
+        BufReader::new(stream.take(LINE_BYTES_MAX)).read_until(b'\n', &mut line).await?;
+        if prefixes.iter().any(|prefix| line.starts_with(prefix.as_bytes())) {
+            Ok(())
+        } else {
+            Err(ProbeError::Failed(format!("invalid reply: expected {expected}")))
+        }
+    }
+
+    async fn call_redis(&self, node: &Node, command: &redis::Cmd) -> Result<(), ProbeError> {
+        let (_term, term_ended) = watch::channel(false);
+        let (credentials, _) = self.0.access(&node.host, node.port);
+        let connection = Box::pin(Connection::dial(&self.0, credentials, (&node.host, node.port), term_ended)).await?;
+        connection.call(command).await?;
+        Ok(())
+    }
+}
+
+async fn with_timeout(
+    policy: &HealthPolicy,
+    call: impl Future<Output = Result<(), ProbeError>>,
+) -> Result<(), ProbeError> {
+    let result = timeout(Duration::from_millis(policy.timeout_ms), call).await;
+    result.unwrap_or_else(|_| Err(ProbeError::Failed(format!("no reply within {} ms", policy.timeout_ms))))
+}

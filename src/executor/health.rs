@@ -1,0 +1,51 @@
+//! Runs one health checker for each cluster with probes while this member is the leader.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, JoinHandle, JoinSet};
+use tokio::time::sleep;
+
+use super::leadership::run_while_leader;
+use crate::controller::{Controller, HealthChecker};
+use crate::domain::{ClusterId, HealthPolicy};
+use crate::driver::health::Prober;
+
+const SCAN_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Checks cache nodes while this member is the leader, until `stop` becomes true or its sender is dropped.
+#[must_use = "the handle is awaited at shutdown"]
+pub fn check_health(controller: Controller, prober: Arc<Prober>, mut stop: watch::Receiver<bool>) -> JoinHandle<()> {
+    tokio::spawn(async move {
+        tokio::select! {
+            _ = stop.wait_for(|stop| *stop) => {}
+            () = run_while_leader(&controller, |term| run_term(&controller, &prober, term), || ()) => {}
+        }
+    })
+}
+
+/// Restarts a cluster's checker when its settings change.
+async fn run_term(controller: &Controller, prober: &Arc<Prober>, term: u64) {
+    let mut tasks = JoinSet::new();
+    let mut running = BTreeMap::<ClusterId, (HealthPolicy, AbortHandle)>::new();
+    loop {
+        let mut clusters = controller.clusters();
+        clusters.retain(|cluster| cluster.policy.health.is_enabled());
+        running.retain(|id, (policy, task)| {
+            if !clusters.iter().any(|cluster| cluster.id == *id && cluster.policy.health == *policy) {
+                task.abort();
+            }
+            !task.is_finished()
+        });
+        for cluster in clusters {
+            running.entry(cluster.id.clone()).or_insert_with(|| {
+                let checker = HealthChecker::new(controller.clone(), Arc::clone(prober), cluster.name.clone(), term);
+                (cluster.policy.health.clone(), tasks.spawn(checker.run()))
+            });
+        }
+        while tasks.try_join_next().is_some() {}
+        sleep(SCAN_INTERVAL).await;
+    }
+}

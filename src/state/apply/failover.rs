@@ -1,0 +1,209 @@
+//! Node health, failover and the return of nodes in cache clusters. See decision record 0035.
+
+use std::sync::Arc;
+
+use super::discard::discard_pending;
+use super::{Context, Outcome, change, review, rollout};
+use crate::domain::{
+    ActionState, Address, FailoverMode, HealthStatus, NodeHealth, NodeId, NodeState, Plan, PlanId, PlanState,
+    Rejection, Role, SharedMap,
+};
+use crate::state::{Approval, AuditEvent, Change, Cluster, HealthReport};
+
+/// A node that stays healthy for this long no longer counts as flapping.
+const STABLE_MS: u64 = 600_000;
+
+impl Cluster {
+    /// Returns the node's last recorded health.
+    #[must_use]
+    pub fn health_status(&self, node: &NodeId) -> HealthStatus {
+        self.health.get(node).map_or(HealthStatus::Unknown, |health| health.status)
+    }
+
+    /// Whether too many nodes are lost, unhealthy or `is_failing` to eject one. Drained nodes and changes under review
+    /// do not count.
+    #[must_use]
+    pub fn exceeds_ejection_limit(&self, is_failing: impl Fn(&NodeId) -> bool) -> bool {
+        let (mut total, mut down) = (0_usize, 0_usize);
+        for (shard, slots) in self.shards.values().zip(self.table.counts()) {
+            for id in shard.value.nodes().filter(|id| self.active.is_some() || !self.undo.added.contains_key(*id)) {
+                let original = self.undo.states.get(id).filter(|_| self.active.is_none());
+                let state = original.copied().unwrap_or(self.nodes[id].value.state);
+                if state != NodeState::Draining || slots > 0 {
+                    let is_unhealthy = self.health_status(id) == HealthStatus::Unhealthy;
+                    total += 1;
+                    down += usize::from(state == NodeState::Lost || is_unhealthy || is_failing(id));
+                }
+            }
+        }
+        down > 0 && down == total
+            || down > 1 && down * 100 > total * usize::from(self.policy.health.max_ejected_percent)
+    }
+
+    /// Whether failover is configured, but the ejection limit prevents it.
+    #[must_use]
+    pub fn is_failover_suspended(&self) -> bool {
+        let policy = &self.policy.health;
+        policy.is_enabled() && policy.failover != FailoverMode::Report && self.exceeds_ejection_limit(|_| false)
+    }
+
+    /// Whether the cluster has neither an unfinished plan nor pending changes.
+    #[must_use]
+    pub fn is_idle(&self) -> bool {
+        self.active.is_none() && self.open_plan().is_none() && self.undo.is_empty()
+    }
+
+    /// Returns the idle cluster from which a failover is planned.
+    ///
+    /// # Errors
+    /// Returns the rejection that the failover would produce.
+    pub fn failover_base(&self) -> Result<Self, Rejection> {
+        self.preview(|cluster, context| make_idle(cluster, context).map(drop))
+    }
+
+    /// Forgets health that no longer describes a node.
+    pub(super) fn prune_health(&mut self, before: &Self) {
+        if self.policy.health.probe != before.policy.health.probe {
+            self.health = SharedMap::new();
+        }
+        if self.health.is_empty() {
+            return;
+        }
+        for (id, old, new) in before.nodes.differences(&self.nodes, Arc::ptr_eq) {
+            match (old, new, self.health.get_mut(id)) {
+                (Some(old), Some(new), Some(health)) if Address::from(&old.value) == Address::from(&new.value) => {
+                    health.ejected &= new.value.state == NodeState::Lost;
+                }
+                _ => _ = self.health.remove(id),
+            }
+        }
+    }
+}
+
+/// Records status changes. Skips nodes that were removed or moved since the probe.
+pub(super) fn report_health(cluster: &mut Cluster, context: &Context<'_>, reports: &[HealthReport]) -> Outcome {
+    let mut outcome = Outcome::default();
+    for HealthReport { node, address, status, error } in reports.iter().cloned() {
+        let old = cluster.health.get(&node);
+        let is_current = cluster.nodes.at(&address.host, address.port) == Some(&node);
+        if !cluster.policy.health.is_enabled() || !is_current || old.is_some_and(|old| old.status == status) {
+            continue;
+        }
+        let recent =
+            old.filter(|old| old.status != HealthStatus::Healthy || context.now.since_ms(old.since) < STABLE_MS);
+        let outages = recent.map_or(0, |old| old.outages).saturating_add(u8::from(status == HealthStatus::Unhealthy));
+        let ejected = old.is_some_and(|old| old.ejected);
+        let health = NodeHealth { status, since: context.now, error: error.clone(), outages, ejected };
+        cluster.health.insert(node.clone(), health);
+        outcome.audit.push(AuditEvent::NodeHealthChanged { node, status, error });
+    }
+    outcome
+}
+
+/// Marks unhealthy nodes as lost and proposes `plan`. With automatic failover, also executes the plan.
+pub(super) fn eject(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    nodes: &[NodeId],
+    plan: Option<&Arc<Plan>>,
+) -> Result<Outcome, Rejection> {
+    check_status(cluster, nodes, HealthStatus::Unhealthy)?;
+    if cluster.is_failover_suspended() {
+        return Err(Rejection::conflict("failover is suspended: too many nodes are unhealthy or lost".to_owned()));
+    }
+    // A node that an operator was draining must not return. A return that this failover cancels is proposed again.
+    let unfinished = cluster.active_plan().or_else(|| cluster.open_plan());
+    let mut ejected = nodes.to_vec();
+    if unfinished.is_some_and(|record| record.plan.author.role == Role::System && cluster.undo.authors.len() == 1) {
+        ejected.extend(cluster.returning_nodes());
+    }
+    ejected.retain(|id| cluster.nodes[id].value.state == NodeState::Active);
+
+    let mut outcome = make_idle(cluster, context)?;
+    if !nodes.is_empty() {
+        let changes: Vec<_> = nodes.iter().map(|node| Change::DrainNode { node: node.clone(), lost: true }).collect();
+        outcome.append(match plan {
+            Some(_) => change::change(cluster, context, &changes, plan)?,
+            None => change::settle(cluster, context, &changes, cluster.version())?,
+        });
+    }
+    if let Some(plan) = plan.filter(|_| cluster.policy.health.failover == FailoverMode::Automatic) {
+        outcome.append(approve_and_start(cluster, context, &plan.id)?);
+        // Any action that the start left pending continues an earlier drain, which a failover may not approve.
+        let done = rollout::active_rollout(cluster, &plan.id, "complete")?.in_state(&[ActionState::Done]).count();
+        outcome.append(if done == plan.body.actions.len() {
+            rollout::complete(cluster, context, &plan.id)?
+        } else {
+            rollout::interrupt(cluster, context)?
+        });
+    }
+    for id in &ejected {
+        if let (Some(node), Some(health)) = (cluster.nodes.get(id), cluster.health.get_mut(id)) {
+            health.ejected = node.value.state == NodeState::Lost;
+        }
+    }
+    Ok(outcome)
+}
+
+/// Undrains ejected nodes and proposes `plan`. With automatic failover, starts the plan if the nodes were flushed and
+/// no other shard receives slots.
+pub(super) fn readmit(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    nodes: &[NodeId],
+    plan: &Arc<Plan>,
+    flushed: bool,
+) -> Result<Outcome, Rejection> {
+    check_status(cluster, nodes, HealthStatus::Healthy)?;
+    if !cluster.is_idle() || !nodes.iter().all(|node| cluster.health[node].ejected) {
+        return Err(Rejection::conflict("another request changed the cluster".to_owned()));
+    }
+    let mut outcome = Outcome::default();
+    if flushed {
+        outcome.audit.extend(nodes.iter().map(|node| AuditEvent::NodeFlushed { node: node.clone() }));
+    }
+    let changes: Vec<_> = nodes.iter().map(|node| Change::UndrainNode { node: node.clone() }).collect();
+    outcome.append(change::change(cluster, context, &changes, Some(plan))?);
+    let mut targets = plan.body.actions.iter().map(|action| action.kind.target());
+    let only_returns = targets.all(|to| to.is_some_and(|to| nodes.contains(&cluster.shards[to].value.primary)));
+    if flushed && only_returns && cluster.policy.health.failover == FailoverMode::Automatic {
+        outcome.append(approve_and_start(cluster, context, &plan.id)?);
+    }
+    Ok(outcome)
+}
+
+fn check_status(cluster: &Cluster, nodes: &[NodeId], status: HealthStatus) -> Result<(), Rejection> {
+    if !cluster.policy.health.is_enabled() || cluster.policy.health.failover == FailoverMode::Report {
+        return Err(Rejection::conflict(format!("failover is disabled in cluster {}", cluster.name)));
+    }
+    match nodes.iter().find(|node| cluster.health_status(node) != status) {
+        Some(node) => Err(Rejection::conflict(format!("node {node} is not {}", status.as_str()))),
+        None => Ok(()),
+    }
+}
+
+/// Ends the unfinished plan and discards all pending changes, so that the next plan inherits none.
+fn make_idle(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
+    let mut outcome = match cluster.open_plan().map(|open| open.plan.id.clone()) {
+        Some(open) => {
+            let mut outcome = review::end(cluster, context, &open, review::Decision::Withdrawn)?;
+            outcome.audit.insert(0, AuditEvent::PlanPreempted { plan: open });
+            outcome
+        }
+        None => rollout::interrupt(cluster, context)?,
+    };
+    let discarded = discard_pending(cluster, false);
+    outcome.audit.extend(discarded.into_iter().map(|change| AuditEvent::ChangeDiscarded { change }));
+    Ok(outcome)
+}
+
+/// The failover policy replaces the reviewers. The plan must have been proposed on an idle cluster.
+fn approve_and_start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Outcome, Rejection> {
+    let record = cluster.record_mut(id)?;
+    review::check_acks(&record.plan, &record.acks)?;
+    record.approvals.push(Approval { by: context.by.clone(), at: context.now, digest: record.digest });
+    record.state = PlanState::Approved;
+    let mut outcome = rollout::start(cluster, context, id)?;
+    outcome.audit.insert(0, AuditEvent::FailoverApproved);
+    Ok(outcome)
+}
