@@ -9,7 +9,7 @@ use crate::domain::{
 };
 
 /// The lines and their line numbers, by node ID.
-type Lines = BTreeMap<NodeId, (usize, Line)>;
+pub(super) type Lines = BTreeMap<NodeId, (usize, Line)>;
 
 /// `running` contains the other nodes' views when importing a live cluster.
 pub(super) fn adopt(
@@ -18,7 +18,11 @@ pub(super) fn adopt(
     running: Option<&[&View]>,
 ) -> Result<ImportedCluster, ParseError> {
     let mut lines = parse_lines(text, default_host)?;
-    let moved = relocate(&mut lines, running.unwrap_or_default());
+    let mut corrections = Vec::new();
+    if let Some(others) = running {
+        corrections.extend(relocate(&mut lines, others));
+        corrections.extend(super::merge::merge(&mut lines, &[&[&view(text, default_host)?], others].concat())?);
+    }
     if let Some((number, _)) = lines.values().find(|(_, line)| line.orphaned) {
         return Err(malformed(*number, "the replica has no primary ID"));
     }
@@ -26,7 +30,7 @@ pub(super) fn adopt(
     check_primaries(&lines)?;
     check_ranges(&lines)?;
     let (members, mut notes) = members(&lines, running.is_some())?;
-    notes.extend(moved);
+    notes.extend(corrections);
     check_addresses(&members)?;
     // Ignore open slots on replicas, whose flags may be stale.
     let primaries = lines.values().filter(|(_, line)| line.role == Role::Master);

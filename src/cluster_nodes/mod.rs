@@ -4,6 +4,7 @@
 
 mod build;
 mod line;
+mod merge;
 mod print;
 
 use std::collections::BTreeMap;
@@ -52,6 +53,9 @@ pub enum ParseError {
         /// The direction and the peer.
         reason: String,
     },
+    /// The views of a running cluster do not establish who owns a slot. The message says how to decide it.
+    #[error("slot ownership is ambiguous: {0}")]
+    Ambiguous(String),
 }
 
 /// Parses and validates a cluster for import. `default_host` is used if the `myself` line has no host.
@@ -70,11 +74,12 @@ pub fn adopt(text: &[u8], default_host: Option<&Host>) -> Result<ImportedCluster
     build::adopt(text, default_host, None)
 }
 
-/// Like [`adopt`], for a live cluster. The views in `others` correct the reporting node's host, which can be stale
-/// after a restart. A `fail?` replica is imported as active, because it can be probed later.
+/// Like [`adopt`], for a live cluster. The views in `others` correct the roles, the slot owners and the reporting
+/// node's host. Open slots are accepted. Failing primaries that may hold keys and `fail?` replicas are imported as
+/// active, because drift detection reports them.
 ///
 /// # Errors
-/// As [`adopt`].
+/// Returns [`ParseError::Malformed`] for invalid input and [`ParseError::Ambiguous`] for a disputed slot.
 pub fn adopt_running(
     text: &[u8],
     default_host: Option<&Host>,
@@ -132,6 +137,16 @@ impl View {
     #[must_use]
     pub fn node(&self, id: &NodeId) -> Option<&NodeEntry> {
         self.nodes.binary_search_by(|node| node.id.cmp(id)).ok().map(|index| &self.nodes[index])
+    }
+
+    /// Whether the reporting node replicates `node`, or is a primary with a slot open to or from it.
+    #[must_use]
+    pub fn depends_on(&self, node: &NodeId) -> bool {
+        let names_node = |open: &Open| matches!(&open.flag, Flag::Migrating(id) | Flag::Importing(id) if id == node);
+        self.myself().is_some_and(|me| match &me.role {
+            Role::ReplicaOf(primary) => primary == node,
+            _ => me.open.iter().any(names_node),
+        })
     }
 
     /// Returns the owner of `slot`.

@@ -31,7 +31,7 @@ pub struct Capabilities {
     pub observes_nodes: bool,
     /// The driver measures migrated bytes and enforces [`Limits::bytes_per_second`].
     pub counts_bytes: bool,
-    /// The driver supports [`ActionKind::RepairSlot`].
+    /// The driver supports [`ActionKind::RepairSlot`] and [`ActionKind::RepairNode`].
     pub repairs_slots: bool,
 }
 
@@ -67,7 +67,7 @@ impl DriverKind {
     /// Whether the driver can execute `action`.
     #[must_use]
     pub const fn can(self, action: &ActionKind) -> bool {
-        self.capabilities().repairs_slots || !matches!(action, ActionKind::RepairSlot { .. })
+        self.capabilities().repairs_slots || !action.is_repair()
     }
 
     /// Returns the name used in the API.

@@ -73,8 +73,8 @@ pub use migration::{ASSUMED_NODE_TIMEOUT_MS, MethodChoice, MigrationMethod, Rout
 pub use node::{Host, Node, NodeState};
 pub use placement::{PlacedHost, PlacedShard, Placement, PlacementGoal, Spread};
 pub use plan::{
-    Action, ActionKind, Band, Base, Certificate, Check, CheckLevel, PairMove, Plan, PlanBody, Quota, ShardBounds,
-    ShardChange, Summary,
+    Action, ActionKind, Band, Base, Certificate, Check, CheckLevel, NodeRepair, PairMove, Plan, PlanBody, Quota,
+    ShardBounds, ShardChange, Summary,
 };
 pub use plan_metrics::{
     Cost, Costs, CurvePoint, HotSlot, LoadCost, LoadCosts, LoadReport, Objective, PlanMetrics, ShardLoad,

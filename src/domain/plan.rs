@@ -75,15 +75,52 @@ pub enum ActionKind {
         /// The resulting owner. Matches the slot table unless the slot is unassigned there.
         owner: ShardId,
     },
+    /// Restore the recorded membership or role of a node on the servers. The topology does not change.
+    RepairNode {
+        /// The node.
+        node: NodeId,
+        /// What to restore.
+        repair: NodeRepair,
+    },
+}
+
+/// The kinds of [`ActionKind::RepairNode`], in the order in which a plan starts them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NodeRepair {
+    /// Introduce the node to its peers at its recorded address. All other repairs wait for this one.
+    Meet,
+    /// Make a recorded replica replicate the primary of its shard again.
+    Reattach,
+    /// Remove a dead node that is not in the topology from the views of all nodes.
+    Forget,
+}
+
+impl NodeRepair {
+    /// Returns the stable name used in the API and in the plan digest.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Meet => "meet",
+            Self::Reattach => "reattach",
+            Self::Forget => "forget",
+        }
+    }
 }
 
 impl ActionKind {
+    /// Whether the action repairs drift.
+    #[must_use]
+    pub const fn is_repair(&self) -> bool {
+        matches!(self, Self::RepairSlot { .. } | Self::RepairNode { .. })
+    }
+
     /// The slots whose owner changes; ascending and disjoint.
     #[must_use]
     pub fn ranges(&self) -> &[SlotRange] {
         match self {
             Self::MoveSlots { ranges, .. } | Self::AssignSlots { ranges, .. } => ranges,
-            Self::Promote { .. } | Self::SetReplicaOf { .. } | Self::RepairSlot { .. } => &[],
+            Self::Promote { .. } | Self::SetReplicaOf { .. } | Self::RepairSlot { .. } | Self::RepairNode { .. } => &[],
         }
     }
 
@@ -93,7 +130,9 @@ impl ActionKind {
         match self {
             Self::Promote { from, to, .. } => vec![from, to],
             Self::SetReplicaOf { node, .. } => vec![node],
-            Self::MoveSlots { .. } | Self::AssignSlots { .. } | Self::RepairSlot { .. } => Vec::new(),
+            Self::MoveSlots { .. } | Self::AssignSlots { .. } | Self::RepairSlot { .. } | Self::RepairNode { .. } => {
+                Vec::new()
+            }
         }
     }
 
@@ -122,7 +161,9 @@ impl ActionKind {
         match self {
             Self::MoveSlots { from, .. } => Some(from),
             Self::AssignSlots { from, .. } => from.as_ref(),
-            Self::Promote { .. } | Self::SetReplicaOf { .. } | Self::RepairSlot { .. } => None,
+            Self::Promote { .. } | Self::SetReplicaOf { .. } | Self::RepairSlot { .. } | Self::RepairNode { .. } => {
+                None
+            }
         }
     }
 
@@ -131,7 +172,9 @@ impl ActionKind {
     pub const fn target(&self) -> Option<&ShardId> {
         match self {
             Self::MoveSlots { to, .. } | Self::AssignSlots { to, .. } => Some(to),
-            Self::Promote { .. } | Self::SetReplicaOf { .. } | Self::RepairSlot { .. } => None,
+            Self::Promote { .. } | Self::SetReplicaOf { .. } | Self::RepairSlot { .. } | Self::RepairNode { .. } => {
+                None
+            }
         }
     }
 }
@@ -362,7 +405,7 @@ impl PlanBody {
     /// Whether the plan repairs drift instead of implementing the desired state.
     #[must_use]
     pub fn is_repair(&self) -> bool {
-        self.actions.iter().any(|action| matches!(action.kind, ActionKind::RepairSlot { .. }))
+        self.actions.iter().any(|action| action.kind.is_repair())
     }
 
     /// Whether the plan assigns cache slots and moves none. Rollout limits have no cached values to protect then.

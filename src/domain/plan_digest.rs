@@ -102,6 +102,7 @@ impl Encoder {
             ActionKind::Promote { from, to, .. } => (3, from.as_str(), to.as_str()),
             ActionKind::SetReplicaOf { node, shard } => (4, node.as_str(), shard.as_str()),
             ActionKind::RepairSlot { owner, .. } => (5, "", owner.as_str()),
+            ActionKind::RepairNode { node, repair } => (6, node.as_str(), repair.as_str()),
         };
         self.number(tag);
         self.text(from);

@@ -179,6 +179,11 @@ pub trait Driver: Send + Sync {
         Box::pin(std::future::ready(Ok(())))
     }
 
+    /// Describes a slot owner that is down, if any. Such an outage also makes actions on other shards fail.
+    fn find_outage<'a>(&'a self, _topology: &'a Topology) -> BoxFuture<'a, Option<Reason>> {
+        Box::pin(std::future::ready(None))
+    }
+
     /// Checks that the nodes agree with the slot table and that no slot is open.
     fn verify<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Result<(), DriverError>>;
 }

@@ -20,7 +20,7 @@ pub trait NodeAdmin: Send + Sync {
     /// Returns whether the nodes reject commands from a former leader.
     fn are_fenced(&self) -> bool;
 
-    /// Discovers the cluster that `seed` belongs to. All primaries must agree on the topology.
+    /// Discovers the cluster that `seed` belongs to. Changes nothing, and fails if slot ownership is ambiguous.
     fn discover<'a>(&'a self, seed: &'a Address) -> BoxFuture<'a, Result<Discovery, NodesError>>;
 
     /// Queries every node of the cluster. Errors are recorded per node.
@@ -145,7 +145,7 @@ pub enum Depth {
 pub struct Discovery {
     /// The nodes, shards and slots.
     pub imported: ImportedCluster,
-    /// The total number of keys on all primaries.
+    /// The total number of keys on the reachable primaries.
     pub keys: u64,
 }
 

@@ -323,6 +323,13 @@ impl RolloutRunner {
                 Verification::Failed(cause) => step = Step::Block(cause),
             }
         }
+        if let Step::Block(cause) = &mut step
+            && !is_ending(record)
+            && let Some(outage) = driver.find_outage(&cluster.topology()).await
+        {
+            // The first error is often only a symptom, such as `CLUSTERDOWN` from a healthy node.
+            *cause = outage.to_cause(cause.code);
+        }
         if !self.is_leader() {
             return WaitFor::Nothing;
         }

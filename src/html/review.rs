@@ -92,6 +92,7 @@ impl<'a> Review<'a> {
                 ActionKindView::Promote { .. } => ("promote", "replica"),
                 ActionKindView::SetReplicaOf { .. } => ("move", "replica"),
                 ActionKindView::RepairSlot { .. } => ("repair", "slot"),
+                ActionKindView::RepairNode { repair, .. } => (repair.as_str(), "node"),
                 _ => continue,
             };
             *others.entry(words).or_default() += 1;
@@ -187,8 +188,14 @@ impl<'a> Review<'a> {
     /// Returns whether a rollback is possible, and why.
     fn rollback(&self) -> (&'static str, &'static str) {
         let has = |name: &str| self.plan.checks.iter().any(|check| check.name == name);
-        let is_final =
-            |kind: &_| matches!(kind, ActionKindView::AssignSlots { .. } | ActionKindView::RepairSlot { .. });
+        let is_final = |kind: &_| {
+            matches!(
+                kind,
+                ActionKindView::AssignSlots { .. }
+                    | ActionKindView::RepairSlot { .. }
+                    | ActionKindView::RepairNode { .. }
+            )
+        };
         if self.plan.state.is_final() {
             ("Closed", "The plan has ended")
         } else if self.findings().iter().any(|check| check.name == "no-rollback") {

@@ -168,6 +168,9 @@ impl<'a> Shards<'a> {
             ActionKindView::SetReplicaOf { node: id, shard } => {
                 format!("Make {} a replica of {}", node(id), self.name(shard))
             }
+            ActionKindView::RepairNode { node: id, repair } => {
+                format!("{} node {}", repair.as_str(), node(id)).sentence()
+            }
             ActionKindView::RepairSlot { slot, owner } => format!("Repair slot {slot} at {}", self.name(owner)),
         }
     }

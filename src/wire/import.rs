@@ -19,7 +19,7 @@ pub struct ImportRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::HostText>)]
     pub default_host: Option<Host>,
-    /// Address of any node in the cluster. The controller queries this node and all primaries it knows, using the
+    /// Address of any node in the cluster. The controller queries this node and all nodes it knows, using the
     /// configured credentials.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::AddressText>)]

@@ -53,7 +53,7 @@ pub use member::{
     DriftSummary, JoinResponse, MemberAdd, MemberAdded, MemberPatch, MemberRole, MemberView, PeerView, StatusView,
 };
 pub use node::{DrainRequest, NodeAdd, NodePatch, NodeRemoved, NodeResponse, NodeRole, NodeSpec, NodeView, Placement};
-pub use node_ref::NodeRef;
+pub use node_ref::{NodeRef, ShardRef};
 pub use plan::{PlanDiff, PlanView, ShardCount};
 pub use plan_summary::PlanSummary;
 pub use policy::{LimitsPatch, PolicyBody, PolicyPatch};

@@ -5,7 +5,7 @@ use std::num::NonZeroU16;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::{FieldError, NodeHealthView, PlanSummary, Revision, Text, schema};
+use super::{FieldError, NodeHealthView, PlanSummary, Revision, ShardRef, Text, schema};
 use crate::domain::{Address, Host, Node, NodeId, NodeState, ShardId, Weight, Zone, double_option};
 
 /// A node's role in its shard.
@@ -77,10 +77,11 @@ pub struct NodeSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::Name>)]
     pub shard: Option<ShardId>,
-    /// Add the node as a replica of this shard instead of creating a shard.
+    /// Add the node as a replica of this shard instead of creating a shard. Takes a shard ID or the `HOST:PORT` of a
+    /// node, which can be a primary that the same request adds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<schema::Name>)]
-    pub replica_of: Option<ShardId>,
+    #[schema(value_type = Option<String>)]
+    pub replica_of: Option<ShardRef>,
 }
 
 /// Adds a node and optionally proposes a plan.
@@ -109,10 +110,10 @@ pub struct NodeAdd {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::Name>)]
     pub shard: Option<ShardId>,
-    /// Add the node as a replica of this shard instead of creating a shard.
+    /// Add the node as a replica of this shard instead of creating a shard. Takes a shard ID or a node's `HOST:PORT`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<schema::Name>)]
-    pub replica_of: Option<ShardId>,
+    #[schema(value_type = Option<String>)]
+    pub replica_of: Option<ShardRef>,
     /// Whether to also propose a plan. Defaults to `true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub propose: Option<bool>,
@@ -200,7 +201,7 @@ pub enum Placement {
     /// The primary of a new shard with this optional ID and weight.
     NewShard(Option<ShardId>, Weight),
     /// A replica of this shard.
-    ReplicaOf(ShardId),
+    ReplicaOf(ShardRef),
 }
 
 impl NodeSpec {

@@ -1,8 +1,8 @@
-//! References to existing nodes in paths and request bodies.
+//! References to nodes and shards in paths and request bodies.
 
 use serde::{Deserialize, Serialize};
 
-use crate::domain::{Address, Invalid, NodeId};
+use crate::domain::{Address, Invalid, NodeId, ShardId};
 
 /// A node ID, or the node's `HOST:PORT`. The forms cannot be confused because IDs contain no colon.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +33,39 @@ impl From<NodeRef> for String {
         match node {
             NodeRef::Id(id) => id.into(),
             NodeRef::Address(address) => address.into(),
+        }
+    }
+}
+
+/// A shard ID, or the `HOST:PORT` of one of the shard's nodes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub enum ShardRef {
+    /// The shard with this ID.
+    Id(ShardId),
+    /// The shard of the node that currently has this address.
+    Address(Address),
+}
+
+impl From<ShardId> for ShardRef {
+    fn from(id: ShardId) -> Self {
+        Self::Id(id)
+    }
+}
+
+impl TryFrom<String> for ShardRef {
+    type Error = Invalid;
+
+    fn try_from(text: String) -> Result<Self, Invalid> {
+        if text.contains(':') { text.parse().map(Self::Address) } else { text.parse().map(Self::Id) }
+    }
+}
+
+impl From<ShardRef> for String {
+    fn from(shard: ShardRef) -> Self {
+        match shard {
+            ShardRef::Id(id) => id.into(),
+            ShardRef::Address(address) => address.into(),
         }
     }
 }

@@ -56,8 +56,8 @@ pub struct PlanRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::Name>)]
     pub revert: Option<PlanId>,
-    /// Only repair drifted slots, by restoring the owners recorded in the slot table. Slots that are unassigned in the
-    /// table are assigned to the shard that serves them. Can only be combined with `reason` and `limits`.
+    /// Only repair drift, by restoring the recorded slot owners, replicas and members. Slots that are unassigned in
+    /// the table are assigned to the shard that serves them. Can only be combined with `reason` and `limits`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub repair: bool,

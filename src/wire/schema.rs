@@ -3,7 +3,7 @@
 use utoipa::ToSchema;
 use utoipa::openapi::schema::{Object, ObjectBuilder, Type};
 
-use crate::domain::{PlanState, Role, RolloutState};
+use crate::domain::{NodeRepair, PlanState, Role, RolloutState};
 
 fn one_of<const N: usize>(names: [&'static str; N]) -> Object {
     ObjectBuilder::new().schema_type(Type::String).enum_values(Some(names)).build()
@@ -29,6 +29,12 @@ pub fn plan_state() -> Object {
         ]
         .map(PlanState::as_str),
     )
+}
+
+/// The names of [`NodeRepair`].
+#[must_use]
+pub fn node_repair() -> Object {
+    one_of([NodeRepair::Meet, NodeRepair::Reattach, NodeRepair::Forget].map(NodeRepair::as_str))
 }
 
 /// The names of [`RolloutState`].

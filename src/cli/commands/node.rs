@@ -165,7 +165,7 @@ pub fn run(command: NodeCommand, settings: &Settings) -> Result<(), CliError> {
 
 fn add(args: &AddArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
     let mut body = add_request(args)?;
-    body.replica_of = args.replica_of.as_deref().map(|text| api.shard(text)).transpose()?;
+    body.replica_of = args.replica_of.as_deref().map(|text| api.shard(text).map(Into::into)).transpose()?;
     print_response(&api.call(api.cluster.add_node(&body))?, "added", settings)
 }
 

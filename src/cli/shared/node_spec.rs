@@ -3,16 +3,14 @@
 use std::num::NonZeroU16;
 
 use crate::cli::error::CliError;
-use crate::domain::{Address, Host, Invalid, Weight};
+use crate::domain::{Host, Invalid, Weight};
 use crate::wire::NodeSpec;
 
-/// Parses `HOST:PORT[,weight=W][,name=N][,zone=Z][,shard=S][,replica-of=S]`. If `replica-of` is an address, it is
-/// returned separately for the caller to resolve to a shard.
-pub fn parse_spec(text: &str) -> Result<(NodeSpec, Option<Address>), CliError> {
+/// Parses `HOST:PORT[,weight=W][,name=N][,zone=Z][,shard=S][,replica-of=S]`.
+pub fn parse_spec(text: &str) -> Result<NodeSpec, CliError> {
     let mut parts = text.split(',');
     let (host, port) = parse_address(parts.next().unwrap_or_default())?;
     let mut spec = NodeSpec { name: None, host, port, zone: None, weight: None, shard: None, replica_of: None };
-    let mut primary_address = None;
     for part in parts {
         let reject_duplicate =
             |set: bool| if set { Err(CliError::invalid(format!("{part}: duplicate option"))) } else { Ok(()) };
@@ -35,9 +33,7 @@ pub fn parse_spec(text: &str) -> Result<(NodeSpec, Option<Address>), CliError> {
             }
             Some(("replica-of", value)) => {
                 reject_duplicate(spec.replica_of.is_some())?;
-                // Ids cannot contain a colon. For an address, validate with a placeholder shard id.
-                primary_address = if value.contains(':') { parse_optional::<Address>(Some(value))? } else { None };
-                spec.replica_of = parse_optional(Some(if primary_address.is_some() { "any" } else { value }))?;
+                spec.replica_of = Some(value.to_owned().try_into()?);
             }
             _ => {
                 return Err(CliError::invalid(format!(
@@ -47,8 +43,7 @@ pub fn parse_spec(text: &str) -> Result<(NodeSpec, Option<Address>), CliError> {
         }
     }
     spec.placement("").map_err(|error| CliError::invalid(error.to_string()))?;
-    spec.replica_of = spec.replica_of.filter(|_| primary_address.is_none());
-    Ok((spec, primary_address))
+    Ok(spec)
 }
 
 pub fn parse_weight(text: &str) -> Result<Weight, CliError> {
@@ -77,13 +72,14 @@ pub fn parse_address(text: &str) -> Result<(Host, NonZeroU16), CliError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wire::ShardRef;
 
     #[test]
     fn node_spec_parses_address_and_options() {
-        let node = parse_spec("10.0.0.5:6379,weight=2,name=n5,zone=eu-1").unwrap().0;
+        let node = parse_spec("10.0.0.5:6379,weight=2,name=n5,zone=eu-1").unwrap();
         assert_eq!((node.host.as_str(), node.port.get(), node.weight.unwrap().get()), ("10.0.0.5", 6379, 2));
-        assert_eq!(parse_spec("[::1]:6379").unwrap().0.host.as_str(), "::1");
-        assert_eq!(parse_spec("::1:6379").unwrap().0.host.as_str(), "::1");
+        assert_eq!(parse_spec("[::1]:6379").unwrap().host.as_str(), "::1");
+        assert_eq!(parse_spec("::1:6379").unwrap().host.as_str(), "::1");
         for bad in
             ["", "host", "host:0", "host:65536", "host:+1", "a b:1", "h:1,weight=-1", "h:1,x=2", "h:1,name=a,name=b"]
         {
@@ -94,9 +90,10 @@ mod tests {
 
     #[test]
     fn replica_of_accepts_a_shard_or_an_address() {
-        let replica_of = |label: &str| {
-            let (spec, primary_address) = parse_spec(&format!("h:1,replica-of={label}")).unwrap();
-            (spec.replica_of.map(|shard| shard.to_string()), primary_address.map(|node| node.to_string()))
+        let replica_of = |label: &str| match parse_spec(&format!("h:1,replica-of={label}")).unwrap().replica_of.unwrap()
+        {
+            ShardRef::Id(shard) => (Some(shard.to_string()), None),
+            ShardRef::Address(address) => (None, Some(address.to_string())),
         };
         assert_eq!(replica_of("s-1"), (Some("s-1".to_owned()), None));
         assert_eq!(replica_of("10.0.0.5:6379"), (None, Some("10.0.0.5:6379".to_owned())));

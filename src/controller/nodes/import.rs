@@ -55,16 +55,18 @@ impl Controller {
         }
         let imported = cluster_nodes::adopt(text, default_host).map_err(|error| match error {
             ParseError::Malformed { .. } => Rejection::invalid("nodes_text", &error),
-            ParseError::OpenSlot { .. } => Rejection::conflict(error.to_string()),
+            ParseError::OpenSlot { .. } | ParseError::Ambiguous(_) => {
+                Rejection::conflict(format!("{error}; run `cluster import --seed HOST:PORT` instead"))
+            }
         })?;
         self.adopt(caller, cluster, imported, options, replaced).await
     }
 
-    /// Imports the cluster that `seed` belongs to. All primaries must agree on the topology. An empty cluster is
+    /// Imports the cluster that `seed` belongs to. The cluster may have drift. An empty cluster is
     /// switched to the Redis driver.
     ///
     /// # Errors
-    /// Fails if a primary is unreachable or disagrees, and with the errors of [`Controller::change`].
+    /// Fails if the seed is unreachable or a slot is disputed, and with the errors of [`Controller::change`].
     pub async fn import_seed(
         &self,
         caller: &Caller,
@@ -99,6 +101,10 @@ impl Controller {
             return Err(Rejection::conflict("cannot import from a seed: the redis driver is not available").into());
         };
         let Discovery { mut imported, keys } = inspector.nodes().discover(seed).await?;
+        if imported.table.range_count() == 0 && before.table.range_count() > 0 {
+            let reason = format!("{seed} knows no slot owner, so it may have been reset: use another node as the seed");
+            return Err(Rejection::conflict(reason).into());
+        }
         imported.notes.push(format!("the primaries hold {}", plural(keys, "key")));
         let mut caller = caller.clone();
         if before.driver != DriverKind::Redis {

@@ -161,7 +161,7 @@ impl Controller {
     }
 }
 
-/// Surveys a cluster and samples `slots`. If `repairs` is set, also finds the slots that need repair.
+/// Surveys a cluster and samples `slots`. If `repairs` is set, also finds what needs repair.
 async fn collect_observations(
     inspector: &NodeInspector,
     cluster: &Cluster,
@@ -174,11 +174,12 @@ async fn collect_observations(
     // Run both concurrently, because each may wait for unreachable nodes.
     let ((survey, drift), sample) = join(survey(inspector, &topology, &expected_changes), sampled).await;
     let cluster = cluster.clone();
-    let (nodes, repairs) = compare_off_thread(move || {
+    let (nodes, repairs, node_repairs) = compare_off_thread(move || {
         let runs = drift::runs(&topology, &survey);
         let facts = |(id, node): (&NodeId, &NodeSurvey)| (id.clone(), node_facts(&cluster, id, node, &runs));
+        let node_repairs = if repairs { drift::node_repairs(&topology, &survey) } else { BTreeSet::new() };
         let repairs = if repairs { drift::repairs(&topology, &survey, &expected_changes) } else { BTreeMap::new() };
-        (survey.nodes.iter().map(facts).collect(), repairs)
+        (survey.nodes.iter().map(facts).collect(), repairs, node_repairs)
     })
     .await;
     let drift = drift.iter().map(drift_fact).collect();
@@ -186,6 +187,7 @@ async fn collect_observations(
     Observations {
         facts: Facts { nodes, drift, sample: sample_facts(sample), big_key_bytes, fenced, ..Facts::default() },
         repairs,
+        node_repairs,
     }
 }
 

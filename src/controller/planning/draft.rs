@@ -7,8 +7,8 @@ use sha2::{Digest as _, Sha256};
 use super::history;
 use crate::controller::{Caller, Change, Cluster, ControlError, PlanRecord, Propose, ids};
 use crate::domain::{
-    Action, ActionKind, ActionState, Base, Instant, Intent, Invalid, Limits, NodeId, NodeState, Plan, PlanBody, PlanId,
-    PlanState, Rejection, Shard, ShardId, ShardState, Slot, Statistics, Weight,
+    Action, ActionKind, ActionState, Base, Instant, Intent, Invalid, Limits, NodeId, NodeRepair, NodeState, Plan,
+    PlanBody, PlanId, PlanState, Rejection, Shard, ShardId, ShardState, Slot, Statistics, Weight,
 };
 use crate::plan::{self, Facts, Input, PlacementInput, PlanError, ReviewInput};
 use crate::raft::run_blocking;
@@ -25,6 +25,8 @@ pub struct Observations {
     pub facts: Facts,
     /// The slots that need repair, with the shard that should own each.
     pub repairs: BTreeMap<Slot, ShardId>,
+    /// The nodes that need repair.
+    pub node_repairs: BTreeSet<(NodeRepair, NodeId)>,
 }
 
 /// A plan, or the reason why none is needed.
@@ -155,7 +157,7 @@ fn plan_goal(
 /// Maximum slots in a repair plan. Each needs its own action, and a plan's size is limited.
 const REPAIRED_MAX: usize = 4_096;
 
-/// Plans the repair of slots on which the nodes disagree with the table, including slots unassigned in the table.
+/// Plans the repair of nodes and slots that differ from the topology, including slots unassigned in the table.
 fn repair(
     cluster: &Cluster,
     input: &Input<'_>,
@@ -181,7 +183,17 @@ fn repair(
         cluster.shards.contains_key(*owner) && cluster.table.owner(**slot).is_none_or(|current| current == *owner)
     };
     let slots = observations.repairs.iter().filter(is_current).map(|(slot, owner)| (*slot, owner.clone())).collect();
-    let mut body = plan::repair(input, &slots, limits)?;
+    let mut waves: BTreeMap<NodeRepair, Vec<ActionKind>> = BTreeMap::new();
+    for (repair, node) in observations.node_repairs.iter().cloned() {
+        let is_current = match cluster.shard_of(&node) {
+            Some(shard) if repair == NodeRepair::Reattach => shard.value.primary != node,
+            shard => shard.is_none() == (repair == NodeRepair::Forget),
+        };
+        if is_current {
+            waves.entry(repair).or_default().push(ActionKind::RepairNode { node, repair });
+        }
+    }
+    let mut body = plan::with_leading_waves(plan::repair(input, &slots, limits)?, waves.into_values().collect());
     let slot_drift = observations.facts.drift.iter().find(|drift| !drift.slots.is_empty());
     if let Some(drift) = slot_drift.filter(|_| body.actions.is_empty()) {
         body.no_plan_reason = Some(format!("a repair cannot fix this drift: {}; run `cluster check`", drift.message));

@@ -24,6 +24,12 @@ pub const RESET: &str = "if the node was reset, add it back with CLUSTER MEET, t
     it joined another cluster, run CLUSTER FORGET on every other node and `redis-cli --cluster fix HOST:PORT` \
     against one of them (covers only database 0), then run `cluster import --replace --seed HOST:PORT`";
 
+/// For a replica that a repair can return to its shard.
+pub const REATTACH: &str = "run `plan create --repair`, which makes the node a replica of its shard again";
+
+/// For a dead node outside the topology.
+pub const FORGET: &str = "run `plan create --repair`, which makes all nodes forget it";
+
 /// For the slots of a lost shard.
 pub const REASSIGN: &str = "run `plan create`, which assigns the slots to other shards without their keys";
 

@@ -11,6 +11,7 @@ mod kind;
 mod members;
 mod open;
 mod owners;
+mod repairs;
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -20,9 +21,10 @@ pub use self::addresses::{address_updates, misaddressed, relocate};
 use self::index::SurveyIndex;
 pub use self::kind::DriftKind;
 pub(super) use self::members::{has_expected_id, live_shards, members};
+pub use self::repairs::node_repairs;
 use super::nodes::{NodesError, Survey};
 use crate::cluster_nodes::{Health, Role};
-use crate::domain::{Address, NodeId, ShardId, Slot, SlotSet, Topology};
+use crate::domain::{Address, NodeId, NodeState, ShardId, Slot, SlotSet, Topology};
 
 /// One difference between the nodes and the recorded topology.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -287,9 +289,15 @@ fn roles(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Dri
                 && index.is_unreachable_owner(primary)
             {
                 drift.hint = hints::LAST_COPY.into();
-            } else if shard.replicas.is_empty() && index.topology.table.count_of(&shard.id) == 0 {
-                drift.hint =
-                    "the empty node became a replica of another shard automatically; run `node remove ADDRESS`".into();
+            } else if repairs::can_reattach(index, shard, &node.id) {
+                drift.hint = hints::REATTACH.into();
+            } else if !index.claims.has(&node.id)
+                && (index.topology.table.count_of(&shard.id) == 0 || node.state == NodeState::Draining && !is_primary)
+            {
+                // A primary can be removed only after its replicas.
+                let nodes = shard.replicas.iter().filter(|_| node.id == shard.primary.id).chain([node]);
+                let commands: Vec<String> = nodes.map(|node| format!("`node remove {node}`")).collect();
+                drift.hint = format!("the node is drained; run {}", commands.join(", then ")).into();
             }
             found.push(drift);
         }
@@ -339,6 +347,7 @@ fn membership(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Ve
         let hint = match (index.claims.has(node), &known_address) {
             (true, _) if is_down => hints::START_UNKNOWN_NODE.into(),
             (true, _) => hints::RESHARD_UNKNOWN_NODE.into(),
+            _ if repairs::is_ghost(index, node) => hints::FORGET.into(),
             (false, Some(address)) => format!("run `node add {address}`, or {}", DriftKind::UnknownNode.hint()).into(),
             (false, None) => DriftKind::UnknownNode.hint().into(),
         };

@@ -17,7 +17,7 @@ pub(crate) const REIMPORT: &str =
     "run `cluster import --replace --seed HOST:PORT` to adopt the cluster's current state";
 const ABORT_AND_REPAIR: &str = "run `rollout abort`, then run `plan create --repair`";
 
-const RESUME: &str = ", then run `rollout resume`";
+pub(crate) const RESUME: &str = ", then run `rollout resume`";
 /// Other actions continue after one has failed, and a running rollout cannot be resumed.
 const RESUME_LATER: &str = ", then run `rollout resume` after the other actions have finished";
 const ENDS: &str = "; the rollout then ends automatically";

@@ -38,8 +38,10 @@ use self::actions::loss_check::LossCheck;
 use self::actions::roles;
 use self::throttle::ByteRateLimiter;
 use crate::domain::{
-    ActionId, ActionKind, ClusterName, DriverKind, PlanId, ShardId, Slot, SlotRange, SlotSet, Topology, TopologyShard,
+    ActionId, ActionKind, ClusterName, DriverKind, NodeId, NodeRepair, PlanId, ShardId, Slot, SlotRange, SlotSet,
+    Topology, TopologyShard,
 };
+use crate::driver::nodes::{LeaseGuard, NodesError};
 use crate::driver::{Direction, Driver, DriverError, Hint, Job, Lease, NodeAdmin, Reason};
 
 pub use self::config::{Access, Addresses, Credentials, MethodSetting, Network, Networks, Secret, Settings, Tls};
@@ -95,7 +97,8 @@ impl Redis {
                 self.move_slots(job, find_shard(from)?, find_shard(to)?, &slots_of(ranges)).await
             }
             // A repair does not change the slot table, so there is nothing to roll back.
-            ActionKind::RepairSlot { .. } if is_rollback => Ok(()),
+            ActionKind::RepairSlot { .. } | ActionKind::RepairNode { .. } if is_rollback => Ok(()),
+            ActionKind::RepairNode { node, repair } => self.repair_node(job, node, *repair).await,
             ActionKind::AssignSlots { .. } if is_rollback => Err(DriverError::Failed(Reason::new(
                 "cannot roll back a slot assignment: the previous owner no longer exists",
                 Hint::alternative("run `rollout abort`, which keeps the actions that were already rolled back"),
@@ -119,6 +122,24 @@ impl Redis {
                 roles::set_replica_of(&self.pool, job, node, find_shard(destination)?).await
             }
         }
+    }
+
+    async fn repair_node(&self, job: &Job, node: &NodeId, repair: NodeRepair) -> Result<(), DriverError> {
+        let guard = LeaseGuard { cluster: job.cluster.clone(), lease: job.lease.clone() };
+        let result = match repair {
+            NodeRepair::Meet => Err(NodesError::Refused(format!("cannot introduce node {node}"))),
+            NodeRepair::Forget => self.servers.forget_ghost(&guard, &job.topology, node).await,
+            NodeRepair::Reattach => {
+                let shard = job.topology.shards.iter().find(|shard| member_ids(shard).contains(node));
+                let shard =
+                    shard.ok_or_else(|| DriverError::Failed(format!("the cluster has no node {node}").into()))?;
+                return roles::set_replica_of(&self.pool, job, node, shard).await;
+            }
+        };
+        result.map_err(|error| match error {
+            NodesError::Refused(reason) | NodesError::Denied(reason) => DriverError::Failed(reason.into()),
+            other => DriverError::Retry(other.to_string().into()),
+        })
     }
 
     /// Moves slots between two shards and checks that their keys arrived.
@@ -319,6 +340,10 @@ impl Driver for Redis {
         slots: &'a SlotSet,
     ) -> BoxFuture<'a, Result<(), DriverError>> {
         Box::pin(async move { Ok(verify::slots_closed(&self.pool, topology, slots).await?) })
+    }
+
+    fn find_outage<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Option<Reason>> {
+        Box::pin(verify::find_outage(&self.pool, topology))
     }
 
     fn verify<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Result<(), DriverError>> {

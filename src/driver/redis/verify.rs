@@ -6,7 +6,9 @@ use super::conn::pool::ConnectionPool;
 use super::conn::reply::{command, field, text};
 use super::probe::{NodeError, NodeProbe, member_ids, members, probe_primary, probe_topology};
 use crate::cluster_nodes::{Flag, Health, Open};
-use crate::domain::{Node, NodeId, SLOT_COUNT, Slot, SlotSet, Topology, UNASSIGNED, differing_owners, ranges_of};
+use crate::domain::{
+    Node, NodeId, NodeState, SLOT_COUNT, Slot, SlotSet, Topology, UNASSIGNED, differing_owners, ranges_of,
+};
 use crate::driver::{Hint, Reason};
 
 /// The shard index for nodes that are not in the topology.
@@ -54,6 +56,17 @@ pub(crate) async fn verify(pool: &ConnectionPool, topology: &Topology) -> Result
         }
     }
     Ok(())
+}
+
+/// Finds a slot owner that is unreachable for both the controller and another primary, and is not marked as lost.
+pub(crate) async fn find_outage(pool: &ConnectionPool, topology: &Topology) -> Option<Reason> {
+    let results = probe_topology(pool, None, topology, None, &[]).await;
+    results.iter().find_map(|(shard, result)| {
+        let error = result.as_ref().err().filter(|_| shard.primary.state != NodeState::Lost)?;
+        let mut entries = results.iter().filter_map(|(_, peer)| peer.as_ref().ok()?.view.node(&shard.primary.id));
+        let is_down = entries.any(|entry| entry.health != Health::Good && !entry.ranges.is_empty());
+        is_down.then(|| error.reason().clone().followed_by(super::hints::RESUME))
+    })
 }
 
 /// Checks that none of `slots` is open on a reachable primary. Drift detection covers unreachable ones when they

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Scheduler;
 use super::roles::RoleOrder;
-use crate::domain::{Action, ActionKind, ActionState, Limits, ShardId};
+use crate::domain::{Action, ActionKind, ActionState, Limits, NodeRepair, ShardId};
 
 /// Maximum concurrent actions that query every primary.
 pub(super) const SURVEYS_MAX: usize = 64;
@@ -19,6 +19,11 @@ pub fn surveys_max(primaries: usize, nodes: usize) -> usize {
 /// Returns whether the action queries every primary, to find a slot's owner or to confirm a failover.
 const fn needs_survey(kind: &ActionKind) -> bool {
     matches!(kind, ActionKind::RepairSlot { .. } | ActionKind::AssignSlots { .. } | ActionKind::Promote { .. })
+        || matches!(kind, ActionKind::RepairNode { repair: NodeRepair::Forget, .. })
+}
+
+const fn is_meet(kind: &ActionKind) -> bool {
+    matches!(kind, ActionKind::RepairNode { repair: NodeRepair::Meet, .. })
 }
 
 /// Counts the actions in flight per shard and tracks the dependencies between actions.
@@ -35,6 +40,8 @@ pub(super) struct ConcurrencyLimits<'a> {
     /// Shards whose moves must be reverted before their promotion is.
     moved: BTreeSet<&'a ShardId>,
     roles: RoleOrder<'a>,
+    /// Whether the nodes are still being introduced to each other. Other repairs need a working cluster bus.
+    meeting: bool,
 }
 
 impl<'a> ConcurrencyLimits<'a> {
@@ -44,6 +51,8 @@ impl<'a> ConcurrencyLimits<'a> {
         // Most plans only move slots. Skip the dependency scan over their thousands of actions.
         let roles_change = scheduler.body.actions.iter().any(|action| !action.kind.nodes().is_empty());
         let roles = if roles_change { RoleOrder::of(scheduler.body, scheduler.rollout) } else { RoleOrder::default() };
+        let mut meets = scheduler.body.actions.iter().take_while(|action| is_meet(&action.kind));
+        let meeting = meets.any(|action| scheduler.rollout.state_of(action.id) != Some(ActionState::Done));
         let mut usage = Self {
             limits: scheduler.limits,
             has_live_nodes: scheduler.has_live_nodes,
@@ -54,6 +63,7 @@ impl<'a> ConcurrencyLimits<'a> {
             promoting,
             moved,
             roles,
+            meeting,
         };
         for id in scheduler.rollout.in_flight() {
             let kind = &scheduler.body.action(id).expect("the action is in the plan").kind;
@@ -88,7 +98,7 @@ impl<'a> ConcurrencyLimits<'a> {
     /// Returns whether the action may begin, and counts it as in flight if so.
     pub(super) fn admit(&mut self, action: &'a Action, reverting: bool) -> bool {
         let kind = &action.kind;
-        if self.roles.must_wait(kind, reverting) {
+        if self.roles.must_wait(kind, reverting) || self.meeting && !reverting && !is_meet(kind) {
             return false;
         }
         if self.has_live_nodes && needs_survey(kind) && self.surveying >= self.surveys_max {

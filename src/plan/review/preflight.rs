@@ -86,6 +86,10 @@ impl<'a> Participants<'a> {
             let (from, to) = match &action.kind {
                 ActionKind::MoveSlots { from, to, .. } => (Some(from), Some(to)),
                 ActionKind::AssignSlots { to, .. } => (None, Some(to)),
+                ActionKind::RepairNode { .. } => {
+                    targets.extend(shards.keys().filter_map(|&id| Some((id, primary(id)?))));
+                    continue;
+                }
                 ActionKind::RepairSlot { owner, .. } => (None, Some(owner)),
                 ActionKind::Promote { shard, .. } | ActionKind::SetReplicaOf { shard, .. } => (None, Some(shard)),
             };
@@ -430,8 +434,8 @@ fn replica_migration(participants: &Participants<'_>, body: &PlanBody, facts: &F
     (!names.is_empty()).then(|| {
         let names = format_list(names.iter().copied());
         let text = format!(
-            "{names} will become a replica of another shard once empty; to prevent this, run CONFIG \
-            SET cluster-allow-replica-migration no"
+            "{names} will become a replica of another shard once empty; remove it afterwards, or prevent this with \
+             `CONFIG SET cluster-allow-replica-migration no` on that node only"
         );
         Finding::warn("replica-migration", text)
     })

@@ -15,7 +15,7 @@ pub fn eta_seconds(body: &PlanBody, limits: &Limits, driver: DriverKind) -> Opti
         return Some((0, 1));
     }
     let has_estimate = |kind: &ActionKind| match kind {
-        ActionKind::RepairSlot { .. } => false,
+        ActionKind::RepairSlot { .. } | ActionKind::RepairNode { .. } => false,
         ActionKind::SetReplicaOf { .. } => !driver.capabilities().moves_data,
         _ => true,
     };

@@ -6,7 +6,7 @@
 use std::fmt;
 
 use super::Input;
-use crate::domain::{ActionKind, Goal, Limits, PlanBody, ShardId, ShardState, Slot, SlotRange, UNASSIGNED};
+use crate::domain::{ActionKind, Goal, Limits, NodeRepair, PlanBody, ShardId, ShardState, Slot, SlotRange, UNASSIGNED};
 
 use bands::Expected;
 use replay::Replay;
@@ -94,7 +94,7 @@ pub fn check_revert(
     violations.into_result()
 }
 
-/// Verifies a plan from [`repair`](super::repair). It may contain only `RepairSlot` actions, one per slot, and must
+/// Verifies a plan from [`repair`](super::repair). It may contain only repairs, at most one per slot, and must
 /// preserve the owner of every assigned slot. The goal-independent rules of [`check`] also apply.
 ///
 /// # Errors
@@ -112,7 +112,17 @@ pub fn check_repair(input: &Input<'_>, limits: &Limits, body: &PlanBody) -> Resu
             ActionKind::RepairSlot { slot, owner } => {
                 violations.add(format_args!("{}: slot {slot} is not owned by {owner}", action.id));
             }
-            _ => violations.add(format_args!("{} is not a slot repair", action.id)),
+            ActionKind::RepairNode { node, repair } => {
+                let is_valid = match repair {
+                    NodeRepair::Meet => input.shards.iter().any(|shard| shard.nodes().any(|id| id == node)),
+                    NodeRepair::Reattach => input.shards.iter().any(|shard| shard.replicas.contains(node)),
+                    NodeRepair::Forget => input.shards.iter().all(|shard| shard.nodes().all(|id| id != node)),
+                };
+                if !is_valid {
+                    violations.add(format_args!("{}: cannot {} node {node} in its role", action.id, repair.as_str()));
+                }
+            }
+            _ => violations.add(format_args!("{} is not a repair", action.id)),
         }
     }
     if let Some((replay, _)) = check_common(input, limits, body, &mut violations) {

@@ -230,7 +230,7 @@ fn placement_summary(placement: &PlacementView) -> String {
     )
 }
 
-/// Describes a promotion or replica change.
+/// Describes an action that affects no slot.
 fn other_action(kind: &ActionKindView, labels: &Labels<'_>, max_width: usize) -> Option<String> {
     Some(match kind {
         ActionKindView::MoveSlots { .. } | ActionKindView::AssignSlots { .. } | ActionKindView::RepairSlot { .. } => {
@@ -240,6 +240,9 @@ fn other_action(kind: &ActionKindView, labels: &Labels<'_>, max_width: usize) ->
             let (from, to) = (labels.node(from, max_width), labels.node(to, max_width));
             // Width 0 omits the shard's address, which is the same as that of `from`.
             format!("promote {to} to primary of {} in place of {from}", labels.shard(shard, 0))
+        }
+        ActionKindView::RepairNode { node, repair } => {
+            format!("{} node {}", repair.as_str(), labels.node(node, max_width))
         }
         ActionKindView::SetReplicaOf { node, shard } => {
             format!("make {} a replica of {}", labels.node(node, max_width), labels.shard(shard, max_width))
@@ -269,8 +272,12 @@ fn repairs(plan: &PlanView, labels: &Labels<'_>, max_width: usize) -> Vec<String
 
 /// Returns whether any action is reversible. Assignments and repairs are not.
 fn can_be_undone(plan: &PlanView) -> bool {
-    let is_final =
-        |kind: &ActionKindView| matches!(kind, ActionKindView::AssignSlots { .. } | ActionKindView::RepairSlot { .. });
+    let is_final = |kind: &ActionKindView| {
+        matches!(
+            kind,
+            ActionKindView::AssignSlots { .. } | ActionKindView::RepairSlot { .. } | ActionKindView::RepairNode { .. }
+        )
+    };
     plan.actions.iter().any(|action| !is_final(&action.kind))
 }
 
@@ -288,6 +295,10 @@ pub(super) fn title(plan: &PlanView, names: &ShortIds) -> String {
     let repairs = plan.actions.iter().filter(|action| matches!(action.kind, ActionKindView::RepairSlot { .. })).count();
     if repairs > 0 {
         words.push(format!("repair {}", plural(repairs as u64, "slot")));
+    }
+    let nodes = plan.actions.iter().filter(|action| matches!(action.kind, ActionKindView::RepairNode { .. })).count();
+    if nodes > 0 {
+        words.push(format!("repair {}", plural(nodes as u64, "node")));
     }
     let drain: Vec<String> = plan.intent.drain.iter().map(ToString::to_string).collect();
     let groups = [("add", ids(&plan.intent.add)), ("drain", drain), ("reweight", ids(&plan.intent.reweight))];

@@ -70,8 +70,9 @@ impl Payload for ImportPayload {
 
 /// Import a running cluster.
 ///
-/// Reads nodes, shards and slots from `CLUSTER NODES` output, or from all primaries known to a seed node. The cluster
-/// must have no shards unless `replace` is set.
+/// Reads nodes, shards and slots from `CLUSTER NODES` output, or from the nodes known to a seed node. The cluster
+/// must have no shards unless `replace` is set. An import from a seed accepts a degraded cluster; the drift endpoint
+/// then lists its problems.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/import", tag = "clusters",
     params(ClusterPath, ImportQuery, ConditionalHeaders),
     request_body(content((ImportRequest = "application/json"), (String = "text/plain"))),

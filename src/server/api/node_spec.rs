@@ -1,16 +1,18 @@
 //! Converts node specifications to `AddNode` changes and generates missing IDs.
 
+use std::collections::BTreeMap;
+
 use crate::controller::{Caller, Candidate, Change, Place};
-use crate::domain::{ClusterName, NodeId, ShardId};
+use crate::domain::{ClusterName, NodeId, Rejection, ShardId};
 use crate::server::App;
 use crate::server::error::ApiError;
-use crate::wire::{NodeSpec, Placement};
+use crate::wire::{NodeSpec, Placement, ShardRef};
 
 /// A node specification and its field prefix for errors, such as `add[0].`.
 pub type RequestedNode<'a> = (&'a NodeSpec, String);
 
 impl App {
-    /// Returns one `AddNode` change per requested node, in order.
+    /// Returns one `AddNode` change per requested node. Primaries come first, so that replicas can refer to them.
     pub fn add_node_changes(
         &self,
         cluster: &ClusterName,
@@ -21,12 +23,39 @@ impl App {
         let taken: Vec<&str> = names.chain(shards).collect();
         let unnamed = requested.iter().filter(|(spec, _)| spec.name.is_none()).count();
         let mut generated_ids = self.controller.fresh_names_for(cluster, unnamed, &taken)?.into_iter();
-        requested
-            .iter()
-            .map(|(spec, prefix)| {
-                add_node_change(spec, prefix, || generated_ids.next().expect("one ID was generated per unnamed node"))
-            })
-            .collect()
+        let (mut changes, mut replicas, mut new_shards) = (Vec::new(), Vec::new(), BTreeMap::new());
+        for (spec, prefix) in requested {
+            let (id, default_shard) = match &spec.name {
+                // By default a shard takes the name of its first node.
+                Some(name) => {
+                    (name.clone(), ShardId::new(name.as_str()).expect("node and shard ids have the same form"))
+                }
+                None => generated_ids.next().expect("one ID was generated per unnamed node"),
+            };
+            match spec.placement(prefix)? {
+                Placement::ReplicaOf(shard) => replicas.push((spec.node(id), shard, prefix)),
+                Placement::NewShard(shard, weight) => {
+                    let shard = shard.unwrap_or(default_shard);
+                    new_shards.insert(spec.address(), shard.clone());
+                    changes.push(Change::AddNode { node: spec.node(id), place: Place::NewShard { shard, weight } });
+                }
+            }
+        }
+        let current = self.controller.cluster(cluster)?;
+        for (node, shard, prefix) in replicas {
+            let shard = match shard {
+                ShardRef::Id(shard) => shard,
+                ShardRef::Address(address) => {
+                    let existing =
+                        current.nodes.at(&address.host, address.port).and_then(|id| current.shards.containing(id));
+                    existing.or_else(|| new_shards.get(&address)).cloned().ok_or_else(|| {
+                        ApiError::from(Rejection::not_found("node", &address)).field(format!("{prefix}replica_of"))
+                    })?
+                }
+            };
+            changes.push(Change::AddNode { node, place: Place::ReplicaOf { shard } });
+        }
+        Ok(changes)
     }
 }
 
@@ -46,6 +75,7 @@ impl App {
     ) -> Result<InspectedNodes, ApiError> {
         let mut inspected = InspectedNodes { specs: Vec::new(), candidates: Vec::new() };
         let addresses: Vec<_> = requested.iter().map(|(spec, _)| spec.address()).collect();
+        let mut replicas = Vec::new();
         for (spec, prefix) in requested {
             let candidate = self.controller.candidate(caller, cluster, &spec.address(), &addresses).await;
             let mut spec = spec.clone();
@@ -55,28 +85,16 @@ impl App {
                     return Err(ApiError::invalid(format!("{prefix}name"), &reason));
                 }
                 spec.name = Some(candidate.id.clone());
-                inspected.candidates.push(candidate);
+                if spec.replica_of.is_some() {
+                    replicas.push(candidate);
+                } else {
+                    inspected.candidates.push(candidate);
+                }
             }
             inspected.specs.push(spec);
         }
+        // A replica can join only after its primary.
+        inspected.candidates.extend(replicas);
         Ok(inspected)
     }
-}
-
-fn add_node_change(
-    spec: &NodeSpec,
-    prefix: &str,
-    generated_ids: impl FnOnce() -> (NodeId, ShardId),
-) -> Result<Change, ApiError> {
-    let placement = spec.placement(prefix)?;
-    let (id, default_shard) = match &spec.name {
-        // By default a shard takes the name of its first node.
-        Some(name) => (name.clone(), ShardId::new(name.as_str()).expect("node and shard ids have the same form")),
-        None => generated_ids(),
-    };
-    let place = match placement {
-        Placement::ReplicaOf(shard) => Place::ReplicaOf { shard },
-        Placement::NewShard(shard, weight) => Place::NewShard { shard: shard.unwrap_or(default_shard), weight },
-    };
-    Ok(Change::AddNode { node: spec.node(id), place })
 }

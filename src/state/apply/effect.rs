@@ -76,7 +76,10 @@ pub(super) fn apply_success(
             assign(cluster, &[SlotRange::single(*slot)], Some(owner));
             None
         }
-        ActionKind::MoveSlots { .. } | ActionKind::AssignSlots { .. } | ActionKind::RepairSlot { .. } => None,
+        ActionKind::MoveSlots { .. }
+        | ActionKind::AssignSlots { .. }
+        | ActionKind::RepairSlot { .. }
+        | ActionKind::RepairNode { .. } => None,
     }
 }
 

@@ -104,6 +104,7 @@ fn check_actions(plan: &Plan) -> Result<(), Rejection> {
             ActionKind::Promote { shard, .. } => format!("promote {shard}"),
             ActionKind::SetReplicaOf { node, .. } => format!("replica {node}"),
             ActionKind::RepairSlot { slot, .. } => format!("repair {slot}"),
+            ActionKind::RepairNode { node, repair } => format!("{} {node}", repair.as_str()),
             kind if kind.slots() == 0 => return invalid("actions", format!("{} moves no slot", action.id)),
             _ => continue,
         };

@@ -5,8 +5,8 @@
 use super::policy::check_policy;
 use super::roles::RoleSimulator;
 use crate::domain::{
-    Action, ActionKind, CheckLevel, Fingerprint, Instant, NodeState, Plan, PlanId, PlanState, Rejection, ShardBounds,
-    ShardChange, ShardId, ShardState, SlotRange, SlotSet,
+    Action, ActionKind, CheckLevel, Fingerprint, Instant, NodeRepair, NodeState, Plan, PlanId, PlanState, Rejection,
+    ShardBounds, ShardChange, ShardId, ShardState, SlotRange, SlotSet,
 };
 use crate::state::Cluster;
 
@@ -130,6 +130,11 @@ impl Cluster {
                 .or_else(|| from.as_ref().and_then(|from| self.loss_conflict(from))),
             ActionKind::Promote { shard, from, to } => roles?.promote(shard, from, to),
             ActionKind::SetReplicaOf { node, shard } => roles?.move_replica(node, shard),
+            ActionKind::RepairNode { node, repair } => match (repair, self.shard_of(node)) {
+                (NodeRepair::Forget, shard) => shard.map(|_| format!("node {node} is in the topology")),
+                (_, None) => Some(format!("node {node} does not exist")),
+                (_, Some(_)) => None,
+            },
             ActionKind::RepairSlot { owner, .. } if !self.shards.contains_key(owner) => {
                 Some(format!("shard {owner} does not exist"))
             }

@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::domain::{
-    ActionId, Address, CheckLevel, ClusterId, Digest, Fingerprint, LoadMetric, NodeId, PrincipalName, ShardId,
-    ShardState, Slot, SlotRange, Weight, Window,
+    ActionId, Address, CheckLevel, ClusterId, Digest, Fingerprint, LoadMetric, NodeId, NodeRepair, PrincipalName,
+    ShardId, ShardState, Slot, SlotRange, Weight, Window,
 };
 use crate::wire::schema;
 use crate::wire::timestamp::Timestamp;
@@ -302,6 +302,16 @@ pub enum ActionKindView {
         /// Owner after the repair.
         #[schema(value_type = String)]
         owner: ShardId,
+    },
+    /// Restore the recorded membership or role of a node on the servers.
+    RepairNode {
+        /// Node ID.
+        #[schema(value_type = String)]
+        node: NodeId,
+        /// `meet` introduces the node to its peers, `reattach` makes it a replica of its shard again, and `forget`
+        /// removes a dead node from all views.
+        #[schema(schema_with = schema::node_repair)]
+        repair: NodeRepair,
     },
 }
 

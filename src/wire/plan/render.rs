@@ -101,6 +101,7 @@ impl From<&Action> for ActionView {
             ActionKind::AssignSlots { from, to, ranges } => ActionKindView::AssignSlots { from, to, ranges },
             ActionKind::Promote { shard, from, to } => ActionKindView::Promote { shard, from, to },
             ActionKind::SetReplicaOf { node, shard } => ActionKindView::SetReplicaOf { node, shard },
+            ActionKind::RepairNode { node, repair } => ActionKindView::RepairNode { node, repair },
             ActionKind::RepairSlot { slot, owner } => ActionKindView::RepairSlot { slot, owner },
         };
         Self { id: ActionName(action.id), kind }

@@ -65,7 +65,7 @@ fn heading(topology: &Topology, drift: Option<&DriftView>, cluster: &str) -> Str
 }
 
 /// Formats drift items with their hints. Long runs of one kind are truncated, or grouped by zone for unreachable nodes.
-fn format_drift(topology: &Topology, items: &[DriftItem], settings: &Settings) -> Report {
+pub(super) fn format_drift(topology: &Topology, items: &[DriftItem], settings: &Settings) -> Report {
     let format_item = |message: &str, item: &DriftItem| {
         Report::entry(&format!("FAIL  {}: {}", escape(&item.kind), escape(message)), Some(&item.hint), settings)
     };

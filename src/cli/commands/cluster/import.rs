@@ -20,7 +20,7 @@ pub struct ImportArgs {
     /// File with CLUSTER NODES output (- for stdin)
     #[arg(value_name = "FILE", required_unless_present = "seed", conflicts_with = "seed")]
     pub file: Option<String>,
-    /// Any node of the running cluster; it and all primaries must report the same topology
+    /// Any node of the running cluster, which may be degraded or empty
     #[arg(long, value_name = "HOST:PORT", conflicts_with = "default_host")]
     pub seed: Option<Address>,
     /// Host to use for nodes that FILE lists without one
@@ -74,5 +74,30 @@ pub fn import(args: &ImportArgs, api: &Api, settings: &Settings) -> Result<(), C
         );
     }
     text += &table::notes(&response.notes);
-    settings.output.prose(&text)
+    settings.output.prose(&text)?;
+    if args.seed.is_none() {
+        return Ok(());
+    }
+    show_problems(api, settings).map_err(|error| error.context("the cluster was imported, but it could not be checked"))
+}
+
+/// Prints the drift of the imported cluster and the commands that fix it.
+fn show_problems(api: &Api, settings: &Settings) -> Result<(), CliError> {
+    let topology = api.call(api.cluster.topology_linearizable())?;
+    let create = format!("Next: slotkeeper{} plan create", settings.global_flags());
+    if topology.table.range_count() == 0 {
+        return settings.output.text(&format!(
+            "No server owns a slot yet. To include more servers, append --add HOST:PORT[,replica-of=HOST:PORT].\n\
+             {create}"
+        ));
+    }
+    let (drift, unassigned) = (api.call(api.cluster.drift())?.drift, topology.table.unassigned_count());
+    if drift.is_empty() && unassigned == 0 {
+        return Ok(());
+    }
+    settings.output.text("The cluster is degraded. The import changed nothing on the servers.")?;
+    if drift.is_empty() {
+        return settings.output.text(&create);
+    }
+    settings.output.text(&super::check::format_drift(&topology, &drift, settings).render(settings.output))
 }

@@ -123,7 +123,7 @@ pub struct CreateArgs {
     /// Propose a plan that reverts a completed or aborted rollout
     #[arg(long, value_name = "PLAN", conflicts_with_all = GOAL_FLAGS)]
     pub revert: Option<String>,
-    /// Repair open, unowned or doubly owned slots
+    /// Repair open, unowned or doubly owned slots, detached replicas and stale node entries
     #[arg(long, conflicts_with_all = GOAL_FLAGS, conflicts_with = "revert")]
     pub repair: bool,
     /// Show the plan without storing it or changing the cluster

@@ -16,11 +16,11 @@ use crate::cli::shared::proposal::review_url;
 use crate::cli::term::output::{Format, escape};
 use crate::cli::term::table::{left, render, right};
 use crate::client::{ClientError, PlanHandle};
-use crate::domain::{Address, Digest, PlanId, PlanState, Slot};
+use crate::domain::{Digest, PlanId, PlanState, Slot};
 use crate::render::screen::fit;
 use crate::wire::plan::{GoalView, PlanView};
 use crate::wire::{
-    ApprovalRequest, NodeSpec, PlanItem, PlanRequest, PlanResponse, ReasonRequest, StatisticsView, Text, Timestamp,
+    ApprovalRequest, PlanItem, PlanRequest, PlanResponse, ReasonRequest, ShardRef, StatisticsView, Text, Timestamp,
 };
 
 const REASON_SHOWN: usize = 30;
@@ -51,8 +51,7 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
     let goal = offline::goal(args)?;
     let statistics = args.stats.as_deref().map(statistics::read).transpose()?;
     let add = args.add.iter().map(|text| parse_spec(text).map_err(|error| error.context("--add")));
-    let (add, primary_address): (Vec<NodeSpec>, Vec<Option<Address>>) =
-        add.collect::<Result<Vec<_>, _>>()?.into_iter().unzip();
+    let add = add.collect::<Result<_, _>>()?;
     let mut body = PlanRequest {
         add,
         repair: args.repair,
@@ -66,14 +65,13 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
         ..PlanRequest::default()
     };
     let api = Api::open(settings)?;
-    for (node, primary_address) in body.add.iter_mut().zip(primary_address) {
-        node.replica_of = match primary_address {
-            Some(primary_address) => {
-                Some(api.shard(&primary_address.to_string()).map_err(|error| error.context("--add"))?)
-            }
-            // An unknown shard may be one that this plan adds.
-            None => node.replica_of.take().map(|shard| api.shard(shard.as_str()).unwrap_or(shard)),
-        };
+    for node in &mut body.add {
+        // An unknown shard may be one that this plan adds.
+        if let Some(ShardRef::Id(shard)) = &mut node.replica_of
+            && let Ok(known) = api.shard(shard.as_str())
+        {
+            *shard = known;
+        }
     }
     body.drain = args.drain.iter().map(|text| api.node(text).map(Into::into)).collect::<Result<_, _>>()?;
     body.drain_shards = args.drain_shard.iter().map(|text| api.shard(text)).collect::<Result<_, _>>()?;

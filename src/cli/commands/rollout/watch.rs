@@ -267,6 +267,7 @@ pub(super) fn action_line(action: &RolloutAction) -> String {
         }
         ActionKindView::Promote { shard, to, .. } => format!("promote {to} in {shard}"),
         ActionKindView::SetReplicaOf { node, shard } => format!("{node} replica of {shard}"),
+        ActionKindView::RepairNode { node, repair } => format!("{} node {node}", repair.as_str()),
         ActionKindView::RepairSlot { slot, owner } => format!("repair slot {slot} at {owner}"),
     };
     let state = serde_json::to_value(action.state).ok();

@@ -53,7 +53,7 @@ fn hint_commands_parse_and_state_the_database_limit() {
         hints::RESHARD_UNKNOWN_NODE,
         hints::START_UNKNOWN_NODE,
     ]);
-    let texts = texts.chain([hints::DEPARTED, hints::RESET]);
+    let texts = texts.chain([hints::DEPARTED, hints::RESET, hints::REATTACH, hints::FORGET]);
     let texts: Vec<&str> = texts.collect();
     for text in texts.iter().filter(|text| text.contains("--cluster fix") || text.contains("--cluster reshard")) {
         assert!(text.contains("only database 0"), "{text}");

@@ -11,6 +11,7 @@ use crate::driver::redis::conn::pool::ConnectionPool;
 use crate::driver::redis::conn::reply::{command, field, text};
 use crate::driver::redis::nodes::link_lost_ms;
 use crate::driver::redis::probe::{NodeError, NodeProbe, member_ids, members, probe_primaries, probe_primary};
+use crate::driver::redis::setslot::{SetSlot, set_slot};
 use crate::driver::redis::{deadline, hints};
 use crate::driver::{DriverError, Hint, Job, Reason};
 
@@ -219,13 +220,13 @@ async fn find_unaware_primary(
     Ok(None)
 }
 
-/// Returns whether all other reachable primaries mark the shard's primary as failed.
+/// Returns whether all other reachable primaries mark the shard's primary as `fail` or `noaddr`.
 async fn is_marked_failed(pool: &ConnectionPool, job: &Job, shard: &TopologyShard) -> bool {
     let ids = member_ids(shard);
     let probes = other_primaries(pool, job, shard).await;
     let reports_failure = |probe: &NodeProbe| {
         let primaries = probe.view.nodes.iter().filter(|node| ids.contains(&node.id) && node.role == Role::Master);
-        primaries.fold(None, |all: Option<bool>, node| Some(all.unwrap_or(true) && node.health == Health::Failed))
+        primaries.fold(None, |all: Option<bool>, node| Some(all.unwrap_or(true) && node.health >= Health::Failed))
     };
     !probes.is_empty() && probes.iter().all(|probe| reports_failure(probe) == Some(true))
 }
@@ -363,11 +364,32 @@ async fn advance_replication(
     if let Some(reason) = last_copy_risk(pool, job, &current, &primary).await? {
         return Ok(SyncState::Waiting(reason));
     }
+    if current.is_primary {
+        prepare_demotion(pool, job, &current).await?;
+    }
     let mut replicate = command(&["CLUSTER", "REPLICATE"]);
     replicate.arg(primary.id.as_str());
     job.lease.held().await;
     conn.call(&replicate).await?;
     Ok(SyncState::Waiting("waiting for CLUSTER REPLICATE to take effect".into()))
+}
+
+/// Checks that a primary without slots holds no keys, and closes the slots that it had open before a failover.
+async fn prepare_demotion(pool: &ConnectionPool, job: &Job, server: &NodeProbe) -> Result<(), NodeError> {
+    let node = &server.node;
+    let conn = pool.shared(&job.cluster, node).await?;
+    let info = conn.call(&command(&["INFO", "keyspace"])).await?;
+    if text(&info).ok_or_else(|| conn.unexpected("INFO"))?.lines().any(|line| line.starts_with("db")) {
+        let reason = format!("{node} owns no slots but holds keys; making it a replica would delete them");
+        let (host, port) = (&node.host, node.port);
+        let hint = format!("back up the keys that you need and run `redis-cli -h {host} -p {port} FLUSHALL`");
+        return Err(NodeError::Permanent(Reason::new(reason, Hint::fix(hint))));
+    }
+    for open in server.view.myself().map_or(&[][..], |me| &me.open) {
+        job.lease.held().await;
+        deadline::exec_with_deadline(&conn, server, set_slot(open.slot, SetSlot::Stable)).await?;
+    }
+    Ok(())
 }
 
 /// Returns a reason to wait if the replica's shard has no working primary, so that the replica may hold the last copy

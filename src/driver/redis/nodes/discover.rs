@@ -3,19 +3,24 @@
 use futures::StreamExt as _;
 use futures::stream;
 
-use super::{CONCURRENCY, Servers, agreement};
-use crate::cluster_nodes::{self, Health, ParseError, Role, View};
+use super::{CONCURRENCY, Servers};
+use crate::cluster_nodes::{self, Role, View};
 use crate::domain::{Address, NodeId, ServerVersion};
 use crate::driver::nodes::{Discovery, Durability, Facts, NodesError};
 
-struct PrimaryStatus {
+struct NodeStatus {
     at: Address,
-    text: Vec<u8>,
     view: View,
     facts: Facts,
 }
 
-/// Queries the seed and every primary that it knows. Fails unless they agree on the topology.
+impl NodeStatus {
+    fn owns_slots(&self) -> bool {
+        self.view.myself().is_some_and(|me| !me.ranges.is_empty())
+    }
+}
+
+/// Queries the seed and every node that it knows. Drift detection reports the nodes that do not reply.
 pub(super) async fn discover(servers: &Servers, seed: &Address) -> Result<Discovery, NodesError> {
     let server = servers.client(seed);
     let (text, facts) = server.status().await?;
@@ -23,67 +28,47 @@ pub(super) async fn discover(servers: &Servers, seed: &Address) -> Result<Discov
         return Err(NodesError::Refused(format!("{seed} is not in cluster mode (cluster-enabled no)")));
     }
     let view = server.parse_view(&text)?;
-    let primaries = primaries(&view, seed)?;
-    let queries = primaries.into_iter().map(|(id, at)| async move {
-        let status = query_primary(servers, &id, &at).await;
-        status.map_err(|error| NodesError::Unavailable(format!("cannot query primary {id}, listed by {seed}: {error}")))
-    });
-    let statuses: Vec<Result<PrimaryStatus, NodesError>> = stream::iter(queries).buffered(CONCURRENCY).collect().await;
-    let statuses: Vec<PrimaryStatus> = statuses.into_iter().collect::<Result<_, _>>()?;
-    let mut views = vec![(seed.to_string(), view)];
-    views.extend(statuses.iter().map(|node| (node.at.to_string(), node.view.clone())));
-    let conflicts = agreement::conflicts(&views);
-    if !conflicts.is_empty() {
-        return Err(NodesError::Refused(format!("the nodes do not agree: {}", conflicts.join("; "))));
+    let me = view.myself().ok_or_else(|| NodesError::Refused(format!("{seed} does not report its node ID")))?;
+    let mut queries = Vec::new();
+    for node in view.nodes.iter().filter(|node| !node.myself && node.role != Role::Handshake && node.port > 0) {
+        queries.extend(node.host.clone().map(|host| query(servers, &node.id, Address { host, port: node.port })));
     }
-    // A seed that joined recently may not know the primaries of failed replicas.
-    let knows_all_roles = |view: &View| view.nodes.iter().all(|node| node.role != Role::Unknown);
-    let (at, text) = match statuses.iter().find(|node| knows_all_roles(&node.view)) {
-        Some(node) if !knows_all_roles(&views[0].1) => (&node.at, &node.text),
-        _ => (seed, &text),
-    };
-    let others: Vec<&View> = views.iter().map(|(_, view)| view).collect();
-    let mut imported = cluster_nodes::adopt_running(text, Some(&at.host), &others).map_err(|error| match error {
-        ParseError::Malformed { .. } | ParseError::OpenSlot { .. } => {
-            NodesError::Refused(format!("invalid CLUSTER NODES reply from {at}: {error}"))
-        }
-    })?;
+    let replies: Vec<Option<NodeStatus>> = stream::iter(queries).buffered(CONCURRENCY).collect().await;
+    // A node keeps its ID when it joins another cluster, so its view counts only if it knows the seed.
+    let (mut statuses, separated): (Vec<_>, Vec<_>) =
+        replies.into_iter().flatten().partition(|node| node.view.node(&me.id).is_some());
+    if let Some(NodeStatus { at, .. }) = separated.iter().find(|node| node.owns_slots()) {
+        return Err(NodesError::Refused(format!(
+            "slot ownership is ambiguous: {at} owns slots but does not know {seed}; if the seed is joining or was \
+             removed, run `cluster import --seed {at}`; if {at} belongs to another cluster, run `CLUSTER FORGET` with \
+             its ID on the nodes of this one"
+        )));
+    }
+    let others: Vec<&View> = statuses.iter().map(|node| &node.view).collect();
+    let mut imported = cluster_nodes::adopt_running(&text, Some(&seed.host), &others)
+        .map_err(|error| NodesError::Refused(format!("cannot import from {seed}: {error}")))?;
+    statuses.insert(0, NodeStatus { at: seed.clone(), view, facts });
+    statuses.retain(|node| node.view.myself().is_some_and(|me| me.role == Role::Master));
     imported.notes.extend(operator_notes(&statuses));
     let keys = statuses.iter().map(|node| node.facts.keys).sum();
     Ok(Discovery { imported, keys })
 }
 
-/// Returns the primaries in the seed's view, except failing ones without slots, which are not imported.
-fn primaries(view: &View, seed: &Address) -> Result<Vec<(NodeId, Address)>, NodesError> {
-    let primaries = view.nodes.iter().filter(|node| node.role == Role::Master);
-    let relevant = primaries.filter(|node| node.health == Health::Good || !node.ranges.is_empty());
-    relevant
-        .map(|node| match &node.host {
-            _ if node.myself => Ok((node.id.clone(), seed.clone())),
-            Some(host) if node.port > 0 => Ok((node.id.clone(), Address { host: host.clone(), port: node.port })),
-            _ => Err(NodesError::Refused(format!("{seed} has no address for primary {}", node.id))),
-        })
-        .collect()
-}
-
-async fn query_primary(servers: &Servers, id: &NodeId, at: &Address) -> Result<PrimaryStatus, NodesError> {
-    let server = servers.client(at);
-    let (text, facts) = server.status().await?;
-    let view = server.parse_view(&text)?;
-    match view.myself() {
-        Some(me) if me.id == *id => Ok(PrimaryStatus { at: at.clone(), text, view, facts }),
-        Some(me) => Err(NodesError::Refused(format!("{at} reports node ID {}", me.id))),
-        None => Err(NodesError::Refused(format!("{at} does not report its node ID"))),
-    }
+/// Returns `None` unless the server at the address replies with this ID.
+async fn query(servers: &Servers, id: &NodeId, at: Address) -> Option<NodeStatus> {
+    let server = servers.client(&at);
+    let (text, facts) = server.status().await.ok()?;
+    let view = server.parse_view(&text).ok()?;
+    (view.myself()?.id == *id).then_some(NodeStatus { at, view, facts })
 }
 
 /// The maximum number of servers named in one note.
 const NAMES_MAX: usize = 5;
 
 /// Returns notes for the operator about the servers' configuration and versions.
-fn operator_notes(statuses: &[PrimaryStatus]) -> Vec<String> {
+fn operator_notes(statuses: &[NodeStatus]) -> Vec<String> {
     let mut notes = Vec::new();
-    let names = |predicate: &dyn Fn(&PrimaryStatus) -> bool| {
+    let names = |predicate: &dyn Fn(&NodeStatus) -> bool| {
         let names: Vec<String> =
             statuses.iter().filter(|node| predicate(node)).map(|node| node.at.to_string()).collect();
         match names.len() {
@@ -92,6 +77,13 @@ fn operator_notes(statuses: &[PrimaryStatus]) -> Vec<String> {
             _ => names.join(", "),
         }
     };
+    let empty = names(&|node| !node.owns_slots());
+    if !empty.is_empty() && statuses.iter().any(NodeStatus::owns_slots) {
+        notes.push(format!(
+            "the next plan gives slots to these empty primaries: {empty}; to use one as a replica instead, run \
+             `node remove ADDRESS`, then `node add ADDRESS --replica-of SHARD`"
+        ));
+    }
     let lossy = names(&|node| node.facts.durability != Durability::Always);
     if !lossy.is_empty() {
         notes.push(format!("a crash can lose writes without appendfsync always: {lossy}"));

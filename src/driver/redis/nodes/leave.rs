@@ -9,7 +9,8 @@ use tokio::time::{Instant, sleep};
 use super::members::{check_last_copy, has_expected_id, is_member};
 use super::{CONCURRENCY, Servers, nodes_of};
 use crate::cluster_nodes::{Flag, Health, NodeEntry, Role};
-use crate::domain::{Address, NodeId, NodeState, Topology, plural};
+use crate::domain::{Address, NodeId, NodeRepair, NodeState, Topology, plural};
+use crate::driver::drift::node_repairs;
 use crate::driver::nodes::{Depth, LeaseGuard, NodeReport, NodesError, Removal, Survey};
 
 /// Well below the 60 s for which `CLUSTER FORGET` keeps gossip from adding the node again.
@@ -58,6 +59,36 @@ pub(super) async fn forget(
             ),
         });
     }
+    forget_everywhere(servers, guard, topology, &survey, id).await?;
+    Ok(removal)
+}
+
+impl Servers {
+    /// Makes all reachable nodes forget a dead node outside the topology. Refuses if the node has returned.
+    pub(crate) async fn forget_ghost(
+        &self,
+        guard: &LeaseGuard,
+        topology: &Topology,
+        id: &NodeId,
+    ) -> Result<(), NodesError> {
+        let survey = self.survey_cluster(topology, Depth::Views).await;
+        let is_known =
+            survey.reports().any(|(node, report)| has_expected_id(node, report) && report.view.node(id).is_some());
+        if is_known && !node_repairs(topology, &survey).contains(&(NodeRepair::Forget, id.clone())) {
+            return Err(NodesError::Refused(format!("cannot forget node {id}: it is running again or still in use")));
+        }
+        forget_everywhere(self, guard, topology, &survey, id).await
+    }
+}
+
+/// Sends `CLUSTER FORGET` to the nodes that replied to `survey` until none of them knows the node.
+async fn forget_everywhere(
+    servers: &Servers,
+    guard: &LeaseGuard,
+    topology: &Topology,
+    survey: &Survey,
+    id: &NodeId,
+) -> Result<(), NodesError> {
     let deadline = Instant::now() + FORGET_TIMEOUT;
     loop {
         // Send to every node in each round, so that gossip cannot reintroduce the node.
@@ -76,7 +107,7 @@ pub(super) async fn forget(
             latest.report(node).is_some_and(|report| has_expected_id(node, report) && report.view.node(id).is_some())
         };
         let Some((_, at)) = nodes_of(topology).find(|(node, _)| *node != id && knows(node)) else {
-            return Ok(removal);
+            return Ok(());
         };
         if Instant::now() >= deadline {
             return Err(NodesError::Unavailable(format!("{at} still knows node {id}; retry the request")));

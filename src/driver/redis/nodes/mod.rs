@@ -1,6 +1,5 @@
 //! Node administration for Redis and Valkey.
 
-mod agreement;
 mod client;
 mod discover;
 mod endpoints;

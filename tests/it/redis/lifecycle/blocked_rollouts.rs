@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 
 use super::{CLUSTER, Fixture};
+use crate::redis::client::slot_of;
 use crate::redis::cluster::Cluster;
 use crate::redis::server::Options;
 use crate::support::harness::{Member, eventually};
@@ -102,6 +103,34 @@ async fn running_rollout_reports_unreachable_source() {
         (rollout["state"] == "succeeded").then_some(())
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn blocked_rollout_names_the_dead_node_instead_of_a_symptom() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut fixture, hold) = start_with_failpoint(dir.path(), "before-migrate").await;
+    fixture.cluster.skip_final_check("a primary is dead");
+    // The keys are in slots 0 and 5461, so the moved slot has one whichever end of the range it is.
+    for slot in [0, 5461] {
+        let key = (0..u32::MAX).map(|n| n.to_string()).find(|key| slot_of(key.as_bytes()) == slot).unwrap();
+        fixture.cluster.servers[0].query(&["SET", &key, "value"]);
+    }
+    let id = fixture.cluster.servers[0].id();
+    let path = start(&fixture, json!({"reweight": {id: 0}, "goal": {"kind": "budget", "max_moves": 1}})).await;
+    eventually("the slot is open", || async { hold.exists().then_some(()) }).await;
+    let (bystander, _) = fixture.cluster.primaries().into_iter().find(|(_, line)| line.open.is_empty()).unwrap();
+    fixture.cluster.servers[bystander].kill_9();
+    let is_down = || fixture.cluster.servers[0].query(&["CLUSTER", "INFO"]).text().contains("cluster_state:fail");
+    eventually("the cluster is down", || async { is_down().then_some(()) }).await;
+    std::fs::remove_file(&hold).unwrap();
+    eventually("blocked", || async {
+        (fixture.member.get(&path).await.expect(200)["state"] == "blocked").then_some(())
+    })
+    .await;
+    let shown = fixture.member.cli_ok(&["rollout", "show"]);
+    let lines: Vec<&str> = shown.lines().collect();
+    let expected = format!("{} cannot be reached", fixture.cluster.servers[bystander].address());
+    assert!(lines[0].contains(&expected) && lines[1].contains("hint: start the node"), "{shown}");
 }
 
 /// Imports three primaries into a controller that waits at the failpoint until the returned hold file is removed.

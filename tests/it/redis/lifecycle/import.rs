@@ -81,7 +81,7 @@ async fn import_uses_configured_password_without_leaking_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn import_rejects_invalid_seed_or_unhealthy_cluster() {
+async fn import_rejects_invalid_seed_and_reports_unhealthy_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let member = controller(dir.path(), "").await;
     let import = |seed: String| {
@@ -91,7 +91,7 @@ async fn import_rejects_invalid_seed_or_unhealthy_cluster() {
             response["detail"].as_str().unwrap().to_owned()
         }
     };
-    // Try a closed port, an HTTP server, a standalone server, a server without slots and one with only some slots.
+    // Try a closed port, an HTTP server and a standalone server.
     let free = format!("127.0.0.1:{}", crate::test_support::free_port());
     assert!(import(free).await.contains("cannot be reached"));
     let other = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -108,10 +108,11 @@ async fn import_rejects_invalid_seed_or_unhealthy_cluster() {
     let single = Server::start(dir.path(), &single);
     assert!(import(single.address().to_string()).await.contains("not in cluster mode"));
     let part = Server::start(dir.path(), &Options::default());
-    assert!(import(part.address().to_string()).await.contains("slots 0-16383 are unassigned"));
+    let adopt = || member.cli_ok(&["cluster", "import", "--seed", &part.address().to_string(), "--replace", "--yes"]);
+    assert!(adopt().contains("unassigned: 0-16383"));
     part.query(&["CLUSTER", "ADDSLOTSRANGE", "0", "9999"]);
-    assert!(import(part.address().to_string()).await.contains("slots 10000-16383 are unassigned"));
-    // A second server completes the coverage. An open slot or a paused node still prevents the import.
+    assert!(adopt().contains("unassigned: 10000-16383"));
+    // A second server completes the coverage. An open slot or a paused node is reported.
     let second = Server::start(dir.path(), &Options::default());
     second.query(&["CLUSTER", "ADDSLOTSRANGE", "10000", "16383"]);
     part.query(&["CLUSTER", "MEET", "127.0.0.1", &second.port.to_string(), &second.bus_port.to_string()]);
@@ -123,14 +124,17 @@ async fn import_rejects_invalid_seed_or_unhealthy_cluster() {
         if known { Ok(()) } else { Err("not yet".to_owned()) }
     });
     second.query(&["CLUSTER", "SETSLOT", "7", "IMPORTING", &part.id()]);
-    let reason = import(part.address().to_string()).await;
-    assert!(reason.contains(&format!("slot 7 is open at {}", second.address())), "{reason}");
+    let reason = adopt();
+    assert!(reason.contains(&format!("slot 7: {} is importing", second.address())), "{reason}");
     second.query(&["CLUSTER", "SETSLOT", "7", "STABLE"]);
     second.signal("STOP");
-    let reason = import(part.address().to_string()).await;
+    let reason = adopt();
     second.signal("CONT");
     assert!(reason.contains(&second.address().to_string()) && reason.contains("did not reply"), "{reason}");
-    member.post(&format!("{CLUSTER}/import"), json!({"seed": part.address().to_string()})).await.expect(200);
+    member
+        .post(&format!("{CLUSTER}/import"), json!({"seed": part.address().to_string(), "replace": true}))
+        .await
+        .expect(200);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,6 +3,7 @@
 mod addresses;
 mod blocked_rollouts;
 mod compatibility;
+mod degraded;
 mod drain;
 mod drift;
 mod import;

@@ -76,7 +76,7 @@ pub fn run(args: &CheckArgs, output: Output) -> Result<(), CliError> {
     violations.extend(roles);
     let checked = match original(&plan, args)? {
         Some(original) => plan::check_revert(&input, &original, &plan.limits, &body),
-        None if !body.repaired_slots().is_empty() => plan::check_repair(&input, &plan.limits, &body),
+        None if body.is_repair() => plan::check_repair(&input, &plan.limits, &body),
         None => plan::check(&input, plan.intent.goal, &plan.limits, &body),
     };
     match checked {
@@ -363,7 +363,7 @@ fn claims(plan: &Plan, are_roles_sound: bool) -> Vec<String> {
     });
     let (slots, bound) = (summary.slots, summary.lower_bound);
     let bounded = match &plan.body.figures.load {
-        None if !plan.body.repaired_slots().is_empty() => format!(
+        None if plan.body.is_repair() => format!(
             "repair: {} slots are restored to their table owners{}; no slot changes owner",
             plan.body.repaired_slots().len(),
             match summary.assigned {
