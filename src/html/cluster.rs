@@ -14,7 +14,8 @@ use crate::domain::{
 };
 use crate::render::short_ids::ShortIds;
 use crate::wire::{
-    ClusterHealthView, ClusterView, DriftItem, KeySlotView, MemberRole, MemberView, NodeView, PlanItem, WhoAmI,
+    ClusterHealthView, ClusterView, DriftItem, KeySlotView, MemberRole, MemberView, NodeView, PlanItem, RolloutAction,
+    WhoAmI,
 };
 
 const PLANS_SHOWN: usize = 4;
@@ -56,6 +57,8 @@ pub struct ClusterSummary {
     /// Newest first.
     pub plans: Vec<PlanItem>,
     pub health: Health,
+    /// The first failed action of the active rollout, which keeps running until its other actions are done.
+    pub failed_action: Option<RolloutAction>,
 }
 
 /// An entry in a list of plans or problems.
@@ -107,6 +110,12 @@ impl Overview {
             for plan in summary.plans.iter().filter(|plan| !plan.state.is_final()) {
                 if let Some(cause) = cause {
                     items.push(Item { detail: format!("{name} · {cause}"), ..summary.item(plan) });
+                } else if let Some(error) = summary.failed_action.as_ref().and_then(|action| action.error.as_ref()) {
+                    items.push(Item {
+                        state: "action failed",
+                        detail: format!("{name} · {error}"),
+                        ..summary.item(plan)
+                    });
                 } else if plan.rollout_state.is_none_or(|state| state == RolloutState::Paused) {
                     items.push(summary.item(plan));
                 }
@@ -125,7 +134,7 @@ impl Overview {
             let detail = ShortIds::within([item.detail.as_str()]).shorten(&item.detail);
             item.detail = detail;
         }
-        items.sort_by_key(|item| !matches!(item.state, "blocked" | "drift" | "unhealthy"));
+        items.sort_by_key(|item| !matches!(item.state, "blocked" | "action failed" | "drift" | "unhealthy"));
         items
     }
 }
@@ -203,7 +212,8 @@ impl<'a> ClusterPage<'a> {
         let mut sorted: Vec<_> = shards.iter().collect();
         sorted.sort_by_cached_key(|&shard| {
             let is_healthy = self.nodes(shard).iter().flat_map(|(_, badges)| badges).all(|badge| *badge == "healthy");
-            (!self.shards.is_selected(&shard.id), is_healthy, self.shards.order(&shard.id))
+            let is_settled = shard.state == ShardState::Active && counts.get(&shard.id).is_some_and(|slots| *slots > 0);
+            (!self.shards.is_selected(&shard.id), is_healthy, is_settled, self.shards.order(&shard.id))
         });
         let row = |shard: &'a TopologyShard| {
             let (slots, target) = (counts.get(&shard.id).copied().unwrap_or(0), target(shard));

@@ -12,6 +12,8 @@ use crate::wire::plan::MoveView;
 
 /// Maximum number of bars per side. The last one combines the remaining shards.
 const BARS_MAX: usize = 8;
+/// Maximum length of a label. Every IPv4 address with a port fits.
+const LABEL_MAX: usize = 21;
 /// The total width of all ribbons, and the gap between bars, in pixels.
 const RIBBONS: u64 = 120;
 const GAP: u64 = 14;
@@ -32,6 +34,20 @@ struct Bar {
     slots: u64,
     y: u64,
     height: u64,
+}
+
+impl Bar {
+    /// Shortens a long address to the end of its first DNS label and its port, where the nodes of a cluster differ.
+    fn short_label(&self) -> String {
+        let label = match (self.label.split_once('.'), self.label.rsplit_once(':')) {
+            (Some((host, _)), Some((_, port))) if self.label.len() > LABEL_MAX => format!("{host}:{port}"),
+            _ => self.label.clone(),
+        };
+        match label.len().saturating_sub(LABEL_MAX) {
+            0 => label,
+            excess => std::iter::once('…').chain(label.chars().skip(excess + 1)).collect(),
+        }
+    }
 }
 
 struct Ribbon {

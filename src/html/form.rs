@@ -89,17 +89,23 @@ pub(super) struct Button {
     label: &'static str,
     style: &'static str,
     href: Option<String>,
+    forwards_input: bool,
     disabled: Option<String>,
 }
 
 impl Button {
     pub const fn new(op: &'static str, label: &'static str, style: &'static str) -> Self {
-        Self { op, label, style, href: None, disabled: None }
+        Self { op, label, style, href: None, forwards_input: false, disabled: None }
     }
 
     /// Makes the button a link to `{parent}/{op}`.
     pub fn page_of(self, parent: &str) -> Self {
         Self { href: Some(format!("{parent}/{}", self.op)), ..self }
+    }
+
+    /// Passes the fields of the enclosing form to the page that the button opens.
+    pub fn forward_input(self) -> Self {
+        Self { forwards_input: true, ..self }
     }
 
     /// Disables the button if `condition` holds. The first reason is kept.

@@ -1,14 +1,16 @@
 //! The page frame, and the pages that need little besides their template.
 
+use std::cmp::Reverse;
+
 use askama::Template;
 
 use super::form::{Button, Buttons};
 use super::text::{Number, ToHtml, Words};
 use super::{Form, Review, Shards};
-use crate::domain::{Family, Permission};
+use crate::domain::{CauseCode, Family, Permission};
 use crate::wire::{
-    AuditView, ComparisonView, FamilyView, MemberRole, MemberView, PlanDiff, Problem, Timestamp, TokenCreated,
-    TokenView, WhoAmI,
+    AuditView, CauseView, ComparisonView, FamilyView, MemberRole, MemberView, PlanDiff, PlanItem, Problem, ShardCount,
+    Timestamp, TokenCreated, TokenView, WhoAmI,
 };
 
 /// The rendered content of a page.
@@ -79,11 +81,18 @@ pub struct Export<'a> {
 pub struct NewPlan<'a> {
     pub user: &'a WhoAmI,
     pub form: &'a Form,
+    /// The plan that a proposal would supersede.
+    pub open_plan: Option<&'a PlanItem>,
+    pub dry_run: bool,
     pub preview: Option<Review<'a>>,
     pub no_plan_reason: Option<&'a str>,
 }
 
 impl NewPlan<'_> {
+    fn has_changes(&self) -> bool {
+        ["add", "drain", "drain_shards", "reweight"].iter().any(|name| self.form.text(name).is_some())
+    }
+
     fn has_options(&self) -> bool {
         ["replica_of", "drain", "tolerance", "slots_per_second"].iter().any(|name| self.form.text(name).is_some())
             || self.form.text("metric").is_some_and(|metric| metric != "slots")
@@ -101,6 +110,17 @@ impl NewPlan<'_> {
 pub struct Diff<'a> {
     pub diff: PlanDiff,
     pub shards: Shards<'a>,
+}
+
+impl Diff<'_> {
+    /// Returns the slot counts, largest difference first.
+    fn counts(&self) -> Vec<&ShardCount> {
+        let mut counts: Vec<_> = self.diff.shards.iter().collect();
+        counts.sort_by_cached_key(|count| {
+            (Reverse(count.first.unwrap_or(0).abs_diff(count.second.unwrap_or(0))), self.shards.order(&count.shard))
+        });
+        counts
+    }
 }
 
 #[derive(Template)]
@@ -146,8 +166,8 @@ pub struct Confirm<'a> {
     pub destructive: bool,
     /// The name and label of each required acknowledgement.
     pub acks: Vec<(String, String)>,
-    /// The hint of a blocked rollout.
-    pub hint: Option<&'a str>,
+    /// What blocks or delays the rollout.
+    pub cause: Option<&'a CauseView>,
     /// The path that Cancel leads to.
     pub back: &'a str,
 }

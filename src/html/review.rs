@@ -63,7 +63,7 @@ impl<'a> Review<'a> {
         };
         let review = Self { plan, shards: Shards::of_plan(plan, selected), limit, table, mode };
         let mut counts = BTreeMap::<_, usize>::new();
-        for run in review.cells(false, |_, _| false).chunk_by(PartialEq::eq) {
+        for run in review.cells(false, |_| false).chunk_by(PartialEq::eq) {
             *counts.entry(run[0].map(|(shard, _)| shard)).or_default() += run.len();
         }
         let matches = |shard: &ShardChangeView| *counts.get(&Some(&shard.id)).unwrap_or(&0) == shard.before as usize;
@@ -105,23 +105,23 @@ impl<'a> Review<'a> {
     }
 
     /// Returns each slot's owner, given which of the planned slots have moved. `dim` dims all other slots.
-    pub(super) fn cells(&self, dim: bool, has_moved: impl Fn(&MoveView, Slot) -> bool) -> Vec<Cell<'a>> {
+    pub(super) fn cells(&self, dim: bool, has_moved: impl Fn(Slot) -> bool) -> Vec<Cell<'a>> {
         let mut cells: Vec<_> = Slot::all().map(|slot| Some((self.table?.owner(slot)?, dim))).collect();
         for entry in &self.plan.moves {
             for slot in entry.ranges.iter().flat_map(|range| range.slots()) {
                 let source = entry.from.as_ref().map(|from| (from, dim));
-                cells[slot.index()] = if has_moved(entry, slot) { Some((&entry.to, false)) } else { source };
+                cells[slot.index()] = if has_moved(slot) { Some((&entry.to, false)) } else { source };
             }
         }
         cells
     }
 
     fn before(&self) -> SlotMap {
-        SlotMap::new("Slot owners before the plan", &self.cells(false, |_, _| false), &self.shards)
+        SlotMap::new("Slot owners before the plan", &self.cells(false, |_| false), &self.shards)
     }
 
     pub(super) fn after(&self) -> SlotMap {
-        SlotMap::new("Slot owners after the plan", &self.cells(true, |_, _| true), &self.shards)
+        SlotMap::new("Slot owners after the plan", &self.cells(true, |_| true), &self.shards)
     }
 
     fn flows(&self) -> Flows {
@@ -306,23 +306,24 @@ impl<'a> Review<'a> {
         let mut buttons = Vec::new();
         let Some(Reviewer { user, cluster, .. }) = self.reviewer() else { return Buttons { buttons } };
         let path = review_path(&cluster.name, &self.plan.id);
-        let refresh = |label| Button::new("refresh", label, "primary").require(user, Permission::Operate);
+        let refresh = |op, label| Button::new(op, label, "primary").require(user, Permission::Operate);
         match self.plan.state {
             PlanState::Proposed => buttons.push(self.approve_button(user)),
             PlanState::Approved => {
                 let start = Button::new("start", "Start rollout", "primary").page_of(&path);
                 buttons.push(self.require_startable(start).require(user, Permission::Operate));
             }
-            PlanState::Aborted => buttons.push(refresh("Propose the rest")),
+            PlanState::Aborted => buttons.push(refresh("continue", "Propose the rest")),
             _ => {}
         }
         if self.is_open() {
             if !self.plan.freshness.fresh || self.has_failures() {
-                buttons.push(refresh("Refresh plan"));
+                buttons.push(refresh("refresh", "Refresh plan"));
             }
-            buttons.push(Button::new("reject", "Reject", "danger").page_of(&path).require(user, Permission::Review));
+            let close = |op, label, style| Button::new(op, label, style).page_of(&path).forward_input();
+            buttons.push(close("reject", "Reject", "danger").require(user, Permission::Review));
             if user.role.may(Permission::Operate) {
-                buttons.push(Button::new("withdraw", "Withdraw", "").page_of(&path));
+                buttons.push(close("withdraw", "Withdraw", ""));
             }
         } else if self.plan.rollout_state.is_some() {
             buttons.push(Button::new("rollout", "View rollout", "").page_of(&path));

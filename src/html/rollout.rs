@@ -6,7 +6,7 @@ use super::form::{Button, Buttons};
 use super::slot_map::SlotMap;
 use super::text::{Number, ToHtml, Words};
 use super::{Review, Reviewer, review_path};
-use crate::domain::{Instant, Permission, RolloutState, RolloutVerb, Slot, SlotTable};
+use crate::domain::{Instant, Permission, RolloutState, RolloutVerb, SlotSet};
 use crate::render::format::{duration, span};
 use crate::wire::RolloutView;
 use crate::wire::plan::MoveView;
@@ -17,25 +17,18 @@ pub struct RolloutPage<'a> {
     pub review: Review<'a>,
     pub reviewer: Reviewer<'a>,
     pub rollout: &'a RolloutView,
-    /// The current slot table.
-    pub table: &'a SlotTable,
+    /// The slots that have reached their target.
+    pub moved: SlotSet,
     pub now: Instant,
 }
 
 impl RolloutPage<'_> {
-    /// The counters take precedence over the table, which later plans may have changed.
-    fn has_moved(&self, entry: &MoveView, slot: Slot) -> bool {
-        let progress = &self.rollout.progress;
-        progress.slots_done == progress.slots_total
-            || progress.slots_done > 0 && self.table.owner(slot) == Some(&entry.to)
-    }
-
     fn moved(&self, entry: &MoveView) -> usize {
-        entry.ranges.iter().flat_map(|range| range.slots()).filter(|slot| self.has_moved(entry, *slot)).count()
+        entry.ranges.iter().flat_map(|range| range.slots()).filter(|slot| self.moved.contains(*slot)).count()
     }
 
     fn map(&self) -> SlotMap {
-        let cells = self.review.cells(true, |entry, slot| self.has_moved(entry, slot));
+        let cells = self.review.cells(true, |slot| self.moved.contains(slot));
         SlotMap::new("Slots moved so far", &cells, &self.review.shards)
     }
 

@@ -77,10 +77,16 @@ impl<'a> Shards<'a> {
         address(&self.primaries, id.as_str())
     }
 
-    /// Returns a sort key that puts `10.0.0.9` before `10.0.0.10`.
-    pub(super) fn order<'b>(&'b self, id: &'b ShardId) -> (usize, &'b str) {
-        let name = self.name(id);
-        (name.len(), name)
+    /// Returns a sort key that puts `10.0.0.9` before `10.0.0.10`, by padding each number.
+    pub(super) fn order(&self, id: &ShardId) -> Vec<u8> {
+        let mut key = Vec::new();
+        for run in self.name(id).as_bytes().chunk_by(|a, b| a.is_ascii_digit() && b.is_ascii_digit()) {
+            if run[0].is_ascii_digit() {
+                key.resize(key.len() + 5_usize.saturating_sub(run.len()), b'0');
+            }
+            key.extend_from_slice(run);
+        }
+        key
     }
 
     pub(super) fn is_selected(&self, id: &ShardId) -> bool {

@@ -73,6 +73,7 @@ impl Words for str {
             "proposed" | "running" | "leader" | "moving" => "info",
             "warning" | "stale" | "paused" | "aborting" | "rolling_back" | "draining" | "unknown" => "warn",
             "failed"
+            | "action failed"
             | "blocked"
             | "rejected"
             | "completed_with_data_loss"

@@ -3,10 +3,11 @@
 import base64
 import os
 import shutil
+from contextlib import suppress
 from pathlib import Path
 
 from selenium import webdriver
-from selenium.common.exceptions import WebDriverException
+from selenium.common.exceptions import NoSuchElementException, StaleElementReferenceException, WebDriverException
 from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 
@@ -62,6 +63,10 @@ class Browser(webdriver.Chrome):
     def text(self, selector="main"):
         return self.poll("return document.querySelector(arguments[0])?.innerText", selector) or ""
 
+    def texts(self, selector):
+        script = "return [...document.querySelectorAll(arguments[0])].map((element) => element.textContent)"
+        return [" ".join(text.split()) for text in self.execute_script(script, selector)]
+
     def expect(self, selector, text, seconds=120):
         try:
             wait_for(f"{text!r} in {selector}", lambda: text in self.text(selector), seconds)
@@ -74,8 +79,14 @@ class Browser(webdriver.Chrome):
             self.find(f"#field-{name}").clear()
             self.find(f"#field-{name}").send_keys(value)
         self.execute_script("window.previous = true")
-        # Unlike a click, a key press cannot miss if a live update moves the element.
-        self.find(selector).send_keys(Keys.ENTER)
+
+        def press():
+            # A live update can add, replace or move the element. Unlike a click, a key press cannot miss it.
+            with suppress(NoSuchElementException, StaleElementReferenceException):
+                self.find(selector).send_keys(Keys.ENTER)
+                return True
+
+        wait_for(selector, press)
         wait_for("the next page", lambda: self.poll("return !window.previous && document.readyState == 'complete'"))
 
     def sign_in(self, url, token):

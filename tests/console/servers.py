@@ -10,6 +10,7 @@ import ssl
 import subprocess
 import tempfile
 import time
+from contextlib import suppress
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -127,9 +128,15 @@ class Servers:
             )
         for member in peers:
             self.wait_for_output(member, "serving")
-        wait_for("the admin token", (self.dir / "admin.token").exists)
-        self.admin = (self.dir / "admin.token").read_text().strip()
+        self.admin = wait_for("the admin token", self.read_admin_token)
         wait_for("the default cluster", lambda: self.api("/clusters")["items"])
+
+    def read_admin_token(self):
+        """Returns the token once it is valid. If the first leader fails to commit it, the next replaces the file."""
+        with suppress(FileNotFoundError):
+            token = (self.dir / "admin.token").read_text().strip()
+            response = send(f"{self.url}/v1/whoami", headers={"Authorization": f"Bearer {token}"}, ca=self.ca)
+            return response.status == 200 and token
 
     def start_redis(self):
         port, bus = free_port(), free_port()
@@ -205,9 +212,12 @@ class Servers:
         self.api(f"{plan}/approvals", {"digest": self.api(plan)["digest"]})
         self.api(f"{plan}/rollout", {})
 
+    def actions(self, plan):
+        return [action for wave in self.api(plan)["waves"] for action in wave]
+
     def block_rollout(self, plan, error):
         """Completes all actions but the last two, which fail."""
-        actions = [action for wave in self.api(plan)["waves"] for action in wave]
+        actions = self.actions(plan)
         for action in actions:
             self.run_action(plan, action, error if action in actions[-2:] else None)
 

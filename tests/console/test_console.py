@@ -1,26 +1,34 @@
 """Tests the web console in Chromium against real processes. Run with `make test-console`."""
 
 import json
+import os
 import re
 import subprocess
 import unittest
+from binascii import crc_hqx
+from itertools import count
 from urllib.parse import urlencode
 from urllib.request import ProxyHandler, Request, build_opener
 
 from browser import Browser
 from screenshots import tour
-from servers import BINARY, ROOT, Servers, redis_cli, send, wait_for
+from servers import BINARY, ROOT, Servers, free_port, redis_cli, send, wait_for
 
 MARKUP = '</textarea>"><img id=injected src=x onerror=alert(1)><script>alert(2)</script>'
 
 
 def setUpModule():
     global browser
+    os.environ["SLOTKEEPER_TIMEOUT"] = "100s"
     browser = unittest.enterModuleContext(Browser())
 
 
 def cli(*arguments, check=True):
     return subprocess.run([BINARY, *arguments], capture_output=True, text=True, check=check, timeout=120)
+
+
+def moved_slots(plan):
+    return {slot for move in plan["moves"] for first, last in move["ranges"] for slot in range(first, last + 1)}
 
 
 class Case(unittest.TestCase):
@@ -37,6 +45,9 @@ class Case(unittest.TestCase):
 
     def url(self, path=""):
         return f"{self.servers.url}/ui{path}"
+
+    def flags(self):
+        return "--endpoint", self.servers.url, "--token-file", self.servers.dir / "admin.token"
 
     def post(self, path, session, headers=None, **fields):
         headers = {"Origin": self.servers.url} if headers is None else headers
@@ -64,9 +75,9 @@ class ThreeMembers(Case):
         redis_cli(old[0], stdin="".join(f"set key:{n} {n}\n" for n in range(1000)))
         # A large key in a slot that will move causes a warning that needs an acknowledgement.
         add = {"add": [{"host": "127.0.0.1", "port": new, "weight": 2}]}
-        first, last = self.api("/clusters/shop/plans?dry_run=true", add)["document"]["moves"][0]["ranges"][0]
+        moved = moved_slots(self.api("/clusters/shop/plans?dry_run=true", add)["document"])
         slots = redis_cli(old[0], stdin="".join(f"cluster keyslot key:{n}\n" for n in range(1000))).split()
-        big = next(f"key:{n}" for n, slot in enumerate(slots) if first <= int(slot) <= last)
+        big = next(f"key:{n}" for n, slot in enumerate(slots) if int(slot) in moved)
         redis_cli(old[0], "setrange", big, 2_000_000, "x")
         self.api("/clusters/shop", {"policy": {"limits": {"slots_per_move": 4}}}, "PATCH")
         alice, bob = servers.token("alice", "admin"), servers.token("bob", "approver")
@@ -135,6 +146,9 @@ class ThreeMembers(Case):
         browser.expect("#shards", "Unreachable")
         servers.kill(other)
         browser.expect("#no-leader", "may be outdated")
+        for page in "", plan, f"{plan}/rollout":
+            browser.get(self.url(page))
+            browser.expect("#no-leader", "may be outdated")
         servers.kill(survivor)
         browser.expect("#offline:not([hidden])", "Connection lost")
 
@@ -148,7 +162,9 @@ class ThreeMembers(Case):
 
         def remove():
             browser.get(self.url("/admin/members/1/remove"))
-            browser.submit("#confirm")
+            # An attempt that timed out may have succeeded since.
+            if browser.count("#confirm"):
+                browser.submit("#confirm")
             return [member["id"] for member in self.api("/members")["items"]] == [2, 3]
 
         self.assertEqual(browser.accessibility_findings(), [])
@@ -194,8 +210,7 @@ class OneMember(Case):
             + ["10.0.0.2:6379: 5,461 slots"] * 5461
             + ["10.0.0.3:6379: 5,462 slots"] * 5462
         )
-        ranges = [pair for move in self.api(self.plan)["moves"] for pair in move["ranges"]]
-        moved = {slot for first, last in ranges for slot in range(first, last + 1)}
+        moved = moved_slots(self.api(self.plan))
         self.assertTrue(after == ["10.0.0.4:6379: 4,096 slots" if slot in moved else None for slot in range(16384)])
         browser.submit("#shards .chip")
         self.assertIn("10.0.0.4:6379", browser.find(".map .selected").get_attribute("textContent"))
@@ -309,7 +324,13 @@ class OneMember(Case):
 
     def test_failed_form_keeps_its_input(self):
         browser.sign_in(self.url("/clusters/shop/new-plan"), self.admin)
-        for field, value in ("add", MARKUP), ("zone", "<b>"), ("weight", "10001"), ("reweight", "nowhere:1=2"):
+        for field, value in (
+            ("add", MARKUP),
+            ("add", "10.0.0.1:6379"),
+            ("zone", "<b>"),
+            ("weight", "10001"),
+            ("reweight", "nowhere:1=2"),
+        ):
             browser.submit(
                 "#propose", **{"add": "10.0.0.8:6379", "zone": "", "weight": "", "reason": "a\nb", field: value}
             )
@@ -317,6 +338,145 @@ class OneMember(Case):
             self.assertEqual(browser.find(f"#field-{field}").get_attribute("value"), value)
             self.assertEqual(browser.find("#field-reason").get_attribute("value"), "a\nb")
         self.assertEqual(len(self.api("/clusters/shop/plans")["items"]), 1)
+
+    def test_errors_of_the_api_appear_beside_their_field(self):
+        for page, field, value in (
+            ("/admin", "name", ""),
+            ("/admin", "clusters", "shop a!"),
+            ("/admin", "lifetime", "0s"),
+            ("/clusters/shop/new-plan", "drain", "nowhere"),
+        ):
+            html = self.post(page, self.admin, **{"name": "rita", "role": "viewer", field: value}).data.decode()
+            self.assertEqual(re.findall(r'name="(\w+)"[^>]*aria-invalid', html), [field])
+
+    def test_link_cannot_acknowledge_a_lost_node(self):
+        node = self.api("/clusters/shop/nodes")["items"][0]["id"]
+        self.servers.start_rollout(self.plan)
+        self.api(f"{self.plan}/rollout/pause", {})
+        browser.sign_in(self.url(f"{self.plan}/resume?acks=lost-node:{node}&ack=lost-node:{node}"), self.admin)
+        browser.submit("#confirm")
+        browser.expect("#state", "Running")
+        self.assertFalse(self.api(self.plan).get("acks"))
+
+    def test_link_cannot_tick_an_acknowledgement(self):
+        output = cli("node", "drain", "10.0.0.2:6379", "--lost", "--yes", "--cluster", "shop", *self.flags()).stdout
+        plan = re.search(r"/clusters/shop/plans/\S+", output)[0]
+        code = next(check["code"] for check in self.api(plan)["checks"] if check["name"] == "data-loss")
+        browser.sign_in(self.url(f"{plan}?acks={code}"), self.admin)
+        self.assertFalse(browser.find(".ack input").is_selected())
+        # A rejection needs no acknowledgement, and keeps the comment.
+        browser.submit("#reject", reason="The disk is intact")
+        self.assertEqual(self.api(plan)["state"], "proposed")
+        browser.submit("#confirm")
+        self.assertEqual(self.api(plan)["ended"]["reason"], "The disk is intact")
+
+    def test_overview_flags_a_failed_action_of_a_running_rollout(self):
+        self.servers.start_rollout(self.plan)
+        browser.sign_in(self.url(), self.admin)
+        browser.expect("#attention", "Nothing needs attention")
+        self.servers.run_action(self.plan, self.servers.actions(self.plan)[0], error="disk full")
+        browser.expect("#attention", "Action failed")
+        self.assertIn("disk full", browser.text("#attention"))
+        browser.submit("#attention a")
+        browser.expect("#state", "Running")
+
+    def test_aborted_plan_is_continued_and_keeps_its_own_progress(self):
+        servers = self.servers
+        servers.start_rollout(self.plan)
+        done = servers.run_action(self.plan, servers.actions(self.plan)[0])["rollout"]["progress"]["slots_done"]
+        self.api(f"{self.plan}/rollout/abort", {})
+        browser.sign_in(self.url(self.plan), self.admin)
+        browser.submit("#continue")
+        browser.expect("#summary", f"{4096 - done:,}")
+        rest = browser.current_url.removeprefix(self.url())
+        servers.start_rollout(rest)
+        for action in servers.actions(rest):
+            servers.run_action(rest, action)
+        for plan, slots in (self.plan, done), (rest, 4096 - done):
+            browser.get(self.url(f"{plan}/rollout"))
+            self.assertEqual(sum(int(text.split()[0].replace(",", "")) for text in browser.texts("#moves td.n")), slots)
+
+    def test_new_plan_form_states_its_effect(self):
+        browser.sign_in(self.url("/clusters/shop/new-plan"), self.admin)
+        self.assertIn(self.plan.split("/")[-1], browser.text("#replaces"))
+        self.api(f"{self.plan}/withdrawal", {})
+        browser.get(self.url("/clusters/shop/new-plan?replica_of=10.0.0.1:6379"))
+        self.assertEqual(browser.count("#replaces"), 0)
+        for button, text, nodes in ("#preview", "saves these changes at once", 3), ("#propose", "were saved", 4):
+            browser.submit(button, add="10.0.0.9:6379")
+            self.assertIn(text, browser.text("#result"))
+            self.assertEqual(self.api("/clusters/shop")["nodes"], nodes)
+
+    def test_long_reason_and_host_names_leave_the_facts_visible(self):
+        add = [{"host": f"sessions-redis-cluster-{n}.redis.production.svc.cluster.local", "port": 6379} for n in (1, 2)]
+        plan = self.api("/clusters/shop/plans", {"add": add, "reason": "line\n" * 100})["plan"]["href"]
+        browser.sign_in(self.url(plan.removeprefix("/v1")), self.admin)
+        for selector in "#checks", "#approve":
+            box = browser.find(selector).rect
+            self.assertLess(box["y"] + box["height"], 800, selector)
+        self.assertIn("…redis-cluster-2:6379", [text.split()[0] for text in browser.texts(".flows text")])
+        self.assertEqual(browser.accessibility_findings(), [])
+        for width in 1280, 360:
+            browser.resize(width, 800)
+            self.assertLess(browser.find("#shards table").rect["width"], browser.find("#shards").rect["width"])
+
+    def test_large_tables_list_changing_shards_first(self):
+        first = self.servers.plan("large", shards=260)
+        second = self.api("/clusters/large/plans", {"drain": ["10.0.0.200:6379"]})["plan"]["id"]
+        browser.sign_in(self.url("/clusters/large"), self.admin)
+        hosts = [text.split(":")[0] for text in browser.texts("#shards .chip")]
+        self.assertEqual(hosts, ["10.0.0.200", "10.0.1.11", *(f"10.0.0.{n}" for n in range(1, 15))])
+        browser.get(self.url(f"{first}/diff/{second}"))
+        self.assertEqual(browser.text(".chip"), "10.0.0.200:6379")
+
+    def test_admin_promotes_a_learner(self):
+        peer, token = f"127.0.0.1:{free_port()}", self.servers.dir / "join.token"
+        cli("member", "add", "--advertise-peer-address", peer, "--join-token-file", token, *self.flags())
+        command = f"serve --data-dir learner --listen 127.0.0.1:{free_port()} --peer-listen {peer}"
+        join = "--peer-secret-file", "secret", "--join", self.servers.url, "--join-token-file", token
+        self.servers.spawn(2, BINARY, *command.split(), *join)
+        self.servers.wait_for_output(2, "serving")
+        browser.sign_in(self.url("/admin"), self.admin)
+
+        def promote():
+            # The promotion fails until the learner has caught up.
+            browser.get(self.url("/admin"))
+            if browser.count("a[href$=promote]"):
+                browser.submit("a[href$=promote]")
+                self.assertIn(f"Member 2 at {peer}", browser.text())
+                browser.submit("#confirm")
+            return [member["role"] for member in self.api("/members")["items"]] == ["voter", "voter"]
+
+        wait_for("the promotion", promote)
+
+    def test_data_loss_is_shown_and_acknowledged(self):
+        (source, _), (target, _) = self.servers.redis_cluster("real"), self.servers.start_redis()
+        self.api("/clusters/real", {"policy": {"author_may_approve": True}}, "PATCH")
+        for shard in self.api("/clusters/real/shards")["items"]:
+            self.api(f"/clusters/real/shards/{shard['id']}", {"weight": 1000, "propose": False}, "PATCH")
+        body = {"add": [{"host": "127.0.0.1", "port": target, "weight": 1}], "limits": {"bytes_per_second": 65536}}
+        plan = self.api("/clusters/real/plans", body)["plan"]["href"].removeprefix("/v1")
+        slot = min(moved_slots(self.api(plan)))
+        tag = next(n for n in count() if crc_hqx(b"%d" % n, 0) % 16384 == slot)
+        # At the byte rate limit, this slot takes ten minutes to move.
+        script = "for n = 1, 40000 do redis.call('set', KEYS[1] .. n, string.rep('x', 1000)) end"
+        redis_cli(source, "config", "set", "rdbcompression", "no")
+        redis_cli(source, "eval", script, 1, f"{{{tag}}}")
+        self.servers.start_rollout(plan)
+        wait_for("the first keys", lambda: redis_cli(target, "dbsize") != "0")
+        # Without the statistics, no command explains the missing keys.
+        redis_cli(source, stdin="multi\nflushall\nconfig resetstat\nexec\n")
+
+        browser.sign_in(self.url(f"{plan}/rollout"), self.admin)
+        browser.expect("#state", "Blocked")
+        browser.expect("main", f"Affected slots: {slot}")
+        self.assertIn(b'id="error"', self.post(f"{plan}/resume", self.admin).data)
+        browser.submit("#resume")
+        self.assertIn(f"Data loss detected in slots {slot}", browser.text("#cause"))
+        self.assertEqual(browser.count("#field-ack"), 0)
+        browser.find(".ack input").send_keys(" ")
+        browser.submit("#confirm")
+        browser.expect("#state", "Completed with data loss")
 
     def test_live_update_keeps_input_focus_and_errors(self):
         self.servers.start_rollout(self.plan)
@@ -390,7 +550,7 @@ class OtherSetups(Case):
     def test_commands_print_the_review_link(self):
         self.servers.start_group(1)
         self.servers.plan("shop")
-        flags = "--endpoint", self.servers.url, "--cluster", "shop", "--token-file", self.servers.dir / "admin.token"
+        flags = "--cluster", "shop", *self.flags()
         for command in "node add 10.0.0.7:6379", "node drain 10.0.0.1:6379", "plan create --add 10.0.0.8:6379":
             output = cli(*command.split(), "--yes", *flags).stdout
             plan = self.api("/clusters/shop/plans")["items"][0]["id"]

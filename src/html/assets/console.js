@@ -51,8 +51,12 @@ async function refresh() {
     const response = await fetch(location.href, { signal: AbortSignal.timeout(TIMEOUT_MS) });
     const page = new DOMParser().parseFromString(await response.text(), "text/html");
     if (submitting) return;
-    // The session has ended.
-    if (response.redirected) return location.assign(response.url);
+    if (response.redirected) {
+      // The session has ended. Another refresh would restart a slow navigation.
+      showStatus("Signed out", "bad", "The session has ended.");
+      location.assign(response.url);
+      return sleep(TIMEOUT_MS);
+    }
     if (!response.ok) {
       const problem = page.getElementById("problem")?.textContent ?? `HTTP ${response.status}`;
       return showStatus("Not live", "bad", `Update failed: ${problem}.`);

@@ -6,7 +6,7 @@ use serde_json::json;
 use super::{PageRequest, Reply, Result, encode, invalid, not_found};
 use crate::domain::parse_duration;
 use crate::html::{Admin, Confirm, Page};
-use crate::wire::{self, Timestamp, TokenCreated, TokenView};
+use crate::wire::{self, MemberView, Timestamp, TokenCreated, TokenView};
 
 const PATH: &str = "/ui/admin";
 
@@ -33,10 +33,10 @@ async fn create_token(request: &PageRequest<'_>) -> Result<TokenCreated> {
     }
     if let Some(text) = form.text("lifetime") {
         let ms = parse_duration(text).ok().and_then(|lifetime| u64::try_from(lifetime.as_millis()).ok());
-        let ms = ms.ok_or_else(|| invalid("lifetime", text, "a duration such as 12h or 30d"))?;
+        let ms = ms.filter(|ms| *ms > 0).ok_or_else(|| invalid("lifetime", text, "a duration such as 12h or 30d"))?;
         body["expires_at"] = json!(Timestamp(request.console.app.controller.now().plus_ms(ms)));
     }
-    request.rest.post("/v1/tokens", body).await
+    request.rest.post("/v1/tokens", body).await.map_err(|problem| request.locate_error(problem))
 }
 
 pub async fn confirm(request: &mut PageRequest<'_>, collection: &str, id: &str, op: &str) -> Result<Reply> {
@@ -67,9 +67,11 @@ pub async fn confirm(request: &mut PageRequest<'_>, collection: &str, id: &str, 
         let token = tokens.iter().find(|token| token.id.as_str() == id).ok_or_else(not_found)?;
         format!("The {} token of {} ({id})", token.role, token.name)
     } else {
-        format!("Member {}", id.parse::<u64>().map_err(|_| not_found())?)
+        let members: wire::Page<MemberView> = request.rest.get("/v1/members").await?;
+        let member = members.items.iter().find(|member| member.id.to_string() == id).ok_or_else(not_found)?;
+        format!("Member {id} at {}", member.peer_address)
     };
     let form = &request.form;
-    let page = Confirm { form, action, subject, effect, destructive, acks: Vec::new(), hint: None, back: PATH };
+    let page = Confirm { form, action, subject, effect, destructive, acks: Vec::new(), cause: None, back: PATH };
     Ok(Reply::Page(Page::new(action, &page)))
 }

@@ -9,7 +9,12 @@ use crate::wire::{self, ClusterView, NodeView};
 async fn summarize(request: &PageRequest<'_>, cluster: ClusterView) -> Result<ClusterSummary> {
     let plans = request.rest.list(&format!("/v1/clusters/{}/plans", cluster.name)).await?;
     let health = request.console.health.get(&request.rest, &cluster).await;
-    Ok(ClusterSummary { cluster, plans, health })
+    let mut failed_action = None;
+    if let Some(plan) = &cluster.active_plan {
+        let path = format!("/v1/clusters/{}/plans/{plan}/actions?state=failed&limit=1", cluster.name);
+        failed_action = request.rest.read::<wire::Page<_>>(&path).await?.items.pop();
+    }
+    Ok(ClusterSummary { cluster, plans, health, failed_action })
 }
 
 pub async fn overview(request: &PageRequest<'_>) -> Result<Reply> {

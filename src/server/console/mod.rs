@@ -84,6 +84,16 @@ impl PageRequest<'_> {
         result.map_err(|problem| self.form.error = Some(problem)).ok()
     }
 
+    /// Maps the field of an API error, such as `add[0].zone`, to its most specific part that the user filled in.
+    fn locate_error(&self, mut problem: Box<Problem>) -> Box<Problem> {
+        let path = problem.field.as_deref().unwrap_or_default();
+        if let Some(field) = path.rsplit(['.', '[']).find(|part| self.form.text(part).is_some()) {
+            problem.detail = problem.detail.replacen(&format!("{path}: "), &format!("{field}: "), 1);
+            problem.field = Some(field.to_owned());
+        }
+        problem
+    }
+
     /// Parses an optional field.
     fn parse<T: std::str::FromStr>(&self, name: &str, expected: &str) -> Result<Option<T>> {
         let Some(text) = self.form.text(name) else { return Ok(None) };
@@ -141,7 +151,10 @@ impl Console {
             session::check_origin(&parts.headers, self.app.config.public_url.as_deref())?;
             form.values = decode(&bytes)?;
         }
-        form.values.extend(decode(parts.uri.query().unwrap_or_default().as_bytes())?);
+        // Anyone can send the user a link, so its query must not acknowledge a risk or add hidden values to a write.
+        let is_allowed = |name: &str| if is_post { name == "next" } else { !matches!(name, "ack" | "acks") };
+        let query = decode(parts.uri.query().unwrap_or_default().as_bytes())?;
+        form.values.extend(query.into_iter().filter(|(name, _)| is_allowed(name)));
         let rest = Rest::new(self.api.clone(), parts, session::token(&parts.headers));
         let asset = |media: &'static str, text: String| ([("content-type", media)], text).into_response();
         let path: Vec<&str> = parts.uri.path().split('/').skip(2).collect();

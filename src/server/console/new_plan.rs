@@ -3,9 +3,9 @@
 use serde_json::{Map, Value, json};
 
 use super::{PageRequest, Reply, Result, invalid};
-use crate::domain::{Address, ShardId, Tolerance, Topology, TopologyShard};
+use crate::domain::{Address, PlanState, ShardId, Tolerance, Topology, TopologyShard};
 use crate::html::{Mode, NewPlan, Page, Review};
-use crate::wire::PlanResponse;
+use crate::wire::{self, PlanItem, PlanResponse};
 
 pub async fn show(request: &mut PageRequest<'_>, cluster: &str) -> Result<Reply> {
     let topology = request.rest.topology(cluster).await?;
@@ -20,7 +20,10 @@ pub async fn show(request: &mut PageRequest<'_>, cluster: &str) -> Result<Reply>
         return Ok(Reply::Redirect(format!("/ui/clusters/{cluster}/plans/{}", plan.id)));
     }
     let document = response.and_then(|response| response.document.as_ref());
+    let newest: wire::Page<PlanItem> = request.rest.read(&format!("/v1/clusters/{cluster}/plans?limit=1")).await?;
     let page = NewPlan {
+        open_plan: newest.items.first().filter(|plan| matches!(plan.state, PlanState::Proposed | PlanState::Approved)),
+        dry_run,
         user: &request.user,
         form: &request.form,
         preview: document.map(|plan| Review::new(plan, Some(&topology.table), Mode::Preview)),
@@ -32,10 +35,13 @@ pub async fn show(request: &mut PageRequest<'_>, cluster: &str) -> Result<Reply>
 async fn propose(request: &PageRequest<'_>, cluster: &str, topology: &Topology, dry_run: bool) -> Result<PlanResponse> {
     let path = format!("/v1/clusters/{cluster}/plans?dry_run={dry_run}");
     request.rest.post(&path, body(request, topology)?).await.map_err(|mut problem| {
-        // The most specific part of a path such as `add[0].zone` that the user filled in is the form's field.
-        let path = problem.field.take().unwrap_or_default();
-        problem.field = path.rsplit(['.', '[']).find(|part| request.form.text(part).is_some()).map(str::to_owned);
-        problem
+        // These errors have no field, but only one field of this form can cause each.
+        match problem.code.as_str() {
+            "already-exists" => problem.field = Some("add".to_owned()),
+            "not-found" => problem.field = Some("drain".to_owned()),
+            _ => {}
+        }
+        request.locate_error(problem)
     })
 }
 

@@ -2,9 +2,11 @@
 
 use serde_json::{Value, json};
 
-use super::{PageRequest, Reply, Result, not_found};
+use super::{PageRequest, Reply, Rest, Result, not_found};
+use crate::domain::{SlotSet, SlotTable};
 use crate::html::{Confirm, Diff, Mode, Page, Review, Reviewer, RolloutPage, Shards};
-use crate::wire::{PlanView, Problem, RolloutView};
+use crate::wire::plan::ActionKindView;
+use crate::wire::{ActionStatus, PlanView, Problem, RolloutAction, RolloutView};
 
 /// Shows the review page or one of its subpages.
 pub async fn show(request: &mut PageRequest<'_>, cluster: &str, id: &str, subpage: Option<&str>) -> Result<Reply> {
@@ -12,9 +14,9 @@ pub async fn show(request: &mut PageRequest<'_>, cluster: &str, id: &str, subpag
     let path = format!("/clusters/{cluster}/plans/{id}");
     if request.is_post {
         let op = subpage.filter(|page| *page != "rollout").unwrap_or(request.form.get("op"));
-        let result = submit(request, &path, op).await;
+        let result = submit(request, cluster, id, op).await;
         if let Some(next) = request.keep_error(result) {
-            return Ok(Reply::Redirect(format!("/ui{path}{next}")));
+            return Ok(Reply::Redirect(format!("/ui/clusters/{cluster}/plans/{next}")));
         }
     }
     let PageRequest { rest, user, form, .. } = &*request;
@@ -31,7 +33,8 @@ pub async fn show(request: &mut PageRequest<'_>, cluster: &str, id: &str, subpag
         (None, _) => Page::new(id, &review).under(&[cluster]).live(),
         (Some("rollout"), Some(rollout)) => {
             let now = request.console.app.controller.now();
-            Page::new("Rollout", &RolloutPage { review, reviewer, rollout, table, now }).under(&[cluster, id]).live()
+            let moved = moved_slots(rest, &path, &plan, rollout, table).await?;
+            Page::new("Rollout", &RolloutPage { review, reviewer, rollout, moved, now }).under(&[cluster, id]).live()
         }
         (Some(op), _) => {
             let subject = format!("{} (cluster {cluster})", review.title());
@@ -40,15 +43,44 @@ pub async fn show(request: &mut PageRequest<'_>, cluster: &str, id: &str, subpag
     }))
 }
 
-/// Executes a form. Returns the page to show next, relative to the review page.
-async fn submit(request: &PageRequest<'_>, path: &str, op: &str) -> Result<String> {
+/// Returns the slots that the rollout has moved or assigned.
+async fn moved_slots(
+    rest: &Rest,
+    path: &str,
+    plan: &PlanView,
+    rollout: &RolloutView,
+    table: &SlotTable,
+) -> Result<SlotSet> {
+    let is_complete = rollout.progress.actions_done == rollout.progress.actions_total;
+    let mut slots = Vec::new();
+    if rollout.state.is_final() && !is_complete {
+        // Later plans may have changed the table, so only the actions show how far this rollout got.
+        let actions: Vec<RolloutAction> = rest.list(&format!("/v1{path}/actions")).await?;
+        for done in actions.iter().filter(|action| action.state == ActionStatus::Done) {
+            if let ActionKindView::MoveSlots { ranges, .. } | ActionKindView::AssignSlots { ranges, .. } =
+                &done.action.kind
+            {
+                slots.extend(ranges.iter().flat_map(|range| range.slots()));
+            }
+        }
+    } else {
+        for entry in &plan.moves {
+            let planned = entry.ranges.iter().flat_map(|range| range.slots());
+            slots.extend(planned.filter(|slot| is_complete || table.owner(*slot) == Some(&entry.to)));
+        }
+    }
+    Ok(slots.into_iter().collect())
+}
+
+/// Executes a form. Returns the page to show next, relative to the cluster's plans.
+async fn submit(request: &PageRequest<'_>, cluster: &str, id: &str, op: &str) -> Result<String> {
     let form = &request.form;
     let acks = [form.all("acks"), form.list("ack")].concat();
     let (endpoint, mut body) = match op {
         "approve" => ("approvals".to_owned(), json!({"digest": form.get("digest"), "acks": acks})),
         "reject" => ("rejection".to_owned(), json!({})),
         "withdraw" => ("withdrawal".to_owned(), json!({})),
-        "refresh" => ("refresh".to_owned(), json!({})),
+        "refresh" | "continue" => ("refresh".to_owned(), json!({})),
         "start" => ("rollout".to_owned(), json!({})),
         "pause" | "resume" | "abort" | "rollback" => (format!("rollout/{op}"), json!({"acks": acks})),
         "throttle" => {
@@ -58,11 +90,13 @@ async fn submit(request: &PageRequest<'_>, path: &str, op: &str) -> Result<Strin
         _ => return Err(not_found()),
     };
     body["reason"] = form.text("reason").into();
-    let response: Value = request.rest.post(&format!("/v1{path}/{endpoint}"), body).await?;
-    if op != "refresh" {
-        return Ok(if endpoint.starts_with("rollout") { "/rollout" } else { "" }.to_owned());
+    let response: Value = request.rest.post(&format!("/v1/clusters/{cluster}/plans/{id}/{endpoint}"), body).await?;
+    if endpoint != "refresh" {
+        return Ok(if endpoint.starts_with("rollout") { format!("{id}/rollout") } else { id.to_owned() });
     }
-    response["plan"]["id"].as_str().map(|id| format!("/diff/{id}")).ok_or_else(|| {
+    // The diff to an aborted plan would list only the moves that are already done.
+    let page = |new: &str| if op == "continue" { new.to_owned() } else { format!("{id}/diff/{new}") };
+    response["plan"]["id"].as_str().map(page).ok_or_else(|| {
         let detail = response["no_plan_reason"].as_str().unwrap_or_default().to_owned();
         Box::new(Problem { status: 200, title: "No new plan is needed".to_owned(), detail, ..Problem::default() })
     })
@@ -84,8 +118,8 @@ fn confirm(
         "resume" => ("Resume rollout", "Failed actions are retried, and the rollout continues."),
         "abort" => (
             "Abort rollout",
-            "The rollout ends once no action is in flight. Moved slots stay with their new owners. An aborted rollout \
-             cannot be resumed.",
+            "The rollout ends once no action is in flight. Moved slots stay with their new owners. If a partly \
+             migrated slot must return, its keys read as missing meanwhile. Continuing requires a new plan.",
         ),
         "rollback" => (
             "Roll back",
@@ -105,8 +139,8 @@ fn confirm(
         acks.push((name, "I acknowledge the reported data loss".to_owned()));
     }
     let back = &format!("/ui{path}{}", if rollout.is_some() { "/rollout" } else { "" });
-    let (destructive, hint) = (!matches!(op, "start" | "resume"), rollout.and_then(RolloutView::hint));
-    Ok(Page::new(action, &Confirm { form: reviewer.form, action, subject, effect, destructive, acks, hint, back }))
+    let (destructive, cause) = (!matches!(op, "start" | "resume"), rollout.and_then(|rollout| rollout.cause.as_ref()));
+    Ok(Page::new(action, &Confirm { form: reviewer.form, action, subject, effect, destructive, acks, cause, back }))
 }
 
 pub async fn diff(request: &PageRequest<'_>, cluster: &str, first: &str, second: &str) -> Result<Reply> {
