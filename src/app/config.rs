@@ -389,7 +389,7 @@ mod tests {
             args.peer_listen = Some("127.0.0.1:1002".parse().unwrap());
         };
         assert_eq!(serve(grouped).unwrap().initial_members.len(), 3);
-        let rejected: [(&str, Change); 13] = [
+        let rejected: [(&str, Change); 14] = [
             ("mutually exclusive", |a| {
                 a.join = vec!["http://a:1".into()];
                 a.join_token_file = Some("t".into());
