@@ -104,7 +104,7 @@ fn with_statistics(group: &mut BenchmarkGroup<'_, WallTime>) {
         let load = (1e6 * (0.6 * normal).exp()) as u64;
         statistics.add(Slot::at(slot), &[load]).expect("slot is added once");
     }
-    for shards in [10, 100, 1000] {
+    for shards in [10, 100, 1000, 4096] {
         let cluster = Cluster::typical(shards);
         let input = Input { statistics: Some(&statistics), ..cluster.input() };
         let goal = Goal::BalanceLoad { metric: LoadMetric::Bytes, tolerance: Tolerance(50_000) };
@@ -138,6 +138,7 @@ fn placement(criterion: &mut Criterion) {
         port: u16::try_from(7000 + number / 300).expect("port fits"),
         zone: Some(Zone::new(&format!("zone-{}", number % 300 % 6)).expect("valid")),
         state: NodeState::Active,
+        announced: None,
     };
     let mut nodes: Vec<Node> = (0..3000).map(node).collect();
     let mut order: Vec<usize> = (0..3000).collect();

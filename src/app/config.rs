@@ -96,8 +96,8 @@ impl Config {
     /// Returns [`ConfigError`] if settings are missing, invalid or in conflict.
     pub fn from_serve_args(args: ServeArgs) -> Result<Self, ConfigError> {
         let data_dir = args.data_dir.clone().ok_or_else(|| inconsistent("--data-dir is required"))?;
-        let webhook = super::webhook::resolve(&args)?;
         let listen = resolve_address("--listen", args.listen.as_deref().unwrap_or(DEFAULT_LISTEN))?;
+        let webhook = super::webhook::resolve(&args, listen)?;
         let peer_listen = args.peer_listen.as_deref().map(|text| resolve_address("--peer-listen", text)).transpose()?;
         let members = (!args.initial_members.is_empty()).then(|| args.initial_members.join(","));
         let initial_members = members.as_deref().map(parse_members).transpose()?.unwrap_or_default();
@@ -347,7 +347,7 @@ pub(super) fn parse_members(text: &str) -> Result<BTreeMap<MemberId, String>, Co
         if !is_peer_address(address) {
             return Err(invalid(part, "has no HOST:PORT after the ="));
         }
-        if members.values().any(|known| known == address) {
+        if members.values().any(|known: &String| known.eq_ignore_ascii_case(address)) {
             return Err(invalid(part, "has a duplicate address"));
         }
         if members.insert(id, address.to_owned()).is_some() {
@@ -389,7 +389,7 @@ mod tests {
             args.peer_listen = Some("127.0.0.1:1002".parse().unwrap());
         };
         assert_eq!(serve(grouped).unwrap().initial_members.len(), 3);
-        let rejected: [(&str, Change); 13] = [
+        let rejected: [(&str, Change); 14] = [
             ("mutually exclusive", |a| {
                 a.join = vec!["http://a:1".into()];
                 a.join_token_file = Some("t".into());
@@ -403,6 +403,7 @@ mod tests {
             ("needs --member-id", |a| a.member_id = None),
             ("needs --peer-listen", |a| a.peer_listen = None),
             ("duplicate member ID", |a| a.initial_members = vec!["2=a:1,2=b:1".into()]),
+            ("duplicate address", |a| a.initial_members = vec!["1=a:1,2=A:1".into()]),
             ("duplicate address", |a| a.initial_members = vec!["1=a:1,2=a:1".into()]),
             ("is not N=HOST:PORT", |a| a.initial_members = vec!["1".into()]),
             ("positive member ID", |a| a.initial_members = vec!["0=a:1".into()]),

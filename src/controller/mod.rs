@@ -6,6 +6,7 @@ mod change;
 mod consensus;
 mod error;
 mod events;
+mod health;
 mod ids;
 mod members;
 mod nodes;
@@ -34,6 +35,7 @@ pub use self::background::BootstrapConfig;
 pub use self::consensus::Group;
 pub use self::error::ControlError;
 pub use self::events::{Event, EventKind};
+pub use self::health::HealthChecker;
 pub use self::members::{Invitation, Joined, Member, Membership, Removal};
 pub use self::nodes::import::{ImportOptions, ImportResult};
 pub use self::nodes::slot_stats::{LiveSlotStats, SlotStats};
@@ -46,8 +48,8 @@ pub use self::tokens::Bearer;
 pub use crate::driver::nodes::Candidate;
 pub use crate::raft::{BOUNDS_US, Backup, CommitLatency, Freshness, LEADER_SILENCE_MAX_MS, LeaderStatus, Status};
 pub use crate::state::{
-    Approval, AuditRecord, Change, Cluster, Failover, Idempotency, Op, Place, PlanRecord, Receipt, StateChange,
-    SteerVerb, Token, Transition, Versioned,
+    Approval, AuditRecord, Change, Cluster, Failover, Idempotency, Op, Place, PlanRecord, Precondition, Receipt,
+    Resource, StateChange, SteerVerb, Token, Transition, Versioned,
 };
 
 /// One member's handle to the controller. Cheap to clone.
@@ -82,6 +84,8 @@ pub struct Caller {
     pub reason: Option<String>,
     /// `Idempotency-Key` and request hash.
     pub idempotency: Option<Idempotency>,
+    /// The condition from `If-Match`.
+    pub precondition: Option<Precondition>,
 }
 
 /// The parameters of a new plan.
@@ -362,6 +366,7 @@ impl Controller {
             by: caller.principal.clone(),
             reason: caller.reason.clone(),
             idempotency: caller.idempotency.clone(),
+            precondition: caller.precondition.clone(),
             op,
         }
     }
@@ -453,7 +458,7 @@ impl Caller {
     /// Creates the caller for an internal component, such as `executor`.
     #[must_use]
     pub fn system(name: &str) -> Self {
-        Self { principal: Principal::system(name), reason: None, idempotency: None }
+        Self { principal: Principal::system(name), reason: None, idempotency: None, precondition: None }
     }
 }
 

@@ -13,6 +13,7 @@ pub(crate) mod double_option;
 mod duration;
 mod epoch;
 mod goal;
+mod health;
 mod ids;
 mod instant;
 mod invalid;
@@ -48,7 +49,7 @@ mod zones;
 #[cfg(test)]
 mod tests;
 
-pub use address::Address;
+pub use address::{Address, normalize_address};
 pub use backoff::BackoffLimits;
 pub use cause::{Cause, CauseCode, LOST_NODE_ACK};
 pub use comparison::{
@@ -61,6 +62,7 @@ pub use driver_kind::{Capabilities, DriverKind};
 pub use duration::{format_millis, parse_duration};
 pub use epoch::{Epoch, Generation, Version};
 pub use goal::{Goal, Intent, LoadMetric, Tolerance};
+pub use health::{FailoverMode, HealthPolicy, HealthStatus, NodeHealth, ProbeKind};
 pub use ids::{
     ActionId, ClusterId, ClusterName, MemberId, NAME_MAX_BYTES, NodeId, PlanId, PrincipalName, ShardId, TokenId, Zone,
     is_peer_address, is_plain_number,
@@ -73,10 +75,12 @@ pub use migration::{ASSUMED_NODE_TIMEOUT_MS, MethodChoice, MigrationMethod, Rout
 pub use node::{Host, Node, NodeState};
 pub use placement::{PlacedHost, PlacedShard, Placement, PlacementGoal, Spread};
 pub use plan::{
-    Action, ActionKind, Band, Base, Certificate, Check, CheckLevel, PairMove, Plan, PlanBody, Quota, ShardBounds,
-    ShardChange, Summary,
+    Action, ActionKind, Band, Base, Certificate, Check, CheckLevel, NodeRepair, PairMove, Plan, PlanBody, Quota,
+    ShardBounds, ShardChange, Summary,
 };
-pub use plan_metrics::{Cost, Costs, CurvePoint, HotSlot, LoadReport, Objective, PlanMetrics, ShardLoad};
+pub use plan_metrics::{
+    Cost, Costs, CurvePoint, HotSlot, LoadCost, LoadCosts, LoadReport, Objective, PlanMetrics, ShardLoad,
+};
 pub use plan_state::{PlanState, PlanVerb};
 pub use policy::Policy;
 pub use principal::{Permission, Principal, Role};

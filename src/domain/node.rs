@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Invalid, NodeId, Zone};
+use super::{Address, Invalid, NodeId, Zone};
 
 /// A host name or IP address without port or brackets, at most 253 bytes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -14,7 +14,8 @@ use super::{Invalid, NodeId, Zone};
 pub struct Host(Arc<str>);
 
 impl Host {
-    /// Validates a host name, IPv4 address or IPv6 address.
+    /// Validates a host name, IPv4 address or IPv6 address. Converts a name to lowercase and an IPv6 address to the
+    /// form of RFC 5952, so that different spellings compare equal.
     ///
     /// # Errors
     /// Returns [`Invalid`] if `text` is none of these.
@@ -27,8 +28,10 @@ impl Host {
                 && l.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
         };
         let is_name = text.len() <= 253 && text.strip_suffix('.').unwrap_or(text).split('.').all(label);
-        if text.parse::<IpAddr>().is_ok() || is_name {
-            Ok(Self(text.into()))
+        if let Ok(ip) = text.parse::<IpAddr>() {
+            Ok(Self(ip.to_string().into()))
+        } else if is_name {
+            Ok(Self(text.to_ascii_lowercase().into()))
         } else {
             let shown: String = text.chars().take(64).collect();
             Err(Invalid::new("host", format!("{shown:?} is neither a host name nor an IP address")))
@@ -78,7 +81,7 @@ pub enum NodeState {
 pub struct Node {
     /// The id, unique in the cluster.
     pub id: NodeId,
-    /// The host that clients connect to.
+    /// The host that the controller connects to. So do clients, unless [`Self::announced`] is set.
     pub host: Host,
     /// Port for clients, 1..=65535.
     pub port: u16,
@@ -86,6 +89,17 @@ pub struct Node {
     pub zone: Option<Zone>,
     /// Desired state.
     pub state: NodeState,
+    /// The address that the server gives to clients, if it differs from `host` and `port`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub announced: Option<Address>,
+}
+
+impl Node {
+    /// Returns the address that clients connect to.
+    #[must_use]
+    pub fn client_address(&self) -> Address {
+        self.announced.clone().unwrap_or_else(|| self.into())
+    }
 }
 
 /// Formats the node as `host:port`, with IPv6 hosts in brackets.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{ActionKind, BackoffLimits, DriverKind, Invalid, Limits, PlanBody};
+use super::{ActionKind, BackoffLimits, DriverKind, HealthPolicy, Invalid, Limits, PlanBody};
 
 /// The approval rules and rollout limits of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -21,6 +21,9 @@ pub struct Policy {
     pub max_transfer_bytes: u64,
     /// The node conditions that make a rollout wait.
     pub backoff: BackoffLimits,
+    /// Health checks and failover.
+    #[serde(default, skip_serializing_if = "HealthPolicy::is_default")]
+    pub health: HealthPolicy,
 }
 
 impl Policy {
@@ -38,7 +41,7 @@ impl Policy {
     /// Returns the default policy: one approval by someone other than the author, a 24 h TTL and the driver's default
     /// limits.
     #[must_use]
-    pub const fn default_for(driver: DriverKind) -> Self {
+    pub fn default_for(driver: DriverKind) -> Self {
         Self {
             approvals: 1,
             author_may_approve: false,
@@ -47,6 +50,7 @@ impl Policy {
             limits: driver.default_limits(),
             max_transfer_bytes: 1 << 30,
             backoff: BackoffLimits::NONE,
+            health: HealthPolicy::default(),
         }
     }
 
@@ -74,6 +78,7 @@ impl Policy {
             ));
         }
         self.backoff.validate()?;
+        self.health.validate()?;
         self.limits.validate()
     }
 }

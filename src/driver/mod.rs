@@ -5,6 +5,7 @@
 
 pub mod drift;
 mod flip;
+pub mod health;
 mod lease;
 #[cfg(test)]
 pub mod observe_only;
@@ -166,6 +167,10 @@ pub trait Driver: Send + Sync {
         Box::pin(std::future::ready(Ok(())))
     }
 
+    /// Sets the current node addresses, which take precedence over those in [`Job::topology`]. Called before the first
+    /// action of a rollout and whenever an address changes during it.
+    fn set_addresses(&self, _cluster: &ClusterName, _topology: &Topology) {}
+
     /// Drops the connections and other state of the term that has ended.
     fn step_down(&self) {}
 
@@ -189,6 +194,11 @@ pub trait Driver: Send + Sync {
         _slots: &'a SlotSet,
     ) -> BoxFuture<'a, Result<(), DriverError>> {
         Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Describes a slot owner that is down, if any. Such an outage also makes actions on other shards fail.
+    fn find_outage<'a>(&'a self, _topology: &'a Topology) -> BoxFuture<'a, Option<Reason>> {
+        Box::pin(std::future::ready(None))
     }
 
     /// Checks that the nodes agree with the slot table and that no slot is open.

@@ -1,10 +1,11 @@
-//! The leader's background loops: one executes rollouts, the other monitors the data nodes.
+//! The leader's background loops: they execute rollouts and monitor the data nodes.
 //!
 //! For each action, the executor commits the intent, calls the driver and commits the outcome. A new leader continues
 //! from the replicated rollout record.
 
 mod admission;
 mod backoff;
+mod health;
 mod in_flight;
 mod leadership;
 mod observer;
@@ -21,6 +22,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
 use tracing::{debug, warn};
 
+pub use self::health::check_health;
 pub use self::leadership::run_while_leader;
 pub use self::observer::observe;
 
@@ -61,7 +63,12 @@ async fn run(controller: Controller, drivers: Arc<Drivers>) {
 /// Runs one task for each cluster that has an active rollout.
 async fn run_term(controller: &Controller, drivers: &Arc<Drivers>, term: u64) {
     while let Err(error) = begin_term(controller, term).await {
-        warn!(term, %error, "could not confirm leadership; retrying");
+        if matches!(error, ControlError::Unavailable(_)) {
+            // A new leader cannot commit until a quorum has acknowledged it.
+            debug!(term, "executor is waiting for a quorum");
+        } else {
+            warn!(term, %error, "could not start the executor; retrying");
+        }
         sleep(TERM_RETRY_DELAY).await;
     }
     debug!(term, "executor started");

@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::Precondition;
 use crate::domain::{
-    ActionId, Cause, ClusterId, ClusterName, ClusterScope, DataLossReport, Digest, DriverKind, Host, Instant, MemberId,
-    Node, NodeId, Permission, Plan, PlanId, Policy, Principal, PrincipalName, Role, Shard, ShardId, SlotRange,
-    SlotTable, TokenId, Version, Weight, Zone, double_option,
+    ActionId, Address, Cause, ClusterId, ClusterName, ClusterScope, DataLossReport, Digest, DriverKind, HealthStatus,
+    Host, Instant, MemberId, Node, NodeId, Permission, Plan, PlanId, Policy, Principal, PrincipalName, Role, Shard,
+    ShardId, SlotRange, SlotTable, TokenId, Version, Weight, Zone, double_option,
 };
 
 /// The command version that this build writes. The behavior of a released version must never change.
@@ -27,6 +28,9 @@ pub struct Command {
     pub reason: Option<String>,
     /// Makes a retry safe.
     pub idempotency: Option<Idempotency>,
+    /// A condition on the operation's cluster, for operations without an `if_match` field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub precondition: Option<Precondition>,
     /// The operation.
     pub op: Op,
 }
@@ -91,6 +95,13 @@ pub enum Op {
         changes: Vec<Change>,
         /// The version that the planner examined, before the changes.
         base: Version,
+    },
+    /// Schedule servers to leave the Redis cluster, because the request that joined them failed.
+    CancelJoin {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The servers, in the order in which they leave.
+        nodes: Vec<Node>,
     },
     /// Record that a node of a discarded plan has left the Redis cluster.
     NodeLeft {
@@ -243,6 +254,40 @@ pub enum Op {
         /// The failovers, at most one per shard.
         failovers: Vec<Failover>,
     },
+    /// Record the addresses at which the leader found data nodes. Nodes may exchange addresses.
+    ObserveAddresses {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The nodes that changed.
+        addresses: Vec<ObservedAddress>,
+    },
+    /// Record changes in the health of cache nodes.
+    ReportHealth {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The changes.
+        reports: Vec<HealthReport>,
+    },
+    /// End the unfinished plan, discard all pending changes and fail over unhealthy cache nodes as the policy allows.
+    Eject {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The nodes to mark as lost. Empty if it is sufficient to end the rollout.
+        nodes: Vec<NodeId>,
+        /// The plan that replaces the nodes, unless they serve no slots.
+        plan: Option<Arc<Plan>>,
+    },
+    /// Propose the return of ejected nodes that have recovered.
+    Readmit {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The nodes to undrain.
+        nodes: Vec<NodeId>,
+        /// The plan that gives them slots.
+        plan: Arc<Plan>,
+        /// Whether the leader has deleted their values.
+        flushed: bool,
+    },
     /// Expire plans and idempotency keys. Submitted by the leader.
     Expire,
     /// Record a membership change. Raft's own membership entries perform the change.
@@ -297,6 +342,19 @@ pub enum Op {
     },
 }
 
+/// A new health status of a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HealthReport {
+    /// The node id.
+    pub node: NodeId,
+    /// The address that was probed.
+    pub address: Address,
+    /// The new status.
+    pub status: HealthStatus,
+    /// The error of the last probe.
+    pub error: Option<String>,
+}
+
 /// An unplanned change of a shard's primary.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failover {
@@ -306,6 +364,19 @@ pub struct Failover {
     pub from: NodeId,
     /// The promoted replica.
     pub to: NodeId,
+}
+
+/// The current addresses of a data node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ObservedAddress {
+    /// The node id.
+    pub node: NodeId,
+    /// The node's revision before the survey. A later change by an operator takes precedence.
+    pub revision: u64,
+    /// The address that the controller connects to.
+    pub address: Address,
+    /// The address for clients, if it differs.
+    pub announced: Option<Address>,
 }
 
 /// A change to the membership of the Raft group.
@@ -488,6 +559,7 @@ impl Op {
             Self::CreateCluster { .. } => "cluster.create",
             Self::ConfigureCluster { .. } => "cluster.configure",
             Self::DeleteCluster { .. } => "cluster.delete",
+            Self::CancelJoin { .. } => "node.cancel_join",
             Self::NodeLeft { .. } => "node.leave",
             Self::Change { changes, plan: Some(_), .. } if changes.is_empty() => "plan.propose",
             Self::Change { changes, .. } | Self::Settle { changes, .. } => match changes.as_slice() {
@@ -514,6 +586,10 @@ impl Op {
             Self::ReportDataLoss { .. } => "rollout.data_loss",
             Self::Complete { .. } => "rollout.complete",
             Self::Observe { .. } => "cluster.observe",
+            Self::ObserveAddresses { .. } => "node.observe",
+            Self::ReportHealth { .. } => "node.health",
+            Self::Eject { .. } => "node.eject",
+            Self::Readmit { .. } => "node.readmit",
             Self::Expire => "expire",
             Self::Member { change } => match change {
                 MemberChange::Add { .. } => "member.add",
@@ -542,7 +618,11 @@ impl Op {
             | Self::DeleteCluster { name, .. } => Some(name),
             Self::Change { cluster, .. }
             | Self::Settle { cluster, .. }
+            | Self::CancelJoin { cluster, .. }
             | Self::NodeLeft { cluster, .. }
+            | Self::ReportHealth { cluster, .. }
+            | Self::Eject { cluster, .. }
+            | Self::Readmit { cluster, .. }
             | Self::Approve { cluster, .. }
             | Self::Reject { cluster, .. }
             | Self::Withdraw { cluster, .. }
@@ -558,6 +638,7 @@ impl Op {
             | Self::ReportDataLoss { cluster, .. }
             | Self::Block { cluster, .. }
             | Self::Complete { cluster, .. }
+            | Self::ObserveAddresses { cluster, .. }
             | Self::Observe { cluster, .. } => Some(cluster),
             Self::InTerm { what, .. } => what.cluster(),
             Self::Expire
@@ -600,9 +681,14 @@ impl Op {
             Self::Block { .. }
             | Self::SetCause { .. }
             | Self::Warn { .. }
+            | Self::ReportHealth { .. }
+            | Self::Eject { .. }
+            | Self::Readmit { .. }
             | Self::ReportDataLoss { .. }
             | Self::Complete { .. }
             | Self::Observe { .. }
+            | Self::ObserveAddresses { .. }
+            | Self::CancelJoin { .. }
             | Self::NodeLeft { .. }
             | Self::Expire
             | Self::AdvanceWebhook { .. }

@@ -21,7 +21,7 @@ pub(crate) fn principal(name: &str, role: Role) -> Principal {
 pub(crate) fn command(seconds: u64, op: Op) -> Command {
     let at = Instant(1_767_225_600_000 + seconds * 1000);
     let by = principal("root", Role::Admin);
-    Command { version: COMMAND_VERSION, at, by, reason: None, idempotency: None, op }
+    Command { version: COMMAND_VERSION, at, by, reason: None, idempotency: None, precondition: None, op }
 }
 
 /// Creates a cluster without approvals.
@@ -41,7 +41,7 @@ pub(crate) fn import(cluster: &str, shards: &[(&str, &str)]) -> Op {
             table.assign(id(range), Some(&shard)).unwrap();
         }
         let host = Host::new("127.0.0.1").unwrap();
-        nodes.push(Node { id: node.clone(), host, port, zone: None, state: NodeState::Active });
+        nodes.push(Node { id: node.clone(), host, port, zone: None, state: NodeState::Active, announced: None });
         values.push(Shard::new(shard, node, Weight::ONE));
     }
     let changes = vec![Change::Import { nodes, shards: values, table, replaces: None }];

@@ -13,6 +13,7 @@ mod indexed;
 mod invariants;
 mod members;
 mod pending;
+mod precondition;
 mod restore;
 mod transitions;
 mod view;
@@ -25,11 +26,13 @@ pub use cluster::{
     PlanClosure, PlanRecord, REMOVED_MAX, SHARDS_MAX, State, TOKENS_MAX, Token,
 };
 pub use command::{
-    AuditOnlyOp, COMMAND_VERSION, Change, Command, Failover, Idempotency, MemberChange, Op, Place, SteerVerb,
+    AuditOnlyOp, COMMAND_VERSION, Change, Command, Failover, HealthReport, Idempotency, MemberChange, ObservedAddress,
+    Op, Place, SteerVerb,
 };
 pub use event::{Applied, Event, Receipt};
 pub use indexed::{IdempotencyCache, IdempotencyRecord, Nodes, Shards, Versioned};
 pub use members::{Invited, Members};
 pub use pending::{PendingChange, ShardSettings, UndoLog};
+pub use precondition::{Precondition, Resource};
 pub use restore::Restoration;
 pub use transitions::{StateChange, Transition, Transitions};

@@ -65,6 +65,17 @@ impl UndoLog {
     }
 }
 
+impl PlanRecord {
+    /// Whether the plan adds this node or changes its state.
+    #[must_use]
+    pub fn changes_node(&self, id: &NodeId) -> bool {
+        self.changes.iter().any(|change| match change {
+            PendingChange::AddNode { node, .. } | PendingChange::SetState { node, .. } => node == id,
+            PendingChange::SetShard { .. } => false,
+        })
+    }
+}
+
 impl Cluster {
     /// Lists the pending changes: added nodes, then node states, then shard settings, each sorted by id.
     #[must_use]
@@ -85,6 +96,12 @@ impl Cluster {
             to: ShardSettings::from(&self.shards[shard].value),
         });
         added.chain(states).chain(settings).collect()
+    }
+
+    /// Lists the lost nodes that a pending change returns to service.
+    #[must_use]
+    pub fn returning_nodes(&self) -> Vec<NodeId> {
+        self.undo.states.iter().filter(|(_, from)| **from == NodeState::Lost).map(|(node, _)| node.clone()).collect()
     }
 
     /// Whether a pending change affects a node of a draining shard that still owns slots, such as pinned ones.

@@ -5,7 +5,7 @@ use utoipa::ToSchema;
 
 use super::plan::LimitsView;
 use super::problem::FieldError;
-use super::schema;
+use super::{HealthPolicyBody, HealthPolicyPatch, schema};
 use crate::domain::{BackoffLimits, Limits, Policy, Window, double_option};
 
 /// The review policy and rollout limits of a cluster.
@@ -38,6 +38,8 @@ pub struct PolicyBody {
     /// Moves wait while a replica of their source or target is further behind, or disconnected. `null` disables the
     /// limit.
     pub max_replica_lag_bytes: Option<u64>,
+    /// Health checks and failover.
+    pub health: HealthPolicyBody,
 }
 
 /// Changes to rollout limits. Omitted fields are unchanged.
@@ -118,6 +120,9 @@ pub struct PolicyPatch {
     #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u64>)]
     pub max_replica_lag_bytes: Option<Option<u64>>,
+    /// Health checks and failover.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<HealthPolicyPatch>,
 }
 
 impl LimitsPatch {
@@ -162,6 +167,7 @@ impl PolicyPatch {
                 target_memory_percent: self.max_target_memory_percent.unwrap_or(base.backoff.target_memory_percent),
                 replica_lag_bytes: self.max_replica_lag_bytes.unwrap_or(base.backoff.replica_lag_bytes),
             },
+            health: self.health.clone().unwrap_or_default().apply(base.health.clone()),
         };
         policy.validate().map_err(|invalid| FieldError::in_field(format!("{path}.{}", invalid.what), &invalid))?;
         Ok(policy)
@@ -180,6 +186,7 @@ impl From<&Policy> for PolicyBody {
             max_node_latency_ms: policy.backoff.node_latency_ms,
             max_target_memory_percent: policy.backoff.target_memory_percent,
             max_replica_lag_bytes: policy.backoff.replica_lag_bytes,
+            health: policy.health.clone().into(),
         }
     }
 }

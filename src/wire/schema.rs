@@ -3,7 +3,7 @@
 use utoipa::ToSchema;
 use utoipa::openapi::schema::{Object, ObjectBuilder, Type};
 
-use crate::domain::{PlanState, Role, RolloutState};
+use crate::domain::{NodeRepair, PlanState, Role, RolloutState};
 
 fn one_of<const N: usize>(names: [&'static str; N]) -> Object {
     ObjectBuilder::new().schema_type(Type::String).enum_values(Some(names)).build()
@@ -29,6 +29,12 @@ pub fn plan_state() -> Object {
         ]
         .map(PlanState::as_str),
     )
+}
+
+/// The names of [`NodeRepair`].
+#[must_use]
+pub fn node_repair() -> Object {
+    one_of([NodeRepair::Meet, NodeRepair::Reattach, NodeRepair::Forget].map(NodeRepair::as_str))
 }
 
 /// The names of [`RolloutState`].
@@ -70,6 +76,12 @@ pub fn node_state() -> Object {
     one_of(["active", "draining", "lost"])
 }
 
+/// The names of [`crate::domain::HealthStatus`].
+#[must_use]
+pub fn health_status() -> Object {
+    one_of(["healthy", "unhealthy", "unknown"])
+}
+
 /// The names of [`crate::domain::CheckLevel`].
 #[must_use]
 pub fn check_level() -> Object {
@@ -85,7 +97,7 @@ pub fn load_metric() -> Object {
 /// The names of [`crate::domain::Objective`].
 #[must_use]
 pub fn objective() -> Object {
-    one_of(["ranges", "bytes"])
+    one_of(["ranges", "bytes", "moves"])
 }
 
 /// A name or id: a letter or digit first, then letters, digits, `.`, `_` and `-`.
@@ -138,6 +150,28 @@ pub enum Driver {
     Manual,
     /// Migrates slots between Redis or Valkey servers.
     Redis,
+}
+
+/// The request with which the leader checks a cache node.
+#[derive(ToSchema)]
+#[schema(rename_all = "snake_case")]
+#[expect(missing_docs, reason = "see `domain::ProbeKind`")]
+pub enum Probe {
+    Off,
+    Tcp,
+    Redis,
+    Memcached,
+    Http,
+}
+
+/// Whether the leader only reports a failed primary, proposes a plan, or also executes that plan.
+#[derive(ToSchema)]
+#[schema(rename_all = "snake_case")]
+#[expect(missing_docs, reason = "see `domain::FailoverMode`")]
+pub enum Failover {
+    Report,
+    Propose,
+    Automatic,
 }
 
 /// A weekly time window in UTC. If the end time is not after the start time, the window ends on the next day.

@@ -2,6 +2,7 @@
 
 mod background;
 mod change;
+mod failover;
 mod placement;
 mod review;
 mod preflight;
@@ -84,12 +85,12 @@ fn main() -> ClusterName {
 }
 
 fn admin() -> Caller {
-    Caller { principal: principal("root", Role::Admin), reason: None, idempotency: None }
+    Caller { principal: principal("root", Role::Admin), reason: None, idempotency: None, precondition: None }
 }
 
 fn node(name: &str, port: u16) -> Node {
     let host = Host::new("10.0.0.1").unwrap();
-    Node { id: id(name), host, port, zone: None, state: NodeState::Active }
+    Node { id: id(name), host, port, zone: None, state: NodeState::Active, announced: None }
 }
 
 fn add(shard: &str, port: u16) -> Change {

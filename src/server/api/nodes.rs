@@ -10,19 +10,16 @@ use utoipa::IntoParams;
 
 use super::clusters::RemovalQuery;
 use super::node_spec::InspectedNodes;
-use super::{
-    ClusterPath, ConditionalHeaders, ListQuery, NodePath, ReadQuery, WriteHeaders, missing_resource, node_id, with_etag,
-};
-use crate::controller::{Caller, Change, ChangeResult, Choice, Propose};
+use super::review::refresh_proposal;
+use super::{ClusterPath, ConditionalHeaders, ListQuery, NodePath, ReadQuery, missing_resource, node_id, with_etag};
+use crate::controller::{Caller, Change, ChangeResult, Choice, Propose, Resource};
 use crate::domain::{ClusterName, Goal, NodeId, Rejection, Tolerance};
 use crate::server::error::ApiError;
 use crate::server::extract::pagination::page;
 use crate::server::extract::query::{PathParams, Read};
-use crate::server::extract::write::{ConditionalWrite, Json as Body, MaybeJson, NoBody, WriteRequest};
+use crate::server::extract::write::{ConditionalWrite, Json as Body, MaybeJson, NoBody};
 use crate::server::{App, Shared, views};
-use crate::wire::{
-    DrainRequest, NodeAdd, NodePatch, NodeRemoved, NodeResponse, NodeSpec, NodeView, Page, Problem, Text,
-};
+use crate::wire::{DrainRequest, NodeAdd, NodePatch, NodeRemoved, NodeResponse, NodeSpec, NodeView, Page, Text};
 
 /// Query parameters for cancelling a drain.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -61,13 +58,13 @@ impl App {
     ) -> Result<NodeResponse, ApiError> {
         let changed = self.controller.change(caller, cluster, vec![change], propose, false).await;
         let changed = changed.map_err(|error| self.cluster_error(cluster, error))?;
-        // An idempotent replay must return the ID that the original request generated.
-        let node = changed.receipt.as_ref().and_then(|receipt| receipt.node.clone()).unwrap_or_else(|| node.clone());
-        node_response(self, &changed, &node)
+        node_response(self, &changed, node)
     }
 }
 
 fn node_response(app: &App, changed: &ChangeResult, node: &NodeId) -> Result<NodeResponse, ApiError> {
+    // An idempotent replay must return the ID that the original request generated.
+    let node = changed.receipt.as_ref().and_then(|receipt| receipt.node.as_ref()).unwrap_or(node);
     let cluster = &changed.cluster;
     let node = views::node(cluster, node).ok_or_else(|| missing_resource(changed.receipt.as_ref(), "node", node))?;
     let version = changed.version;
@@ -99,27 +96,26 @@ pub async fn list_nodes(
 ///
 /// The node becomes the primary of a new shard or a replica of an existing one. By default, a rebalancing plan is
 /// proposed. It supersedes the open plan and includes that plan's changes.
-#[utoipa::path(post, path = "/v1/clusters/{cluster}/nodes", tag = "nodes", params(ClusterPath, WriteHeaders),
+#[utoipa::path(post, path = "/v1/clusters/{cluster}/nodes", tag = "nodes", params(ClusterPath, ConditionalHeaders),
     request_body = NodeAdd,
     responses((status = 201, description = "Added; no slot has moved yet.", body = NodeResponse,
         headers(("ETag" = String), ("Location" = String)))))]
 pub async fn add_node(
     State(app): State<Shared>,
     PathParams(ClusterPath { cluster: name }): PathParams<ClusterPath>,
-    input: WriteRequest<Body<NodeAdd>>,
+    input: ConditionalWrite<Body<NodeAdd>>,
 ) -> Result<Response, ApiError> {
     let Body(add) = &input.body;
     app.controller.linearize().await?;
-    let caller = input.caller(add.reason.as_ref());
+    let caller = input.caller_for(Resource::Cluster, add.reason.as_ref());
     let spec = NodeSpec::from(add.clone());
     let InspectedNodes { specs, candidates } = app.inspect(&caller, &name, vec![(&spec, String::new())]).await?;
     let change = app.add_node_changes(&name, &[(&specs[0], String::new())])?.remove(0);
     let Change::AddNode { node, .. } = &change else { unreachable!("add_node_changes returns only AddNode") };
     let id = node.id.clone();
-    let admitted = app.controller.admit(&caller, &name, std::slice::from_ref(&change), &candidates).await;
-    admitted.map_err(|error| app.cluster_error(&name, error))?;
     let propose = rebalance_proposal(add.propose, add.reason.as_ref());
-    let mut response = app.change_node(&caller, &name, &id, change, propose).await?;
+    let changed = app.controller.add_nodes(&caller, &name, vec![change], &candidates, propose).await;
+    let mut response = node_response(&app, &changed.map_err(|error| app.cluster_error(&name, error))?, &id)?;
     response.notes = candidates.into_iter().flat_map(|candidate| candidate.notes).collect();
     let location = format!("/v1/clusters/{name}/nodes/{}", response.node.id);
     let revision = response.node.revision.0;
@@ -148,7 +144,6 @@ pub async fn show_node(
     params(NodePath, ConditionalHeaders), request_body = NodePatch,
     responses(
         (status = 200, description = "Changed.", body = NodeResponse, headers(("ETag" = String))),
-        (status = 412, description = "Revision mismatch.", body = Problem, content_type = "application/problem+json"),
     ))]
 pub async fn change_node(
     State(app): State<Shared>,
@@ -159,7 +154,7 @@ pub async fn change_node(
     let Body(patch) = &input.body;
     let change = Change::SetNode {
         node: node.clone(),
-        if_match: input.if_match()?,
+        if_match: input.if_match,
         host: patch.host.clone(),
         port: patch.port.map(std::num::NonZeroU16::get),
         zone: patch.zone.clone(),
@@ -172,12 +167,12 @@ pub async fn change_node(
 
 /// Remove a node.
 ///
-/// The node must not serve any slots. If it is the last node of its shard, the shard is removed too.
+/// The node must not serve any slots. If it is the last node of its shard, the shard is removed too. An open plan
+/// that adds or drains the node is refreshed, or withdrawn if it has no other changes.
 #[utoipa::path(delete, path = "/v1/clusters/{cluster}/nodes/{node}", tag = "nodes",
     params(NodePath, RemovalQuery, ConditionalHeaders),
     responses(
         (status = 200, description = "Removed.", body = NodeRemoved),
-        (status = 412, description = "Revision mismatch.", body = Problem, content_type = "application/problem+json"),
     ))]
 pub async fn remove_node(
     State(app): State<Shared>,
@@ -185,9 +180,19 @@ pub async fn remove_node(
     input: ConditionalWrite<NoBody, RemovalQuery>,
 ) -> Result<Json<NodeRemoved>, ApiError> {
     let node = app.resolve_node(&cluster, node).await?;
-    let (if_match, caller) = (input.if_match()?, input.caller(input.query.reason.as_ref()));
+    let (if_match, caller) = (input.if_match, input.caller(input.query.reason.as_ref()));
     let removed = app.controller.remove_node(&caller, &cluster, &node, if_match).await;
-    let (changed, notes) = removed.map_err(|error| app.cluster_error(&cluster, error))?;
+    let (changed, mut notes) = removed.map_err(|error| app.cluster_error(&cluster, error))?;
+    let after = &changed.cluster;
+    if let Some(open) = after.open_plan().filter(|open| open.changes_node(&node) && !after.nodes.contains_key(&node)) {
+        // This is a second commit, because the server has left and a planning error must not undo its removal.
+        let (old, propose) = (&open.plan.id, Some(refresh_proposal(after, &open.plan)));
+        let caller = Caller { idempotency: None, ..caller };
+        notes.extend(match app.controller.change(&caller, &cluster, Vec::new(), propose, false).await {
+            Ok(new) => new.plan.map(|new| format!("plan {} supersedes {old} and has its other changes", new.plan.id)),
+            Err(error) => Some(format!("could not refresh plan {old}: {error}; run `plan create`")),
+        });
+    }
     let version = changed.version;
     Ok(Json(NodeRemoved { generation: version.generation.0, epoch: version.epoch.0, removed: node, notes }))
 }
@@ -196,18 +201,18 @@ pub async fn remove_node(
 ///
 /// By default, proposes a plan that moves the node's slots or promotes a replica.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/nodes/{node}/drain", tag = "nodes",
-    params(NodePath, WriteHeaders), request_body = Option<DrainRequest>,
+    params(NodePath, ConditionalHeaders), request_body = Option<DrainRequest>,
     responses((status = 200, description = "Marked as draining; no slot has moved yet.", body = NodeResponse)))]
 pub async fn drain_node(
     State(app): State<Shared>,
     PathParams(NodePath { cluster, node }): PathParams<NodePath>,
-    input: WriteRequest<MaybeJson<DrainRequest>>,
+    input: ConditionalWrite<MaybeJson<DrainRequest>>,
 ) -> Result<Json<NodeResponse>, ApiError> {
     let node = app.resolve_node(&cluster, node).await?;
     let MaybeJson(drain) = &input.body;
     let change = Change::DrainNode { node: node.clone(), lost: drain.lost };
     let propose = rebalance_proposal(drain.propose, drain.reason.as_ref());
-    let caller = input.caller(drain.reason.as_ref());
+    let caller = input.caller_for(Resource::Node(node.clone()), drain.reason.as_ref());
     app.change_node(&caller, &cluster, &node, change, propose).await.map(Json)
 }
 
@@ -215,17 +220,17 @@ pub async fn drain_node(
 ///
 /// By default, proposes a rebalancing plan if slots have already moved.
 #[utoipa::path(delete, path = "/v1/clusters/{cluster}/nodes/{node}/drain", tag = "nodes",
-    params(NodePath, UndrainQuery, WriteHeaders),
+    params(NodePath, UndrainQuery, ConditionalHeaders),
     responses((status = 200, description = "The drain was cancelled.", body = NodeResponse)))]
 pub async fn undrain_node(
     State(app): State<Shared>,
     PathParams(NodePath { cluster, node }): PathParams<NodePath>,
-    input: WriteRequest<NoBody, UndrainQuery>,
+    input: ConditionalWrite<NoBody, UndrainQuery>,
 ) -> Result<Json<NodeResponse>, ApiError> {
     let node = app.resolve_node(&cluster, node).await?;
     let query = &input.query;
     let change = Change::UndrainNode { node: node.clone() };
     let propose = rebalance_proposal(query.propose, query.reason.as_ref());
-    let caller = input.caller(query.reason.as_ref());
+    let caller = input.caller_for(Resource::Node(node.clone()), query.reason.as_ref());
     app.change_node(&caller, &cluster, &node, change, propose).await.map(Json)
 }

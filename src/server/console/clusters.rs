@@ -3,14 +3,18 @@
 use futures::future::try_join_all;
 
 use super::{PageRequest, Reply, Result, encode};
-use crate::domain::NodeState;
 use crate::html::{ClusterPage, ClusterSummary, Overview, Page, Shards};
 use crate::wire::{self, ClusterView, NodeView};
 
 async fn summarize(request: &PageRequest<'_>, cluster: ClusterView) -> Result<ClusterSummary> {
     let plans = request.rest.list(&format!("/v1/clusters/{}/plans", cluster.name)).await?;
     let health = request.console.health.get(&request.rest, &cluster).await;
-    Ok(ClusterSummary { cluster, plans, health })
+    let mut failed_action = None;
+    if let Some(plan) = &cluster.active_plan {
+        let path = format!("/v1/clusters/{}/plans/{plan}/actions?state=failed&limit=1", cluster.name);
+        failed_action = request.rest.read::<wire::Page<_>>(&path).await?.items.pop();
+    }
+    Ok(ClusterSummary { cluster, plans, health, failed_action })
 }
 
 pub async fn overview(request: &PageRequest<'_>) -> Result<Reply> {
@@ -25,13 +29,13 @@ pub async fn show(request: &PageRequest<'_>, name: &str) -> Result<Reply> {
     let path = format!("/v1/clusters/{name}");
     let summary = summarize(request, rest.read(&path).await?).await?;
     let topology = &rest.topology(name).await?;
-    let mut inactive: Vec<NodeView> = rest.list(&format!("{path}/nodes")).await?;
-    inactive.retain(|node| node.state != NodeState::Active);
+    let views: Vec<NodeView> = rest.list(&format!("{path}/nodes")).await?;
+    let node_views = views.into_iter().map(|node| (node.id.clone(), node)).collect();
     let lookup = match form.get("key") {
         "" => None,
         key => Some(rest.read(&format!("{path}/keyslot?{}", encode("key", key).replace('+', "%20"))).await?),
     };
     let shards = Shards::of_topology(topology, Some(form.get("shard")));
-    let page = ClusterPage { summary, topology, inactive, shards, lookup, user, form };
+    let page = ClusterPage { summary, topology, node_views, shards, lookup, user, form };
     Ok(Reply::Page(Page::new(name, &page).under(&[]).live()))
 }

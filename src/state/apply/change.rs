@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use super::{ChangeLog, Context, Outcome, import, nodes, propose, review};
-use crate::domain::{Permission, Plan, Rejection, SLOT_COUNT, Shard, ShardState, Version};
+use super::{ChangeLog, Context, Outcome, import, nodes, propose, review, rollout};
+use crate::domain::{NodeId, NodeState, Permission, Plan, Rejection, SLOT_COUNT, Shard, ShardState, Version};
 use crate::state::cluster::{NODES_MAX, SHARDS_MAX};
 use crate::state::{AuditEvent, Change, Cluster, Receipt, UndoLog};
 
@@ -13,10 +13,29 @@ impl Cluster {
     /// # Errors
     /// Returns the rejection that applying the command would produce.
     pub fn with_changes(&self, changes: &[Change]) -> Result<Self, Rejection> {
-        let mut after = self.clone();
+        let mut after = if self.is_interrupted_by(changes) {
+            self.preview(|cluster, context| rollout::interrupt(cluster, context).map(drop))?
+        } else {
+            self.clone()
+        };
         apply_changes(&mut after, changes)?;
         after.update_epoch(self);
         Ok(after)
+    }
+
+    /// Whether `changes` aborts the running rollout. Only the loss of cache nodes does, because a flip can stop at once.
+    #[must_use]
+    pub fn is_interrupted_by(&self, changes: &[Change]) -> bool {
+        let loses_node = |change: &Change| match change {
+            Change::DrainNode { node, lost: true } => {
+                self.nodes.get(node).is_none_or(|node| node.value.state != NodeState::Lost)
+            }
+            _ => false,
+        };
+        self.active.is_some()
+            && !self.driver.capabilities().moves_data
+            && !changes.is_empty()
+            && changes.iter().all(loses_node)
     }
 }
 
@@ -31,11 +50,15 @@ pub(super) fn change(
     }
     authorize_addresses(cluster, context, changes)?;
     let before = cluster.clone();
+    let mut outcome = Outcome::default();
+    if cluster.is_interrupted_by(changes) {
+        let Outcome { audit, events, .. } = rollout::interrupt(cluster, context)?;
+        (outcome.audit, outcome.events) = (audit, events);
+    }
     let mut log = apply_changes(cluster, changes)?;
     if !cluster.undo.is_empty() && changes.iter().any(|change| needs_review(cluster, change)) {
         cluster.undo.authors.insert(context.by.name.clone());
     }
-    let mut outcome = Outcome::default();
     if let Some(plan) = plan {
         // A plan is validated against the changed cluster, so the epoch must advance first.
         cluster.update_epoch(&before);
@@ -48,8 +71,12 @@ pub(super) fn change(
         ([_], ChangeLog { shard: Some(shard), .. }) => Some(shard.to_string()),
         _ => outcome.subject,
     };
-    outcome.audit = log.audit;
+    outcome.audit.extend(log.audit);
     outcome.receipt = Receipt { revision: log.revision, node: log.node, shard: log.shard, ..outcome.receipt };
+    // Removing a node can remove the last change of the open plan.
+    if cluster.nodes.len() < before.nodes.len() && cluster.undo.is_empty() && !before.undo.is_empty() {
+        return withdraw_stale_plan(cluster, context, outcome);
+    }
     Ok(outcome)
 }
 
@@ -64,13 +91,24 @@ pub(super) fn settle(
         let changes = vec!["another request changed the cluster".to_owned()];
         return Err(Rejection::PlanStale { epoch: cluster.epoch.0, changes });
     }
-    cluster.ensure_no_rollout()?;
-    let had_pending = !cluster.undo.is_empty();
+    if !cluster.is_interrupted_by(changes) {
+        cluster.ensure_no_rollout()?;
+    }
+    let had_pending = cluster.active.is_none() && !cluster.undo.is_empty();
     let mut outcome = if changes.is_empty() { Outcome::default() } else { change(cluster, context, changes, None)? };
     if had_pending && !cluster.undo.is_empty() {
         outcome.audit.push(AuditEvent::ChangesSettled);
     }
     cluster.undo = UndoLog::default();
+    withdraw_stale_plan(cluster, context, outcome)
+}
+
+/// Withdraws the open plan if it is stale. No change may be pending, because the withdrawal would discard it.
+fn withdraw_stale_plan(
+    cluster: &mut Cluster,
+    context: &Context<'_>,
+    mut outcome: Outcome,
+) -> Result<Outcome, Rejection> {
     if let Some(open) = cluster.open_plan().filter(|open| !cluster.stale_reasons(&open.plan).is_empty()) {
         let plan = open.plan.id.clone();
         let context = Context { reason: Some("a later change made the plan unnecessary"), ..*context };
@@ -95,16 +133,13 @@ fn authorize_addresses(cluster: &Cluster, context: &Context<'_>, changes: &[Chan
     if context.by.role.may(Permission::Administer) {
         return Ok(());
     }
-    for change in changes {
-        let Change::SetNode { node, host, port, verified: false, .. } = change else { continue };
-        let (Some(current), Some(shard)) = (cluster.nodes.get(node), cluster.shards.containing(node)) else { continue };
-        let moves = host.as_ref().is_some_and(|host| *host != current.value.host)
-            || port.is_some_and(|port| port != current.value.port);
+    for node in changes.iter().filter_map(|change| unverified_move(cluster, change)) {
+        let Some(shard) = cluster.shards.containing(node) else { continue };
         let is_target = || {
             let mut actions = cluster.open_plan().into_iter().flat_map(|open| &open.plan.body.actions);
             !cluster.undo.added.contains_key(node) && actions.any(|action| action.kind.target() == Some(shard))
         };
-        if moves && (cluster.table.count_of(shard) > 0 || is_target()) {
+        if cluster.table.count_of(shard) > 0 || cluster.active.is_some() || is_target() {
             let action = format!(
                 "change the address of node {node}: its shard serves or is about to serve slots, and the driver could \
                  not verify that the new address is the same server; propose a plan that adds the new address and \
@@ -116,12 +151,25 @@ fn authorize_addresses(cluster: &Cluster, context: &Context<'_>, changes: &[Chan
     Ok(())
 }
 
+/// Returns the node to which `change` gives a new address that the driver has not verified.
+pub(super) fn unverified_move<'a>(cluster: &Cluster, change: &'a Change) -> Option<&'a NodeId> {
+    let Change::SetNode { node, host, port, verified: false, .. } = change else { return None };
+    let current = &cluster.nodes.get(node)?.value;
+    let moves =
+        host.as_ref().is_some_and(|host| *host != current.host) || port.is_some_and(|port| port != current.port);
+    moves.then_some(node)
+}
+
 fn apply_changes(cluster: &mut Cluster, changes: &[Change]) -> Result<ChangeLog, Rejection> {
     let mut log = ChangeLog::default();
     if changes.is_empty() {
         return Ok(log);
     }
-    cluster.ensure_no_rollout()?;
+    // Plans name nodes by id, and a driver that observes its nodes checks the id at each address.
+    let sets_addresses = changes.iter().all(|change| matches!(change, Change::SetNode { zone: None, .. }));
+    if !sets_addresses || !cluster.driver.capabilities().observes_nodes {
+        cluster.ensure_no_rollout()?;
+    }
     let mut before = cluster.clone();
     for change in changes {
         match change {

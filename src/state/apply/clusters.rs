@@ -29,8 +29,7 @@ impl State {
         if self.clusters.len() >= CLUSTERS_MAX {
             return Err(Rejection::LimitExceeded { what: "clusters".to_owned(), limit: CLUSTERS_MAX as u64 });
         }
-        validate_policy(policy)?;
-        check_backoff_support(policy, driver)?;
+        validate_policy(policy, driver)?;
         let generation = Generation((self.generation_high.0 + 1).max(context.now.unix_seconds()));
         let cluster = Cluster {
             id: id.clone(),
@@ -52,6 +51,7 @@ impl State {
             undo: UndoLog::default(),
             leaving: Vec::new(),
             removed: Vec::new(),
+            health: SharedMap::new(),
         };
         invariants::assert_cluster(&cluster);
         self.generation_high = generation;
@@ -87,8 +87,7 @@ pub(super) fn configure(
 ) -> Result<Outcome, Rejection> {
     check_revision("cluster", &cluster.name, cluster.revision, if_match)?;
     let (new_driver, new_policy) = (driver.unwrap_or(cluster.driver), policy.unwrap_or(&cluster.policy).clone());
-    validate_policy(&new_policy)?;
-    check_backoff_support(&new_policy, new_driver)?;
+    validate_policy(&new_policy, new_driver)?;
     let mut changes = Vec::new();
     if new_driver != cluster.driver {
         cluster.ensure_no_rollout()?;
@@ -123,7 +122,7 @@ fn check_backoff_support(policy: &Policy, driver: DriverKind) -> Result<(), Reje
 
 fn policy_changes(before: &Policy, after: &Policy) -> Vec<SettingChange> {
     let fields = |policy: &Policy| {
-        let limits = &policy.limits;
+        let (limits, health) = (&policy.limits, &policy.health);
         [
             ("approvals", json!(policy.approvals)),
             ("author_may_approve", json!(policy.author_may_approve)),
@@ -140,13 +139,26 @@ fn policy_changes(before: &Policy, after: &Policy) -> Vec<SettingChange> {
             ("max_node_latency_ms", json!(policy.backoff.node_latency_ms)),
             ("max_target_memory_percent", json!(policy.backoff.target_memory_percent)),
             ("max_replica_lag_bytes", json!(policy.backoff.replica_lag_bytes)),
+            ("health.probe", json!(health.probe)),
+            ("health.http_path", json!(health.http_path)),
+            ("health.interval_ms", json!(health.interval_ms)),
+            ("health.timeout_ms", json!(health.timeout_ms)),
+            ("health.failures", json!(health.failures)),
+            ("health.recovery_ms", json!(health.recovery_ms)),
+            ("health.failover", json!(health.failover)),
+            ("health.max_ejected_percent", json!(health.max_ejected_percent)),
+            ("health.flush_on_return", json!(health.flush_on_return)),
         ]
     };
     let pairs = fields(before).into_iter().zip(fields(after)).filter(|(old, new)| old != new);
     pairs.map(|((name, old), (_, new))| SettingChange::new(name, old, new)).collect()
 }
 
-fn validate_policy(policy: &Policy) -> Result<(), Rejection> {
+fn validate_policy(policy: &Policy, driver: DriverKind) -> Result<(), Rejection> {
+    if policy.health.is_enabled() && driver.capabilities().moves_data {
+        return Err(Rejection::invalid("policy.health.probe", &"must be off unless the driver is flip"));
+    }
+    check_backoff_support(policy, driver)?;
     let limits = policy.limits.validate();
     limits.map_err(|invalid| Rejection::invalid(&format!("policy.limits.{}", invalid.what), &invalid.reason))?;
     policy.validate().map_err(|invalid| Rejection::invalid(&format!("policy.{}", invalid.what), &invalid.reason))

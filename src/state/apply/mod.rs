@@ -11,6 +11,7 @@ mod clusters;
 mod discard;
 mod effect;
 mod expire;
+mod failover;
 mod import;
 mod members;
 mod nodes;
@@ -60,6 +61,15 @@ struct Outcome {
     events: Vec<Event>,
 }
 
+impl Outcome {
+    /// Adds the result of a later step of the same command. Its subject and receipt replace the earlier ones.
+    fn append(&mut self, later: Self) {
+        self.audit.extend(later.audit);
+        self.events.extend(later.events);
+        (self.subject, self.receipt) = (later.subject, later.receipt);
+    }
+}
+
 /// Collects the effects of desired-state changes. `node`, `shard` and `revision` refer to the last change.
 #[derive(Default)]
 struct ChangeLog {
@@ -94,6 +104,11 @@ impl State {
         if let Some(receipt) = self.cached_receipt(&command.by, command.idempotency.as_ref())? {
             return Ok(Applied { outcome: Ok(receipt), events: Vec::new(), audit: None });
         }
+        if let Some(precondition) = &command.precondition
+            && let Some(cluster) = command.op.cluster().and_then(|name| self.clusters.get(name))
+        {
+            precondition.check(cluster)?;
+        }
         let context = Context { now: self.now, by: &command.by, reason: command.reason.as_deref() };
         let outcome = self.dispatch(&context, &command.op)?;
         self.cache_receipt(&command.by, command.idempotency.as_ref(), &outcome.receipt);
@@ -116,6 +131,7 @@ impl State {
         Ok(Applied { outcome: Ok(outcome.receipt), events: outcome.events, audit })
     }
 
+    #[expect(clippy::too_many_lines, reason = "one match arm per operation")]
     fn dispatch(&mut self, context: &Context<'_>, op: &Op) -> Result<Outcome, Rejection> {
         match op {
             Op::CreateCluster { name, id, driver, policy } => self.create_cluster(context, name, id, *driver, policy),
@@ -130,6 +146,9 @@ impl State {
             }
             Op::Settle { cluster, changes, base } => {
                 self.update_cluster(context, cluster, |cluster| change::settle(cluster, context, changes, *base))
+            }
+            Op::CancelJoin { cluster, nodes } => {
+                self.update_cluster(context, cluster, |cluster| Ok(discard::cancel_join(cluster, nodes)))
             }
             Op::NodeLeft { cluster, node } => {
                 self.update_cluster(context, cluster, |cluster| Ok(discard::node_left(cluster, node)))
@@ -178,6 +197,17 @@ impl State {
             Op::Observe { cluster, failovers } => {
                 self.update_cluster(context, cluster, |cluster| observe::observe(cluster, context.now, failovers))
             }
+            Op::ObserveAddresses { cluster, addresses } => {
+                self.update_cluster(context, cluster, |cluster| observe::addresses(cluster, context, addresses))
+            }
+            Op::ReportHealth { cluster, reports } => {
+                self.update_cluster(context, cluster, |cluster| Ok(failover::report_health(cluster, context, reports)))
+            }
+            Op::Eject { cluster, nodes, plan } => {
+                self.update_cluster(context, cluster, |cluster| failover::eject(cluster, context, nodes, plan.as_ref()))
+            }
+            Op::Readmit { cluster, nodes, plan, flushed } => self
+                .update_cluster(context, cluster, |cluster| failover::readmit(cluster, context, nodes, plan, *flushed)),
             Op::Expire => Ok(self.expire(context)),
             Op::Member { change } => self.change_members(change),
             Op::Note { what } => Ok(members::note(what)),
@@ -212,6 +242,7 @@ impl State {
             outcome.receipt.version = Some(before.version());
             return Ok(outcome);
         }
+        after.prune_health(before);
         after.bump_plan_revisions(before);
         if let (Some(plan), None) = (&outcome.receipt.plan, outcome.receipt.revision) {
             outcome.receipt.revision = Some(after.plans[plan].revision);
@@ -286,7 +317,12 @@ fn scoped_key(by: &Principal, idempotency: &Idempotency) -> String {
     format!("{}/{}", by.name, idempotency.key)
 }
 
-fn check_revision(what: &str, id: &dyn std::fmt::Display, actual: u64, if_match: Option<u64>) -> Result<(), Rejection> {
+pub(super) fn check_revision(
+    what: &str,
+    id: &dyn std::fmt::Display,
+    actual: u64,
+    if_match: Option<u64>,
+) -> Result<(), Rejection> {
     match if_match {
         Some(expected) if expected != actual => {
             Err(Rejection::RevisionMismatch { what: what.to_owned(), id: id.to_string(), expected, actual })
@@ -296,6 +332,18 @@ fn check_revision(what: &str, id: &dyn std::fmt::Display, actual: u64, if_match:
 }
 
 impl Cluster {
+    /// Runs a handler on a copy that is used only for planning.
+    fn preview(
+        &self,
+        handler: impl FnOnce(&mut Self, &Context<'_>) -> Result<(), Rejection>,
+    ) -> Result<Self, Rejection> {
+        let rollout = self.active_plan().and_then(|record| record.rollout.as_ref());
+        let now = rollout.map_or(self.created_at, |rollout| rollout.started_at);
+        let mut copy = self.clone();
+        handler(&mut copy, &Context { now, by: &Principal::system("planner"), reason: None })?;
+        Ok(copy)
+    }
+
     fn record(&self, plan: &PlanId) -> Result<&Arc<PlanRecord>, Rejection> {
         self.plans.get(plan).ok_or_else(|| Rejection::not_found("plan", plan))
     }

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::domain::{
     Action, ActionId, Address, Cause, ClusterName, ClusterScope, DataLossReport, Digest, DriverKind, Epoch, Generation,
-    MemberId, NodeId, NodeState, PlanId, PrincipalName, Role, ShardId, Version, Weight, Zone,
+    HealthStatus, MemberId, NodeId, NodeState, PlanId, PrincipalName, Role, ShardId, Version, Weight, Zone,
 };
 use crate::state::{PendingChange, ShardSettings, SteerVerb};
 
@@ -27,10 +27,15 @@ pub enum AuditEvent {
     ClusterDeleted { shards: usize, epoch: Epoch },
 
     NodeAdded { node: NodeId, address: Address, shard: ShardId, new_shard_weight: Option<Weight> },
+    NodeMoved { node: NodeId, from: Address, to: Address },
+    NodeAnnounced { node: NodeId, address: Address },
     NodeUpdated { node: NodeId, address: Address, zone: Option<Zone> },
     NodeStateChanged { node: NodeId, shard: ShardId, state: NodeState },
+    NodeHealthChanged { node: NodeId, status: HealthStatus, error: Option<String> },
+    NodeFlushed { node: NodeId },
     NodeRecovered { node: NodeId },
     NodeRemoved { node: NodeId, shard: ShardId, shard_removed: bool },
+    JoinCancelled { node: NodeId, address: Address },
     NodeLeft { node: NodeId, address: Address },
 
     ShardConfigured { shard: ShardId, changes: Vec<SettingChange> },
@@ -44,6 +49,8 @@ pub enum AuditEvent {
     PlanWithdrawn,
     PlanExpired { cluster: ClusterName, plan: PlanId },
     PlanObsolete { plan: PlanId },
+    PlanPreempted { plan: PlanId },
+    FailoverApproved,
     ChangesSettled,
     ChangeDiscarded { change: PendingChange },
 

@@ -168,8 +168,9 @@ fn parse_body(view: &PlanView) -> Result<PlanBody, Invalid> {
     let mut listed = SlotSet::new();
     let actions = (1..).zip(&view.actions).map(|(number, view)| parse_action(number, view, &mut listed));
     let actions = actions.collect::<Result<Vec<_>, _>>()?;
-    if view.summary.minimal != (view.summary.slots == view.summary.lower_bound) {
-        return Err(Invalid::new("summary.minimal", "inconsistent with `slots` and `lower_bound`"));
+    let is_reached = view.load.as_ref().is_none_or(|load| load.unreached.is_none());
+    if view.summary.minimal != (is_reached && view.summary.slots == view.summary.lower_bound) {
+        return Err(Invalid::new("summary.minimal", "inconsistent with `slots`, `lower_bound` and `load.unreached`"));
     }
     Ok(PlanBody {
         summary: Summary {
@@ -244,6 +245,7 @@ fn parse_action(number: u32, view: &ActionView, listed: &mut SlotSet) -> Result<
         ActionKindView::AssignSlots { from, to, ranges } => ActionKind::AssignSlots { from, to, ranges },
         ActionKindView::Promote { shard, from, to } => ActionKind::Promote { shard, from, to },
         ActionKindView::SetReplicaOf { node, shard } => ActionKind::SetReplicaOf { node, shard },
+        ActionKindView::RepairNode { node, repair } => ActionKind::RepairNode { node, repair },
         ActionKindView::RepairSlot { slot, owner } => ActionKind::RepairSlot { slot, owner },
     };
     if let (Some(from), Some(to)) = (kind.source(), kind.target())

@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use reqwest::Method;
 use serde_json::{Value, json};
+use slotkeeper::server::routes::ROUTES;
 use tokio::time::timeout;
 
 use super::{CLUSTER, approve_and_start, cli_json, import};
-use crate::support::harness::Member;
+use crate::support::harness::{Member, fixture};
 
 /// Starts a controller with the manual driver and proposes a fourth shard. Returns the plan's summary.
 async fn proposed_plan(dir: &Path) -> (Member, Value) {
@@ -40,6 +41,42 @@ async fn concurrent_unconditional_patches_lose_no_update() {
 }
 
 #[tokio::test]
+async fn every_write_to_a_cluster_checks_if_match() {
+    let dir = tempfile::tempdir().unwrap();
+    let (member, plan) = proposed_plan(dir.path()).await;
+    let (audit, id) = (member.get("/v1/audit").await.expect(200), plan["id"].as_str().unwrap());
+    let names = [("cluster", "default"), ("node", "new-1"), ("shard", "new-1"), ("plan", id), ("action", "a-1")];
+    for route in ROUTES.iter().filter(|route| route.method != "GET" && route.path.contains("{cluster}")) {
+        let body = (route.method != "DELETE").then(|| match route.path.rsplit('/').next().unwrap() {
+            "import" => json!(fixture("01-3m3r.nodes.txt")),
+            "nodes" | "{node}" => json!({"host": "h", "port": 1}),
+            "{shard}" => json!({"weight": 2}),
+            "approvals" => json!({"digest": plan["digest"]}),
+            "throttle" => json!({"slots_per_second": 1}),
+            "failed" => json!({"error": "disk full"}),
+            _ => json!({}),
+        });
+        let path = names.iter().fold(route.path.to_owned(), |path, (key, id)| path.replace(&format!("{{{key}}}"), id));
+        let headers = [("if-match", "\"r99\"")];
+        let response = member.request_with(route.method.parse().unwrap(), &path, body, &headers).await.unwrap();
+        assert_eq!(response.status, 412, "{} {path}: {}", route.method, response.body);
+        let (resource, _) = names[..4].iter().rfind(|(key, _)| route.path.contains(&format!("{{{key}}}"))).unwrap();
+        assert!(response.body["detail"].as_str().unwrap().starts_with(resource), "{path}: {}", response.body);
+    }
+    assert_eq!(member.get("/v1/audit").await.expect(200), audit);
+
+    for (resource, verb, status) in [(format!("plans/{id}"), "refresh", 201), ("nodes/new-1".into(), "drain", 200)] {
+        let current = member.get(&format!("{CLUSTER}/{resource}")).await;
+        let path = format!("{CLUSTER}/{resource}/{verb}");
+        let headers = [("if-match", current.headers["etag"].to_str().unwrap()), ("idempotency-key", verb)];
+        // The write changes the revision, so only an idempotent retry succeeds again.
+        for (count, status) in [(2, status), (2, status), (1, 412)] {
+            member.request_with(Method::POST, &path, None, &headers[..count]).await.unwrap().expect(status);
+        }
+    }
+}
+
+#[tokio::test]
 async fn cluster_defaults_match_the_command_line() {
     let dir = tempfile::tempdir().unwrap();
     let member = Member::dev(dir.path());
@@ -65,6 +102,21 @@ async fn nodes_are_addressed_by_host_and_port() {
     assert_eq!(member.get(&format!("{CLUSTER}/nodes")).await.expect(200)["items"][0]["state"], "draining");
     let undrained = member.request(Method::DELETE, &format!("{CLUSTER}/nodes/{address}/drain"), None).await.unwrap();
     assert_eq!(undrained.expect(200)["node"]["id"], node["id"]);
+}
+
+#[tokio::test]
+async fn spellings_of_an_address_name_the_same_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = Member::dev(dir.path());
+    member.ready().await;
+    let line = |id: &str, host| format!("{} {host}:1@2 master - 0 0 1 connected\n", id.repeat(40));
+    let text = line("a", "Cache.z1") + &line("b", "fd00::a").replace("master", "myself,master");
+    let body = json!({"nodes_text": text, "zones": {"FD00:0::A": "z2"}, "zone_pattern": "CACHE.{zone}"});
+    member.post(&format!("{CLUSTER}/import"), body).await.expect(200);
+    for (host, address, zone) in [("cACHE.z1", "CACHE.Z1:1", "z1"), ("FD00:0::a", "[fd00::000A]:1", "z2")] {
+        member.post(&format!("{CLUSTER}/nodes"), json!({"host": host, "port": 1})).await.expect(409);
+        assert_eq!(cli_json(&member, &["node", "show", address])["zone"], zone);
+    }
 }
 
 #[tokio::test]

@@ -12,7 +12,7 @@ use slotkeeper::domain::{
     PrincipalName, Quota, Role, Shard, ShardBounds, ShardChange, ShardId, SlotTable, Summary, Tolerance, Weight,
 };
 use slotkeeper::state::{
-    COMMAND_VERSION, Change, Cluster, Command, Failover, Idempotency, Op, Place, State, SteerVerb,
+    COMMAND_VERSION, Change, Cluster, Command, Failover, Idempotency, ObservedAddress, Op, Place, State, SteerVerb,
 };
 
 /// A line split into positional words and `key=value` pairs.
@@ -67,7 +67,7 @@ pub fn principal(name: &str, role: Role) -> Principal {
 /// Parses a command. Every command accepts `by=NAME:ROLE[:TOKEN]`, `reason=A_B`, `key=K` and `version=N`.
 pub fn command(state: &State, line: &str, at: Instant) -> Command {
     let words = Words::of(line);
-    let system = matches!(words.word(0), "block" | "complete" | "observe" | "expire" | "left");
+    let system = matches!(words.word(0), "block" | "complete" | "observe" | "expire" | "left" | "cancel-join");
     let by = words.get::<String>("by").map_or_else(
         || if system { Principal::system("executor") } else { principal("root", Role::Admin) },
         |by| {
@@ -88,6 +88,7 @@ pub fn command(state: &State, line: &str, at: Instant) -> Command {
         by,
         reason: words.get::<String>("reason").map(|reason| reason.replace('_', " ")),
         idempotency: key.map(|key| Idempotency { key, request }),
+        precondition: None,
         op,
     }
 }
@@ -112,6 +113,12 @@ fn op(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
         }
         "delete" => Op::DeleteCluster { name: name(), if_match: words.get("if") },
         "change" | "plan" | "settle" => change(state, words, by, at),
+        "cancel-join" => {
+            let (node, host) = (id(words.word(2)), Host::new(words.word(2)).unwrap());
+            let nodes =
+                vec![Node { id: node, host, port: 6379, zone: None, state: NodeState::Active, announced: None }];
+            Op::CancelJoin { cluster: name(), nodes }
+        }
         "left" => Op::NodeLeft { cluster: name(), node: id(words.word(2)) },
         "approve" => {
             let digest = words.get("digest").unwrap_or_else(|| {
@@ -152,6 +159,7 @@ fn op(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
             };
             Op::Observe { cluster: name(), failovers: words.bare[2..].iter().map(|word| failover(word)).collect() }
         }
+        "addresses" => Op::ObserveAddresses { cluster: name(), addresses: observed_addresses(&words.bare[2..]) },
         "expire" => Op::Expire,
         "token" => Op::CreateToken {
             id: id(words.word(1)),
@@ -183,6 +191,7 @@ fn policy(words: &Words<'_>, base: &Policy) -> Policy {
         author_may_approve: words.get("author_may_approve").unwrap_or(base.author_may_approve),
         ttl_ms: words.get("ttl").map_or(base.ttl_ms, |seconds: u64| seconds * 1000),
         auto_approve_max_slots: words.get("auto").or(base.auto_approve_max_slots),
+        health: base.health.clone(),
         limits: limits(words, &base.limits),
         max_transfer_bytes: base.max_transfer_bytes,
         backoff: base.backoff,
@@ -293,7 +302,7 @@ fn import(words: &Words<'_>) -> Change {
 /// Builds an active node. The host defaults to its name.
 pub fn node_at(name: &str, host: Option<String>, port: Option<u16>) -> Node {
     let host = Host::new(&host.unwrap_or_else(|| name.to_owned())).unwrap();
-    Node { id: id(name), host, port: port.unwrap_or(6379), zone: None, state: NodeState::Active }
+    Node { id: id(name), host, port: port.unwrap_or(6379), zone: None, state: NodeState::Active, announced: None }
 }
 
 /// Parses `PLAN ACTION…`. An action is `FROM>TO:RANGES`, `!LOST>TO:RANGES`, `>TO:RANGES`, `promote:SHARD:FROM:TO`,
@@ -394,4 +403,14 @@ pub fn plan(cluster: &Cluster, name: &str, kinds: Vec<ActionKind>, by: &Principa
         created_at,
         expires_at: created_at.plus_ms(cluster.policy.ttl_ms),
     }
+}
+
+/// Parses words of the form `NODE,REVISION,ADDRESS[,ANNOUNCED]`.
+fn observed_addresses(words: &[&str]) -> Vec<ObservedAddress> {
+    let parse = |word: &&str| {
+        let parts: Vec<_> = word.split(',').collect();
+        let announced = parts.get(3).copied().map(id);
+        ObservedAddress { node: id(parts[0]), revision: id(parts[1]), address: id(parts[2]), announced }
+    };
+    words.iter().map(parse).collect()
 }

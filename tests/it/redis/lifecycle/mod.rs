@@ -1,7 +1,9 @@
 //! Import, drift detection, preflight, repair and node membership on real servers.
 
+mod addresses;
 mod blocked_rollouts;
 mod compatibility;
+mod degraded;
 mod drain;
 mod drift;
 mod import;
@@ -9,6 +11,7 @@ mod leadership;
 mod membership;
 mod pacing;
 mod pending_changes;
+mod scoped_tokens;
 mod stats;
 mod tls;
 mod unassigned_slots;

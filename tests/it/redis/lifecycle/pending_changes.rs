@@ -2,8 +2,9 @@
 
 use serde_json::{Value, json};
 
-use super::{CLUSTER, Fixture};
+use super::{CLUSTER, Fixture, controller};
 use crate::e2e::cli_json;
+use crate::redis::cluster::Cluster;
 use crate::redis::server::{Options, Server};
 use crate::support::harness::eventually;
 
@@ -41,6 +42,33 @@ async fn servers_of_a_rejected_plan_leave_the_cluster() {
     assert_eq!(known_nodes(&fixture.cluster.servers[0]), 5);
     fixture.member.cli_ok(&["plan", "reject", &plan]);
     assert_servers_leave(&fixture, &[&primary, &replica]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn server_does_not_stay_joined_if_its_plan_is_invalid() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = Fixture::new(dir.path(), 3, 0).await;
+    let (server, peer) = (Server::start(dir.path(), &Options::default()), &fixture.cluster.servers[0]);
+    let (path, id) = (format!("{CLUSTER}/plans"), server.id());
+    let request = json!({"add": [{"host": "127.0.0.1", "port": server.port}], "limits": {"slots_per_second": 100}});
+    let set_policy = |rate| fixture.member.cli_ok(&["cluster", "configure", "--slots-per-second", rate]);
+    set_policy("10");
+    fixture.member.post(&path, request.clone()).await.expect(422);
+    assert_eq!((known_nodes(&server), server.id()), (1, id), "the server never joined");
+
+    // A join waits for all handshakes, so an unanswered one delays it until the policy has changed.
+    set_policy("100");
+    peer.query(&["CONFIG", "SET", "cluster-node-timeout", "600000"]);
+    peer.query(&["CLUSTER", "MEET", "127.0.0.1", "1", "1"]);
+    let nodes = peer.query(&["CLUSTER", "NODES"]).text();
+    let handshake = &nodes.lines().find(|line| line.contains("127.0.0.1:1@")).unwrap()[..40];
+    let (response, ()) = tokio::join!(fixture.member.post(&path, request), async {
+        eventually("the server joins", || async { (known_nodes(&server) > 1).then_some(()) }).await;
+        set_policy("10");
+        peer.query(&["CLUSTER", "FORGET", handshake]);
+    });
+    response.expect(422);
+    assert_servers_leave(&fixture, &[&server]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -89,7 +117,10 @@ async fn server_with_keys_stays_until_empty_across_a_restart() {
 #[tokio::test(flavor = "multi_thread")]
 async fn operator_changes_an_address_only_to_the_same_server() {
     let dir = tempfile::tempdir().unwrap();
-    let mut fixture = Fixture::new(dir.path(), 3, 0).await;
+    let cluster = Cluster::start(dir.path(), 3, 0, &Options::default());
+    // The leader would otherwise correct the address before the operator does.
+    let mut fixture = Fixture { member: controller(dir.path(), "[redis]\nobserve_interval = '1m'").await, cluster };
+    fixture.import(0).await;
     let (id, port) = (fixture.cluster.servers[0].id(), fixture.cluster.servers[0].port.to_string());
     let mut impostor = Server::start(dir.path(), &Options::default());
     let (file, own_id) = (impostor.dir.join("nodes.conf"), impostor.id());
