@@ -91,6 +91,7 @@ pub fn node(cluster: &Cluster, id: &NodeId) -> Option<NodeView> {
         shard: shard.id.clone(),
         role,
         revision: Revision(*revision),
+        health,
     })
 }
 

@@ -17,7 +17,13 @@ pub(super) fn resolve_pending(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEv
         cluster.undo = UndoLog::default();
         return Vec::new();
     }
-    let changes = discard_pending(cluster, state == PlanState::Aborted);
+    let aborted = state == PlanState::Aborted;
+    let caps = if aborted { slot_caps(cluster, id, &cluster.pending_changes()) } else { Vec::new() };
+    let changes = discard_pending(cluster, aborted, caps);
+    record_discarded(cluster, id, changes)
+}
+
+pub(super) fn record_discarded(cluster: &mut Cluster, id: &PlanId, changes: Vec<PendingChange>) -> Vec<AuditEvent> {
     let audit = changes.iter().map(|change| AuditEvent::ChangeDiscarded { change: change.clone() }).collect();
     cluster.record_mut(id).expect("the plan exists").discarded = Arc::new(changes);
     audit
@@ -63,12 +69,15 @@ fn discard_growth(cluster: &Cluster, changes: &mut Vec<PendingChange>, shard: Sh
 }
 
 /// Undoes the pending changes that have not taken effect and returns them. The others become final.
-pub(super) fn discard_pending(cluster: &mut Cluster, aborted: bool) -> Vec<PendingChange> {
+pub(super) fn discard_pending(
+    cluster: &mut Cluster,
+    aborted: bool,
+    caps: Vec<(ShardId, Option<u16>)>,
+) -> Vec<PendingChange> {
     let mut changes = cluster.pending_changes();
     cluster.undo = UndoLog::default();
     let counts = cluster.table.shards().iter().zip(cluster.table.counts());
     let owners: BTreeSet<&ShardId> = counts.filter(|(_, count)| *count > 0).map(|(shard, _)| shard).collect();
-    let caps = if aborted { slot_caps(cluster, id, &changes) } else { Vec::new() };
     changes.retain(|change| !has_taken_effect(cluster, change, &owners, aborted));
     for (shard, cap) in caps {
         discard_growth(cluster, &mut changes, shard, cap);

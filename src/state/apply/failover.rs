@@ -192,7 +192,7 @@ fn make_idle(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Re
         }
         None => rollout::interrupt(cluster, context)?,
     };
-    let discarded = discard_pending(cluster, false);
+    let discarded = discard_pending(cluster, false, Vec::new());
     outcome.audit.extend(discarded.into_iter().map(|change| AuditEvent::ChangeDiscarded { change }));
     Ok(outcome)
 }

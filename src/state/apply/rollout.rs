@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::discard::resolve_pending;
+use super::discard::{discard_pending, record_discarded, resolve_pending};
 use super::policy::check_policy;
 use super::review::plan_outcome;
 use super::staleness::{check_startable, invalid_plan_state};
@@ -47,11 +47,16 @@ pub(super) fn interrupt(cluster: &mut Cluster, context: &Context<'_>) -> Result<
     let rollout = active_rollout_mut(cluster, &id)?;
     (rollout.state, rollout.reason) = (RolloutState::Aborting, context.reason.map(str::to_owned));
     let in_flight: Vec<_> = rollout.in_flight().collect();
+    // An ordinary abort caps partly filled shards. Here they must be able to take the slots of the lost node.
+    let undo = std::mem::take(&mut cluster.undo);
     let mut outcome = if in_flight.is_empty() {
         end_when_idle(cluster, context, &id, Vec::new())
     } else {
         actions::finish(cluster, context, &id, &in_flight, None)?
     };
+    cluster.undo = undo;
+    let discarded = discard_pending(cluster, true, Vec::new());
+    outcome.audit.extend(record_discarded(cluster, &id, discarded));
     outcome.audit.insert(0, AuditEvent::PlanPreempted { plan: id });
     Ok(outcome)
 }
