@@ -32,7 +32,6 @@ BATCH = 400  # Reads per multi-get. Batching saves CPU time and does not change 
 # Times are in seconds.
 ADD_AT, KILL_AT, END_AT = 5, 70, 90
 OVERLAP = 30
-OPERATOR_DELAY = 2  # About as long as pymemcache retries before it ejects a server.
 
 MODULO = "hash mod n"
 CONSISTENT = "consistent hashing (pymemcache)"
@@ -54,16 +53,10 @@ class MemoizedRendezvousHash(RendezvousHash):
         self.hash_function = functools.cache(self.hash_function)
 
 
-def handle_killed_node(fleet, node):
-    """Acts as the operator, because slotkeeper does not detect a failed cache node. Returns a caption for the chart.
-
-    Automatic failover will replace this function.
-    """
-    time.sleep(OPERATOR_DELAY)
-    print("      slotkeeper has no automatic failover for caches yet; the demo runs `node drain --lost`")
-    fleet.configure("--slots-per-second=16384", "--slots-per-move=1024")
-    fleet.roll_out("node", "drain", node, "--lost")
-    return f"manual drain after {OPERATOR_DELAY} s"
+def time_failover(cache, node, killed_at):
+    """Returns the seconds from `killed_at` until the clients' topology routes no slot to `node`."""
+    eventually(lambda: node not in map(cache.topology.node, range(16384)))
+    return time.monotonic() - killed_at
 
 
 def cache_key(client_index, rank):
@@ -84,8 +77,7 @@ def read_through(client, keys):
     return origin_requests
 
 
-def create_clients(fleet, nodes):
-    cache = fleet.cache()
+def create_clients(cache, nodes):
     eventually(lambda: cache.topology.node(0))
     options = {"timeout": 5, "no_delay": True, "default_noreply": False, "ignore_exc": True}
     clients = {
@@ -101,14 +93,16 @@ def create_clients(fleet, nodes):
 
 
 def measure(fleet, operator):
-    """Returns each client's origin requests for each second, and the caption of the failure."""
+    """Returns each client's origin requests for each second, and the failover time in seconds."""
     print(f"Starting a controller and 11 memcached servers. The measurement takes {END_AT} s.")
     fleet.start_controllers()
     *nodes, added = (fleet.start_server("memcached") for _ in range(11))
     fleet.assign(*nodes)
     # A move is in flight during its overlap, so the default concurrency limit would lower the rate of 64 slots/s.
     fleet.configure(f"--overlap={OVERLAP}s", "--moves-per-target=1024")
-    clients = create_clients(fleet, nodes)
+    fleet.configure("--probe=memcached", "--failover=automatic")
+    cache = fleet.cache()
+    clients = create_clients(cache, nodes)
     weights = list(itertools.accumulate(rank**-ZIPF_EXPONENT for rank in range(1, KEYS + 1)))
     requests = random.Random(1).choices(range(KEYS), cum_weights=weights, k=RATE * END_AT)
     load = {name: [0] * END_AT for name in clients}
@@ -123,8 +117,8 @@ def measure(fleet, operator):
             if not fleet.has_succeeded(scale_out.result()):
                 sys.exit("error: the scale-out did not finish in time; run the demo on a less busy machine")
             print(f"{KILL_AT:2} s: killing a server")
+            failover = operator.submit(time_failover, cache, nodes[3], time.monotonic())
             fleet.servers[nodes[3]].kill()
-            failover = operator.submit(handle_killed_node, fleet, nodes[3])
         lag = time.monotonic() - started - number / RATE
         max_lag = max(max_lag, lag)
         time.sleep(max(-lag, 0))
@@ -146,7 +140,7 @@ def report(load):
         print(f"{name:34}{max(load[name][:KILL_AT]) / max(load[CONSISTENT][:KILL_AT]):18.0%}")
 
 
-def plot(load, caption):
+def plot(load, failover):
     rcParams.update({"svg.fonttype": "none", "axes.spines.top": False, "axes.spines.right": False})
     figure = Figure(figsize=(10, 5.6), layout="constrained")
     figure.suptitle(f"Origin load behind memcached: {RATE:,} reads/s of {KEYS:,} Zipf-distributed keys")
@@ -154,7 +148,7 @@ def plot(load, caption):
     top, bottom = figure.subplots(2, 2, sharex="col", width_ratios=[2, 1], height_ratios=[2, 3])
     phases = [
         (f"10 → 11 servers at {ADD_AT} s", range(KILL_AT)),
-        (f"A server dies at {KILL_AT} s\n(slotkeeper: {caption})", range(KILL_AT - 2, END_AT)),
+        (f"A server dies at {KILL_AT} s\n(slotkeeper fails over in {failover:.1f} s)", range(KILL_AT - 2, END_AT)),
     ]
     for overview, detail, (title, seconds) in zip(top, bottom, phases, strict=True):
         for name, counts in load.items():
@@ -176,11 +170,12 @@ def main():
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     chart = Path(sys.argv[1])
     with tempfile.TemporaryDirectory() as directory, Fleet(directory) as fleet, ThreadPoolExecutor(1) as operator:
-        load, caption = measure(fleet, operator)
+        load, failover = measure(fleet, operator)
     report(load)
+    print(f"\nslotkeeper's clients routed around the killed server after {failover:.1f} s (target: at most 5 s)")
     with chart.with_suffix(".csv").open("w", newline="") as file:
         csv.writer(file).writerows([["second", *load], *zip(range(END_AT), *load.values(), strict=True)])
-    plot(load, caption).savefig(chart, metadata={"Date": None})
+    plot(load, failover).savefig(chart, metadata={"Date": None})
     print(f"\nWrote {chart} and {chart.with_suffix('.csv')}")
 
 

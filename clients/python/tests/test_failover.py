@@ -1,0 +1,218 @@
+"""Tests health checks and failover on real controllers and cache servers."""
+
+import json
+import signal
+import socket
+import subprocess
+import sys
+from collections import Counter
+from contextlib import closing, contextmanager
+from urllib.request import ProxyHandler, Request, build_opener
+
+import pymemcache
+import pytest
+import redis
+
+from fleet import TIMEOUT, CommandError, eventually, free_port
+from slotkeeper import Node
+from slotkeeper.memcached import MemcachedClient
+
+# A dead server refuses connections at once. The long timeout keeps a slow server healthy.
+PROBES = ["--probe-interval=200ms", "--probe-timeout=60s", "--probe-recovery=200ms"]
+FAST_MOVES = ["--slots-per-second=100000", "--slots-per-move=1024"]
+KEY = "bar"  # Slot 5061, which the first of three nodes owns.
+
+
+def get(fleet, path):
+    token = fleet.token_file.read_text().strip()
+    headers = {"Authorization": f"Bearer {token}", "Cookie": f"slotkeeper_session={token}"}
+    with build_opener(ProxyHandler({})).open(Request(fleet.urls[0] + path, headers=headers), timeout=TIMEOUT) as reply:
+        return reply.read().decode()
+
+
+def health(fleet, node):
+    return json.loads(get(fleet, f"/v1/clusters/default/nodes/{node}")).get("health")
+
+
+def wait_for_status(fleet, status, *nodes):
+    eventually(lambda: all(health(fleet, node)["status"] == status for node in nodes))
+
+
+def plans(fleet):
+    """Returns the plans, newest first."""
+    return json.loads(get(fleet, "/v1/clusters/default/plans"))["items"]
+
+
+def owners(cache):
+    return list(map(cache.topology.node, range(16384)))
+
+
+def connect(node, kind="memcached"):
+    return closing(redis.Redis(*node) if kind == "redis" else pymemcache.Client(tuple(node), default_noreply=False))
+
+
+def wait_for_probes(node):
+    """Waits until a memcached server has received five more probes."""
+    with connect(node) as server:
+        start = server.stats()[b"total_connections"]
+        eventually(lambda: server.stats()[b"total_connections"] >= start + 5)
+
+
+def restart(fleet, node):
+    fleet.servers[node].start()
+    eventually(lambda: socket.create_connection(node)).close()
+
+
+@contextmanager
+def stopped(process):
+    process.child.send_signal(signal.SIGSTOP)
+    yield
+    process.child.send_signal(signal.SIGCONT)
+
+
+def start(fleet, *options, kind="memcached", members=1):
+    fleet.start_controllers(members)
+    nodes = [fleet.start_server(kind) for _ in range(3)]
+    fleet.assign(*nodes)
+    eventually(lambda: fleet.configure(f"--probe={kind}", "--failover=automatic", *PROBES, *options) is None)
+    cache = fleet.cache()
+    eventually(lambda: set(owners(cache)) == set(nodes) and health(fleet, nodes[0]))
+    wait_for_status(fleet, "healthy", *nodes)
+    return nodes, cache
+
+
+def test_first_plan_assigns_all_slots_in_one_epoch(fleet):
+    fleet.start_controllers()
+    plan = fleet.roll_out("plan", "create", *(f"--add=127.0.0.1:{port}" for port in (1, 2, 3)))
+    cluster = fleet.cli("cluster", "show")
+    # One epoch each creates the cluster, adds the nodes and assigns the slots.
+    assert (cluster["unassigned"], cluster["epoch"]) == (0, 3)
+    eventually(lambda: fleet.has_succeeded(plan))
+    assert fleet.cli("rollout", "show", plan)["progress"]["actions_total"] == 18
+
+
+def test_killed_node_is_ejected_and_reported(fleet):
+    (dead, *others), cache = start(fleet)
+    before, epoch = owners(cache), fleet.cli("cluster", "show")["epoch"]
+    fleet.servers[dead].kill()
+    eventually(lambda: dead not in owners(cache))
+    assert Counter(owners(cache)) == dict.fromkeys(others, 8192)
+    assert all(old in (new, dead) for old, new in zip(before, owners(cache), strict=True))
+    assert fleet.cli("cluster", "show")["epoch"] == epoch + 1
+    with closing(MemcachedClient(cache, timeout=TIMEOUT, connect_timeout=TIMEOUT)) as client:
+        client.set(KEY, b"value")
+        assert client.get(KEY) == b"value"
+
+    assert [(plan["author"], plan["state"]) for plan in plans(fleet)] == [("failover", "succeeded")]
+    assert "approved by the failover policy" in get(fleet, "/v1/audit")
+    assert f'address="{dead}",role="primary"}} 0' in get(fleet, "/metrics")
+    for page in "/ui", "/ui/clusters/default":
+        assert f"{dead} is unhealthy" in get(fleet, page)
+    for command, status in (["node", "list"], 0), (["cluster", "show"], 0), (["cluster", "check"], 3):
+        result = subprocess.run(fleet.command(*command)[:-2], capture_output=True, text=True, env=fleet.env)
+        assert result.returncode == status
+        assert any(str(dead) in line and "unhealthy" in line for line in result.stdout.splitlines())
+
+
+def test_new_leader_ejects_a_killed_node(fleet):
+    nodes, cache = start(fleet, members=3)
+    fleet.members[eventually(lambda: json.loads(get(fleet, "/v1/status"))["leader"]) - 1].kill()
+    fleet.servers[nodes[0]].kill()
+    eventually(lambda: set(owners(cache)) == set(nodes[1:]))
+
+
+def test_flapping_node_stays_ejected_until_it_is_stable(fleet):
+    (node, other, _), cache = start(fleet, "--flush-on-return=true", *FAST_MOVES)
+    before = owners(cache)
+    for outage in 1, 2:
+        fleet.configure("--probe-recovery=10m")
+        for _ in range(3):
+            fleet.servers[node].kill()
+            wait_for_probes(other)
+            restart(fleet, node)
+            wait_for_probes(node)
+        eventually(lambda: node not in owners(cache))
+        assert (len(plans(fleet)), health(fleet, node)["outages"]) == (2 * outage - 1, outage)
+        fleet.configure("--probe-recovery=200ms")
+        eventually(lambda: owners(cache) == before and plans(fleet)[0]["state"] == "succeeded")
+
+
+def test_no_node_is_ejected_when_all_probes_fail(fleet):
+    nodes, _ = start(fleet)
+    # Stopping the controller makes the failures simultaneous from its point of view.
+    with stopped(fleet.members[0]):
+        for node in nodes:
+            fleet.servers[node].kill()
+    wait_for_status(fleet, "unhealthy", *nodes)
+    assert fleet.cli("cluster", "show")["health"]["failover_suspended"]
+    assert 'cluster_failover_suspended{cluster="default"} 1' in get(fleet, "/metrics")
+    restart(fleet, nodes[0])
+    wait_for_status(fleet, "healthy", nodes[0])
+    wait_for_probes(nodes[0])
+    assert plans(fleet) == []
+    restart(fleet, nodes[1])
+    assert [plan["reason"] for plan in eventually(lambda: plans(fleet))] == [f"failover of {nodes[2]}"]
+
+
+@pytest.mark.parametrize("mode", ["automatic", "report"])
+@pytest.mark.parametrize("victim", [0, 3], ids=["source", "target"])
+def test_dead_node_takes_priority_over_a_rollout(fleet, victim, mode):
+    nodes, cache = start(fleet, "--overlap=3600s", "--moves-per-target=1024")
+    fleet.configure(f"--failover={mode}")
+    nodes.append(fleet.start_server("memcached"))
+    scale_out = fleet.roll_out("node", "add", nodes[3])
+    eventually(lambda: nodes[3] in owners(cache))
+    dead = nodes.pop(victim)
+    fleet.servers[dead].kill()
+    if mode == "report":
+        fleet.roll_out("node", "drain", dead, "--lost")
+    eventually(lambda: set(owners(cache)) == set(nodes))
+    assert dead not in map(cache.topology.previous_node, range(16384))
+    assert fleet.cli("rollout", "show", scale_out)["state"] == "aborted"
+
+
+@pytest.mark.parametrize(("kind", "flush"), [("memcached", False), ("memcached", True), ("redis", True)])
+def test_node_with_old_values_returns_after_a_flush_or_an_acknowledgement(fleet, kind, flush):
+    (node, *_), cache = start(fleet, f"--flush-on-return={json.dumps(flush)}", *FAST_MOVES, kind=kind)
+    before, server = owners(cache), fleet.enter_context(connect(node, kind))
+    server.set(KEY, b"old")
+    with stopped(fleet.servers[node]):
+        fleet.configure("--probe-timeout=1s")
+        eventually(lambda: node not in owners(cache))
+        fleet.configure("--probe-timeout=60s")
+    eventually(lambda: len(plans(fleet)) == 2)
+    plan = fleet.cli("plan", "show", plans(fleet)[0]["id"])
+    assert {action["kind"] for action in plan["actions"]} == {"move_slots"}
+    if not flush:
+        approve = ["plan", "approve", plan["id"], "--digest", plan["digest"]]
+        with pytest.raises(CommandError, match="stale-cache"):
+            fleet.cli(*approve)
+        assert node not in owners(cache)
+        fleet.cli(*approve, "--ack=stale-cache")
+        fleet.cli("plan", "start", plan["id"])
+    eventually(lambda: owners(cache) == before)
+    assert server.get(KEY) == (None if flush else b"old")
+
+
+def test_probe_kinds_and_address_restrictions(fleet):
+    fleet.start_controllers()
+    web, controller = Node("127.0.0.1", free_port()), Node("127.0.0.1", int(fleet.urls[0].rsplit(":")[2]))
+    empty = fleet.directory / "empty"
+    empty.mkdir()
+    server = fleet.spawn("web", sys.executable, "-m", "http.server", "-b", web.host, "-d", empty, web.port)
+    fleet.assign(web, controller)
+    for options, status in [
+        (["--probe=http"], "healthy"),
+        (["--probe-path=/missing"], "unhealthy"),
+        (["--probe=memcached"], "unhealthy"),
+        (["--probe=tcp"], "healthy"),
+    ]:
+        fleet.configure(*options, *PROBES)
+        wait_for_status(fleet, status, web)
+    server.kill()
+    wait_for_status(fleet, "unhealthy", web)
+    assert health(fleet, controller)["status"] == "unknown"
+    assert "not allowed" in health(fleet, controller)["error"]
+    for option in "--flush-on-return=true", "--probe-path=/a b", "--probe-failures=0", "--driver=manual":
+        with pytest.raises(CommandError, match=r"policy\.health"):
+            fleet.configure(option)
