@@ -66,12 +66,12 @@ fn has_dns_name(node: &Node) -> bool {
 /// Returns the address at which most of the `voters` that have any address for `node` are connected to it.
 fn majority_address(voters: &[&View], node: &NodeId) -> Option<Address> {
     let entries = voters.iter().filter_map(|view| view.node(node)).filter(|entry| entry.health != Health::Addressless);
-    let mut votes = BTreeMap::<Address, usize>::new();
+    let mut tally = BTreeMap::<Address, usize>::new();
     for entry in entries.clone().filter(|entry| entry.connected) {
-        *votes.entry(Address { host: entry.host.clone()?, port: entry.port }).or_default() += 1;
+        *tally.entry(Address { host: entry.host.clone()?, port: entry.port }).or_default() += 1;
     }
     let total = entries.count();
-    votes.into_iter().find(|(_, count)| 2 * count > total).map(|(address, _)| address)
+    tally.into_iter().find(|(_, count)| 2 * count > total).map(|(address, _)| address)
 }
 
 /// Returns the nodes whose address or announced address must change, with their new values.
