@@ -10,10 +10,13 @@ use super::slot_map::SlotMap;
 use super::text::{Markup, Number, ToHtml, Words};
 use super::{Form, Shards, review_path};
 use crate::domain::{
-    Node, NodeState, Permission, PlanState, RolloutState, ShardState, Slot, SlotRange, Topology, TopologyShard,
+    Node, NodeId, NodeState, Permission, PlanState, RolloutState, ShardState, Slot, SlotRange, Topology, TopologyShard,
 };
 use crate::render::short_ids::ShortIds;
-use crate::wire::{ClusterView, DriftItem, KeySlotView, MemberRole, MemberView, NodeView, PlanItem, WhoAmI};
+use crate::wire::{
+    ClusterHealthView, ClusterView, DriftItem, KeySlotView, MemberRole, MemberView, NodeView, PlanItem, RolloutAction,
+    WhoAmI,
+};
 
 const PLANS_SHOWN: usize = 4;
 
@@ -25,11 +28,17 @@ pub enum Health {
     /// The query has not finished, or has failed for this reason.
     Unknown(String),
     Checked(Arc<[DriftItem]>),
+    /// The results of a cache cluster's health checks.
+    Probed(ClusterHealthView),
 }
 
 impl Health {
     fn drift(&self) -> &[DriftItem] {
         if let Self::Checked(drift) = self { drift } else { &[] }
+    }
+
+    fn problems(&self) -> &[String] {
+        if let Self::Probed(health) = self { &health.problems } else { &[] }
     }
 
     fn state(&self) -> &'static str {
@@ -38,6 +47,7 @@ impl Health {
             Self::Unknown(_) => "unknown",
             Self::Checked(drift) if drift.is_empty() => "healthy",
             Self::Checked(_) => "drift",
+            Self::Probed(health) => health.status.as_str(),
         }
     }
 }
@@ -47,6 +57,8 @@ pub struct ClusterSummary {
     /// Newest first.
     pub plans: Vec<PlanItem>,
     pub health: Health,
+    /// The first failed action of the active rollout, which keeps running until its other actions are done.
+    pub failed_action: Option<RolloutAction>,
 }
 
 /// An entry in a list of plans or problems.
@@ -98,6 +110,12 @@ impl Overview {
             for plan in summary.plans.iter().filter(|plan| !plan.state.is_final()) {
                 if let Some(cause) = cause {
                     items.push(Item { detail: format!("{name} · {cause}"), ..summary.item(plan) });
+                } else if let Some(error) = summary.failed_action.as_ref().and_then(|action| action.error.as_ref()) {
+                    items.push(Item {
+                        state: "action failed",
+                        detail: format!("{name} · {error}"),
+                        ..summary.item(plan)
+                    });
                 } else if plan.rollout_state.is_none_or(|state| state == RolloutState::Paused) {
                     items.push(summary.item(plan));
                 }
@@ -105,6 +123,9 @@ impl Overview {
             let (title, detail) = match (&summary.health, summary.health.drift().first()) {
                 (Health::Unknown(reason), _) => (format!("The node health of {name} is unknown"), reason.sentence()),
                 (_, Some(drift)) => (format!("Topology drift in {name}"), drift.message.sentence()),
+                (Health::Probed(health), _) if !health.problems.is_empty() => {
+                    (format!("Health checks fail in {name}"), health.problems[0].sentence())
+                }
                 _ => continue,
             };
             items.push(Item { state: summary.health.state(), title, detail, href: format!("/ui/clusters/{name}") });
@@ -113,7 +134,7 @@ impl Overview {
             let detail = ShortIds::within([item.detail.as_str()]).shorten(&item.detail);
             item.detail = detail;
         }
-        items.sort_by_key(|item| !matches!(item.state, "blocked" | "drift"));
+        items.sort_by_key(|item| !matches!(item.state, "blocked" | "action failed" | "drift" | "unhealthy"));
         items
     }
 }
@@ -123,8 +144,8 @@ impl Overview {
 pub struct ClusterPage<'a> {
     pub summary: ClusterSummary,
     pub topology: &'a Topology,
-    /// The nodes that are draining or lost. The topology has no node states.
-    pub inactive: Vec<NodeView>,
+    /// The state and health of each node, which the topology omits.
+    pub node_views: BTreeMap<NodeId, NodeView>,
     pub shards: Shards<'a>,
     pub lookup: Option<KeySlotView>,
     pub user: &'a WhoAmI,
@@ -169,8 +190,11 @@ impl<'a> ClusterPage<'a> {
                 Some(_) => Some("drift"),
                 None => matches!(health, Health::Checked(_)).then_some("healthy"),
             };
-            match self.inactive.iter().find(|other| other.id == node.id).map(|node| node.state) {
-                Some(NodeState::Lost) => vec!["lost"],
+            let view = self.node_views.get(&node.id);
+            let probed = view.and_then(|view| view.health.as_ref()).map(|health| health.status.as_str());
+            let observed = observed.or(probed);
+            match view.map(|view| view.state).filter(|state| *state != NodeState::Active) {
+                Some(NodeState::Lost) => probed.into_iter().chain(["lost"]).collect(),
                 Some(_) if shard.state == ShardState::Active => observed.into_iter().chain(["draining"]).collect(),
                 _ => observed.into_iter().collect(),
             }
@@ -188,7 +212,8 @@ impl<'a> ClusterPage<'a> {
         let mut sorted: Vec<_> = shards.iter().collect();
         sorted.sort_by_cached_key(|&shard| {
             let is_healthy = self.nodes(shard).iter().flat_map(|(_, badges)| badges).all(|badge| *badge == "healthy");
-            (!self.shards.is_selected(&shard.id), is_healthy, self.shards.order(&shard.id))
+            let is_settled = shard.state == ShardState::Active && counts.get(&shard.id).is_some_and(|slots| *slots > 0);
+            (!self.shards.is_selected(&shard.id), is_healthy, is_settled, self.shards.order(&shard.id))
         });
         let row = |shard: &'a TopologyShard| {
             let (slots, target) = (counts.get(&shard.id).copied().unwrap_or(0), target(shard));

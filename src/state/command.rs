@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::Precondition;
 use crate::domain::{
-    ActionId, Address, Cause, ClusterId, ClusterName, ClusterScope, DataLossReport, Digest, DriverKind, Host, Instant,
-    MemberId, Node, NodeId, Permission, Plan, PlanId, Policy, Principal, PrincipalName, Role, Shard, ShardId,
-    SlotRange, SlotTable, TokenId, Version, Weight, Zone, double_option,
+    ActionId, Address, Cause, ClusterId, ClusterName, ClusterScope, DataLossReport, Digest, DriverKind, HealthStatus,
+    Host, Instant, MemberId, Node, NodeId, Permission, Plan, PlanId, Policy, Principal, PrincipalName, Role, Shard,
+    ShardId, SlotRange, SlotTable, TokenId, Version, Weight, Zone, double_option,
 };
 
 /// The command version that this build writes. The behavior of a released version must never change.
@@ -171,6 +171,16 @@ pub enum Op {
         /// The action ids.
         actions: Vec<ActionId>,
     },
+    /// Like [`Self::Begin`], for moves with the same source and target that run as one driver job. They count as one
+    /// action against the concurrency limits, and finish or fail together.
+    BeginMerged {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The plan id.
+        plan: PlanId,
+        /// The action ids. The others are merged into the first.
+        actions: Vec<ActionId>,
+    },
     /// Mark a batch of actions as done or reverted.
     Finish {
         /// The cluster name.
@@ -251,6 +261,33 @@ pub enum Op {
         /// The nodes that changed.
         addresses: Vec<ObservedAddress>,
     },
+    /// Record changes in the health of cache nodes.
+    ReportHealth {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The changes.
+        reports: Vec<HealthReport>,
+    },
+    /// End the unfinished plan, discard all pending changes and fail over unhealthy cache nodes as the policy allows.
+    Eject {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The nodes to mark as lost. Empty if it is sufficient to end the rollout.
+        nodes: Vec<NodeId>,
+        /// The plan that replaces the nodes, unless they serve no slots.
+        plan: Option<Arc<Plan>>,
+    },
+    /// Propose the return of ejected nodes that have recovered.
+    Readmit {
+        /// The cluster name.
+        cluster: ClusterName,
+        /// The nodes to undrain.
+        nodes: Vec<NodeId>,
+        /// The plan that gives them slots.
+        plan: Arc<Plan>,
+        /// Whether the leader has deleted their values.
+        flushed: bool,
+    },
     /// Expire plans and idempotency keys. Submitted by the leader.
     Expire,
     /// Record a membership change. Raft's own membership entries perform the change.
@@ -303,6 +340,19 @@ pub enum Op {
         /// Allows revoking the last admin token, which locks out all administrators.
         may_be_last: bool,
     },
+}
+
+/// A new health status of a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HealthReport {
+    /// The node id.
+    pub node: NodeId,
+    /// The address that was probed.
+    pub address: Address,
+    /// The new status.
+    pub status: HealthStatus,
+    /// The error of the last probe.
+    pub error: Option<String>,
 }
 
 /// An unplanned change of a shard's primary.
@@ -527,7 +577,7 @@ impl Op {
                 SteerVerb::RollBack => "rollout.roll_back",
             },
             Self::Throttle { .. } => "rollout.throttle",
-            Self::Begin { .. } => "action.begin",
+            Self::Begin { .. } | Self::BeginMerged { .. } => "action.begin",
             Self::Finish { .. } => "action.finish",
             Self::Fail { .. } => "action.fail",
             Self::Block { .. } => "rollout.block",
@@ -537,6 +587,9 @@ impl Op {
             Self::Complete { .. } => "rollout.complete",
             Self::Observe { .. } => "cluster.observe",
             Self::ObserveAddresses { .. } => "node.observe",
+            Self::ReportHealth { .. } => "node.health",
+            Self::Eject { .. } => "node.eject",
+            Self::Readmit { .. } => "node.readmit",
             Self::Expire => "expire",
             Self::Member { change } => match change {
                 MemberChange::Add { .. } => "member.add",
@@ -567,6 +620,9 @@ impl Op {
             | Self::Settle { cluster, .. }
             | Self::CancelJoin { cluster, .. }
             | Self::NodeLeft { cluster, .. }
+            | Self::ReportHealth { cluster, .. }
+            | Self::Eject { cluster, .. }
+            | Self::Readmit { cluster, .. }
             | Self::Approve { cluster, .. }
             | Self::Reject { cluster, .. }
             | Self::Withdraw { cluster, .. }
@@ -574,6 +630,7 @@ impl Op {
             | Self::Steer { cluster, .. }
             | Self::Throttle { cluster, .. }
             | Self::Begin { cluster, .. }
+            | Self::BeginMerged { cluster, .. }
             | Self::Finish { cluster, .. }
             | Self::Fail { cluster, .. }
             | Self::SetCause { cluster, .. }
@@ -617,11 +674,16 @@ impl Op {
             | Self::Steer { .. }
             | Self::Throttle { .. } => Some(Permission::Operate),
             Self::Approve { .. } | Self::Reject { .. } => Some(Permission::Review),
-            Self::Begin { .. } | Self::Finish { .. } | Self::Fail { .. } => Some(Permission::Move),
+            Self::Begin { .. } | Self::BeginMerged { .. } | Self::Finish { .. } | Self::Fail { .. } => {
+                Some(Permission::Move)
+            }
             Self::InTerm { what, .. } => what.permission(),
             Self::Block { .. }
             | Self::SetCause { .. }
             | Self::Warn { .. }
+            | Self::ReportHealth { .. }
+            | Self::Eject { .. }
+            | Self::Readmit { .. }
             | Self::ReportDataLoss { .. }
             | Self::Complete { .. }
             | Self::Observe { .. }

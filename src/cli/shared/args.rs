@@ -6,8 +6,10 @@ use clap::{Args, ValueEnum};
 
 use crate::cli::error::CliError;
 use crate::cli::settings::duration;
-use crate::domain::{DriverKind, Invalid, Limits, Window};
-use crate::wire::{LimitsPatch, PolicyPatch, Text};
+use crate::domain::{DriverKind, FailoverMode, Invalid, Limits, ProbeKind, Window};
+use crate::wire::{HealthPolicyPatch, LimitsPatch, PolicyPatch, Text};
+
+const SERVER_LOAD: &str = "Server load (redis driver)";
 
 #[derive(Args, Clone, Debug, Default)]
 #[command(next_help_heading = "Review policy")]
@@ -27,13 +29,89 @@ pub struct PolicyArgs {
     pub auto_approve_max_slots: Option<Bound>,
     #[command(flatten)]
     pub limits: LimitArgs,
+    /// Merge moves into atomic transfers of up to this size; 0 disables merging
+    #[arg(long, value_name = "N", help_heading = SERVER_LOAD)]
+    pub max_transfer_bytes: Option<u64>,
+    /// Wait while a source or target replies more slowly than this, such as 20ms
+    #[arg(long, value_name = "DURATION|none", value_parser = millis_or_none, help_heading = SERVER_LOAD)]
+    pub max_node_latency: Option<Bound<u64>>,
+    /// Wait while a target uses a larger share of its maxmemory, or of its host's memory if that is unset
+    #[arg(long, value_name = "N|none", value_parser = number_or_none, help_heading = SERVER_LOAD)]
+    pub max_target_memory_percent: Option<Bound>,
+    /// Wait while a replica of a source or target is further behind than this
+    #[arg(long, value_name = "N|none", value_parser = parse_bound::<u64>, help_heading = SERVER_LOAD)]
+    pub max_replica_lag_bytes: Option<Bound<u64>>,
+    #[command(flatten)]
+    pub health: HealthArgs,
+}
+
+#[derive(Args, Clone, Debug, Default)]
+#[command(next_help_heading = "Health checks (flip driver)")]
+pub struct HealthArgs {
+    /// How the leader checks each node: off, tcp, redis, memcached or http
+    #[arg(long, value_name = "KIND", value_parser = variant::<ProbeKind>)]
+    pub probe: Option<ProbeKind>,
+    /// Path of the http probe
+    #[arg(long = "probe-path", value_name = "PATH")]
+    pub http_path: Option<String>,
+    /// Time between two probes of a node
+    #[arg(long = "probe-interval", value_name = "DURATION", value_parser = duration_ms)]
+    pub interval_ms: Option<u64>,
+    /// Time after which a probe fails
+    #[arg(long = "probe-timeout", value_name = "DURATION", value_parser = duration_ms)]
+    pub timeout_ms: Option<u64>,
+    /// Consecutive failed probes that make a node unhealthy
+    #[arg(long = "probe-failures", value_name = "N")]
+    pub failures: Option<u8>,
+    /// How long an unhealthy node must pass every probe; doubles with each repeated outage
+    #[arg(long = "probe-recovery", value_name = "DURATION", value_parser = duration_ms)]
+    pub recovery_ms: Option<u64>,
+    /// Response to an unhealthy primary: report, propose or automatic
+    #[arg(long, value_name = "MODE", value_parser = variant::<FailoverMode>)]
+    pub failover: Option<FailoverMode>,
+    /// Suspend failover while more than this share of the nodes is failing or lost
+    #[arg(long, value_name = "N")]
+    pub max_ejected_percent: Option<u8>,
+    /// Delete all values on an ejected node when it recovers
+    #[arg(long, value_name = "BOOL")]
+    pub flush_on_return: Option<bool>,
+}
+
+impl HealthArgs {
+    fn patch(&self) -> Option<HealthPolicyPatch> {
+        let patch = HealthPolicyPatch {
+            probe: self.probe,
+            http_path: self.http_path.clone(),
+            interval_ms: self.interval_ms,
+            timeout_ms: self.timeout_ms,
+            failures: self.failures,
+            recovery_ms: self.recovery_ms,
+            failover: self.failover,
+            max_ejected_percent: self.max_ejected_percent,
+            flush_on_return: self.flush_on_return,
+        };
+        (patch != HealthPolicyPatch::default()).then_some(patch)
+    }
+}
+
+/// Parses an enum by its name in the API.
+fn variant<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, serde_json::Error> {
+    serde_json::from_value(text.into())
 }
 
 /// A limit, or `None` to remove the limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Bound(pub Option<u32>);
+pub struct Bound<T = u32>(pub Option<T>);
 
 pub fn number_or_none(text: &str) -> Result<Bound, String> {
+    parse_bound(text)
+}
+
+fn millis_or_none(text: &str) -> Result<Bound<u64>, String> {
+    (text != "none").then(|| duration_ms(text)).transpose().map(Bound)
+}
+
+fn parse_bound<T: std::str::FromStr>(text: &str) -> Result<Bound<T>, String> {
     if text == "none" {
         return Ok(Bound(None));
     }
@@ -52,6 +130,11 @@ impl PolicyArgs {
             ttl_ms: self.ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
             auto_approve_max_slots: self.auto_approve_max_slots.map(|bound| bound.0),
             limits: limits_patch(&self.limits),
+            max_transfer_bytes: self.max_transfer_bytes,
+            max_node_latency_ms: self.max_node_latency.map(|bound| bound.0),
+            max_target_memory_percent: self.max_target_memory_percent.map(|bound| bound.0),
+            max_replica_lag_bytes: self.max_replica_lag_bytes.map(|bound| bound.0),
+            health: self.health.patch(),
         };
         if patch == PolicyPatch::default() { None } else { Some(patch) }
     }

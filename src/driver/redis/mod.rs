@@ -38,12 +38,15 @@ use self::actions::loss_check::LossCheck;
 use self::actions::roles;
 use self::throttle::ByteRateLimiter;
 use crate::domain::{
-    ActionId, ActionKind, ClusterName, DriverKind, PlanId, ShardId, Slot, SlotRange, SlotSet, Topology, TopologyShard,
+    ActionId, ActionKind, ClusterName, DriverKind, Node, NodeId, NodeRepair, PlanId, ShardId, Slot, SlotRange, SlotSet,
+    Topology, TopologyShard,
 };
-use crate::driver::{Direction, Driver, DriverError, Hint, Job, Lease, NodeAdmin, Reason};
+use crate::driver::nodes::{LeaseGuard, NodesError};
+use crate::driver::{Direction, Driver, DriverError, Hint, Job, Lease, NodeAdmin, Reason, Vitals};
 
 pub use self::config::{Access, Addresses, Credentials, MethodSetting, Network, Networks, Secret, Settings, Tls};
 pub use self::conn::connection::Connection;
+pub(super) use self::conn::connection::resolve;
 pub use self::conn::error::{ConnectionError, ErrorReply, Reply};
 pub use self::conn::pool::{ConnectionPool, PooledConnection};
 pub use self::failpoints::Failpoints;
@@ -68,8 +71,8 @@ struct PlanState {
     limiter: Arc<ByteRateLimiter>,
     /// The state of incomplete actions, keyed by action and whether it is a rollback.
     retries: BTreeMap<(ActionId, bool), RetryState>,
-    /// The evidence for each unfinished action.
-    loss_checks: BTreeMap<ActionId, Arc<LossCheck>>,
+    /// The evidence for each unfinished action, keyed by its id and its slots, which depend on the merged moves.
+    loss_checks: BTreeMap<(ActionId, Vec<SlotRange>), Arc<LossCheck>>,
 }
 
 impl Redis {
@@ -94,7 +97,8 @@ impl Redis {
                 self.move_slots(job, find_shard(from)?, find_shard(to)?, &slots_of(ranges)).await
             }
             // A repair does not change the slot table, so there is nothing to roll back.
-            ActionKind::RepairSlot { .. } if is_rollback => Ok(()),
+            ActionKind::RepairSlot { .. } | ActionKind::RepairNode { .. } if is_rollback => Ok(()),
+            ActionKind::RepairNode { node, repair } => self.repair_node(job, node, *repair).await,
             ActionKind::AssignSlots { .. } if is_rollback => Err(DriverError::Failed(Reason::new(
                 "cannot roll back a slot assignment: the previous owner no longer exists",
                 Hint::alternative("run `rollout abort`, which keeps the actions that were already rolled back"),
@@ -118,6 +122,24 @@ impl Redis {
                 roles::set_replica_of(&self.pool, job, node, find_shard(destination)?).await
             }
         }
+    }
+
+    async fn repair_node(&self, job: &Job, node: &NodeId, repair: NodeRepair) -> Result<(), DriverError> {
+        let guard = LeaseGuard { cluster: job.cluster.clone(), lease: job.lease.clone() };
+        let result = match repair {
+            NodeRepair::Meet => Err(NodesError::Refused(format!("cannot introduce node {node}"))),
+            NodeRepair::Forget => self.servers.forget_ghost(&guard, &job.topology, node).await,
+            NodeRepair::Reattach => {
+                let shard = job.topology.shards.iter().find(|shard| member_ids(shard).contains(node));
+                let shard =
+                    shard.ok_or_else(|| DriverError::Failed(format!("the cluster has no node {node}").into()))?;
+                return roles::set_replica_of(&self.pool, job, node, shard).await;
+            }
+        };
+        result.map_err(|error| match error {
+            NodesError::Refused(reason) | NodesError::Denied(reason) => DriverError::Failed(reason.into()),
+            other => DriverError::Retry(other.to_string().into()),
+        })
     }
 
     /// Moves slots between two shards and checks that their keys arrived.
@@ -189,6 +211,7 @@ impl Redis {
                 dialect,
                 limiter: self.limiter(job),
                 busy: &self.busy,
+                started_at: OnceLock::new(),
                 loss_check,
             };
             let outcome = migration.run(slots).await;
@@ -212,7 +235,7 @@ impl Redis {
     }
 
     fn loss_check(&self, job: &Job) -> Arc<LossCheck> {
-        self.with_plan(job, |state| Arc::clone(state.loss_checks.entry(job.action.id).or_default()))
+        self.with_plan(job, |state| Arc::clone(state.loss_checks.entry(loss_check_key(job)).or_default()))
     }
 
     async fn verify_keys(&self, job: &Job, owner: &TopologyShard) -> Result<(), DriverError> {
@@ -302,7 +325,7 @@ impl Driver for Redis {
         Box::pin(async move {
             let result = self.execute_action(job).await;
             if !matches!(result, Err(DriverError::Incomplete(_))) {
-                self.with_plan(job, |state| state.loss_checks.remove(&job.action.id));
+                self.with_plan(job, |state| state.loss_checks.remove(&loss_check_key(job)));
             }
             result.map_err(|error| hints::add_follow_up(job, error))
         })
@@ -310,6 +333,10 @@ impl Driver for Redis {
 
     fn nodes(&self) -> Option<&dyn NodeAdmin> {
         Some(&self.servers)
+    }
+
+    fn read_vitals<'a>(&'a self, node: &'a Node) -> BoxFuture<'a, Result<Vitals, String>> {
+        Box::pin(nodes::read_vitals(&self.pool, node))
     }
 
     fn verify_slots_closed<'a>(
@@ -320,6 +347,10 @@ impl Driver for Redis {
         Box::pin(async move { Ok(verify::slots_closed(&self.pool, topology, slots).await?) })
     }
 
+    fn find_outage<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Option<Reason>> {
+        Box::pin(verify::find_outage(&self.pool, topology))
+    }
+
     fn verify<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Result<(), DriverError>> {
         Box::pin(async move { Ok(verify::verify(&self.pool, topology).await?) })
     }
@@ -328,6 +359,10 @@ impl Driver for Redis {
 fn shard<'a>(topology: &'a Topology, id: &ShardId) -> Result<&'a TopologyShard, DriverError> {
     let found = topology.shards.iter().find(|shard| shard.id == *id);
     found.ok_or_else(|| DriverError::Failed(format!("the cluster has no shard {id}").into()))
+}
+
+fn loss_check_key(job: &Job) -> (ActionId, Vec<SlotRange>) {
+    (job.action.id, job.action.kind.ranges().to_vec())
 }
 
 fn slots_of(ranges: &[SlotRange]) -> Vec<Slot> {

@@ -117,7 +117,7 @@ pub async fn refresh_plan(
 /// Returns the proposal that replaces `plan` and keeps its options.
 pub fn refresh_proposal(cluster: &Cluster, plan: &Plan) -> Propose {
     // Statistics are not stored. If the plan needs them, planning fails and the operator must propose it again.
-    let objective = plan.body.figures.costs.map(|costs| costs.objective);
+    let objective = plan.body.figures.objective();
     let choice = Choice { objective, statistics: None };
     Propose {
         goal: plan.intent.goal,

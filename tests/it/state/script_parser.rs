@@ -140,6 +140,7 @@ fn op(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
             Op::Throttle { cluster: name(), plan: plan(), slots_per_second }
         }
         "begin" => Op::Begin { cluster: name(), plan: plan(), actions: words.actions(3) },
+        "begin-merged" => Op::BeginMerged { cluster: name(), plan: plan(), actions: words.actions(3) },
         "finish" => {
             Op::Finish { cluster: name(), plan: plan(), actions: words.actions(3), undone: words.get("undone") }
         }
@@ -190,7 +191,10 @@ fn policy(words: &Words<'_>, base: &Policy) -> Policy {
         author_may_approve: words.get("author_may_approve").unwrap_or(base.author_may_approve),
         ttl_ms: words.get("ttl").map_or(base.ttl_ms, |seconds: u64| seconds * 1000),
         auto_approve_max_slots: words.get("auto").or(base.auto_approve_max_slots),
+        health: base.health.clone(),
         limits: limits(words, &base.limits),
+        max_transfer_bytes: base.max_transfer_bytes,
+        backoff: base.backoff,
     }
 }
 

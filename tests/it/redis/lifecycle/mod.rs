@@ -3,11 +3,13 @@
 mod addresses;
 mod blocked_rollouts;
 mod compatibility;
+mod degraded;
 mod drain;
 mod drift;
 mod import;
 mod leadership;
 mod membership;
+mod pacing;
 mod pending_changes;
 mod scoped_tokens;
 mod stats;
