@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use super::{Drift, DriftKind, SurveyIndex, has_expected_id, members, new_drift};
 use crate::cluster_nodes::{Health, NodeEntry, Role, View};
-use crate::domain::{Address, Node, NodeId, Topology};
+use crate::domain::{Address, Node, NodeId, NodeState, Topology};
 use crate::driver::nodes::{NodesError, Survey};
 
 /// Returns `topology` with the likely addresses of the nodes that moved, or `None` if no node did. Survey the result
@@ -103,7 +103,11 @@ pub fn address_updates(topology: &Topology, survey: &Survey) -> Vec<Node> {
 /// Returns the reachable nodes that some peers cannot reach because of a wrong or missing address, with those peers.
 #[must_use]
 pub fn misaddressed<'a>(topology: &Topology, survey: &'a Survey) -> BTreeMap<&'a NodeId, Vec<&'a NodeId>> {
-    let members: BTreeMap<_, _> = members(topology, survey).into_iter().collect();
+    let mut members: BTreeMap<_, _> = members(topology, survey).into_iter().collect();
+    // A lost node would delete its keys on learning that its slots were reassigned.
+    for node in topology.nodes().filter(|node| node.state == NodeState::Lost) {
+        members.remove(&node.id);
+    }
     let is_stale = |entry: &NodeEntry| {
         let report = members.get(&entry.id)?;
         let (endpoints, me) = (report.facts.endpoints.as_ref()?, report.view.myself()?);

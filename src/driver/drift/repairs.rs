@@ -11,7 +11,8 @@ use crate::driver::nodes::Survey;
 #[must_use]
 pub fn node_repairs(topology: &Topology, survey: &Survey) -> BTreeSet<(NodeRepair, NodeId)> {
     let index = SurveyIndex::new(topology, survey);
-    let mut repairs = BTreeSet::new();
+    let mut repairs: BTreeSet<_> =
+        super::misaddressed(topology, survey).into_keys().map(|id| (NodeRepair::Meet, id.clone())).collect();
     for shard in &topology.shards {
         let detached = shard.replicas.iter().filter(|node| can_reattach(&index, shard, &node.id));
         repairs.extend(detached.map(|node| (NodeRepair::Reattach, node.id.clone())));

@@ -127,7 +127,7 @@ impl Redis {
     async fn repair_node(&self, job: &Job, node: &NodeId, repair: NodeRepair) -> Result<(), DriverError> {
         let guard = LeaseGuard { cluster: job.cluster.clone(), lease: job.lease.clone() };
         let result = match repair {
-            NodeRepair::Meet => Err(NodesError::Refused(format!("cannot introduce node {node}"))),
+            NodeRepair::Meet => self.servers.reconnect(&guard, &job.topology, node).await,
             NodeRepair::Forget => self.servers.forget_ghost(&guard, &job.topology, node).await,
             NodeRepair::Reattach => {
                 let shard = job.topology.shards.iter().find(|shard| member_ids(shard).contains(node));

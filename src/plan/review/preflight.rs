@@ -230,6 +230,8 @@ fn agreement(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Finding {
         };
         match fact.kind.as_str() {
             "unreachable" | "unknown-node" | "replica-elsewhere" => false,
+            // The leader reconnects all nodes during a repair, including those that moved after planning.
+            "stale-address" => !body.is_repair(),
             // Clients would never be redirected to this node, or would be redirected in a loop.
             "missing-node" | "open-at-replica" => fact.node.as_ref().is_some_and(|node| receivers.contains(node)),
             _ => fact.slots.is_empty() || !is_fixed,

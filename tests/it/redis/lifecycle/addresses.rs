@@ -100,6 +100,9 @@ async fn start_rollout(fixture: &mut Fixture, dir: &Path, flavor: Flavor, slots:
     fixture.member.set_env("SLOTKEEPER_FAILPOINT", format!("{failpoint}:hold={}", hold.display()));
     fixture.member.start();
     fixture.member.ready().await;
+    // Merged actions could move all slots at once.
+    let policy = json!({"policy": {"max_transfer_bytes": 0}});
+    fixture.member.request(reqwest::Method::PATCH, CLUSTER, Some(policy)).await.unwrap().expect(200);
     let request = json!({
         "reweight": {(fixture.cluster.servers[1].id()): 2},
         "goal": {"kind": "budget", "max_moves": slots},
