@@ -101,7 +101,7 @@ services:
       valkey-5: {condition: service_healthy}
       valkey-6: {condition: service_healthy}
 
-  # The import fails until all nodes agree on the topology.
+  # The import fails until the seed and all slot owners know each other.
   import:
     <<: *slotkeeper
     entrypoint: [bash, -ec]

@@ -17,11 +17,14 @@ const UNKNOWN_SHARD: u16 = UNASSIGNED - 1;
 /// Checks that every primary agrees with the slot table, has no open slots and reports a healthy cluster.
 pub(crate) async fn verify(pool: &ConnectionPool, topology: &Topology) -> Result<(), NodeError> {
     let mut probes = Vec::new();
+    let mut is_covered = topology.table.unassigned_count() == 0;
     for (shard, probe) in probe_topology(pool, None, topology, None, &[]).await {
         match probe {
             Ok(probe) => probes.push(probe),
             // A shard without slots may have been removed or turned into replicas.
             Err(_) if topology.table.count_of(&shard.id) == 0 => {}
+            // A repair must be able to close open slots before a plan reassigns those of a lost shard.
+            Err(_) if members(shard).all(|node| node.state == NodeState::Lost) => is_covered = false,
             Err(error) => return Err(error),
         }
     }
@@ -44,8 +47,8 @@ pub(crate) async fn verify(pool: &ConnectionPool, topology: &Topology) -> Result
                 format!("{} marks {} as failed although it is reachable", probe.node, other.node).into(),
             ));
         }
-        // With `cluster-require-full-coverage`, unassigned slots are expected to take the cluster down.
-        if topology.table.unassigned_count() > 0 {
+        // With `cluster-require-full-coverage`, unassigned or lost slots are expected to take the cluster down.
+        if !is_covered {
             continue;
         }
         let conn = pool.shared_at(None, &probe.node.host, probe.node.port).await?;

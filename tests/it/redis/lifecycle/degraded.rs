@@ -131,6 +131,24 @@ async fn dead_owner_is_adopted_and_recovers() {
     fixture.wait_for_drift(&[]).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn migration_to_a_lost_owner_is_closed_before_its_slots_are_reassigned() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut fixture = start(dir.path(), Flavor::Redis7, 3, 0).await;
+    let (member, servers) = (&fixture.member, &mut fixture.cluster.servers);
+    servers[0].query(&["SET", "hello", "world"]);
+    servers[0].query(&["CLUSTER", "SETSLOT", "866", "MIGRATING", &servers[2].id()]);
+    servers[2].kill_9();
+    for server in &servers[..2] {
+        wait_for_reply(server, &["CLUSTER", "NODES"], "master,fail ");
+    }
+    let output = run_printed(member, &import(member, &servers[0])).unwrap();
+    assert!(output.contains("open-slots"), "{output}");
+    follow(member, member.cli_ok(&["plan", "create", "--repair"]));
+    follow(member, check_output(member));
+    assert_eq!(servers[0].query(&["GET", "hello"]).text(), "world");
+}
+
 test_on!(owner_without_address_is_adopted_and_replaced: redis7, valkey);
 async fn owner_without_address_is_adopted_and_replaced(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
