@@ -179,6 +179,7 @@ kinds!(
         Steer,
         Throttle,
         Begin,
+        BeginMerged,
         Finish,
         Fail,
         Block,
