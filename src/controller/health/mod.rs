@@ -119,14 +119,14 @@ impl HealthChecker {
         Ok(())
     }
 
-    /// Ejects all unhealthy nodes of each shard whose primary has failed, so that the plan promotes none of them.
+    /// Ejects each failed primary with its replicas that are not healthy, so that the plan promotes none of those.
     fn plan_ejection(&self, caller: &Caller, cluster: &Cluster, failed: &BTreeSet<NodeId>) -> Result<Op, ControlError> {
         let base = cluster.failover_base()?;
         let is_affected = |shard: &&Shard| {
             failed.contains(&shard.primary) && (shard.state == ShardState::Active || base.table.count_of(&shard.id) > 0)
         };
         let nodes = base.shards.values().map(|shard| &shard.value).filter(is_affected).flat_map(Shard::nodes);
-        let nodes: Vec<_> = nodes.filter(|id| base.health_status(id) == HealthStatus::Unhealthy).cloned().collect();
+        let nodes: Vec<_> = nodes.filter(|id| base.health_status(id) != HealthStatus::Healthy).cloned().collect();
         let changes: Vec<_> = nodes.iter().map(|node| Change::DrainNode { node: node.clone(), lost: true }).collect();
         let plan = self.plan(caller, &base.with_changes(&changes)?, &changes, Goal::DrainOnly)?;
         Ok(Op::Eject { cluster: self.cluster.clone(), plan: plan.filter(|_| !nodes.is_empty()), nodes })

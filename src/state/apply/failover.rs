@@ -107,7 +107,10 @@ pub(super) fn eject(
     nodes: &[NodeId],
     plan: Option<&Arc<Plan>>,
 ) -> Result<Outcome, Rejection> {
-    check_status(cluster, nodes, HealthStatus::Unhealthy)?;
+    check_status(cluster, nodes, |status| status != HealthStatus::Healthy)?;
+    // An address change resets a node's health, and may have fixed the primary since it was probed.
+    let primaries: Vec<_> = nodes.iter().filter_map(|id| Some(cluster.shard_of(id)?.value.primary.clone())).collect();
+    check_status(cluster, &primaries, |status| status == HealthStatus::Unhealthy)?;
     if cluster.is_failover_suspended() {
         return Err(Rejection::conflict("failover is suspended: too many nodes are unhealthy or lost".to_owned()));
     }
@@ -154,7 +157,7 @@ pub(super) fn readmit(
     plan: &Arc<Plan>,
     flushed: bool,
 ) -> Result<Outcome, Rejection> {
-    check_status(cluster, nodes, HealthStatus::Healthy)?;
+    check_status(cluster, nodes, |status| status == HealthStatus::Healthy)?;
     if !cluster.is_idle() || !nodes.iter().all(|node| cluster.health[node].ejected) {
         return Err(Rejection::conflict("another request changed the cluster".to_owned()));
     }
@@ -172,12 +175,12 @@ pub(super) fn readmit(
     Ok(outcome)
 }
 
-fn check_status(cluster: &Cluster, nodes: &[NodeId], status: HealthStatus) -> Result<(), Rejection> {
+fn check_status(cluster: &Cluster, nodes: &[NodeId], is_expected: fn(HealthStatus) -> bool) -> Result<(), Rejection> {
     if !cluster.policy.health.is_enabled() || cluster.policy.health.failover == FailoverMode::Report {
         return Err(Rejection::conflict(format!("failover is disabled in cluster {}", cluster.name)));
     }
-    match nodes.iter().find(|node| cluster.health_status(node) != status) {
-        Some(node) => Err(Rejection::conflict(format!("node {node} is not {}", status.as_str()))),
+    match nodes.iter().find(|node| !cluster.nodes.contains_key(*node) || !is_expected(cluster.health_status(node))) {
+        Some(node) => Err(Rejection::conflict(format!("the health of node {node} has changed"))),
         None => Ok(()),
     }
 }

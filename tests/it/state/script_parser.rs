@@ -8,11 +8,12 @@ use std::sync::Arc;
 
 use slotkeeper::domain::{
     Action, ActionId, ActionKind, Base, Cause, CauseCode, Certificate, Check, CheckLevel, ClusterScope, DriverKind,
-    Goal, Host, Instant, Intent, Limits, Node, NodeState, Plan, PlanBody, PlanMetrics, Policy, Principal,
+    Goal, HealthPolicy, Host, Instant, Intent, Limits, Node, NodeState, Plan, PlanBody, PlanMetrics, Policy, Principal,
     PrincipalName, Quota, Role, Shard, ShardBounds, ShardChange, ShardId, SlotTable, Summary, Tolerance, Weight,
 };
 use slotkeeper::state::{
-    COMMAND_VERSION, Change, Cluster, Command, Failover, Idempotency, ObservedAddress, Op, Place, State, SteerVerb,
+    COMMAND_VERSION, Change, Cluster, Command, Failover, HealthReport, Idempotency, ObservedAddress, Op, Place, State,
+    SteerVerb,
 };
 
 /// A line split into positional words and `key=value` pairs.
@@ -67,7 +68,10 @@ pub fn principal(name: &str, role: Role) -> Principal {
 /// Parses a command. Every command accepts `by=NAME:ROLE[:TOKEN]`, `reason=A_B`, `key=K` and `version=N`.
 pub fn command(state: &State, line: &str, at: Instant) -> Command {
     let words = Words::of(line);
-    let system = matches!(words.word(0), "block" | "complete" | "observe" | "expire" | "left" | "cancel-join");
+    let system = matches!(
+        words.word(0),
+        "block" | "complete" | "observe" | "expire" | "left" | "cancel-join" | "health" | "eject" | "readmit"
+    );
     let by = words.get::<String>("by").map_or_else(
         || if system { Principal::system("executor") } else { principal("root", Role::Admin) },
         |by| {
@@ -172,8 +176,37 @@ fn op(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
             expires_at: words.get("expires").map(|seconds: u64| Instant(seconds * 1000)),
         },
         "revoke" => Op::RevokeToken { id: id(words.word(1)), may_be_last: !words.has("keep") },
+        _ => health_op(state, words, by, at),
+    }
+}
+
+/// `health C NODE STATUS`, `eject C NODE => P ACTION…`, `readmit C NODE [flushed] => P ACTION…`.
+fn health_op(state: &State, words: &Words<'_>, by: &Principal, at: Instant) -> Op {
+    let (cluster, node) = (id(words.word(1)), node_at(words.word(2), None, None));
+    let nodes = vec![node.id.clone()];
+    let plan = |change| {
+        let before = &state.clusters[&id::<slotkeeper::domain::ClusterName>(words.word(1))];
+        let after = before.failover_base().unwrap().with_changes(&[change]).unwrap();
+        Arc::new(parse_plan(&after, &Words::of(words.line.split_once("=>").unwrap().1), by, at))
+    };
+    match words.word(0) {
+        "health" => {
+            let (address, status) = ((&node).into(), variant(words.word(3).to_owned()));
+            Op::ReportHealth { cluster, reports: vec![HealthReport { node: node.id, address, status, error: None }] }
+        }
+        "eject" => Op::Eject { cluster, nodes, plan: Some(plan(Change::DrainNode { node: node.id, lost: true })) },
+        "readmit" => Op::Readmit {
+            cluster,
+            nodes,
+            plan: plan(Change::UndrainNode { node: node.id }),
+            flushed: words.has("flushed"),
+        },
         other => panic!("unknown command {other:?}"),
     }
+}
+
+fn variant<T: serde::de::DeserializeOwned>(name: String) -> T {
+    serde_json::from_value(name.into()).unwrap()
 }
 
 fn driver_kind(name: &str) -> DriverKind {
@@ -191,7 +224,11 @@ fn policy(words: &Words<'_>, base: &Policy) -> Policy {
         author_may_approve: words.get("author_may_approve").unwrap_or(base.author_may_approve),
         ttl_ms: words.get("ttl").map_or(base.ttl_ms, |seconds: u64| seconds * 1000),
         auto_approve_max_slots: words.get("auto").or(base.auto_approve_max_slots),
-        health: base.health.clone(),
+        health: HealthPolicy {
+            probe: words.get("probe").map_or(base.health.probe, variant),
+            failover: words.get("failover").map_or(base.health.failover, variant),
+            ..base.health.clone()
+        },
         limits: limits(words, &base.limits),
         max_transfer_bytes: base.max_transfer_bytes,
         backoff: base.backoff,
