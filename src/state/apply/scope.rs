@@ -7,7 +7,7 @@ use std::slice;
 use std::sync::Arc;
 
 use super::change::unverified_move;
-use crate::domain::{Node, Rejection};
+use crate::domain::{Node, Policy, ProbeKind, Rejection};
 use crate::state::{Change, Cluster, Op, State, Token};
 
 impl State {
@@ -39,6 +39,15 @@ impl State {
 
     /// Describes the part of `op` that would make a driver connect to servers that it has not verified.
     fn find_unverified_servers(&self, op: &Op) -> Option<&'static str> {
+        if let Op::CreateCluster { name, policy, .. } | Op::ConfigureCluster { name, policy: Some(policy), .. } = op {
+            let access = |policy: &Policy| (policy.health.probe == ProbeKind::Redis, policy.health.flush_on_return);
+            let (had_credentials, had_flush) =
+                self.clusters.get(name).map(|old| access(&old.policy)).unwrap_or_default();
+            let (credentials, flush) = access(policy);
+            if credentials && !had_credentials || flush && !had_flush {
+                return Some("enable the redis probe or flush_on_return");
+            }
+        }
         let cluster = self.clusters.get(op.cluster()?).filter(|cluster| cluster.driver.capabilities().observes_nodes);
         match (op, cluster) {
             // Other drivers accept any node without verifying it.

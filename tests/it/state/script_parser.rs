@@ -227,6 +227,7 @@ fn policy(words: &Words<'_>, base: &Policy) -> Policy {
         health: HealthPolicy {
             probe: words.get("probe").map_or(base.health.probe, variant),
             failover: words.get("failover").map_or(base.health.failover, variant),
+            flush_on_return: words.get("flush").unwrap_or(base.health.flush_on_return),
             ..base.health.clone()
         },
         limits: limits(words, &base.limits),
