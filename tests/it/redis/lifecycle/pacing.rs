@@ -170,7 +170,9 @@ async fn wait_for_backoff(fixture: &Fixture, path: &str, server: usize, text: &s
         let cli = fixture.member.cli_ok(&["rollout", "show"]).split_whitespace().collect::<Vec<_>>().join(" ");
         let html = fixture.member.get(&page).await.expect(200);
         let value = detail.split([' ', '%']).find_map(|word| word.parse().ok());
-        value.filter(|_| cli.contains(message) && html.as_str().unwrap().contains(message))
+        value.filter(|_| {
+            cli.contains(message) && html.as_str().unwrap().to_lowercase().contains(&message.to_lowercase())
+        })
     })
     .await
 }
