@@ -412,6 +412,7 @@ impl RolloutRunner {
         };
         let Err(error) = result else { return Verification::Passed };
         if self.is_rejoining() {
+            warn!(cluster = %self.cluster, %error, "verification failed after an address change; retrying");
             return Verification::RetryAfter(REJOIN_RETRY_MS);
         }
         if matches!(error, DriverError::Retry(_)) && self.verifications < retries_max {

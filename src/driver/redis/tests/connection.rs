@@ -119,3 +119,21 @@ async fn pool_replaces_broken_connections_and_closes_all_on_step_down() {
     let result = ping(Settings { networks, ..Settings::default() }, server.port).await;
     assert!(matches!(&result, Err(error @ ConnectionError::Address { .. }) if !error.is_transient()), "{result:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pool_finds_nodes_by_id_and_rejects_other_servers() {
+    let cluster = super::fixture::Cluster::start(3, 0, 0, &[]);
+    let (pool, name) = (Arc::new(ConnectionPool::new(Settings::default())), ClusterName::new("c").unwrap());
+    let mut topology = cluster.topology();
+    let (first, second) = (topology.shards[0].primary.clone(), topology.shards[1].primary.clone());
+    let outdated = Node { port: second.port, ..first.clone() };
+    pool.set_addresses(&name, &topology);
+    assert_eq!(pool.shared(&name, &outdated).await.unwrap().address(), first.to_string());
+    // A connection that was verified for one node must not pass for another.
+    pool.shared(&name, &second).await.unwrap();
+    topology.shards[0].primary = outdated;
+    pool.set_addresses(&name, &topology);
+    for error in [pool.shared(&name, &first).await.unwrap_err(), pool.exclusive(&name, &first).await.unwrap_err()] {
+        assert!(matches!(&error, ConnectionError::OtherNode { found, .. } if *found == second.id), "{error}");
+    }
+}

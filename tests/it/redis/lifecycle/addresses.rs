@@ -147,6 +147,11 @@ async fn rollout_survives_restart_of_every_server_at_a_new_address(flavor: Flavo
         wait_for_rollout(&fixture, &path, "more slots move", |rollout| rollout["progress"]["slots_done"] != done).await;
     }
     fixture.member.cli_ok(&["rollout", "throttle", "--slots-per-second", "none"]);
+    // Each step has its own deadline, because a loaded machine can take minutes for all of them.
+    for slots in (0..1024).step_by(64) {
+        let has_moved = |rollout: &Value| rollout["progress"]["slots_done"].as_u64().unwrap() > slots;
+        wait_for_rollout(&fixture, &path, "more slots move", has_moved).await;
+    }
     wait_for_state(&fixture, &path, "succeeded").await;
     assert_healthy(&fixture).await;
     assert_eq!(fixture.cluster.primaries()[1].1.slots.len(), 5461 + 1024);
