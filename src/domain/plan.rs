@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     ActionId, ClusterId, DriverKind, Fingerprint, Instant, Intent, Limits, NodeId, Placement, PlanId, PlanMetrics,
-    Principal, Shard, ShardId, ShardState, Slot, SlotRange, SlotSet, Version, Weight,
+    Principal, SLOT_COUNT, Shard, ShardId, ShardState, Slot, SlotRange, SlotSet, Version, Weight,
 };
 
 /// The cluster state from which a plan was computed.
@@ -415,6 +415,16 @@ impl PlanBody {
         !driver.capabilities().moves_data
             && kinds().any(|kind| matches!(kind, ActionKind::AssignSlots { .. }))
             && !kinds().any(|kind| matches!(kind, ActionKind::MoveSlots { .. }))
+    }
+
+    /// Whether the actions may exceed the policy's `slots_per_move`, because the plan is unpaced or creates a Redis
+    /// cluster. Each assignment there waits for a round of gossip, whatever its size.
+    #[must_use]
+    pub fn allows_large_actions(&self, driver: DriverKind) -> bool {
+        let unowned = self.actions.iter().filter(|action| action.kind.source().is_none());
+        self.is_unpaced(driver)
+            || driver.capabilities().observes_nodes
+                && unowned.map(|action| action.kind.slots()).sum::<usize>() == SLOT_COUNT
     }
 
     /// The action with this id.

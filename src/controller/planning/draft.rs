@@ -66,8 +66,7 @@ pub fn draft(
         }
         return Ok(Draft { plan: None, no_plan_reason: Some(reason) });
     }
-    if body.is_unpaced(cluster.driver) && propose.limits.is_none() {
-        // All assignments take effect together, so small actions would only enlarge the plan.
+    if body.allows_large_actions(cluster.driver) && propose.limits.is_none() {
         limits.slots_per_move = Limits::SLOTS_PER_MOVE_MAX;
         body = run_blocking(|| plan_goal(cluster, &input, propose, &limits, facts))?;
     }

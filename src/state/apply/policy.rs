@@ -6,8 +6,11 @@ use crate::state::Cluster;
 /// Checks that `plan` is at least as strict as the cluster's policy. Returns `true` if it needs no approval.
 pub(super) fn check_policy(cluster: &Cluster, plan: &Plan) -> Result<bool, Rejection> {
     let policy = &cluster.policy;
-    let slots_per_move =
-        if plan.body.is_unpaced(cluster.driver) { Limits::SLOTS_PER_MOVE_MAX } else { policy.limits.slots_per_move };
+    let slots_per_move = if plan.body.allows_large_actions(cluster.driver) {
+        Limits::SLOTS_PER_MOVE_MAX
+    } else {
+        policy.limits.slots_per_move
+    };
     check_limits(&plan.limits, &Limits { slots_per_move, ..policy.limits.clone() })?;
     let clean = plan.checks.iter().all(|check| !check.needs_ack && check.level != CheckLevel::Fail);
     let small = policy.is_small(&plan.body, cluster.driver) && !plan.checks.iter().any(|check| check.needs_ack);

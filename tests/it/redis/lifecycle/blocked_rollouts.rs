@@ -117,8 +117,9 @@ async fn blocked_rollout_names_the_dead_node_instead_of_a_symptom() {
     }
     let id = fixture.cluster.servers[0].id();
     let path = start(&fixture, json!({"reweight": {id: 0}, "goal": {"kind": "budget", "max_moves": 1}})).await;
-    eventually("the slot is open", || async { hold.exists().then_some(()) }).await;
-    let (bystander, _) = fixture.cluster.primaries().into_iter().find(|(_, line)| line.open.is_empty()).unwrap();
+    eventually("the migration is about to start", || async { hold.exists().then_some(()) }).await;
+    let rollout = fixture.member.get(&path).await.expect(200);
+    let bystander = 3 - fixture.cluster.index_of(rollout["actions"][0]["to"].as_str().unwrap());
     fixture.cluster.servers[bystander].kill_9();
     let is_down = || fixture.cluster.servers[0].query(&["CLUSTER", "INFO"]).text().contains("cluster_state:fail");
     eventually("the cluster is down", || async { is_down().then_some(()) }).await;

@@ -21,6 +21,20 @@ async fn start(dir: &Path, flavor: Flavor, primaries: usize, replicas: usize) ->
     Fixture { cluster: Cluster::start(dir, primaries, replicas, &options(flavor)), member: controller(dir, "").await }
 }
 
+/// Starts three primaries, of which the last owns only ten slots, so that reassigning them is quick.
+async fn start_with_small_shard(dir: &Path, flavor: Flavor) -> Fixture {
+    let mut fixture = start(dir, flavor, 2, 0).await;
+    fixture.cluster.add_server();
+    fixture.cluster.meet_last();
+    let small = &fixture.cluster.servers[2];
+    // The new server has the highest config epoch, so its claim wins.
+    for slot in 0..10 {
+        small.query(&["CLUSTER", "SETSLOT", &slot.to_string(), "NODE", &small.id()]);
+    }
+    fixture.cluster.wait_for_agreement();
+    fixture
+}
+
 fn import(member: &Member, seed: &Server) -> String {
     member.cli_ok(&["cluster", "import", "--seed", &seed.address().to_string()])
 }
@@ -134,7 +148,7 @@ async fn dead_owner_is_adopted_and_recovers() {
 #[tokio::test(flavor = "multi_thread")]
 async fn migration_to_a_lost_owner_is_closed_before_its_slots_are_reassigned() {
     let dir = tempfile::tempdir().unwrap();
-    let mut fixture = start(dir.path(), Flavor::Redis7, 3, 0).await;
+    let mut fixture = start_with_small_shard(dir.path(), Flavor::Redis7).await;
     let (member, servers) = (&fixture.member, &mut fixture.cluster.servers);
     servers[0].query(&["SET", "hello", "world"]);
     servers[0].query(&["CLUSTER", "SETSLOT", "866", "MIGRATING", &servers[2].id()]);
@@ -152,7 +166,7 @@ async fn migration_to_a_lost_owner_is_closed_before_its_slots_are_reassigned() {
 test_on!(owner_without_address_is_adopted_and_replaced: redis7, valkey);
 async fn owner_without_address_is_adopted_and_replaced(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
-    let mut fixture = start(dir.path(), flavor, 3, 0).await;
+    let mut fixture = start_with_small_shard(dir.path(), flavor).await;
     let servers = &mut fixture.cluster.servers;
     servers[0].query(&["SET", "hello", "world"]);
     // The server returns without its volume, and therefore with a new ID.
@@ -163,7 +177,7 @@ async fn owner_without_address_is_adopted_and_replaced(flavor: Flavor) {
         wait_for_reply(server, &["CLUSTER", "NODES"], "noaddr");
     }
     let output = import(&fixture.member, &servers[0]);
-    assert!(output.contains("5461 slots are unavailable"), "{output}");
+    assert!(output.contains("its 10 slots are unavailable"), "{output}");
     follow(&fixture.member, output);
     assert_eq!(servers[0].query(&["GET", "hello"]).text(), "world");
     fixture.wait_for_drift(&[]).await;
@@ -252,6 +266,28 @@ async fn repair_reattaches_an_empty_former_primary(flavor: Flavor) {
     fixture.cluster.wait_for_agreement();
     follow(&fixture.member, check_output(&fixture.member));
     wait_until_replicating(&fixture.cluster.servers[0], &fixture.cluster.servers[2]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn repair_keeps_the_keys_of_a_detached_replica() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = start(dir.path(), Flavor::Redis7, 1, 1).await;
+    fixture.import(0).await;
+    fixture.cluster.skip_final_check("the replica stays detached");
+    let (member, primary, replica) = (&fixture.member, &fixture.cluster.servers[0], &fixture.cluster.servers[1]);
+    replica.query(&["CLUSTER", "RESET"]);
+    replica.query(&["CLUSTER", "MEET", "127.0.0.1", &primary.port.to_string(), &primary.bus_port.to_string()]);
+    fixture.cluster.wait_for_agreement();
+    replica.query(&["CLUSTER", "SETSLOT", "866", "IMPORTING", &primary.id()]);
+    let mut connection = replica.connect().unwrap();
+    connection.call(&["ASKING"]).unwrap();
+    connection.call(&["SET", "hello", "world"]).unwrap();
+    replica.query(&["CLUSTER", "SETSLOT", "866", "STABLE"]);
+    let plan = fixture.propose(json!({"repair": true})).await;
+    fixture.approve(&plan).await;
+    let output = member.cli(&["plan", "start", plan["id"].as_str().unwrap(), "--yes", "--watch"]);
+    assert!(String::from_utf8_lossy(&output.stdout).contains("owns no slots but holds keys"), "{output:?}");
+    assert_eq!(replica.query(&["DBSIZE"]).number(), 1);
 }
 
 test_on!(one_plan_creates_a_cluster_with_replicas: redis7, redis8, valkey);
