@@ -204,6 +204,12 @@ fn check_preview(before: &State, after: &State, op: &Op) {
     if let Op::Change { cluster, changes, plan: None } = op {
         let mut preview = before.clusters[cluster].with_changes(changes).unwrap();
         preview.undo.authors.clone_from(&after.clusters[cluster].undo.authors);
+        // The preview has no clock, so the record of a rollout that a lost node aborts has other times.
+        if let Some(id) = before.clusters[cluster].active.as_ref().filter(|_| preview.active.is_none()) {
+            let (predicted, actual) = (&preview.plans[id], &after.clusters[cluster].plans[id]);
+            assert_eq!((predicted.state, &predicted.discarded), (actual.state, &actual.discarded));
+            preview.plans.insert(id.clone(), Arc::clone(actual));
+        }
         assert_eq!(preview, *after.clusters[cluster]);
     }
 }
