@@ -21,7 +21,7 @@ impl State {
         if !scope.allows_resource(op.cluster()) {
             return forbidden(op.name());
         }
-        if let Some(action) = self.find_unverified_servers(op) {
+        if let Some(action) = self.find_unverified_servers(op).filter(|_| !scope.is_all()) {
             return forbidden(action);
         }
         let (Op::Change { changes, .. } | Op::Settle { changes, .. }) = op else { return Ok(()) };
