@@ -54,6 +54,8 @@ pub(crate) struct SlotAssignment<'a> {
 
 /// The number of slots per `ADDSLOTS`. Lua can pass only a few thousand arguments.
 const ADDSLOTS_MAX: usize = 1000;
+/// The number of `SETSLOT` commands that a busy server can start within one deadline.
+const SETSLOTS_MAX: usize = 64;
 
 #[derive(Clone, Copy)]
 pub(crate) enum AssignmentKind<'a> {
@@ -417,13 +419,17 @@ impl SlotAssignment<'_> {
         if !server.hides_unowned_keys() || unchecked.is_empty() {
             return Ok(None);
         }
-        self.execute(server, unchecked.iter().map(|slot| set_slot(*slot, SetSlot::Importing(&target.id))).collect())
-            .await?;
+        for chunk in unchecked.chunks(SETSLOTS_MAX) {
+            self.execute(server, chunk.iter().map(|slot| set_slot(*slot, SetSlot::Importing(&target.id))).collect())
+                .await?;
+        }
         let conn = self.pool.shared(&self.job.cluster, &server.node).await?;
         let open = NodeProbe::fetch(&conn, &server.node, &unchecked).await?;
         let (found, empty): (Vec<Slot>, Vec<Slot>) =
             unchecked.into_iter().partition(|slot| open.slot_state(*slot).keys > 0);
-        self.execute(&open, empty.iter().map(|slot| set_slot(*slot, SetSlot::Stable)).collect()).await?;
+        for chunk in empty.chunks(SETSLOTS_MAX) {
+            self.execute(&open, chunk.iter().map(|slot| set_slot(*slot, SetSlot::Stable)).collect()).await?;
+        }
         Ok(found.first().copied())
     }
 

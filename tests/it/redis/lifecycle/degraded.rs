@@ -210,6 +210,25 @@ async fn disputed_slot_is_refused_until_the_operator_decides() {
     assert!(output.contains("open-slot: slot 7"), "{output}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn replica_replaces_an_owner_without_address() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut fixture = start(dir.path(), Flavor::Redis7, 3, 1).await;
+    fixture.cluster.servers[0].query(&["SET", "hello", "world"]);
+    fixture.cluster.wait_for_replication(0);
+    let servers = &mut fixture.cluster.servers;
+    // The wrong password keeps the replica from copying the empty server at its primary's address.
+    servers[3].query(&["CONFIG", "SET", "cluster-replica-no-failover", "yes", "masterauth", "wrong"]);
+    servers[0].kill_9();
+    std::fs::remove_file(servers[0].dir.join("nodes.conf")).unwrap();
+    servers[0].restart();
+    for server in &servers[1..] {
+        wait_for_reply(server, &["CLUSTER", "NODES"], "noaddr");
+    }
+    follow(&fixture.member, import(&fixture.member, &servers[1]));
+    assert_eq!(servers[3].query(&["GET", "hello"]).text(), "world");
+}
+
 test_on!(repair_forgets_only_dead_nodes: redis7, redis8, valkey);
 async fn repair_forgets_only_dead_nodes(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
