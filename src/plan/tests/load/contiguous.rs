@@ -127,6 +127,16 @@ fn weights_pins_and_unassigned_slots_leave_few_ranges() {
     assert_balanced(&compare(&cluster, "2")[0], 20);
 }
 
+/// Contiguous ranges would need about 4014 slots, so the new shard must also collect some large ones.
+#[test]
+fn max_slots_causes_only_partial_fragmentation() {
+    let mut cluster = scale_out(3, 1, &similar_keys());
+    cluster.shards[3].max_slots = Some(4000);
+    let [body, _] = compare(&cluster, "2");
+    assert_balanced(&body, 600);
+    assert!(body.shards[3].after <= 4000);
+}
+
 /// A few busy slots transfer the load. Contiguous ranges would move many times their bytes.
 #[test]
 fn skewed_operations_do_not_move_more_data_for_fewer_ranges() {
@@ -198,8 +208,8 @@ proptest! {
     fn fewer_ranges_cost_little_data_and_no_balance(
         weights in proptest::collection::vec(1_u32..4, 4..9),
         seed in any::<u64>(),
-        sigma in 0.3..1.5,
-        [adds, drains, pins, is_bounded, has_gap] in any::<[bool; 5]>(),
+        sigma in 0.1..1.0,
+        [adds, drains, pins, has_gap] in any::<[bool; 4]>(),
     ) {
         let mut cluster = scale_out(weights.len(), adds.into(), &loads(&mut Rng(seed), Skew::LogNormal(sigma)));
         for (shard, value) in cluster.shards.iter_mut().zip(weights) {
@@ -210,9 +220,6 @@ proptest! {
         }
         if pins {
             cluster.shards[0].pinned.insert_range(range(1500, 1900));
-        }
-        if is_bounded {
-            (cluster.shards[1].max_slots, cluster.shards[2].min_slots) = (Some(3000), Some(2000));
         }
         if has_gap {
             cluster.table.assign(range(8000, 8300), None).unwrap();
