@@ -48,7 +48,15 @@ impl State {
                 return Some("enable the redis probe or flush_on_return");
             }
         }
-        let cluster = self.clusters.get(op.cluster()?).filter(|cluster| cluster.driver.capabilities().observes_nodes);
+        let cluster = self.clusters.get(op.cluster()?);
+        // A cache server has no identity to verify, so the leader would flush whichever server the address leads to.
+        if let Op::Change { changes, .. } | Op::Settle { changes, .. } = op
+            && let Some(cluster) = cluster.filter(|cluster| cluster.policy.health.flush_on_return)
+            && changes.iter().any(|change| !new_nodes(change).is_empty() || unverified_move(cluster, change).is_some())
+        {
+            return Some("choose node addresses while flush_on_return is enabled");
+        }
+        let cluster = cluster.filter(|cluster| cluster.driver.capabilities().observes_nodes);
         match (op, cluster) {
             // Other drivers accept any node without verifying it.
             (Op::CreateCluster { driver, .. } | Op::ConfigureCluster { driver: Some(driver), .. }, None) => {

@@ -148,6 +148,23 @@ async fn scoped_admin_creates_only_its_own_clusters() {
 }
 
 #[tokio::test]
+async fn only_an_unscoped_token_chooses_servers_that_may_be_flushed() {
+    let mut fixture = Fixture::start().await;
+    fixture.swap_tokens();
+    let policy = json!({"health": {"probe": "redis", "flush_on_return": true}});
+    fixture.member.post("/v1/clusters", json!({"name": "future", "policy": policy})).await.expect(201);
+    let (nodes, host) = ("/v1/clusters/future/nodes", "127.0.0.1");
+    fixture.member.post(nodes, json!({"name": "a", "host": host, "port": 1, "propose": false})).await.expect(201);
+    for (added, changed) in [(403, 403), (201, 200)] {
+        fixture.swap_tokens();
+        let member = &fixture.member;
+        member.post(nodes, json!({"host": host, "port": 2, "propose": false})).await.expect(added);
+        member.request(Method::PATCH, &format!("{nodes}/a"), Some(json!({"port": 3}))).await.unwrap().expect(changed);
+    }
+    fixture.member.post("/v1/clusters", json!({"name": "data", "driver": "redis"})).await.expect(201);
+}
+
+#[tokio::test]
 async fn invalid_scope_creates_no_token() {
     let mut fixture = Fixture::start().await;
     fixture.swap_tokens();
