@@ -318,6 +318,12 @@ impl NodeProbe {
     }
 }
 
+/// Returns whether a server holds keys in any database, including slots that it does not own.
+pub(crate) async fn has_keys(conn: &Connection) -> Result<bool, NodeError> {
+    let info = conn.call(&command(&["INFO", "keyspace"])).await?;
+    Ok(text(&info).ok_or_else(|| conn.unexpected("INFO"))?.lines().any(|line| line.starts_with("db")))
+}
+
 /// Returns the primary and the replicas of a shard.
 pub fn members(shard: &TopologyShard) -> impl Iterator<Item = &Node> {
     std::iter::once(&shard.primary).chain(&shard.replicas)

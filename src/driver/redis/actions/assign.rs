@@ -25,7 +25,7 @@ use crate::driver::redis::keys::listing::{Listings, key_size_limit};
 use crate::driver::redis::keys::migrate::{KeyMigrator, SlotOutcome};
 use crate::driver::redis::ownership::{authorize_claim, withdraw_claim};
 use crate::driver::redis::probe::{
-    LOST_NODE_TIMEOUT, NodeError, NodeProbe, member_ids, members, probe_primary, probe_topology,
+    LOST_NODE_TIMEOUT, NodeError, NodeProbe, has_keys, member_ids, members, probe_primary, probe_topology,
 };
 use crate::driver::redis::setslot::{SetSlot, set_slot, wait_for_gossip};
 use crate::driver::redis::throttle::{BatchSizer, ByteRateLimiter};
@@ -54,8 +54,8 @@ pub(crate) struct SlotAssignment<'a> {
 
 /// The number of slots per `ADDSLOTS`. Lua can pass only a few thousand arguments.
 const ADDSLOTS_MAX: usize = 1000;
-/// The number of `SETSLOT` commands that a busy server can start within one deadline.
-const SETSLOTS_MAX: usize = 64;
+/// The number of slots per round of notifications. A longer pipeline of `SETSLOT` can stall the server.
+const NOTIFY_MAX: usize = 64;
 
 #[derive(Clone, Copy)]
 pub(crate) enum AssignmentKind<'a> {
@@ -263,7 +263,7 @@ impl SlotAssignment<'_> {
         let mut lagging = Vec::new();
         for probe in others {
             let stale = |slot: &&Slot| probe.slot_state(**slot).owner.as_ref() != Some(&target.id);
-            let stale: Vec<Slot> = slots.iter().filter(stale).copied().collect();
+            let stale: Vec<Slot> = slots.iter().filter(stale).take(NOTIFY_MAX).copied().collect();
             if !stale.is_empty() {
                 lagging.push((probe, stale));
             } else if let Some((slot, flag)) = slots.iter().find_map(|slot| Some((slot, probe.slot_state(*slot).flag?)))
@@ -419,17 +419,17 @@ impl SlotAssignment<'_> {
         if !server.hides_unowned_keys() || unchecked.is_empty() {
             return Ok(None);
         }
-        for chunk in unchecked.chunks(SETSLOTS_MAX) {
-            self.execute(server, chunk.iter().map(|slot| set_slot(*slot, SetSlot::Importing(&target.id))).collect())
-                .await?;
-        }
         let conn = self.pool.shared(&self.job.cluster, &server.node).await?;
+        // Each `SETSLOT` rewrites `nodes.conf`, which is too slow for all the slots of a new cluster.
+        if !server.imports() && !has_keys(&conn).await? {
+            return Ok(None);
+        }
+        self.execute(server, unchecked.iter().map(|slot| set_slot(*slot, SetSlot::Importing(&target.id))).collect())
+            .await?;
         let open = NodeProbe::fetch(&conn, &server.node, &unchecked).await?;
         let (found, empty): (Vec<Slot>, Vec<Slot>) =
             unchecked.into_iter().partition(|slot| open.slot_state(*slot).keys > 0);
-        for chunk in empty.chunks(SETSLOTS_MAX) {
-            self.execute(&open, chunk.iter().map(|slot| set_slot(*slot, SetSlot::Stable)).collect()).await?;
-        }
+        self.execute(&open, empty.iter().map(|slot| set_slot(*slot, SetSlot::Stable)).collect()).await?;
         Ok(found.first().copied())
     }
 

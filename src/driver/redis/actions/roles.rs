@@ -10,7 +10,9 @@ use crate::driver::nodes::missed_s;
 use crate::driver::redis::conn::pool::ConnectionPool;
 use crate::driver::redis::conn::reply::{command, field, text};
 use crate::driver::redis::nodes::link_lost_ms;
-use crate::driver::redis::probe::{NodeError, NodeProbe, member_ids, members, probe_primaries, probe_primary};
+use crate::driver::redis::probe::{
+    NodeError, NodeProbe, has_keys, member_ids, members, probe_primaries, probe_primary,
+};
 use crate::driver::redis::setslot::{SetSlot, set_slot};
 use crate::driver::redis::{deadline, hints};
 use crate::driver::{DriverError, Hint, Job, Reason};
@@ -378,8 +380,7 @@ async fn advance_replication(
 async fn prepare_demotion(pool: &ConnectionPool, job: &Job, server: &NodeProbe) -> Result<(), NodeError> {
     let node = &server.node;
     let conn = pool.shared(&job.cluster, node).await?;
-    let info = conn.call(&command(&["INFO", "keyspace"])).await?;
-    if text(&info).ok_or_else(|| conn.unexpected("INFO"))?.lines().any(|line| line.starts_with("db")) {
+    if has_keys(&conn).await? {
         let reason = format!("{node} owns no slots but holds keys; making it a replica would delete them");
         let (host, port) = (&node.host, node.port);
         let hint = format!("back up the keys that you need and run `redis-cli -h {host} -p {port} FLUSHALL`");
