@@ -1,4 +1,4 @@
-//! `dev --sample`: a fictitious cache fleet with a plan awaiting review. The `flip` driver never contacts its nodes.
+//! `dev --sample`: a fictitious cache fleet with a plan awaiting review. Probes are off, so no node is contacted.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;

@@ -50,6 +50,11 @@ pub fn draft(
     limits.validate().map_err(|invalid| Rejection::invalid("limits", &invalid))?;
     let shards: Vec<Shard> = cluster.shards.values().map(|shard| shard.value.clone()).collect();
     let lost = lost_shards(cluster);
+    // All assignments take effect together, so small actions would only enlarge the plan.
+    let large_actions = propose.limits.is_none() && may_be_unpaced(cluster, propose, &lost);
+    if large_actions {
+        limits.slots_per_move = Limits::SLOTS_PER_MOVE_MAX;
+    }
     let statistics = propose.choice.statistics.as_deref();
     check_statistics_age(statistics, now)?;
     let input = Input { table: &cluster.table, shards: &shards, lost: &lost, statistics };
@@ -108,6 +113,14 @@ pub fn draft(
     };
     check_size(&plan, cluster.nodes.len())?;
     Ok(Draft { plan: Some(plan), no_plan_reason: None })
+}
+
+/// Whether the proposal is for a cache with slots that no node serves. See [`PlanBody::is_unpaced`].
+fn may_be_unpaced(cluster: &Cluster, propose: &Propose, lost: &BTreeSet<ShardId>) -> bool {
+    !cluster.driver.capabilities().moves_data
+        && propose.reverts.is_none()
+        && !propose.repair
+        && (cluster.table.unassigned_count() > 0 || lost.iter().any(|shard| cluster.table.count_of(shard) > 0))
 }
 
 /// Rejects stale statistics, which would select the wrong slots.
