@@ -91,6 +91,20 @@ def test_first_plan_assigns_all_slots_in_one_epoch(fleet):
     assert fleet.cli("rollout", "show", plan)["progress"]["actions_total"] == 18
 
 
+def test_plan_with_a_lost_node_still_paces_its_moves(fleet):
+    fleet.start_controllers()
+    lost, kept = Node("127.0.0.1", 1), Node("127.0.0.1", 2)
+    fleet.assign(lost, kept)
+    fleet.configure("--slots-per-second=1")
+    cache = fleet.cache()
+    eventually(lambda: lost in owners(cache))
+    fleet.cli("node", "drain", lost, "--lost", "--no-propose")
+    plan = fleet.roll_out("node", "add", "127.0.0.1:3", "--weight=3")
+    eventually(lambda: lost not in owners(cache))
+    assert owners(cache).count(kept) > 7000
+    assert fleet.cli("plan", "show", plan)["limits"]["slots_per_move"] == 16
+
+
 def test_killed_node_is_ejected_and_reported(fleet):
     (dead, *others), cache = start(fleet)
     before, epoch = owners(cache), fleet.cli("cluster", "show")["epoch"]

@@ -50,7 +50,7 @@ pub fn draft(
     limits.validate().map_err(|invalid| Rejection::invalid("limits", &invalid))?;
     let shards: Vec<Shard> = cluster.shards.values().map(|shard| shard.value.clone()).collect();
     let lost = lost_shards(cluster);
-    // All assignments take effect together, so small actions would only enlarge the plan.
+    // Predict the action size, so that a failover does not wait for a second planner run.
     let large_actions = propose.limits.is_none() && may_be_unpaced(cluster, propose, &lost);
     if large_actions {
         limits.slots_per_move = Limits::SLOTS_PER_MOVE_MAX;
@@ -71,8 +71,9 @@ pub fn draft(
         }
         return Ok(Draft { plan: None, no_plan_reason: Some(reason) });
     }
-    if body.allows_large_actions(cluster.driver) && propose.limits.is_none() {
-        limits.slots_per_move = Limits::SLOTS_PER_MOVE_MAX;
+    if propose.limits.is_none() && body.allows_large_actions(cluster.driver) != large_actions {
+        limits.slots_per_move =
+            if large_actions { cluster.policy.limits.slots_per_move } else { Limits::SLOTS_PER_MOVE_MAX };
         body = run_blocking(|| plan_goal(cluster, &input, propose, &limits, facts))?;
     }
     estimate(&mut body, observations);
