@@ -1,9 +1,11 @@
-//! Probes and flushes cache servers. Every call opens a new connection, as a new client would.
+//! Probes, flushes and promotes cache servers. Every call opens a new connection, as a new client would.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
+use redis::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -13,7 +15,7 @@ use crate::domain::{HealthPolicy, Node, ProbeKind};
 const LINE_BYTES_MAX: u64 = 1024;
 const ERROR_CHARS_MAX: usize = 200;
 
-/// An unsuccessful probe or flush.
+/// An unsuccessful request to a cache server.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProbeError {
     /// The node is unreachable or did not send the expected reply.
@@ -64,7 +66,7 @@ impl Prober {
             match policy.probe {
                 ProbeKind::Off => Err(ProbeError::Inconclusive("health checks are off".to_owned())),
                 ProbeKind::Tcp => self.connect(node).await.map(drop),
-                ProbeKind::Redis => self.call_redis(node, &redis::cmd("PING")).await,
+                ProbeKind::Redis => self.call_redis(node, &redis::cmd("PING")).await.map(drop),
                 ProbeKind::Memcached => self.exchange(node, "version\r\n", &["VERSION "], "a memcached version").await,
                 ProbeKind::Http => {
                     let request =
@@ -82,10 +84,39 @@ impl Prober {
     /// Fails unless the node confirms the flush within the policy's timeout.
     pub async fn flush(&self, policy: &HealthPolicy, node: &Node) -> Result<(), ProbeError> {
         match policy.probe {
-            ProbeKind::Redis => with_timeout(policy, self.call_redis(node, redis::cmd("FLUSHALL").arg("ASYNC"))).await,
+            ProbeKind::Redis => {
+                with_timeout(policy, self.call_redis(node, redis::cmd("FLUSHALL").arg("ASYNC"))).await.map(drop)
+            }
             ProbeKind::Memcached => with_timeout(policy, self.exchange(node, "flush_all\r\n", &["OK\r\n"], "OK")).await,
             other => Err(ProbeError::Inconclusive(format!("the {} probe cannot flush a node", other.as_str()))),
         }
+    }
+
+    /// If the Redis server `node` replicates from one of `lost`, makes it replicate from `primary` instead, or from no
+    /// server if it is `primary`. Returns whether the server changed.
+    ///
+    /// # Errors
+    /// Fails if a command fails, or if `node` is `primary` and replicates from another server.
+    pub async fn redirect_replica(
+        &self,
+        policy: &HealthPolicy,
+        node: &Node,
+        primary: &Node,
+        lost: &[&Node],
+    ) -> Result<bool, ProbeError> {
+        let role = with_timeout(policy, self.call_redis(node, &redis::cmd("ROLE"))).await?;
+        // Only a replica's reply has this shape: role, host, port, link state, offset.
+        let Value::Array(fields) = role else { return Ok(false) };
+        let [_, Value::BulkString(host), Value::Int(port), ..] = fields.as_slice() else { return Ok(false) };
+        let (host, port) = (String::from_utf8_lossy(host), u16::try_from(*port).unwrap_or_default());
+        let mut command = redis::cmd("REPLICAOF");
+        match (contains_server(policy, lost, &host, port).await?, node.id == primary.id) {
+            (true, true) => command.arg("NO").arg("ONE"),
+            (true, false) => command.arg(primary.host.as_str()).arg(primary.port),
+            (false, true) => return Err(ProbeError::Failed("it replicates from a server that is not lost".to_owned())),
+            (false, false) => return Ok(false),
+        };
+        with_timeout(policy, self.call_redis(node, &command)).await.map(|_| true)
     }
 
     async fn connect(&self, node: &Node) -> Result<TcpStream, ProbeError> {
@@ -107,19 +138,47 @@ impl Prober {
         }
     }
 
-    async fn call_redis(&self, node: &Node, command: &redis::Cmd) -> Result<(), ProbeError> {
+    async fn call_redis(&self, node: &Node, command: &redis::Cmd) -> Result<Value, ProbeError> {
         let (_term, term_ended) = watch::channel(false);
         let (credentials, _) = self.0.access(&node.host, node.port);
         let connection = Box::pin(Connection::dial(&self.0, credentials, (&node.host, node.port), term_ended)).await?;
-        connection.call(command).await?;
-        Ok(())
+        Ok(connection.call(command).await?)
     }
 }
 
-async fn with_timeout(
+/// Whether one of `nodes` is the server at `host` and `port`. A name that does not resolve matches only itself.
+///
+/// # Errors
+/// Fails if a name lookup exceeds the policy's timeout.
+pub async fn contains_server(
     policy: &HealthPolicy,
-    call: impl Future<Output = Result<(), ProbeError>>,
-) -> Result<(), ProbeError> {
+    nodes: &[&Node],
+    host: &str,
+    port: u16,
+) -> Result<bool, ProbeError> {
+    let hosts: Vec<_> = nodes.iter().filter(|node| node.port == port).map(|node| node.host.as_str()).collect();
+    if hosts.contains(&host) {
+        return Ok(true);
+    }
+    let ips = lookup_ips(policy, host).await?;
+    for other in hosts {
+        if lookup_ips(policy, other).await?.iter().any(|ip| ips.contains(ip)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+async fn lookup_ips(policy: &HealthPolicy, host: &str) -> Result<Vec<IpAddr>, ProbeError> {
+    let result = timeout(Duration::from_millis(policy.timeout_ms), lookup_host((host, 0_u16))).await;
+    let addresses = result.map_err(|_| ProbeError::Failed(format!("the lookup of {host} timed out")))?;
+    Ok(addresses.into_iter().flatten().map(|address| address.ip().to_canonical()).collect())
+}
+
+async fn with_timeout<T>(
+    policy: &HealthPolicy,
+    call: impl Future<Output = Result<T, ProbeError>>,
+) -> Result<T, ProbeError> {
     let result = timeout(Duration::from_millis(policy.timeout_ms), call).await;
     result.unwrap_or_else(|_| Err(ProbeError::Failed(format!("no reply within {} ms", policy.timeout_ms))))
 }

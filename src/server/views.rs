@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use crate::controller::{AuditRecord, Cluster, Member, Membership, PlanRecord, Receipt, Status, Token, Versioned};
 use crate::domain::{
-    ClusterName, HealthStatus, Instant, Moving, Node, NodeId, Rollout, RolloutState, Shard, ShardId, Slot, SlotRange,
-    Version, opens_at,
+    ClusterName, HealthStatus, Instant, Moving, Node, NodeId, NodeState, Rollout, RolloutState, Shard, ShardId, Slot,
+    SlotRange, Version, opens_at,
 };
 use crate::wire::plan::{ApprovalView, EndedView, FreshnessView, PlanStatus};
 use crate::wire::{
@@ -49,8 +49,8 @@ fn cluster_health(cluster: &Cluster) -> ClusterHealthView {
     let (mut problems, failover_suspended) = (Vec::new(), cluster.is_failover_suspended());
     if failover_suspended {
         problems.push(format!(
-            "failover is suspended: more than {}% of the nodes are unhealthy or lost; check the leader's network and \
-             remove the lost nodes",
+            "failover is suspended: more than {}% of the nodes are unhealthy or lost; check the leader's network, \
+             and return or remove the lost nodes",
             cluster.policy.health.max_ejected_percent
         ));
     }
@@ -59,6 +59,14 @@ fn cluster_health(cluster: &Cluster) -> ClusterHealthView {
         let state = if *status == HealthStatus::Unhealthy { "is unhealthy" } else { "has unknown health" };
         problems.push(format!("node {} {state}: {error}", cluster.nodes[*id].value));
     }
+    let recovered = cluster
+        .nodes
+        .values()
+        .map(|node| &node.value)
+        .filter(|node| node.state == NodeState::Lost && cluster.health_status(&node.id) == HealthStatus::Healthy);
+    problems.extend(recovered.take(NODES_SHOWN.saturating_sub(nodes.len())).map(|node| {
+        format!("node {node} is healthy but still lost, and counts against the ejection limit; return or remove it")
+    }));
     let status = nodes.first().map_or(HealthStatus::Healthy, |(_, status)| *status);
     ClusterHealthView { status, failover_suspended, problems }
 }

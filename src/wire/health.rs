@@ -106,7 +106,7 @@ pub struct ClusterHealthView {
     pub status: HealthStatus,
     /// Whether `max_ejected_percent` prevents a failover.
     pub failover_suspended: bool,
-    /// Messages about suspended failover and up to ten nodes that are not healthy.
+    /// Messages about suspended failover and up to ten nodes that are lost or not healthy.
     pub problems: Vec<String>,
 }
 

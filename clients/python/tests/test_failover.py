@@ -208,6 +208,69 @@ def test_node_with_old_values_returns_after_a_flush_or_an_acknowledgement(fleet,
     assert server.get(KEY) == (None if flush else b"old")
 
 
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+def test_server_that_another_node_uses_is_not_flushed(fleet, host):
+    (node, *_), cache = start(fleet, "--flush-on-return=true")
+    fleet.configure("--probe-recovery=10m")
+    fleet.servers[node].kill()
+    eventually(lambda: node not in owners(cache))
+    restart(fleet, node)
+    fleet.cli("cluster", "create", "other", "--driver=flip")
+    fleet.cli("node", "add", f"{host}:{node.port}", "--cluster=other")
+    with connect(node) as server:
+        server.set(KEY, b"other")
+        fleet.configure("--probe-recovery=200ms")
+        eventually(lambda: len(plans(fleet)) == 2)
+        assert (server.get(KEY), plans(fleet)[0]["state"]) == (b"other", "proposed")
+
+
+def add_redis_replica(fleet, primary, source):
+    """Adds a node to the shard of `primary`. Its server replicates from `source`."""
+    replica = fleet.start_server("redis")
+    server = fleet.enter_context(connect(replica, "redis"))
+    server.replicaof(*source)
+    fleet.cli("node", "add", replica, "--replica-of", primary)
+    wait_for_status(fleet, "healthy", replica)
+    return replica, server
+
+
+def test_promoted_redis_replica_accepts_writes_and_feeds_the_other_replica(fleet):
+    (primary, *_), cache = start(fleet, kind="redis")
+    servers = dict(add_redis_replica(fleet, primary, (host, primary.port)) for host in ("127.0.0.1", "localhost"))
+    fleet.servers[primary].kill()
+    eventually(lambda: cache.route(KEY) in servers)
+    promoted = servers[cache.route(KEY)]
+    eventually(lambda: promoted.info("replication")["role"] == "master")
+    promoted.set(KEY, b"new")
+    eventually(lambda: all(server.info("keyspace") for server in servers.values()))
+
+
+def test_promoted_replica_of_another_server_is_reported_and_not_changed(fleet):
+    (primary, *_), _ = start(fleet, kind="redis")
+    replica, server = add_redis_replica(fleet, primary, ("127.0.0.1", 1))
+    fleet.servers[primary].kill()
+    wait_for_status(fleet, "unknown", replica)
+    assert "REPLICAOF" in health(fleet, replica)["error"]
+    assert server.info("replication")["master_port"] == 1
+    server.replicaof("NO", "ONE")
+    wait_for_status(fleet, "healthy", replica)
+
+
+def test_ejected_replica_is_reported_and_cannot_return_unnoticed(fleet):
+    (primary, *_), cache = start(fleet, kind="redis")
+    replica, _ = add_redis_replica(fleet, primary, primary)
+    fleet.servers[primary].kill()
+    eventually(lambda: cache.route(KEY) == replica)
+    restart(fleet, primary)
+    wait_for_status(fleet, "healthy", primary)
+    assert f"{primary} is healthy but still lost" in fleet.cli("cluster", "show")["health"]["problems"][0]
+    with pytest.raises(CommandError, match="flush or resynchronize"):
+        fleet.cli("node", "undrain", primary)
+    fleet.cli("node", "remove", primary)
+    fleet.cli("node", "add", primary, "--replica-of", replica)
+    eventually(lambda: not fleet.cli("cluster", "show")["health"]["problems"])
+
+
 def test_probe_kinds_and_address_restrictions(fleet):
     fleet.start_controllers()
     web, controller = Node("127.0.0.1", free_port()), Node("127.0.0.1", int(fleet.urls[0].rsplit(":")[2]))

@@ -2,7 +2,7 @@
 
 mod tracker;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,9 +14,10 @@ use self::tracker::HealthTracker;
 use super::planning::draft::draft;
 use super::{Caller, Change, Choice, Cluster, ControlError, Controller, Op, Propose};
 use crate::domain::{
-    ClusterName, FailoverMode, Goal, HealthStatus, Node, NodeId, NodeState, Plan, Role, Shard, ShardState, Tolerance,
+    ClusterName, FailoverMode, Goal, HealthStatus, Node, NodeId, NodeState, Plan, ProbeKind, Role, Shard, ShardState,
+    Tolerance,
 };
-use crate::driver::health::{ProbeError, Prober};
+use crate::driver::health::{ProbeError, Prober, contains_server};
 use crate::state::{PendingChange, UndoLog};
 
 /// Maximum concurrent probes per cluster, and status changes per log entry.
@@ -43,12 +44,14 @@ impl HealthChecker {
     /// Probes the nodes until the cluster is deleted or the future is dropped.
     pub async fn run(mut self) {
         let (started, mut last_error) = (Instant::now(), None);
+        let mut replication_errors = BTreeMap::<NodeId, ProbeError>::new();
         while let Ok(cluster) = self.controller.cluster(&self.cluster) {
-            let (policy, prober) = (&cluster.policy.health, &self.prober);
+            let (policy, prober, errors) = (&cluster.policy.health, &self.prober, &replication_errors);
             let next_round = Instant::now() + Duration::from_millis(policy.interval_ms);
             let nodes: Vec<Node> = cluster.nodes.values().map(|node| node.value.clone()).collect();
             let probe = |node: Node| async move {
                 let result = prober.probe(policy, &node).await;
+                let result = result.and_then(|()| errors.get(&node.id).cloned().map_or(Ok(()), Err));
                 (node, result)
             };
             let results = stream::iter(nodes).map(probe).buffer_unordered(BATCH_SIZE).collect().await;
@@ -58,6 +61,7 @@ impl HealthChecker {
                 warn!(cluster = %self.cluster, error = message, "could not act on node health; retrying");
             }
             last_error = error;
+            replication_errors = Box::pin(self.redirect_replicas()).await.unwrap_or_default();
             sleep_until(next_round).await;
         }
     }
@@ -132,6 +136,48 @@ impl HealthChecker {
         Ok(Op::Eject { cluster: self.cluster.clone(), plan: plan.filter(|_| !nodes.is_empty()), nodes })
     }
 
+    /// Applies promotions to Redis servers that still replicate from a lost node of their shard, because such a server
+    /// rejects writes and deletes. Runs after every round, so that a new leader completes the work. Returns the errors
+    /// to report as node health.
+    async fn redirect_replicas(&self) -> Result<BTreeMap<NodeId, ProbeError>, ControlError> {
+        let cluster = self.controller.cluster(&self.cluster)?;
+        let (policy, mut errors) = (&cluster.policy.health, BTreeMap::new());
+        if policy.probe != ProbeKind::Redis || policy.failover == FailoverMode::Report {
+            return Ok(errors);
+        }
+        let shards: Vec<&Shard> = cluster.shards.values().map(|shard| &shard.value).collect();
+        for shard in shards {
+            let (lost, remaining): (Vec<&Node>, Vec<&Node>) = shard
+                .nodes()
+                .filter(|id| !cluster.undo.added.contains_key(*id))
+                .map(|id| &cluster.nodes[id].value)
+                .partition(|node| node.state == NodeState::Lost);
+            let primary = &cluster.nodes[&shard.primary].value;
+            if lost.is_empty() || !remaining.contains(&primary) || self.tracker.failures(primary) > 0 {
+                continue;
+            }
+            // A deposed leader must not apply an old promotion.
+            self.controller.linearize().await?;
+            if self.controller.cluster(&self.cluster)?.shard_of(&primary.id).map(|new| &new.value) != Some(shard) {
+                continue;
+            }
+            for node in remaining {
+                if self.tracker.failures(node) > 0 {
+                    continue;
+                }
+                match self.prober.redirect_replica(policy, node, primary, &lost).await {
+                    Ok(true) => info!(cluster = %self.cluster, %node, %primary, "changed the replication source"),
+                    Ok(false) => {}
+                    Err(error) => {
+                        let message = format!("could not complete the failover; run `REPLICAOF` on it: {error}");
+                        errors.insert(node.id.clone(), ProbeError::Inconclusive(message));
+                    }
+                }
+            }
+        }
+        Ok(errors)
+    }
+
     /// Proposes the return of recovered nodes. Skips shards with replicas, where a flush could be replicated.
     async fn readmit(&self, cluster: &Cluster) -> Result<(), ControlError> {
         let can_return = |shard: &&Shard| {
@@ -151,18 +197,39 @@ impl HealthChecker {
         let changes: Vec<_> = nodes.iter().map(|node| Change::UndrainNode { node: node.clone() }).collect();
         let (mut after, goal) = (cluster.with_changes(&changes)?, Goal::Balance { tolerance: Tolerance(0) });
         let Some(mut plan) = self.plan(&caller, &after, &changes, goal)? else { return Ok(()) };
+        let may_flush = cluster.policy.health.flush_on_return && self.are_exclusive(cluster, &nodes).await;
         // A deposed leader must not flush a node that serves slots again.
         self.controller.linearize().await?;
         if self.controller.cluster(&self.cluster)?.version() != cluster.version() {
             return Ok(());
         }
-        let flushed = cluster.policy.health.flush_on_return && self.flush(cluster, &nodes).await;
+        let flushed = may_flush && self.flush(cluster, &nodes).await;
         if flushed {
             // The `stale-cache` check finds returning nodes in the undo log.
             after.undo = UndoLog::default();
             plan = self.plan(&caller, &after, &changes, goal)?.unwrap_or(plan);
         }
         self.submit(&caller, Op::Readmit { cluster: self.cluster.clone(), nodes, plan, flushed }).await
+    }
+
+    /// Whether no other node of any cluster uses these nodes' servers. An address may be reused during an outage.
+    async fn are_exclusive(&self, cluster: &Cluster, nodes: &[NodeId]) -> bool {
+        let clusters = self.controller.clusters();
+        for id in nodes {
+            let (node, mut others) = (&cluster.nodes[id].value, Vec::new());
+            for owner in &clusters {
+                let members = owner.nodes.values().map(|other| &other.value);
+                others.extend(members.filter(|other| owner.id != cluster.id || other.id != *id));
+            }
+            let error = match contains_server(&cluster.policy.health, &others, node.host.as_str(), node.port).await {
+                Ok(false) => continue,
+                Ok(true) => "another node uses the same server".to_owned(),
+                Err(error) => error.to_string(),
+            };
+            warn!(cluster = %self.cluster, node = %id, error, "did not flush node; its return needs a review");
+            return false;
+        }
+        true
     }
 
     async fn flush(&self, cluster: &Cluster, nodes: &[NodeId]) -> bool {

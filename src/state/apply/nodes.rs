@@ -100,6 +100,17 @@ pub(super) fn drain(cluster: &mut Cluster, id: &NodeId, lost: bool, log: &mut Ch
 }
 
 pub(super) fn undrain(cluster: &mut Cluster, id: &NodeId, log: &mut ChangeLog) -> Result<(), Rejection> {
+    // A replica returns without a plan, so no `stale-cache` check would precede its next promotion.
+    if cluster.health.get(id).is_some_and(|health| health.ejected)
+        && let Some(shard) = cluster.shard_of(id).map(|shard| &shard.value)
+        && cluster.nodes[&shard.primary].value.state != NodeState::Lost
+    {
+        return Err(Rejection::conflict(format!(
+            "replica {id} may still cache values from before its outage: flush or resynchronize it, then run \
+             `node remove {id}` and `node add {} --replica-of {}`",
+            cluster.nodes[id].value, shard.id
+        )));
+    }
     let revision = set_state(cluster, id, NodeState::Active)?;
     let shard = sync_shard_state(cluster, id);
     log.audit.push(AuditEvent::NodeStateChanged {
