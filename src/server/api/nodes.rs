@@ -12,7 +12,7 @@ use super::clusters::RemovalQuery;
 use super::node_spec::InspectedNodes;
 use super::review::refresh_proposal;
 use super::{ClusterPath, ConditionalHeaders, ListQuery, NodePath, ReadQuery, missing_resource, node_id, with_etag};
-use crate::controller::{Caller, Change, ChangeResult, Choice, Propose, Resource};
+use crate::controller::{Caller, Change, ChangeResult, Choice, Op, Propose, Resource};
 use crate::domain::{ClusterName, Goal, NodeId, Rejection, Tolerance};
 use crate::server::error::ApiError;
 use crate::server::extract::pagination::page;
@@ -186,11 +186,18 @@ pub async fn remove_node(
     let after = &changed.cluster;
     if let Some(open) = after.open_plan().filter(|open| open.changes_node(&node) && !after.nodes.contains_key(&node)) {
         // This is a second commit, because the server has left and a planning error must not undo its removal.
-        let (old, propose) = (&open.plan.id, Some(refresh_proposal(after, &open.plan)));
-        let caller = Caller { idempotency: None, ..caller };
-        notes.extend(match app.controller.change(&caller, &cluster, Vec::new(), propose, false).await {
-            Ok(new) => new.plan.map(|new| format!("plan {} supersedes {old} and has its other changes", new.plan.id)),
-            Err(error) => Some(format!("could not refresh plan {old}: {error}; run `plan create`")),
+        let (old, caller) = (&open.plan.id, Caller { idempotency: None, ..caller });
+        let result = if after.undo.is_empty() {
+            let op = Op::Withdraw { cluster: cluster.clone(), plan: old.clone() };
+            app.controller.submit(&caller, op).await.map(|_| None)
+        } else {
+            let propose = Some(refresh_proposal(after, &open.plan));
+            app.controller.change(&caller, &cluster, Vec::new(), propose, false).await.map(|new| new.plan)
+        };
+        notes.push(match result {
+            Ok(Some(new)) => format!("plan {} supersedes {old} and has its other changes", new.plan.id),
+            Ok(None) => format!("plan {old} is no longer needed"),
+            Err(error) => format!("could not update plan {old}: {error}; run `plan refresh` or `plan withdraw`"),
         });
     }
     let version = changed.version;

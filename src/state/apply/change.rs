@@ -73,10 +73,6 @@ pub(super) fn change(
     };
     outcome.audit.extend(log.audit);
     outcome.receipt = Receipt { revision: log.revision, node: log.node, shard: log.shard, ..outcome.receipt };
-    // Removing a node can remove the last change of the open plan.
-    if cluster.nodes.len() < before.nodes.len() && cluster.undo.is_empty() && !before.undo.is_empty() {
-        return withdraw_stale_plan(cluster, context, outcome);
-    }
     Ok(outcome)
 }
 
@@ -100,15 +96,6 @@ pub(super) fn settle(
         outcome.audit.push(AuditEvent::ChangesSettled);
     }
     cluster.undo = UndoLog::default();
-    withdraw_stale_plan(cluster, context, outcome)
-}
-
-/// Withdraws the open plan if it is stale. No change may be pending, because the withdrawal would discard it.
-fn withdraw_stale_plan(
-    cluster: &mut Cluster,
-    context: &Context<'_>,
-    mut outcome: Outcome,
-) -> Result<Outcome, Rejection> {
     if let Some(open) = cluster.open_plan().filter(|open| !cluster.stale_reasons(&open.plan).is_empty()) {
         let plan = open.plan.id.clone();
         let context = Context { reason: Some("a later change made the plan unnecessary"), ..*context };

@@ -70,16 +70,7 @@ pub fn command(state: &State, line: &str, at: Instant) -> Command {
     let words = Words::of(line);
     let system = matches!(
         words.word(0),
-        "block"
-            | "complete"
-            | "observe"
-            | "expire"
-            | "left"
-            | "cancel-join"
-            | "addresses"
-            | "health"
-            | "eject"
-            | "readmit"
+        "block" | "complete" | "observe" | "expire" | "left" | "cancel-join" | "health" | "eject" | "readmit"
     );
     let by = words.get::<String>("by").map_or_else(
         || if system { Principal::system("executor") } else { principal("root", Role::Admin) },
