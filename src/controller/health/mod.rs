@@ -145,11 +145,15 @@ impl HealthChecker {
         if policy.probe != ProbeKind::Redis || policy.failover == FailoverMode::Report {
             return Ok(errors);
         }
+        let pending = cluster.pending_changes();
+        let is_under_review = |id: &NodeId| {
+            pending.iter().any(|change| matches!(change, PendingChange::AddNode { node, .. } if node == id))
+        };
         let shards: Vec<&Shard> = cluster.shards.values().map(|shard| &shard.value).collect();
         for shard in shards {
             let (lost, remaining): (Vec<&Node>, Vec<&Node>) = shard
                 .nodes()
-                .filter(|id| !cluster.undo.added.contains_key(*id))
+                .filter(|id| !is_under_review(id))
                 .map(|id| &cluster.nodes[id].value)
                 .partition(|node| node.state == NodeState::Lost);
             let primary = &cluster.nodes[&shard.primary].value;
