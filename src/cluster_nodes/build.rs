@@ -38,7 +38,19 @@ pub(super) fn adopt(
     if let Some((line, open)) = open.min_by_key(|(number, _)| *number) {
         return Err(ParseError::OpenSlot { line, slot: open.slot.get(), reason: open.flag.to_string() });
     }
-    let shards = shards(&members);
+    let mut shards = shards(&members);
+    // A dead primary without slots has usually been replaced by its replica, so it must not count as a new shard.
+    for shard in &mut shards {
+        let (id, line) = (&shard.primary, members[&shard.primary].line);
+        let is_reporter = |view: &&View| view.myself().is_some_and(|me| me.id == *id);
+        if line.ranges.is_empty() && !line.myself && running.is_some_and(|others| !others.iter().any(is_reporter)) {
+            notes.push(format!(
+                "primary {id} is unreachable and owns no slots: imported with max_slots 0; if it is a new shard, run \
+                 `shard set {id} --max-slots none` when it recovers"
+            ));
+            shard.max_slots = Some(0);
+        }
+    }
     if shards.is_empty() {
         return Err(malformed(0, "there is no primary to import"));
     }

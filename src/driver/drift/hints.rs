@@ -28,7 +28,8 @@ pub const RESET: &str = "if the node was reset, add it back with CLUSTER MEET, t
 pub const REATTACH: &str = "run `plan create --repair`, which makes the node a replica of its shard again";
 
 /// For a dead node outside the topology.
-pub const FORGET: &str = "run `plan create --repair`, which makes all nodes forget it";
+pub const FORGET: &str = "if the node is permanently lost, run `plan create --repair`, which makes all nodes forget \
+    it; otherwise start it first, because a forgotten node cannot take over from its primary";
 
 /// For the slots of a lost shard.
 pub const REASSIGN: &str = "run `plan create`, which assigns the slots to other shards without their keys";

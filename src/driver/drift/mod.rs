@@ -105,11 +105,15 @@ pub fn drift(topology: &Topology, survey: &Survey, expected_changes: &ExpectedCh
             drift.hint = drift.hint.replace(hints::NODE, &index.name(node)).into();
         }
     }
-    // Unavailable slots come first.
-    let is_available = |drift: &Drift| drift.slots.is_empty() || !is_node_absent(drift.kind);
-    found.sort_by(|a, b| {
-        (is_available(a), a.kind, &a.shard, &a.node).cmp(&(is_available(b), b.kind, &b.shard, &b.node))
-    });
+    // An absent node comes first if its slots are unavailable, or if it is the primary of an empty shard. No failover
+    // replaces such a primary, and no repair can start without it.
+    let empty_shards = topology.shards.iter().filter(|shard| topology.table.count_of(&shard.id) == 0);
+    let empty_primaries: BTreeSet<&NodeId> = empty_shards.map(|shard| &shard.primary.id).collect();
+    let can_wait = |drift: &Drift| {
+        !is_node_absent(drift.kind)
+            || drift.slots.is_empty() && drift.node.as_ref().is_none_or(|node| !empty_primaries.contains(node))
+    };
+    found.sort_by(|a, b| (can_wait(a), a.kind, &a.shard, &a.node).cmp(&(can_wait(b), b.kind, &b.shard, &b.node)));
     found
 }
 

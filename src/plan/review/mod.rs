@@ -350,11 +350,12 @@ fn one_way(review: &ReviewInput<'_>) -> Option<Finding> {
     if !review.driver.capabilities().observes_nodes {
         return None;
     }
-    let (mut assigned, mut repaired) = (0, 0);
+    let (mut assigned, mut repaired, mut nodes) = (0, 0, 0);
     for action in &review.body.actions {
         match &action.kind {
             ActionKind::AssignSlots { .. } => assigned += action.kind.slots(),
             ActionKind::RepairSlot { .. } => repaired += 1,
+            ActionKind::RepairNode { .. } => nodes += 1,
             _ => {}
         }
     }
@@ -363,6 +364,7 @@ fn one_way(review: &ReviewInput<'_>) -> Option<Finding> {
         .iter()
         .filter(|(slots, _)| *slots > 0)
         .map(|(slots, how)| format!("{} {how}", inflect(slots, "slot is", "slots are")))
+        .chain((nodes > 0).then(|| format!("{} repaired", inflect(nodes, "node is", "nodes are"))))
         .collect();
     let text = format!("{}: a rollback does not undo that", parts.join(", and "));
     (!parts.is_empty()).then(|| Finding::warn("one-way", text))

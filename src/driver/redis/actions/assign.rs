@@ -708,6 +708,11 @@ impl SlotAssignment<'_> {
             self.execute(to, vec![set_slot(slot, SetSlot::Stable)]).await?;
         }
         resolve_in_doubt(self.pool, self.job, from, to, &[slot]).await?;
+        if !owns && to.owns(slot) && reported_owner.as_ref() != Some(&to.id) {
+            // An importing node misses the owner's failover, and rejects `MIGRATE` while it names a failed owner.
+            let states = [SetSlot::Node(&to.id), SetSlot::Importing(&to.id)];
+            return self.execute(from, states.map(|state| set_slot(slot, state)).into()).await;
+        }
         let state = if owns {
             SetSlot::Migrating(&to.id)
         } else {

@@ -5,7 +5,7 @@ use futures::stream;
 
 use super::{CONCURRENCY, Servers};
 use crate::cluster_nodes::{self, Role, View};
-use crate::domain::{Address, NodeId, ServerVersion};
+use crate::domain::{Address, NodeId, ServerVersion, inflect};
 use crate::driver::nodes::{Discovery, Durability, Facts, NodesError};
 
 struct NodeStatus {
@@ -109,6 +109,6 @@ fn operator_notes(statuses: &[NodeStatus]) -> Vec<String> {
         statuses.iter().map(|t| format!("{} {}", t.facts.server, t.facts.version)).collect();
     versions.sort();
     versions.dedup();
-    notes.push(format!("{} primaries run {}", statuses.len(), versions.join(", ")));
+    notes.push(format!("{} {}", inflect(statuses.len(), "primary runs", "primaries run"), versions.join(", ")));
     notes
 }

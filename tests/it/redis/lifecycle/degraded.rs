@@ -163,6 +163,40 @@ async fn migration_to_a_lost_owner_is_closed_before_its_slots_are_reassigned() {
     assert_eq!(servers[0].query(&["GET", "hello"]).text(), "world");
 }
 
+test_on!(reshard_whose_source_failed_over_is_repaired: redis7, redis8);
+/// Valkey is left out because it updates open slots after a failover.
+async fn reshard_whose_source_failed_over_is_repaired(flavor: Flavor) {
+    let dir = tempfile::tempdir().unwrap();
+    let mut fixture = start(dir.path(), flavor, 3, 1).await;
+    let (source, target) = (&fixture.cluster.servers[0], &fixture.cluster.servers[1]);
+    source.query(&["MSET", "{hello}moved", "1", "{hello}left", "2"]);
+    target.query(&["CLUSTER", "SETSLOT", "866", "IMPORTING", &source.id()]);
+    source.query(&["CLUSTER", "SETSLOT", "866", "MIGRATING", &target.id()]);
+    source.query(&["MIGRATE", "127.0.0.1", &target.port.to_string(), "{hello}moved", "0", "30000"]);
+    fixture.cluster.wait_for_replication(0);
+    let (member, servers) = (&fixture.member, &mut fixture.cluster.servers);
+    servers[0].kill_9();
+    servers[3].query(&["CLUSTER", "FAILOVER", "TAKEOVER"]);
+    for (index, server) in servers.iter().enumerate().skip(1) {
+        // The importing node keeps the dead source as the owner of the open slot.
+        let slots = if index == 1 { " 866" } else { "connected" };
+        until("the failover is known", || {
+            let text = server.query(&["CLUSTER", "NODES"]).text();
+            let is_known = text.lines().any(|line| line.contains("master,fail ") && line.ends_with(slots));
+            if is_known { Ok(()) } else { Err(text) }
+        });
+    }
+
+    let output = import(member, &servers[3]);
+    let rebalance = member.post(&format!("{CLUSTER}/plans"), json!({})).await.expect(200);
+    assert!(rebalance["plan"].is_null(), "the former primary is not a new shard: {rebalance}");
+    let output = run_printed(member, &output).unwrap();
+    assert!(output.contains("is marked as lost"), "{output}");
+    follow(member, check_output(member));
+    assert_eq!(["{hello}moved", "{hello}left"].map(|key| servers[3].query(&["GET", key]).text()), ["1", "2"]);
+    fixture.wait_for_drift(&[]).await;
+}
+
 test_on!(owner_without_address_is_adopted_and_replaced: redis7, valkey);
 async fn owner_without_address_is_adopted_and_replaced(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
@@ -242,7 +276,9 @@ async fn repair_forgets_only_dead_nodes(flavor: Flavor) {
     for server in &fixture.cluster.servers[..ghost] {
         wait_for_reply(server, &["CLUSTER", "NODES"], "master,fail ");
     }
-    fixture.verify_plan(dir.path(), &fixture.propose(json!({"repair": true})).await).await;
+    let plan = fixture.propose(json!({"repair": true})).await;
+    assert_eq!(super::check(&plan, "one-way")["message"], "1 node is repaired: a rollback does not undo that");
+    fixture.verify_plan(dir.path(), &plan).await;
     follow(&fixture.member, check_output(&fixture.member));
     assert_eq!([0, 1, 2].map(|index| fixture.cluster.view(index).len()), [3; 3]);
     fixture.wait_for_drift(&[]).await;
