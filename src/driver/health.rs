@@ -50,7 +50,7 @@ impl Prober {
     /// Creates a prober. The credentials and TLS settings apply only to Redis servers.
     #[must_use]
     pub const fn new(mut settings: Settings) -> Self {
-        // The policy's timeout applies instead.
+        // Effectively disable the connection's own timeouts. Each call uses the timeout of the health policy instead.
         settings.connect_timeout = Duration::from_secs(3600);
         settings.call_timeout = settings.connect_timeout;
         settings.reply_bytes = 4 * LINE_BYTES_MAX;
@@ -92,8 +92,9 @@ impl Prober {
         }
     }
 
-    /// If the Redis server `node` replicates from one of `lost`, makes it replicate from `primary` instead, or from no
-    /// server if it is `primary`. Returns whether the server changed.
+    /// Reconfigures the Redis server `node` if it replicates from one of the `lost` nodes. If `node` is the new
+    /// `primary`, it stops replicating. Otherwise it starts replicating from `primary`. Returns whether `node` was
+    /// reconfigured.
     ///
     /// # Errors
     /// Fails if a command fails, or if `node` is `primary` and replicates from another server.
@@ -113,7 +114,9 @@ impl Prober {
         match (contains_server(policy, lost, &host, port).await?, node.id == primary.id) {
             (true, true) => command.arg("NO").arg("ONE"),
             (true, false) => command.arg(primary.host.as_str()).arg(primary.port),
-            (false, true) => return Err(ProbeError::Failed("it replicates from a server that is not lost".to_owned())),
+            (false, true) => {
+                return Err(ProbeError::Failed("the new primary replicates from a server that is not lost".to_owned()));
+            }
             (false, false) => return Ok(false),
         };
         with_timeout(policy, self.call_redis(node, &command)).await.map(|_| true)

@@ -1,7 +1,7 @@
 //! Drivers execute plan actions on data nodes. There is one driver per kind of cluster.
 //!
-//! A driver knows nothing about Raft or scheduling. The executor commits the intent before it calls the driver, and the
-//! outcome afterwards.
+//! A driver knows nothing about Raft or scheduling. The executor commits the start of an action (the *intent*) to the
+//! Raft log before it calls the driver, and commits the outcome afterwards.
 
 pub mod drift;
 mod flip;
@@ -42,11 +42,11 @@ pub struct Job {
     pub cluster: ClusterName,
     /// The plan that contains the action.
     pub plan: PlanId,
-    /// The action as planned, extended by the slots of any moves that are merged into it.
+    /// The action to execute. If the scheduler merged other moves into it, it also includes their slots.
     pub action: Action,
     /// Whether to execute the action or roll it back.
     pub direction: Direction,
-    /// The topology at the time the intent was committed.
+    /// The topology at the time when the start of the action was committed.
     pub topology: Arc<Topology>,
     /// For the rollback of a `SetReplicaOf`, the node's original shard.
     pub came_from: Option<ShardId>,
@@ -56,7 +56,8 @@ pub struct Job {
     pub limits: Limits,
     /// Names of the checks that were acknowledged when the plan was approved.
     pub acks: Arc<BTreeSet<String>>,
-    /// Whether the rollout was aborting or rolling back at dispatch. If so, a stuck action is reverted.
+    /// Whether the rollout was aborting or rolling back when this job was created. If so, the driver reverts an action
+    /// that cannot complete.
     pub ending: bool,
     /// The leader lease. The driver checks it before every batch of commands.
     pub lease: Lease,
@@ -88,10 +89,10 @@ impl Job {
     }
 }
 
-/// The values of a node that the policy's back-off limits apply to.
+/// Load measurements of a node. The executor compares them with the back-off limits in the cluster's policy.
 #[derive(Clone, Copy, Debug)]
 pub struct Vitals {
-    /// The slowest round trip of the queries.
+    /// The longest round-trip time among the queries that read these measurements.
     pub latency: Duration,
     /// Used memory and capacity in bytes, if reported.
     pub memory: Option<(u64, u64)>,
@@ -146,7 +147,7 @@ pub trait Driver: Send + Sync {
     /// Returns the kind of cluster that this driver supports.
     fn kind(&self) -> DriverKind;
 
-    /// Returns whether the executor begins and finishes actions. Otherwise an external mover does so through the API.
+    /// Returns whether the executor begins and finishes actions. Otherwise an external program does so through the API.
     fn is_executor_driven(&self) -> bool {
         true
     }

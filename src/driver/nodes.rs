@@ -29,7 +29,8 @@ pub trait NodeAdmin: Send + Sync {
     /// Counts the keys in `slots` on their primaries and samples key sizes.
     fn sample<'a>(&'a self, topology: &'a Topology, slots: &'a SlotSet) -> BoxFuture<'a, Sample>;
 
-    /// Probes the primaries of each route and selects its migration method. Changes nothing.
+    /// Selects the migration method for each route (a pair of source and target shards) by probing both primaries.
+    /// Changes nothing.
     fn select_methods<'a>(&'a self, topology: &'a Topology, routes: &'a BTreeSet<Route>)
     -> BoxFuture<'a, RouteMethods>;
 
@@ -42,7 +43,7 @@ pub trait NodeAdmin: Send + Sync {
     ) -> BoxFuture<'a, Vec<String>>;
 
     /// Checks that a server can join. It must be empty, be in cluster mode, and know only this cluster's nodes and the
-    /// servers that join `together` with it. Changes nothing.
+    /// servers in `together`, which join in the same request. Changes nothing.
     fn inspect<'a>(
         &'a self,
         topology: &'a Topology,
@@ -182,7 +183,7 @@ pub struct NodeReport {
 pub fn missed_s(replica: &View, primary: &NodeId, link_lost_ms: Option<u64>) -> Option<u64> {
     let (pong_received_ms, lost_ms) = (replica.node(primary)?.pong_received_ms, link_lost_ms?);
     let missed_s = if lost_ms == 0 { u64::MAX } else { pong_received_ms.saturating_sub(lost_ms) / 1000 };
-    // If the primary's crash broke the link, the reported link loss is later than the last pong.
+    // If the link broke because the primary crashed, the link loss is later than the last pong, so there is no gap.
     (missed_s > 0).then_some(missed_s)
 }
 
@@ -242,7 +243,8 @@ pub struct Facts {
 pub struct Endpoints {
     /// The address that clients should use, or `None` if the server's settings could not be read.
     pub preferred: Option<Address>,
-    /// The hosts that are current if a peer's `CLUSTER NODES` lists them for this server.
+    /// The valid hosts of this server. A peer that lists another host for it in `CLUSTER NODES` has an outdated
+    /// address.
     pub hosts: Vec<Host>,
     /// The announced IP address, or else the one that the controller connected to.
     pub bus_ip: IpAddr,

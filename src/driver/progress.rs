@@ -33,10 +33,11 @@ pub struct MigrationCounters {
     pub bytes: AtomicU64,
 }
 
-/// A completed atomic migration. The executor sizes the next one on the same route from it.
+/// The size and duration of a completed atomic migration. The executor uses them to choose the size of the next
+/// migration between the same two shards.
 #[derive(Clone, Debug)]
 pub struct Transfer {
-    /// The shards that the data left and entered.
+    /// The source and target shards.
     pub route: Route,
     /// Estimated memory usage of the keys.
     pub bytes: u64,
@@ -44,7 +45,7 @@ pub struct Transfer {
     pub duration: Duration,
 }
 
-/// Permanent reports, and how many of them the executor has committed.
+/// The warnings and data loss reports of a rollout, and how many of each the executor has committed to the Raft log.
 #[derive(Debug, Default)]
 struct Reports {
     warnings: Vec<(ActionId, String)>,

@@ -81,7 +81,8 @@ pub struct Hint {
 }
 
 impl Hint {
-    /// Creates a hint that removes the problem. The driver appends how the rollout then continues.
+    /// Creates a hint that tells the operator how to fix the problem. The driver later appends the step that continues
+    /// the rollout, such as `rollout resume`.
     pub fn fix(text: impl Into<String>) -> Self {
         Self { fix: Some(text.into()), ..Self::default() }
     }

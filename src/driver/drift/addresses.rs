@@ -19,7 +19,7 @@ pub fn relocate(topology: &Topology, survey: &Survey) -> Option<Topology> {
         None | Some(Err(NodesError::Loading(_) | NodesError::Unresponsive(_))) => false,
         Some(Err(_)) => true,
     };
-    // An operator can add or redirect a shard without slots, so its servers are not trusted.
+    // Trust only the nodes of shards that own slots. An operator can make a shard without slots point at any server.
     let owners = topology.shards.iter().filter(|shard| topology.table.count_of(&shard.id) > 0);
     let absent: Vec<&Node> = topology.nodes().filter(is_absent).collect();
     if absent.is_empty() {
@@ -35,12 +35,14 @@ pub fn relocate(topology: &Topology, survey: &Survey) -> Option<Topology> {
     let voters = if primaries.is_empty() { replicas } else { primaries };
     let locate = |node: &Node| {
         let address = majority_address(&voters, &node.id).or_else(|| {
-            // Nodes that all exchanged their addresses cannot reach each other, so none of them can vote.
+            // If all nodes swapped addresses, they cannot reach each other and there is no majority. Look for this
+            // node's ID at the recorded addresses of the other nodes instead.
             let mut others = trusted.values().filter(|other| !has_dns_name(other) && !has_dns_name(node));
             let other = others.find(|other| survey.report(&other.id).is_some_and(|r| has_expected_id(&node.id, r)));
             other.map(|other| Address::from(*other))
         })?;
-        // DNS follows the server, and certificates and credentials may depend on the name.
+        // Keep a DNS name and update only the port. The name should resolve to the new location, and certificates and
+        // credentials may depend on it.
         let address = if has_dns_name(node) { Address { host: node.host.clone(), ..address } } else { address };
         (address != Address::from(node)).then(|| (node.id.clone(), address))
     };
@@ -57,13 +59,15 @@ pub fn relocate(topology: &Topology, survey: &Survey) -> Option<Topology> {
     Some(relocated)
 }
 
-/// An import gives a node without an address a name in the reserved domain `invalid`.
+/// Whether the node's host is a real DNS name. Names that end in `.invalid` are placeholders, which `cluster import`
+/// gives to nodes that have no address.
 fn has_dns_name(node: &Node) -> bool {
     let host = node.host.as_str();
     host.parse::<IpAddr>().is_err() && host.rsplit('.').next() != Some("invalid")
 }
 
-/// Returns the address at which most of the `voters` that have any address for `node` are connected to it.
+/// Returns the address at which a majority of `voters` are connected to `node`. Voters that have no address for `node`
+/// are not counted.
 fn majority_address(voters: &[&View], node: &NodeId) -> Option<Address> {
     let entries = voters.iter().filter_map(|view| view.node(node)).filter(|entry| entry.health != Health::Addressless);
     let mut tally = BTreeMap::<Address, usize>::new();
@@ -104,7 +108,8 @@ pub fn address_updates(topology: &Topology, survey: &Survey) -> Vec<Node> {
 #[must_use]
 pub fn misaddressed<'a>(topology: &Topology, survey: &'a Survey) -> BTreeMap<&'a NodeId, Vec<&'a NodeId>> {
     let mut members: BTreeMap<_, _> = members(topology, survey).into_iter().collect();
-    // A lost node would delete its keys on learning that its slots were reassigned.
+    // Do not reconnect a node that is marked as lost: it would delete its keys on learning that its slots were
+    // reassigned.
     for node in topology.nodes().filter(|node| node.state == NodeState::Lost) {
         members.remove(&node.id);
     }
@@ -117,7 +122,8 @@ pub fn misaddressed<'a>(topology: &Topology, survey: &'a Survey) -> BTreeMap<&'a
     };
     let mut found = BTreeMap::<_, Vec<_>>::new();
     for (&peer, &report) in &members {
-        // A working link may use another interface of the node.
+        // Check only broken links. A working link with a different address may use another network interface of the
+        // node.
         let broken = report.view.nodes.iter().filter(|entry| !entry.connected || entry.health != Health::Good);
         for entry in broken.filter(|entry| !entry.myself && is_stale(entry) == Some(true)) {
             found.entry(&entry.id).or_default().push(peer);

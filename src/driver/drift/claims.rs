@@ -12,7 +12,7 @@ pub(super) struct Claims<'a> {
 }
 
 impl<'a> Claims<'a> {
-    /// Builds the runs from claims in any order. The claims of one node must not overlap.
+    /// Builds the index from `(node, slot range)` claims in any order. The ranges of one node must not overlap.
     pub fn new(claims: impl IntoIterator<Item = (&'a NodeId, SlotRange)>) -> Self {
         // Sweep over the range boundaries. At the same position, ends sort before starts.
         let boundaries = |(node, range): (&'a NodeId, SlotRange)| {

@@ -7,7 +7,7 @@ use crate::domain::{NodeId, Slot};
 /// The placeholder that is replaced with the affected node's address.
 pub const NODE: &str = "ADDRESS";
 
-/// For a node that does not reply. 15 s is the default `cluster-node-timeout`.
+/// The hint for a node that does not reply. It suggests waiting 15 s, the default `cluster-node-timeout`.
 pub const UNRESPONSIVE: &str = "the node accepts connections but does not reply, so it is hung or overloaded, or the \
     network just failed; wait 15 s, then check its process and restart it if necessary";
 
@@ -34,7 +34,8 @@ pub const FORGET: &str = "if the node is permanently lost, run `plan create --re
 /// For the slots of a lost shard.
 pub const REASSIGN: &str = "run `plan create`, which assigns the slots to other shards without their keys";
 
-/// For open slots of a lost shard, which must be closed before an import.
+/// The hint for open (migrating or importing) slots of a lost shard. They must be closed before `cluster import` can
+/// run.
 pub const CLOSE_AND_IMPORT: &str = "the recorded owner is marked as lost; run `redis-cli --cluster fix HOST:PORT` \
     (covers only database 0), then run `cluster import --replace --seed HOST:PORT`";
 
@@ -48,7 +49,8 @@ pub const RESHARD_UNKNOWN_NODE: &str = "close any open slots with `redis-cli --c
     node's slots to their recorded owners with `redis-cli --cluster reshard HOST:PORT` (both cover only database 0); \
     or, with no slot open, accept the current topology with `cluster import --replace --seed HOST:PORT`";
 
-/// For slots owned by a failed node outside the topology. After a repair, it would delete their keys on startup.
+/// The hint for slots owned by a failed node outside the topology. If a repair reassigned the slots, that node would
+/// delete their keys when it restarts.
 pub const START_UNKNOWN_NODE: &str = "start that node, which may still have the keys of its slots; if it is \
     permanently lost, reassign its slots with `redis-cli --cluster fix HOST:PORT \
     --cluster-fix-with-unreachable-masters` (covers only database 0); in both cases, then run `cluster import \

@@ -66,8 +66,8 @@ impl<'a> SurveyIndex<'a> {
         self.members.values().filter(|(entry, ..)| *entry == shard).all(|(.., lost)| *lost)
     }
 
-    /// For a shard without a primary, returns one of its nodes and the foreign node that it replicates. Prefers the
-    /// recorded primary.
+    /// If a shard has no primary, returns one of its nodes and the node outside the shard that it replicates. Prefers
+    /// the node that the topology records as the shard's primary.
     pub fn foreign_replication(&self, shard: &ShardId) -> Option<(&'a NodeId, &'a NodeId)> {
         let entry = self.topology.shards.iter().find(|entry| entry.id == *shard)?;
         let nodes = || std::iter::once(&entry.primary).chain(&entry.replicas).map(|node| &node.id);
@@ -109,7 +109,8 @@ impl<'a> SurveyIndex<'a> {
     /// - slots owned by a recorded replica but not assigned to its shard.
     pub fn unrepairable_slots(&self) -> SlotSet {
         let mut slots = SlotSet::new();
-        // After an unrecorded failover, the repair does query the promoted replica.
+        // Consider only shards whose recorded primary is still a primary. After a failover that the topology has not
+        // recorded yet, the repair does read keys from the promoted replica.
         let has_primary = |shard: &&TopologyShard| self.role(&shard.primary.id) == Some(&Role::Master);
         let replicas = self.topology.shards.iter().filter(has_primary);
         let replicas = replicas.flat_map(|shard| shard.replicas.iter().map(|node| (&node.id, &shard.id)));
@@ -137,7 +138,8 @@ impl<'a> SurveyIndex<'a> {
         slots
     }
 
-    /// Chooses the shard for an unassigned slot: that of a reachable claimant or, without claimants, that of `open_at`.
+    /// Chooses the shard that should own a slot that is unassigned in the table. This is the shard of a reachable node
+    /// that claims the slot. If no node claims it, it is the shard of `open_at`, a node that has the slot open.
     pub fn shard_for_unassigned(&self, slot: Slot, open_at: Option<&NodeId>) -> Option<&'a ShardId> {
         let claimants = self.claims.of(slot);
         let reachable = claimants.iter().copied().find(|node| self.role(node).is_some());
@@ -150,7 +152,8 @@ impl<'a> SurveyIndex<'a> {
         shard.is_some_and(|shard| self.topology.table.count_of(&shard.id) > 0)
     }
 
-    /// Returns the recorded slots of a primary that only it claims, or all of them if no primary is reachable.
+    /// Returns the slots that are unavailable while the primary `node` is down: those of its shard that only `node`
+    /// claims, or all of its shard's slots if no primary is reachable.
     pub fn unavailable_slots(&self, node: &NodeId) -> SlotSet {
         let mut slots = SlotSet::new();
         if let Some(shard) = self.topology.shards.iter().find(|shard| shard.primary.id == *node) {
@@ -223,8 +226,8 @@ impl<'a> SurveyIndex<'a> {
         self.primaries.len().max(serving)
     }
 
-    /// Whether `view` shows that `new` replaced `old`: it owns the shard's slots, or `old` replicates it. Two empty
-    /// primaries indicate a reset instead.
+    /// Whether `view` shows that `new` replaced `old` as the primary: `new` owns the shard's slots, or `old` replicates
+    /// `new`. If both are primaries without slots, a node was reset, which is not a failover.
     fn shows_failover(&self, view: &View, shard: &ShardId, new: &NodeId, old: &NodeId) -> bool {
         let Some(current) = view.node(new).filter(|node| node.role == Role::Master) else { return false };
         let mut slots = current.ranges.iter().flat_map(|range| range.slots());
@@ -239,7 +242,8 @@ impl<'a> SurveyIndex<'a> {
         view_of(&self.views, node)
     }
 
-    /// Numbers the slot owners from 1 and returns each slot's owner number, or 0 unless it has exactly one claimant.
+    /// Numbers the nodes that own slots, starting at 1. Returns the number of each node and, for each slot, the number
+    /// of its owner. A slot that no node or several nodes claim gets 0.
     pub fn sole_owners(&self) -> (BTreeMap<&'a NodeId, u32>, Vec<u32>) {
         let (mut numbers, mut owners) = (BTreeMap::new(), vec![0; SLOT_COUNT]);
         for (run, claimants) in self.claims.runs() {

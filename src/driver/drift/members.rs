@@ -3,14 +3,15 @@
 use crate::domain::{Node, NodeId, NodeState, Topology, TopologyShard};
 use crate::driver::nodes::{NodeReport, Survey};
 
-/// Returns the nodes, ordered by ID, that report their own ID and know either a majority of the shards or a node that
-/// does. The second case covers a dead shard that only some nodes have forgotten.
+/// Returns the nodes that still belong to the cluster, ordered by ID. Such a node reports the expected ID, and it knows
+/// a majority of the shards or knows another node that does. The indirect case is needed when only some nodes have
+/// forgotten a dead shard.
 ///
 /// The ID alone is not enough, because a node keeps it when it joins another cluster. Sending that node `CLUSTER MEET`
 /// would merge the two clusters.
 pub(in crate::driver) fn members<'a>(topology: &Topology, survey: &'a Survey) -> Vec<(&'a NodeId, &'a NodeReport)> {
     let shards: Vec<Vec<&NodeId>> = shards(topology).into_iter().map(|shard| representatives(shard, survey)).collect();
-    // Stop counting at the majority: this is quadratic in the cluster size.
+    // Stop counting once a majority is found, because checking every shard for every node takes quadratic time.
     let knows_most = |report: &NodeReport| {
         let knows = |nodes: &&Vec<&NodeId>| nodes.iter().any(|id| report.view.node(id).is_some());
         shards.iter().filter(knows).nth(shards.len() / 2).is_some()

@@ -105,8 +105,8 @@ pub fn drift(topology: &Topology, survey: &Survey, expected_changes: &ExpectedCh
             drift.hint = drift.hint.replace(hints::NODE, &index.name(node)).into();
         }
     }
-    // An absent node comes first if its slots are unavailable, or if it is the primary of an empty shard. No failover
-    // replaces such a primary, and no repair can start without it.
+    // List an absent node first if its slots are unavailable, or if it is the primary of a shard without slots. Redis
+    // does not fail over a primary without slots, and no repair can start while that primary is absent.
     let empty_shards = topology.shards.iter().filter(|shard| topology.table.count_of(&shard.id) == 0);
     let empty_primaries: BTreeSet<&NodeId> = empty_shards.map(|shard| &shard.primary.id).collect();
     let can_wait = |drift: &Drift| {
@@ -149,7 +149,7 @@ pub fn repairs(topology: &Topology, survey: &Survey, expected_changes: &Expected
     destinations
 }
 
-/// Returns `default`, unless some of the slots need a manual fix.
+/// Returns the hint for drift in `slots`: `default`, or manual instructions if a repair cannot fix some of the slots.
 fn hint_for_slots(
     index: &SurveyIndex<'_>,
     unrepairable: &SlotSet,
@@ -190,7 +190,8 @@ fn unreachable_nodes(index: &SurveyIndex<'_>) -> Vec<Drift> {
             Err(reason) => (DriftKind::Unreachable, format!("{}: {reason}", node.address)),
         };
         if index.is_lost(id) {
-            // A lost node matters only while it owns slots, whichever server now has its address.
+            // Report a node that is marked as lost only while it owns slots, even if another server now has its
+            // address.
             if index.owns(id) {
                 let message = format!("{message}; it is marked as lost but still owns slots");
                 let (slots, hint) = (index.unavailable_slots(id), hints::REASSIGN.into());
@@ -231,7 +232,7 @@ fn unreachable_nodes(index: &SurveyIndex<'_>) -> Vec<Drift> {
                 .into(),
                 NodesError::Loading(_) => "the node is running; wait until it has loaded its data".into(),
                 NodesError::Denied(_) => "the node is running; check the controller's password and ACL user".into(),
-                // Without a majority of the primaries, the nodes may all have moved.
+                // Most primaries are unreachable, so the nodes may all have changed their addresses.
                 _ if 2 * index.primaries().count() < index.topology.shards.len() => {
                     format!("{}; if it moved, run `node set ADDRESS --host HOST --port PORT`", kind.hint()).into()
                 }
@@ -392,7 +393,8 @@ fn down(index: &SurveyIndex<'_>, found: &[Drift]) -> Vec<Drift> {
         let (node, shard) = (Some(node.clone()), index.shard_of(node).cloned());
         drifts.push(Drift { node, shard, ..new_drift(DriftKind::MarkedFailed, message) });
     }
-    // A stale view that names a dead slot owner already explains CLUSTERDOWN, and a repair fixes both.
+    // A primary whose stale view names a dead slot owner replies with `CLUSTERDOWN`. Do not report that separately: the
+    // stale view is already reported, and a repair fixes both.
     let has_stale_view = |node: &NodeId| {
         found.iter().any(|drift| drift.kind == DriftKind::Disagreement && drift.node.as_ref() == Some(node))
     };

@@ -36,8 +36,9 @@ pub(super) fn on_primaries(index: &SurveyIndex<'_>, expected_changes: &ExpectedC
     found.into_iter().map(to_drift).collect()
 }
 
-/// Finds flags on replicas whose primary has closed the slot. Valkey 8 propagates the close only to replicas that are
-/// online. If such a replica is promoted, requests for new keys are redirected in a loop.
+/// Finds migrating or importing flags on replicas whose primary has closed the slot. Valkey 8 clears the flag only on
+/// replicas that are online. If a replica with a stale flag is promoted, requests for new keys are redirected in a
+/// loop.
 pub(super) fn on_replicas(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Drift> {
     let mut found = Vec::new();
     for (node, view) in index.views.iter().copied() {

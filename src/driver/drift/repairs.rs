@@ -32,7 +32,8 @@ pub(super) fn is_ghost(index: &SurveyIndex<'_>, node: &NodeId) -> bool {
         && !index.views.iter().any(|(_, view)| view.depends_on(node))
 }
 
-/// Whether an active, recorded replica of `shard` is an empty primary or follows another shard, and can safely return.
+/// Whether a repair can safely make `node` a replica of `shard` again. The topology must list `node` as an active
+/// replica of `shard`, while it is actually a primary without slots or a replica of another primary.
 pub(super) fn can_reattach(index: &SurveyIndex<'_>, shard: &TopologyShard, node: &NodeId) -> bool {
     let primary = &shard.primary.id;
     let is_primary = |id: &NodeId| index.role(id) == Some(&Role::Master);
@@ -41,7 +42,8 @@ pub(super) fn can_reattach(index: &SurveyIndex<'_>, shard: &TopologyShard, node:
     };
     let is_detached = match index.role(node) {
         Some(Role::Master) => !index.claims.has(node),
-        // Replica migration lends a spare replica to a primary that has none, and would do so again.
+        // Do not take away another primary's only replica unless this shard has none. Redis would undo that with its
+        // automatic replica migration.
         Some(Role::ReplicaOf(other)) => {
             other != primary && is_primary(other) && (replica_count(primary) == 0 || replica_count(other) > 1)
         }

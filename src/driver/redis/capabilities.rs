@@ -21,7 +21,7 @@ pub(super) struct Capabilities {
     pub write_error: Option<String>,
     /// Module versions by name.
     pub modules: BTreeMap<String, u64>,
-    /// For each write command and generated command, whether it is available under its standard name.
+    /// Whether each command that an atomic import may replay is available under its standard name.
     pub import_commands: Option<Arc<BTreeMap<String, bool>>>,
     /// Commands of key-by-key migration that the server rejects.
     pub disabled_commands: BTreeSet<&'static str>,

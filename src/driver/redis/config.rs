@@ -90,7 +90,8 @@ pub struct Settings {
     pub networks: Networks,
     /// The permitted migration methods.
     pub migration_method: MethodSetting,
-    /// Larger keys need the `big-key` acknowledgement, because migrating them blocks both servers.
+    /// The key size in bytes above which a migration needs the `big-key` acknowledgement, because moving such a key
+    /// blocks both servers.
     pub big_key_bytes: u64,
     /// The target for how long one batch of commands may block a server.
     pub max_block_time: Duration,

@@ -17,7 +17,7 @@ use super::conn::error::{ConnectionError, ErrorReply, Reply};
 use super::conn::reply::command;
 use super::probe::NodeProbe;
 
-/// How long after sending a command may still start. This is far shorter than a failover.
+/// The maximum delay between sending a command and the server starting it. A failover takes far longer than this.
 const MAX_START_DELAY: Duration = Duration::from_millis(400);
 
 /// Expands to Lua that fails if the server's clock is past the given `ARGV` element, in Unix milliseconds.

@@ -15,8 +15,8 @@ use crate::driver::{DriverError, Hint, Lease, Reason};
 
 /// Creates this term's user on every node and deletes the users of earlier terms.
 ///
-/// Unreachable nodes are fenced on the first connection instead. So are nodes that were declared lost, whose address
-/// may now belong to another server.
+/// Nodes that are unreachable now are fenced when the driver first connects to them. The same applies to nodes that
+/// were declared lost, whose address may now belong to another server.
 pub(crate) async fn fence(
     pool: &ConnectionPool,
     cluster: &ClusterName,

@@ -12,13 +12,14 @@ use crate::driver::{DriverError, Hint, Job, Reason};
 /// How long an action may stall before its wait reason is reported.
 pub(crate) const REPORT_AFTER: Duration = Duration::from_secs(4);
 
-/// Replaces the slot table with the servers' current state.
+/// The hint that tells the operator to replace the slot table with the servers' current state.
 pub(crate) const REIMPORT: &str =
     "run `cluster import --replace --seed HOST:PORT` to adopt the cluster's current state";
 const ABORT_AND_REPAIR: &str = "run `rollout abort`, then run `plan create --repair`";
 
 pub(crate) const RESUME: &str = ", then run `rollout resume`";
-/// Other actions continue after one has failed, and a running rollout cannot be resumed.
+/// The hint suffix for a failed action. The other actions keep running, and `rollout resume` is rejected until they
+/// finish.
 const RESUME_LATER: &str = ", then run `rollout resume` after the other actions have finished";
 const ENDS: &str = "; the rollout then ends automatically";
 
@@ -55,7 +56,8 @@ pub(crate) fn for_connection_error(error: &ConnectionError) -> Hint {
     }
 }
 
-/// `section` names the configuration tables that define the user.
+/// Returns the hint for a server's error reply. `section` names the configuration tables that define the controller's
+/// ACL user.
 pub(crate) fn for_error_reply(reply: &ErrorReply, section: &str) -> Hint {
     let mentions = |word: &str| reply.text().contains(word);
     if reply.is_denied() || mentions("NOAUTH") || mentions("WRONGPASS") || mentions("NOPERM") {
@@ -78,7 +80,7 @@ pub(crate) fn for_error_reply(reply: &ErrorReply, section: &str) -> Hint {
     }
 }
 
-/// `owner` is the primary that owns `slot` according to the slot table.
+/// Returns the hint for an unexpected slot state. `owner` is the primary that owns `slot` according to the slot table.
 pub(crate) fn for_obstacle(
     obstacle: &Obstacle<NodeId>,
     slot: Slot,
@@ -115,7 +117,7 @@ pub(crate) fn for_conflict(key: &[u8], source: &Node, target: &Node) -> Hint {
     let get =
         |node: &Node| format!("`printf '%s\\n' ASKING 'GET {name}' | redis-cli {}`", cli_address(&node.to_string()));
     Hint::fix(format!(
-        "compare both values ({} and {}), delete the wrong one in the same way",
+        "compare both values ({} and {}), delete the wrong one in the same way with DEL",
         get(source),
         get(target)
     ))
@@ -175,7 +177,8 @@ pub(crate) fn add_follow_up(job: &Job, error: DriverError) -> DriverError {
     }
 }
 
-/// Unlike [`Job::is_ending`], this also applies to rollback jobs.
+/// Returns whether the rollout is aborting or rolling back. Unlike [`Job::is_ending`], this can also be true for
+/// rollback jobs.
 fn is_ending(job: &Job) -> bool {
     job.ending || job.progress.is_ending()
 }

@@ -1,4 +1,5 @@
-//! The leader's in-memory record of in-doubt slots. See `keys::in_doubt` for the mechanism.
+//! The leader's in-memory record of slots whose last `MIGRATE` had an unknown outcome. See `keys::in_doubt` for how
+//! they are handled.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
@@ -21,11 +22,12 @@ pub(crate) struct InDoubtSlot {
     pub(crate) complete: bool,
 }
 
-/// The in-doubt slots of all clusters. A new leader can detect such slots, but not their keys.
+/// The in-doubt slots of all clusters. This record is not replicated: a new leader can find such slots on the nodes,
+/// but cannot tell which keys are affected.
 #[derive(Debug, Default)]
 pub(crate) struct InDoubtSlots {
     pub(crate) slots: Mutex<BTreeMap<(ClusterName, Slot), InDoubtSlot>>,
-    /// Servers that reject the guard script.
+    /// Servers that reject the Lua script that wraps `MIGRATE`.
     pub(crate) without_scripts: Mutex<BTreeSet<NodeId>>,
 }
 

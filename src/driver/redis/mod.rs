@@ -71,7 +71,8 @@ struct PlanState {
     limiter: Arc<ByteRateLimiter>,
     /// The state of incomplete actions, keyed by action and whether it is a rollback.
     retries: BTreeMap<(ActionId, bool), RetryState>,
-    /// The evidence for each unfinished action, keyed by its id and its slots, which depend on the merged moves.
+    /// The key loss check of each unfinished action, by action id and slots. The slots are part of the map key because
+    /// the scheduler may merge different moves into the action on a retry.
     loss_checks: BTreeMap<(ActionId, Vec<SlotRange>), Arc<LossCheck>>,
 }
 
@@ -159,7 +160,8 @@ impl Redis {
         }
         match result {
             Ok(()) => return self.verify_keys(job, to).await,
-            // The slots are back on the source. An abort must be able to finish even if the source is unreachable.
+            // The slots are back on the source. Check for lost keys but ignore errors, because an abort must be able to
+            // finish even if the source is unreachable.
             Err(DriverError::Failed(_)) => drop(loss_check.compare(&self.pool, job, from).await),
             Err(_) => {}
         }

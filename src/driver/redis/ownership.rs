@@ -90,7 +90,8 @@ pub(crate) async fn withdraw_claim(
     slots: &[Slot],
 ) -> Result<(), NodeError> {
     if loser.view.node(&winner.id).is_none_or(|entry| entry.role != Role::Master) {
-        // `SETSLOT NODE` would fail and leave the slots unassigned.
+        // Wait until `loser` knows `winner` as a primary. Otherwise `SETSLOT NODE` would fail after `DELSLOTS` and
+        // leave the slots unassigned.
         return Err(NodeError::Transient(
             format!("{} does not know {} as a primary yet", loser.node, winner.node).into(),
         ));
@@ -111,7 +112,8 @@ pub(crate) async fn withdraw_claim(
     Ok(())
 }
 
-/// Probes the nodes that `probes` report as owners of `slots` but do not include. Omits unreachable and lost nodes.
+/// Probes each node that is reported as an owner of `slots` in `probes` and has not been probed itself. Omits
+/// unreachable and lost nodes.
 pub(crate) async fn probe_reported_owners(
     pool: &ConnectionPool,
     job: &Job,
@@ -147,7 +149,7 @@ fn is_superseded(probes: &[&NodeProbe], node: &NodeId, slot: Slot) -> bool {
     probes.iter().any(|probe| probe.owns(slot) && Some(probe.config_epoch()) > epoch)
 }
 
-/// Returns whether the operator has drained `node` as lost.
+/// Returns whether the operator has declared `node` lost with `node drain --lost`.
 fn is_declared_lost(job: &Job, node: &NodeId) -> bool {
     let replaced = match &job.action.kind {
         ActionKind::AssignSlots { from, .. } => from.as_ref(),

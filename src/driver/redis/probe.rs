@@ -67,7 +67,7 @@ pub struct NodeProbe {
     pub is_primary: bool,
     /// Identifies the server process. Changes on restart.
     pub run_id: String,
-    /// Identifies the lineage of the data set. Changes on restart and on promotion.
+    /// A token that changes when the server restarts or is promoted, that is, whenever it may have lost writes.
     ///
     /// It uses `second_repl_offset` (see `shiftReplicationId` in Redis 7.0). The replication id is unsuitable, because
     /// it also changes when the first replica attaches.

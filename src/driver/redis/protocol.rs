@@ -245,8 +245,8 @@ pub fn back<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obstacle<N>> 
         (None, None) if target.keys > 0 => Ok(Step::Import),
         (None, Some(Flag::Importing(from))) if pair.from.contains(from) => Ok(match target.keys {
             0 => Step::CloseTarget,
-            // An importing node ignores gossip about the owner. If it names a failed one, `MIGRATE` returns
-            // `CLUSTERDOWN`.
+            // Correct the target's view of the owner first. An importing node ignores gossip about the slot, and its
+            // `MIGRATE` returns `CLUSTERDOWN` if it considers a failed node the owner.
             _ if target.owner.as_ref() != Some(&source.me) => Step::Import,
             _ => Step::MoveKeys,
         }),
@@ -256,8 +256,8 @@ pub fn back<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obstacle<N>> 
     }
 }
 
-/// Returns whether the target's flag remains from an earlier migration to the source. A node that missed the release
-/// learns the new owner through gossip, which does not clear the flag.
+/// Returns whether the target's `MIGRATING` flag is left over from an earlier migration in the opposite direction. A
+/// node that missed the final `SETSLOT NODE` learns the new owner through gossip, which does not clear the flag.
 fn is_stale_flag<N: PartialEq>(pair: &SlotPair<'_, N>, flag: &Flag<N>) -> bool {
     matches!(flag, Flag::Migrating(to) if pair.from.contains(to))
 }
@@ -295,7 +295,8 @@ pub fn abandon<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obstacle<N
 
 fn before_hand_over<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obstacle<N>> {
     let (source, target) = (pair.source, pair.target);
-    // Check this before opening anything. Keys that another tool has moved would be stranded or deleted.
+    // Before opening the slot, check that no other tool is migrating it elsewhere. The keys that such a tool has moved
+    // would become unreachable or be deleted.
     if let Some(Flag::Migrating(to)) = &source.flag
         && !pair.to.contains(to)
     {

@@ -23,8 +23,9 @@ use crate::driver::Lease;
 const GOSSIP_TIMEOUT: Duration = Duration::from_millis(100);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Bumps the epoch and claims the slots. Only the last is still importing when claimed, so only it causes a broadcast.
-/// A transaction would not work, because a server above `maxmemory` rejects all commands in one.
+/// A Lua script that bumps the config epoch and claims the slots. Only the last slot is still `IMPORTING` when it is
+/// claimed, so the server broadcasts only once. `MULTI` would not work, because a server above `maxmemory` rejects
+/// every command in a transaction.
 const SCRIPT: &str = concat!(
     deadline_check!("2"),
     "\
@@ -69,8 +70,8 @@ pub(crate) async fn claim_slots(
     slots: &[Slot],
     max_block_time: Duration,
 ) -> Result<Vec<Reply>, ConnectionError> {
-    // Claim an empty server's first slot separately. A primary that loses all its slots at once to a node without
-    // others becomes its replica, regardless of `cluster-allow-replica-migration`.
+    // If the server has no slots yet, claim the first slot separately. A primary that loses all its slots at once to a
+    // previously empty node becomes that node's replica, regardless of `cluster-allow-replica-migration`.
     let owns_nothing = server.view.myself().is_none_or(|me| me.ranges.is_empty());
     let (first, rest) = slots.split_at(usize::from(owns_nothing).min(slots.len()));
     // All chunks share one deadline, because they rely on the same probe.
@@ -131,7 +132,7 @@ static PROBE_KEYS: LazyLock<Vec<[u8; 2]>> = LazyLock::new(|| {
     names
 });
 
-/// Returns `None` if the slots must be claimed individually.
+/// Claims all slots with one Lua script. Returns `None` if they must be claimed individually instead.
 async fn claim_in_script(
     conn: &Connection,
     server: &NodeProbe,

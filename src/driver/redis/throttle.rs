@@ -9,22 +9,24 @@ use tokio::time::{Instant, sleep_until};
 
 use super::conn::reply::{command, field, text};
 
-/// Bytes of a value that cost about as much as one more key.
+/// Batch sizes are measured in *weight*, an estimate of migration cost. A key weighs 1, plus 1 for each multiple of
+/// this many bytes.
 const BYTES_PER_WEIGHT: u64 = 2048;
-/// Batches up to this weight measure the fixed cost of a batch.
+/// The duration of a batch up to this weight is taken as the fixed cost that every batch has.
 const SMALL_WEIGHT: u64 = 2;
-/// The largest fixed cost that is attributed to disk syncs.
+/// A fixed cost per batch up to this duration is attributed to disk syncs, and can raise the time limit of a batch.
 const FLOOR_MAX: Duration = Duration::from_millis(50);
 const WEIGHT_MAX: u64 = 1000;
-/// The maximum weight of a pipeline that spans slots. Above it, saving round trips is not worth the longer block.
+/// The maximum weight of a pipeline that has keys from several slots. A larger pipeline would save round trips but
+/// block the source for too long.
 const GROUP_WEIGHT_MAX: u64 = 12;
 /// The assumed time per key before any measurement.
 const INITIAL_KEY_COST: Duration = Duration::from_micros(100);
 /// The approximate minimum time of a batch.
 const BATCH_OVERHEAD: Duration = Duration::from_micros(50);
-/// The longest measurement window, as a multiple of the block time limit.
+/// The longest measurement window between two batch size adjustments, as a multiple of `max_block_time`.
 const WINDOW_MAX: u32 = 64;
-/// The number of initial batches that each cause an adjustment.
+/// For this many initial batches, the batch size is adjusted after every batch instead of once per measurement window.
 const WARMUP_BATCHES: u32 = 16;
 
 /// Returns how many commands of the given cost fit in `max_block_time`, and at least one.
@@ -48,7 +50,7 @@ pub(crate) struct BatchSizer {
     weight: u64,
     /// The measured time of the smallest batches.
     floor: Option<Duration>,
-    /// `None` before the first batch.
+    /// Estimates how long batches block the source. `None` before the first batch.
     estimator: Option<BlockTimeEstimator>,
     adjustments: u32,
 }
@@ -84,7 +86,8 @@ impl BatchSizer {
         self.estimator.is_none()
     }
 
-    /// Sets the baseline statistics. Pass `None` if they are unavailable or omit part of the block time.
+    /// Sets the server's `MIGRATE` statistics from before the first batch. Pass `None` if they are unavailable or
+    /// understate how long the server blocks.
     pub(crate) fn begin(&mut self, stats: Option<MigrateStats>) {
         self.estimator = Some(BlockTimeEstimator::new(stats));
     }
@@ -119,7 +122,7 @@ impl BatchSizer {
         let limit = self.limit();
         let is_disk_bound = limit > self.max_block_time;
         if elapsed > limit * 5 / 4 {
-            // Shrink faster than growing, because clients notice every slow batch.
+            // Reduce the batch size sharply, because every slow batch delays clients.
             let percent = (limit.as_nanos() * 100 / elapsed.as_nanos()).clamp(25, 75);
             self.weight = weight.min(self.weight) * u64::try_from(percent).expect("at most 75") / 100;
         } else {
@@ -127,8 +130,8 @@ impl BatchSizer {
             let (limit, elapsed) = (limit.saturating_sub(overhead), elapsed.saturating_sub(overhead));
             let fits = u128::from(weight) * limit.as_nanos() / elapsed.as_nanos().max(1);
             let fits = u64::try_from(fits).unwrap_or(u64::MAX).min(2 * weight.min(self.weight));
-            // An undersized batch is no evidence against the current size. After a full batch, probe upwards by one
-            // key, or by a quarter if disk syncs dominate.
+            // A batch below the maximum weight is no reason to lower the maximum. After a full batch, raise the maximum
+            // by at least one key, or by a quarter if disk syncs dominate the time.
             let increased = match (weight >= self.weight, is_disk_bound) {
                 (false, _) => self.weight,
                 (true, false) => self.weight + 1,
@@ -159,8 +162,8 @@ impl ByteRateLimiter {
         }
     }
 
-    /// Reserves `bytes` in arrival order and returns when they may be sent, or `None` if there is no limit. A
-    /// reservation delays only later ones, so it may exceed one second's allowance.
+    /// Reserves `bytes` in arrival order and returns when they may be sent, or `None` if there is no limit. `bytes` may
+    /// exceed `per_second`: the size of a reservation delays only the reservations after it.
     pub(crate) fn reserve(&self, bytes: u64, per_second: Option<u64>) -> Option<Instant> {
         let per_second = per_second.filter(|limit| *limit > 0)?;
         let duration = Duration::from_nanos(
@@ -252,9 +255,9 @@ impl BlockTimeEstimator {
 
     /// Records a batch. At the end of a window, returns a weight and its estimated block time.
     ///
-    /// CPU contention delays most batches regardless of size, so the estimate is the fastest batch or the server's
-    /// mean, whichever is lower. It is at least half of the mean, because slow batches delay clients whatever the
-    /// cause.
+    /// CPU contention delays most batches regardless of their size. The estimate is therefore the time of the fastest
+    /// batch or the mean time that the server reports, whichever is lower. It is never below half of the mean, because
+    /// slow batches delay clients whatever the cause.
     pub(crate) fn record(
         &mut self,
         sent: BatchSample,
@@ -316,10 +319,11 @@ mod tests {
     fn batch_size_converges_to_block_time_limit() {
         let mut sizer = BatchSizer::new(Duration::from_micros(500));
         assert_eq!(sizer.weight_max(), 5);
-        // 60 keys take 500 µs, though one alone takes 206.
+        // At 200 µs per batch plus 5 µs per key, 60 keys fit in the limit of 500 µs.
         assert!((42..=76).contains(&converge(&mut sizer, 200, 5)), "{}", sizer.weight_max());
         assert!((15..=31).contains(&converge(&mut sizer, 0, 20)), "{}", sizer.weight_max());
-        // Slots of twelve keys are sent unsplit, and in pairs once two are known to fit.
+        // With twelve keys per slot, each batch holds a whole slot, and two slots once the measurements show that they
+        // fit.
         let mut sizer = BatchSizer::new(Duration::from_micros(500));
         for _ in 0..20 {
             let slots = (sizer.weight_max() / 12).max(1);
@@ -394,7 +398,7 @@ mod tests {
     fn fixed_overhead_does_not_shrink_batches() {
         let ms = Duration::from_millis;
         let mut sizer = BatchSizer::new(ms(1));
-        // Two disks of three milliseconds, and twenty microseconds a key.
+        // Each batch takes two disk syncs of 3 ms each, plus 20 µs per key.
         let duration = |weight: u64| ms(6) + Duration::from_micros(20 * weight);
         let mut longest = Duration::ZERO;
         for _ in 0..100 {
@@ -404,7 +408,7 @@ mod tests {
         }
         assert!(sizer.weight_max() >= 200, "{}", sizer.weight_max());
         assert!(longest <= ms(14), "{longest:?}: about twice what the smallest takes");
-        // The disks become slow, then quick.
+        // Disk syncs become very slow, and then fast.
         for _ in 0..100 {
             sizer.adjust(sizer.weight_max(), ms(200));
         }

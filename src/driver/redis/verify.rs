@@ -23,7 +23,8 @@ pub(crate) async fn verify(pool: &ConnectionPool, topology: &Topology) -> Result
             Ok(probe) => probes.push(probe),
             // A shard without slots may have been removed or turned into replicas.
             Err(_) if topology.table.count_of(&shard.id) == 0 => {}
-            // A repair must be able to close open slots before a plan reassigns those of a lost shard.
+            // Tolerate an unreachable lost shard. A repair of open slots must be able to finish before a later plan
+            // reassigns that shard's slots.
             Err(_) if members(shard).all(|node| node.state == NodeState::Lost) => is_covered = false,
             Err(error) => return Err(error),
         }

@@ -33,7 +33,8 @@ fn failover_requires_a_majority_of_primaries() {
         (ALL.to_vec(), &failed, vec![P2], true),
         // The old primary has a stale view.
         (vec![P1, P3, R1, R2, R3], &failed, vec![], true),
-        // One of three primaries confirms; then two; then the second is unreachable.
+        // Three cases: one of the three primaries confirms the failover; two confirm it; the second of those two is
+        // unreachable.
         (vec![R2], &failed, vec![], false),
         (vec![R2, P1], &failed, vec![P2], true),
         (vec![R2, P1], &failed, vec![P2, P1], false),
@@ -53,7 +54,7 @@ fn failover_requires_a_majority_of_primaries() {
 
 #[test]
 fn takeover_by_another_shard_is_not_a_failover() {
-    // R3 has taken P2's slots: no failover inside a shard.
+    // R3 has taken P2's slots. This is not a failover, because R3 belongs to another shard.
     let mut texts = NodeOutputs::of(HEALTHY);
     for node in ALL {
         let me = |other: &str| if node == other { "myself," } else { "" };

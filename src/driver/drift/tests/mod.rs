@@ -203,7 +203,7 @@ fn uncovered_duplicate_and_foreign_claims_are_distinguished() {
     assert_eq!(repairs, BTreeMap::from([(Slot::at(5460), ShardId::new(P1).unwrap())]), "the table's owner wins");
 }
 
-/// A repair would make that node delete the keys, at the latest when it restarts.
+/// If a repair reassigned the slots, the unknown node would delete their keys, at the latest when it restarts.
 #[test]
 fn slots_of_an_unknown_node_are_not_repaired() {
     const NEW: &str = "00000000000000000000000000000000000000aa";
@@ -240,7 +240,7 @@ fn majority_decides_the_slots_of_an_unreachable_node() {
     let texts = NodeOutputs::of(HEALTHY);
     let unreachable = "127.0.0.1:21000: connection refused";
     assert_eq!(found(&texts, &[P1]), [(DriftKind::Unreachable, 0, unreachable.to_owned())]);
-    // Only the controller cannot reach the node, so the hint must not suggest marking it as lost.
+    // The node's peers can reach it although the controller cannot, so the hint must not suggest marking it as lost.
     let hint = |texts: &NodeOutputs| detect_drift(texts, &[P1])[0].hint.clone().into_owned();
     let access_hint = hint(&texts);
     assert!(
@@ -260,7 +260,7 @@ fn majority_decides_the_slots_of_an_unreachable_node() {
     assert_eq!(kinds, [(DriftKind::Uncovered, 5461), (DriftKind::Unreachable, 0)]);
 }
 
-/// For example, after a password change on all nodes.
+/// Running nodes can deny the controller access, for example after their password was changed.
 #[test]
 fn nodes_that_deny_access_count_as_running() {
     let (texts, topology) = (NodeOutputs::of(HEALTHY), topology());
@@ -301,7 +301,7 @@ fn planned_role_changes_are_not_drift() {
         roles: nodes.iter().map(|node| id(node)).collect(),
         ..ExpectedChanges::default()
     };
-    // R1 leaves P1 for P2.
+    // R1 now replicates P2 instead of P1.
     let mut texts = NodeOutputs::of(HEALTHY);
     texts.edit(&ALL, &format!("slave {P1} "), &format!("slave {P2} "));
     let survey = texts.survey(&topology, &[]);

@@ -1,7 +1,7 @@
 //! Executes `AssignSlots` and `RepairSlot`.
 //!
-//! An assignment claims slots that are unassigned or whose owner is lost. A repair collects a slot's keys from all
-//! primaries on the owner in the slot table, and closes the slot everywhere.
+//! An assignment claims slots that are unassigned or whose owner is lost. A repair moves a slot's keys from all other
+//! primaries to the owner that the slot table names, and then clears the slot's migration flags on every primary.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -45,7 +45,7 @@ pub(crate) struct SlotAssignment<'a> {
     /// The lost shard that owned the slots. It is excluded from probes.
     pub(crate) lost: Option<&'a TopologyShard>,
     pub(crate) limiter: Arc<ByteRateLimiter>,
-    /// When a node was first found not to know the new owner.
+    /// When this attempt first found a node that did not know the new owner.
     pub(crate) propagation_started: OnceLock<Instant>,
     /// Counts migrated batches and claims, to detect progress.
     pub(crate) sent: AtomicU64,
@@ -66,7 +66,7 @@ pub(crate) enum AssignmentKind<'a> {
 }
 
 impl SlotAssignment<'_> {
-    /// Runs the action. A failed repair redirects clients to the keys that it has not collected.
+    /// Runs the action. If a repair fails, makes the owner redirect clients to a node that still has keys of the slot.
     pub(crate) async fn run(&self, kind: AssignmentKind<'_>) -> Result<(), DriverError> {
         let result = self.retry_until_done(kind).await;
         if let (Err(_), AssignmentKind::Repair(slot)) = (&result, kind) {
@@ -75,7 +75,8 @@ impl SlotAssignment<'_> {
         result
     }
 
-    /// Repeats single steps. A step that leaves work to do returns a transient error.
+    /// Runs one step of the action at a time until it is done. A step returns a transient error if more steps are
+    /// needed.
     async fn retry_until_done(&self, kind: AssignmentKind<'_>) -> Result<(), DriverError> {
         let (mut start, mut sent) = (Instant::now(), 0);
         loop {
@@ -118,9 +119,9 @@ impl SlotAssignment<'_> {
         }
     }
 
-    /// Adjusts a failure for the slots that the target has already claimed, because a failed action must mean that
-    /// nothing changed. If it has claimed all, the action succeeds. If it has claimed some, the action stays in flight
-    /// or needs an operator.
+    /// Decides the result of an assignment that hit `error`. An action may be reported as failed only if it changed
+    /// nothing. If the target has already claimed all slots, the action therefore succeeds. If the target has claimed
+    /// only some, the action stays in flight or needs an operator.
     async fn resolve_failure(&self, kind: AssignmentKind<'_>, error: DriverError) -> Result<(), DriverError> {
         let AssignmentKind::Assign(slots) = kind else { return Err(error) };
         let count = self.count_claimed(slots).await;
@@ -170,7 +171,7 @@ impl SlotAssignment<'_> {
 
     /// Returns whether the node replies with its registered id or is loading its data.
     async fn is_running(&self, node: &Node) -> bool {
-        // A pooled connection may predate a restart.
+        // Open a new connection, because a pooled one is dead if the node has restarted.
         let Ok(conn) = self.pool.connect(&self.job.cluster, node).await else { return false };
         match conn.request(&command(&["CLUSTER", "MYID"]), LOST_NODE_TIMEOUT).await {
             Ok(Ok(id)) => text(&id) == Some(node.id.as_str()),
@@ -307,8 +308,9 @@ fn claim_commands(slot: Slot, from: &NodeId, me: &NodeId) -> Vec<Cmd> {
 }
 
 impl SlotAssignment<'_> {
-    /// Probes all primaries and fails if one that may hold keys is unreachable. Exempt are shards that were declared
-    /// lost, have become replicas (`cluster-allow-replica-migration`), or have no slots and were replaced.
+    /// Probes all primaries and fails if one that may hold keys is unreachable. A shard needs no reachable primary if
+    /// it was declared lost, if all its nodes have become replicas (`cluster-allow-replica-migration`), or if it has no
+    /// slots and another server has taken its primary's address.
     async fn required_primaries(&self, slots: &[Slot]) -> Result<Vec<NodeProbe>, NodeError> {
         let (mut reachable, mut failures) = (Vec::new(), Vec::new());
         for (shard, result) in self.probe_all(slots).await {
@@ -385,8 +387,9 @@ impl SlotAssignment<'_> {
         matches!(timeout(LOST_NODE_TIMEOUT, has_other_id).await, Ok(Some(true)))
     }
 
-    /// Finds a node with uncounted keys in one of `slots` and leaves that slot open there. Redis 8.4 and later can have
-    /// such keys after a failover during a migration, or after a slot was closed manually.
+    /// Finds a node that has keys in one of `slots` although it reports a count of zero, and leaves that slot
+    /// `IMPORTING` there. Redis 8.4 and later count keys only in slots that they own or import. Keys can remain in
+    /// other slots after a failover during a migration, or after a slot was closed manually.
     async fn find_uncounted_keys<'s>(
         &self,
         others: &'s [NodeProbe],
@@ -420,7 +423,8 @@ impl SlotAssignment<'_> {
             return Ok(None);
         }
         let conn = self.pool.shared(&self.job.cluster, &server.node).await?;
-        // Each `SETSLOT` rewrites `nodes.conf`, which is too slow for all the slots of a new cluster.
+        // Skip a server that has no keys at all. Each `SETSLOT` rewrites `nodes.conf`, so opening every slot of a new
+        // cluster would take too long.
         if !server.imports() && !has_keys(&conn).await? {
             return Ok(None);
         }
@@ -433,8 +437,9 @@ impl SlotAssignment<'_> {
         Ok(found.first().copied())
     }
 
-    /// Finds a node outside the topology that owns the slot in most views, or is running and named in a flag. Its keys
-    /// cannot be counted, and a claim would make it delete them.
+    /// Finds a node outside the topology that may hold keys of the slot: most primaries report it as the owner, or it
+    /// is running and a `MIGRATING` or `IMPORTING` flag names it. The driver cannot count its keys, and claiming the
+    /// slot would make it delete them.
     fn find_unknown_holder(&self, slot: Slot, probes: &[NodeProbe], target: &NodeProbe) -> Option<NodeId> {
         let known = |node: &NodeId| self.job.topology.shards.iter().any(|shard| member_ids(shard).contains(node));
         let mut votes: BTreeMap<NodeId, usize> = BTreeMap::new();
@@ -508,7 +513,8 @@ impl SlotSurvey {
             return RepairStep::Withdraw(older, newest);
         }
         if let Some(other) = self.key_holder() {
-            // Keys in an unassigned slot can be neither served nor migrated.
+            // Keys in an unassigned slot cannot be migrated. If the slot has no owner, the node with the keys claims it
+            // first.
             return if newest.is_some() { RepairStep::Fetch(other) } else { RepairStep::Claim(other, None) };
         }
         match newest {
@@ -559,7 +565,8 @@ impl SlotAssignment<'_> {
                 ))
             }
             RepairStep::Open(owner) => {
-                // The owner would delete any keys that it accepts before it learns of the claim.
+                // Stop the owner from accepting new keys first. It would delete them when it learns of the target's
+                // claim.
                 self.open(slot, owner, target).await?;
                 let reason = format!("waiting to confirm that {} accepts no new keys in slot {slot}", owner.node);
                 Err(NodeError::Transient(reason.into()))
@@ -620,7 +627,8 @@ impl SlotAssignment<'_> {
         let (lock, since) = (self.pool.claims(&self.job.cluster), Instant::now());
         let mut claimed_at = lock.lock().await;
         if *claimed_at > since {
-            // Another repair's claim counts as progress while this one is queued.
+            // Another repair claimed a slot while this one waited for the lock. Count that as progress, so that the
+            // wait does not cause a timeout.
             self.sent.fetch_add(1, Ordering::Relaxed);
         }
         let survey = self.survey_slot(slot).await?;
@@ -635,7 +643,8 @@ impl SlotAssignment<'_> {
         self.check_not_partitioned(claimant)?;
         let probes: Vec<&NodeProbe> = survey.all().collect();
         authorize_claim(self.pool, self.job, claimant, &probes, &[slot]).await?;
-        // Claiming an importing slot raises the epoch. The flag can name any other node.
+        // A claim raises the config epoch only if the slot is `IMPORTING`. Any other node can be named as the source of
+        // that import.
         let from = owner.or_else(|| survey.all().find(|other| other.id != claimant.id));
         let from = from.ok_or_else(|| NodeError::Permanent("cannot claim a slot in a single-node cluster".into()))?;
         if let Some(other) = owner.filter(|other| !claimant.would_win_against(other)) {
@@ -660,8 +669,8 @@ impl SlotAssignment<'_> {
         Err(NodeError::Transient(format!("waiting to confirm that {} has claimed slot {slot}", claimant.node).into()))
     }
 
-    /// Turns the older of two claims into an import, which preserves that node's keys. The remaining owner then
-    /// redirects clients there for keys that it lacks.
+    /// Resolves two claims to one slot: `older` drops its claim and marks the slot as `IMPORTING`, which preserves its
+    /// keys. `newer` remains the owner and redirects clients to `older` for keys that it lacks.
     async fn withdraw(&self, slot: Slot, older: &NodeProbe, newer: &NodeProbe) -> Result<(), NodeError> {
         withdraw_claim(self.pool, self.job, older, newer, &[slot]).await?;
         resolve_in_doubt(self.pool, self.job, newer, older, &[slot]).await?;
@@ -672,7 +681,8 @@ impl SlotAssignment<'_> {
     }
 
     /// After a failed repair, makes the owner redirect clients to the importing node with the most keys. The repair
-    /// closed the slot to fetch those keys, which hides them.
+    /// closed the slot on the owner so that it could receive keys, which left the remaining keys unreachable for
+    /// clients.
     async fn redirect_to_remaining_keys(&self, slot: Slot) {
         let probes = self.reachable_primaries(&[slot]).await;
         let Some(target) = probes.iter().find(|probe| member_ids(self.to).contains(&probe.id)) else { return };
@@ -696,11 +706,11 @@ impl SlotAssignment<'_> {
         // `MIGRATE` and `RESTORE-ASKING` require the slot to be owned or open.
         let target = to.slot_state(slot);
         if target.owner.as_ref() != Some(&to.id) {
-            // Name the real owner. Valkey claims a slot that it imports from any other node.
+            // Import from the actual owner. Valkey claims the slot by itself if the named source does not own it.
             let owner = target.owner.as_ref().filter(|_| !owns).unwrap_or(&from.id);
             let mut commands = vec![set_slot(slot, SetSlot::Importing(owner))];
             if owns && target.owner.as_ref() != Some(owner) {
-                // Set the owner first, because an importing node ignores gossip about it.
+                // Set the owner first, because a node ignores gossip about a slot while it imports that slot.
                 commands.insert(0, set_slot(slot, SetSlot::Node(owner)));
             }
             self.execute(to, commands).await?;
@@ -709,7 +719,8 @@ impl SlotAssignment<'_> {
         }
         resolve_in_doubt(self.pool, self.job, from, to, &[slot]).await?;
         if !owns && to.owns(slot) && reported_owner.as_ref() != Some(&to.id) {
-            // An importing node misses the owner's failover, and rejects `MIGRATE` while it names a failed owner.
+            // Update the owner on the importing node. That node does not learn of the owner's failover, and it rejects
+            // `MIGRATE` while it considers a failed node the owner.
             let states = [SetSlot::Node(&to.id), SetSlot::Importing(&to.id)];
             return self.execute(from, states.map(|state| set_slot(slot, state)).into()).await;
         }

@@ -31,18 +31,20 @@ use crate::driver::{DriverError, Hint, Job, Reason};
 
 /// How long a migration may stall before the attempt fails. Operators should learn of it within 30 s.
 const STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 10 } else { 25 });
-/// How long gossip may take to resolve an obstacle.
+/// How long to wait for gossip to resolve an unexpected slot state (an `Obstacle`) before the slot counts as blocked.
 const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(6);
 /// The initial and maximum delay between probes that show no progress.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(2));
-/// Primaries that miss the announcement of a new owner learn it through gossip.
+/// The timeout for notifying other primaries of a new owner. Those that miss the notification learn the owner through
+/// gossip.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum number of keys to list before opening slots.
 const PRELISTED_KEYS_MAX: u64 = 20_000;
-/// How long a probe can justify a claim. This is far shorter than a failover, which would invalidate the probe.
+/// The maximum age of the last probe when slots are claimed. A failover would invalidate the probe, but takes far
+/// longer than this.
 const MAX_PROBE_AGE: Duration = Duration::from_secs(1);
-/// How many keys a rollback may hide from clients at a time, unless one slot has more. Returning them takes a few
-/// milliseconds.
+/// The maximum number of keys that a rollback makes unreachable for clients at one time, unless a single slot has more.
+/// Moving this many keys back to the source takes a few milliseconds.
 const HIDDEN_KEYS_MAX: u64 = 200;
 /// The estimated time for which a server blocks to write `nodes.conf` after a `SETSLOT` pipeline.
 const CONFIG_SAVE_COST: Duration = Duration::from_micros(80);
@@ -63,7 +65,7 @@ struct ProbePair {
     target: NodeProbe,
 }
 
-/// An obstacle that gossip may still resolve.
+/// An unexpected slot state that gossip may still resolve.
 struct PendingObstacle {
     since: Instant,
     reason: Reason,
@@ -87,8 +89,9 @@ pub(crate) struct RetryState {
     rollback_reason: Option<String>,
     /// The slots in which the target had keys at the last probe.
     keys_on_target: BTreeSet<Slot>,
-    /// For each slot, the owner's history when the other node had no keys in it. `None` if the owner closed the slot
-    /// while the other node had keys, after which either copy of a key may be newer.
+    /// Used to decide which copy is newer if a key exists on both nodes. For each slot, holds the owner's
+    /// `NodeProbe::history` from when the other node had no keys in the slot. `None` if the owner closed the slot while
+    /// the other node had keys, after which either copy may be newer.
     trusted: BTreeMap<Slot, Option<String>>,
 }
 
@@ -120,7 +123,7 @@ pub(crate) struct ClassicMigration<'a> {
     foreign: BTreeSet<Slot>,
     /// Whether a rollback found that the migration had irreversibly completed.
     arrived: bool,
-    /// Slots that are in doubt after a failed `MIGRATE`.
+    /// Slots that are redirected to a third node because a `MIGRATE` had an unknown outcome. See the `in_doubt` module.
     redirected: BTreeSet<Slot>,
     /// The number of migrated batches.
     sent: AtomicU64,
@@ -135,7 +138,8 @@ impl<'a> ClassicMigration<'a> {
         retry_state: &'a mut RetryState,
         loss_check: &'a LossCheck,
     ) -> Self {
-        // Another leader may have closed slots since the last attempt.
+        // Stop assuming that the owner's copies of keys are newer: another leader may have closed slots since the last
+        // attempt.
         retry_state.trusted.retain(|_, history| history.is_none());
         Self {
             pool,
@@ -160,7 +164,8 @@ impl<'a> ClassicMigration<'a> {
         }
     }
 
-    /// Migrates the slots. If they get stuck while the rollout is ending, rolls them back.
+    /// Migrates the slots. If they cannot be migrated and the rollout is aborting or rolling back, returns them to the
+    /// source.
     pub(crate) async fn run(mut self, slots: &[Slot]) -> Result<(), DriverError> {
         self.unclean = slots.iter().copied().collect();
         // Never restart a migration whose rollback has begun. Each rollback briefly hides keys from clients.
@@ -283,11 +288,13 @@ impl<'a> ClassicMigration<'a> {
             let (mut source, mut target) = (pair.source.slot_state(*slot), pair.target.slot_state(*slot));
             let handed_over = target.owner.as_ref() == Some(&target.me);
             if self.redirected.contains(slot) && (handed_over || destination == Destination::Target) {
-                // Treat the slot as unopened, so that it is resolved and opened again.
+                // The slot is redirected to a third node after a failed `MIGRATE`. Treat it as closed, so that the next
+                // steps remove stale copies and open it again.
                 let owner = if handed_over { &mut target } else { &mut source };
                 owner.flag = None;
             } else if self.redirected.contains(slot) {
-                // The driver set this redirect, so the rollback may close it.
+                // The driver itself redirected this slot to a third node. Treat it as migrating to the target, so that
+                // the rollback may close it.
                 source.flag = Some(Flag::Migrating(target.me.clone()));
             }
             let states = SlotPair { source: &source, target: &target, from: &from, to: &to };
@@ -298,7 +305,8 @@ impl<'a> ClassicMigration<'a> {
                     protocol::forward(&SlotPair { source: &target, target: &source, from: &to, to: &from })
                 }
                 Mode::ReturnKeys => match protocol::back(&states) {
-                    // Let the rollout end. A repair can reconcile the slot table later.
+                    // Neither node owns the slot. Only close it, so that the rollout can end. A repair can fix the
+                    // ownership later.
                     Err(Obstacle::OwnedElsewhere { .. } | Obstacle::Unowned { .. }) if self.foreign.contains(slot) => {
                         protocol::abandon(&states)
                     }
@@ -327,7 +335,7 @@ impl<'a> ClassicMigration<'a> {
         steps
     }
 
-    /// Blocks the slots whose obstacle has lasted too long to be a gossip delay.
+    /// Marks slots as blocked if their unexpected state has lasted too long to be explained by delayed gossip.
     fn expire_obstacles(&mut self, obstacles: &mut PendingObstacles, destination: Destination) {
         obstacles.retain(|slot, entry| {
             if entry.since.elapsed() < OBSTACLE_TIMEOUT {
@@ -403,7 +411,8 @@ impl<'a> ClassicMigration<'a> {
         if source.id == target.id {
             return Err(NodeError::Permanent(format!("{} is the primary of both shards", source.node).into()));
         }
-        // A removed node may still run, but each node rejects commands that name the other.
+        // One of the two nodes was removed from the cluster. It may still be running, but each node rejects commands
+        // that name the other.
         if !source.knows(self.to) && !target.knows(self.from) {
             self.mark_clean(slots, |slot| {
                 source.slot_state(slot).flag.is_none() && target.slot_state(slot).flag.is_none()
@@ -431,7 +440,8 @@ impl<'a> ClassicMigration<'a> {
                 self.unclean.insert(*slot);
             }
             let owns = |state: &SlotState<NodeId>| state.owner.as_ref() == Some(&state.me);
-            // Redis 8.4 does not count keys in closed slots of other owners, and a failover can leave such keys.
+            // After a failover, trust a count of zero only if the slot is open. A failover can leave keys in a slot
+            // that the node neither owns nor imports, and Redis 8.4 does not count those keys.
             let has_none = |state: &SlotState<NodeId>| {
                 state.keys == 0 && (state.flag.is_some() || self.job.failed_over.is_empty())
             };
@@ -457,8 +467,9 @@ impl<'a> ClassicMigration<'a> {
         Ok(Some(ProbePair { source, target }))
     }
 
-    /// Handles a round in which a shard has no reachable primary. Returns whether that shard has handed over the slots
-    /// and become replicas. Also records the slots that are evidently untouched.
+    /// Handles a probe in which the source or target shard has no reachable primary. Returns `true` if that shard has
+    /// handed over the slots and its nodes have become replicas. Also records which slots are known to be in their
+    /// original state.
     fn is_finished(
         &mut self,
         slots: &[Slot],
@@ -480,7 +491,8 @@ impl<'a> ClassicMigration<'a> {
             self.record_target_keys(slots, target);
             self.mark_clean(slots, |slot| target.slot_state(slot).is_untouched());
         }
-        // After a restore, one shard may no longer exist. A slot that is closed on the other is not partly migrated.
+        // After a controller backup is restored, one of the two shards may no longer exist. A slot that is closed on
+        // the remaining shard is not partly migrated.
         for (probe, peer_shard) in [(source, self.to), (target, self.from)] {
             if let Some(probe) = probe
                 && !probe.knows(peer_shard)
@@ -503,7 +515,8 @@ impl<'a> ClassicMigration<'a> {
 
     /// Warns if the target failed over while slots were open, including slots that an earlier leader opened.
     fn warn_of_failover(&self, slots: &[Slot], source: &NodeProbe, target: &NodeProbe) {
-        // If the table has already followed the failover, only the source's flags still name the former primary.
+        // If the topology has already recorded the failover, only the source's `MIGRATING` flags still name the former
+        // primary.
         let flagged = slots.iter().find_map(|slot| match source.view.flag(*slot) {
             Some(Flag::Migrating(to)) if *to != target.id && member_ids(self.to).contains(to) => Some(to),
             _ => None,
@@ -535,7 +548,8 @@ impl<'a> ClassicMigration<'a> {
         }
     }
 
-    /// Marks slots as clean on partial evidence, unless this attempt has opened slots or probed both nodes.
+    /// Records that the slots that satisfy `is_clean` are in their original state. The caller has only partial
+    /// evidence, so this does nothing once this attempt has opened slots or completed a probe of both nodes.
     fn mark_clean(&mut self, slots: &[Slot], is_clean: impl Fn(Slot) -> bool) {
         if !self.opened && !self.probed_both {
             for slot in slots.iter().filter(|slot| is_clean(**slot)) {
@@ -554,8 +568,8 @@ impl<'a> ClassicMigration<'a> {
         let mut slots = Vec::new();
         for slot in steps.get(&(Mode::Forward, Step::Import)).into_iter().flatten() {
             let keys = pair.source.slot_state(*slot).keys;
-            // A partly migrated slot must be reopened whatever it contains, so that the target learns the current
-            // owner.
+            // Do not check a partly migrated slot. It must be reopened even if it has an oversized key, so that the
+            // target learns the current owner.
             if pair.target.slot_state(*slot).is_untouched() && keys > 0 && keys <= budget {
                 budget -= keys;
                 slots.push(*slot);
@@ -568,7 +582,7 @@ impl<'a> ClassicMigration<'a> {
             let conn = self.pool.exclusive(&self.job.cluster, &pair.source.node).await?;
             list_keys(&conn, &slots, self.pool.settings().max_block_time, false).await
         };
-        // A persistent error is reported when the keys are migrated.
+        // Ignore a listing error here. If it persists, it is reported when the keys are migrated.
         let listings: Listings = listing.await.ok()?;
         if let Some(limit) = key_size_limit(self.pool, self.job, false) {
             let big = listings.iter().find_map(|(slot, listing)| Some((slot, find_big_key(listing, limit)?)));
@@ -582,7 +596,8 @@ impl<'a> ClassicMigration<'a> {
 
     /// Executes as many steps as are safe without another probe. Each step is pipelined across its slots.
     async fn advance(&mut self, pair: &ProbePair, steps: &StepGroups) -> Result<(), NodeError> {
-        // A claim changes the epochs, so only one node may claim per probe.
+        // Claiming slots changes the config epochs that the probe read, so only one node may claim before the next
+        // probe.
         let mut claimed = false;
         for mode in [Mode::Forward, Mode::Reverse, Mode::ReturnKeys] {
             let (source, target) = match mode {
@@ -631,8 +646,8 @@ impl<'a> ClassicMigration<'a> {
             // Valkey claims an importing slot as soon as it sees that the source does not own it.
             let implicit: Vec<Slot> = importing.iter().copied().filter(|slot| !source.owns(*slot)).collect();
             authorize_claim(self.pool, self.job, target, &[source], &implicit).await?;
-            // An importing node ignores gossip about the slot. After a failover it would keep the failed primary as the
-            // owner and report the cluster as down.
+            // Tell the target who owns these slots, because an importing node ignores gossip about them. After a
+            // failover of the source, it would keep the failed primary as the owner and report the cluster as down.
             let stale = importing.iter().filter(|slot| target.slot_state(**slot).owner.as_ref() != Some(&source.id));
             self.set(target, stale.copied().collect(), SetSlot::Node(&source.id), "import").await?;
             self.mark_opened(&importing);
@@ -656,8 +671,9 @@ impl<'a> ClassicMigration<'a> {
         Ok(())
     }
 
-    /// Turns claims of the target that would lose against the source's into imports. Otherwise the target would delete
-    /// the migrated keys as soon as gossip arrives. Returns whether there were such claims.
+    /// Finds slots that both nodes claim and for which the target's config epoch would lose, and makes the target
+    /// import them instead. Otherwise the target would delete the migrated keys as soon as gossip arrives. Returns
+    /// whether there were such slots.
     async fn withdraw_losing_claims(
         &mut self,
         source: &NodeProbe,
@@ -736,8 +752,8 @@ impl<'a> ClassicMigration<'a> {
         Vec::new()
     }
 
-    /// Defers one slot if the source is importing and could otherwise lose its last slot, counting concurrent
-    /// rollbacks.
+    /// Holds back one of `slots` if the source is importing other slots and could otherwise be left without any. Slots
+    /// that concurrent rollbacks take from the source are taken into account.
     ///
     /// A primary without slots becomes a replica (`cluster-allow-replica-migration`) and discards imported keys. Always
     /// deferring would deadlock two nodes that import from each other.
@@ -850,8 +866,8 @@ impl<'a> ClassicMigration<'a> {
         {
             replies = setslot::claim_slots(&conn, server, slots, max_block_time).await?;
         } else {
-            // A node that imports for another action could reclaim these slots with its next epoch bump, so it must
-            // release them without waiting for gossip.
+            // Normally, wait for the node to learn the new owner through gossip. Skip the wait if it is importing for
+            // another action, because its next config epoch bump could reclaim these slots.
             let is_in_action = |open: &Open| self.job.action.kind.affects_slot(open.slot);
             let is_importing =
                 server.imports() && !server.view.myself().is_some_and(|me| me.open.iter().all(is_in_action));
@@ -861,7 +877,8 @@ impl<'a> ClassicMigration<'a> {
             {
                 setslot::wait_for_gossip(&conn, &self.job.lease, *last, owner).await?;
             }
-            // These commands cause no broadcast.
+            // Unlike claims, these `SETSLOT` commands cause no cluster bus broadcast, so plain pipelines are cheap
+            // enough.
             for chunk in slots.chunks(pipeline_size(max_block_time, SETSLOT_COST)) {
                 let commands = chunk.iter().map(|slot| set_slot(*slot, state)).collect();
                 replies.extend(conn.pipeline(commands, conn.timeout()).await?);

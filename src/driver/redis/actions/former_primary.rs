@@ -27,8 +27,8 @@ pub(crate) struct Recovery {
 }
 
 impl Recovery {
-    /// Finds a former primary that owns some of `slots`. Returns `None` if there is none or a node is unreachable; the
-    /// ownership invariant protects the keys in the latter case.
+    /// Finds a former primary that owns some of `slots`. Returns `None` if there is none or a node is unreachable. An
+    /// unreachable owner's keys stay safe, because `authorize_claim` refuses to take its slots.
     pub(crate) async fn find(
         pool: &ConnectionPool,
         job: &Job,
@@ -70,8 +70,8 @@ impl Recovery {
         })
     }
 
-    /// Points the imports that an earlier attempt opened at the former primary. An importing node ignores gossip about
-    /// the slot, so it does not learn the owner in any other way.
+    /// Tells the target that the former primary owns the slots that an earlier attempt left `IMPORTING`. An importing
+    /// node ignores gossip about the slot, so it does not learn the owner in any other way.
     pub(crate) async fn redirect_imports(&self, pool: &ConnectionPool, job: &Job) -> Result<(), NodeError> {
         let owner = &self.from.primary.id;
         let mut commands = Vec::new();

@@ -5,9 +5,10 @@
 //! - The target's `unexpected_error_replies` counter rose, so it rejected writes from an import stream.
 //! - The slots hold fewer keys than before, and expiry, eviction and client commands cannot account for the difference.
 //!
-//! The servers count deletions per node, not per slot, so the second test is a lower bound. It raises no false alarms
-//! while the servers keep running, but heavy write traffic can hide a loss from it. A server that restarts loses its
-//! counters, so its removals are estimated from the earlier rate, and a decrease within that estimate is a warning.
+//! The servers count deletions per node, not per slot, so the second test gives only a lower bound on the lost keys. It
+//! raises no false alarms while the servers keep running, but heavy write traffic can hide a loss. A server that
+//! restarts loses its counters, so its deletions are estimated from its earlier rate. If that estimate explains the
+//! missing keys, the check only warns.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -32,15 +33,17 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Added to the duration of an action when removals are estimated from an average rate, to allow for bursts.
 const BURST_MARGIN: Duration = Duration::from_secs(60);
 
-/// `INFO stats` counters of which each increment removes at most one key.
+/// The `INFO stats` counters for expiry and eviction. Each increment accounts for at most one removed key.
 const REMOVAL_COUNTERS: [&str; 4] = ["expired_keys", "evicted_keys", "expired_subkeys", "expired_fields"];
 
-/// Write commands that do not reduce the number of keys in the cluster. Any other write command is assumed to.
+/// Write commands that do not reduce the number of keys in the cluster. The check assumes that every other write
+/// command can delete keys.
 const NON_DELETING_WRITES: &str = "append decr decrby function|restore geoadd getset hincrby hincrbyfloat hmset hset \
     hsetnx incr incrby incrbyfloat linsert lpush lset migrate mset msetnx pfadd psetex restore restore-asking rpush \
     sadd set setbit setex setnx setrange xadd zadd zincrby";
 
-/// The evidence for one action. It outlives retries of the action, but not a change of leader.
+/// The key counts and server statistics from before one action. They are kept across retries, but lost when the leader
+/// changes.
 #[derive(Debug, Default)]
 pub(crate) struct LossCheck(OnceLock<Baseline>);
 
@@ -66,14 +69,16 @@ struct Counters {
 /// An upper bound on the keys that were removed in normal operation.
 #[derive(Clone, Copy, Debug, Default)]
 struct Allowance {
-    /// Single keys, in any slot.
+    /// The number of keys that may have been removed individually, for example by expiry, from any slot.
     keys: u64,
-    /// Commands that can delete keys. In a cluster, each affects one slot but any number of keys.
+    /// The number of executed commands that can delete keys. Each can delete any number of keys, but from only one
+    /// slot.
     commands: u64,
 }
 
 impl LossCheck {
-    /// Records the baseline on `nodes` unless it exists. Must succeed before any key of `slots` moves.
+    /// Records the key counts and statistics of `nodes` as the baseline, unless one is already recorded. Must succeed
+    /// before any key of `slots` moves.
     pub(crate) async fn record(
         &self,
         pool: &ConnectionPool,
@@ -87,12 +92,14 @@ impl LossCheck {
         let mut baseline = Baseline { recorded_at: Instant::now(), keys: BTreeMap::new(), nodes: Vec::new() };
         for &node in nodes {
             let conn = pool.shared(&job.cluster, node).await?;
-            // Counters are read first here and last in `compare`, so that they cover every deletion between the counts.
+            // Read the statistics before counting keys. `compare` uses the opposite order, so the statistics cover
+            // every deletion between the two key counts.
             baseline.nodes.push((node.clone(), Counters::read(&conn).await?));
             let probe = NodeProbe::fetch(&conn, node, slots).await?;
             for &slot in slots {
                 if probe.owns(slot) || matches!(probe.view.flag(slot), Some(Flag::Importing(_))) {
-                    // A partly migrated slot can have the same key on two nodes, so the sum could be too high.
+                    // Use the highest count of any node instead of the sum, because a partly migrated slot can have the
+                    // same key on two nodes.
                     let keys = baseline.keys.entry(slot).or_default();
                     *keys = probe.slot_state(slot).keys.max(*keys);
                 }
@@ -148,7 +155,8 @@ impl LossCheck {
         let conn = pool.shared(&job.cluster, &owner.node).await?;
         let increase = Counters::read(&conn).await?.since(baseline.counters(&owner.id));
         let rejected = increase.map_or(0, |increase| increase.rejected_writes);
-        // Valkey fails an import in which a write is rejected, and the next attempt may succeed.
+        // On Valkey, a rejected write indicates loss only if keys are missing. Valkey fails such an import, and a later
+        // attempt may have succeeded.
         if rejected > 0 && (total > 0 || !owner.is_valkey) {
             let message = format!(
                 "{} rejected {rejected} imported writes (unexpected_error_replies) of this or a concurrent action; \
@@ -220,7 +228,8 @@ impl Baseline {
 
     /// Estimates the keys removed since the baseline from the average rates before it, at one key per command.
     ///
-    /// The estimate includes every node, because traffic follows the slots to a target that may have had none.
+    /// The estimate adds up the rates of all nodes, because client traffic moves with the slots to a target that may
+    /// have been idle before.
     async fn estimate_removals(&self, conn: &Connection) -> Result<u64, NodeError> {
         let seconds = (self.recorded_at.elapsed() + BURST_MARGIN).as_secs();
         let mut estimate = 0_u64;
@@ -289,7 +298,7 @@ impl Counters {
 }
 
 impl Allowance {
-    /// Returns how many keys are lost at least, given the decrease in the key count of each slot.
+    /// Returns the minimum number of lost keys, given the decrease in the key count of each slot.
     fn unexplained(self, mut decreases: Vec<u64>) -> u64 {
         decreases.sort_unstable();
         let emptied = usize::try_from(self.commands).unwrap_or(usize::MAX);

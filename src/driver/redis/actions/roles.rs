@@ -257,7 +257,7 @@ pub(crate) async fn set_replica_of(
         let reason = match advance_replication(pool, job, node, shard).await {
             Ok(SyncState::InSync) => return Ok(()),
             Ok(SyncState::Syncing) => {
-                // A full sync has no timeout unless the rollout is ending.
+                // A full sync has no timeout unless the rollout is aborting or rolling back.
                 if !job.is_ending() {
                     since = Instant::now();
                 }
@@ -412,7 +412,8 @@ async fn last_copy_risk(
         Err(error) => Some(error.reason().clone()),
     };
     let Some(reason) = reason else { return Ok(None) };
-    // A replica that was moved to the shard but never synced still has only the data of `new`.
+    // A replica that never completed a sync with its current shard still has only the data of `new`, so reassigning it
+    // loses nothing.
     let (replica_state, primary_state) =
         (replication(pool, job, &replica.node).await?, replication(pool, job, &new.node).await?);
     let has_nothing = replica_state.ids.first().is_some_and(|id| primary_state.ids.contains(id));

@@ -77,11 +77,13 @@ pub(crate) async fn install_user(conn: &Connection, user: &TermUser) -> Result<(
     create.arg("reset").arg("on").arg("~*").arg(format!(">{}", user.credentials.password.expose())).arg(&COMMANDS);
     let mut create_since_7 = create.clone();
     create_since_7.arg(&COMMANDS_SINCE_7);
-    // Servers before 7.0 reject the entire command if it names an unknown command.
+    // Fall back to the shorter permission list: servers before 7.0 reject the entire `ACL SETUSER` if it names an
+    // unknown command.
     if conn.request(&create_since_7, conn.timeout()).await?.is_err() {
         conn.call(&create).await?;
     }
-    // Check again: if two terms race, the second to create its user sees both.
+    // Check again: if the leaders of two terms create their users concurrently, the one that finishes last sees both
+    // users.
     if prune_or_find_newer(conn, user).await? {
         conn.call(command(&["ACL", "DELUSER"]).arg(name)).await?;
         return Err(ConnectionError::SteppedDown);
@@ -89,7 +91,8 @@ pub(crate) async fn install_user(conn: &Connection, user: &TermUser) -> Result<(
     Ok(())
 }
 
-/// Deletes the users of earlier terms, unless a later term has a user. Returns `true` in that case.
+/// Returns `true` and changes nothing if a later term has a user. Otherwise deletes the users of earlier terms and
+/// returns `false`.
 async fn prune_or_find_newer(conn: &Connection, user: &TermUser) -> Result<bool, ConnectionError> {
     let users = conn.call(&command(&["ACL", "USERS"])).await?;
     let users: Vec<&str> =

@@ -30,7 +30,7 @@ const ACCEPT_TIMEOUT: Duration = Duration::from_millis(300);
 /// A multiplexed connection to one server. Concurrent calls are executed in order.
 pub struct Connection {
     address: String,
-    /// The name of the configuration table for this server.
+    /// The TOML table that configures access to this server, such as `[redis]`. Error messages name it.
     table: String,
     inner: MultiplexedConnection,
     /// The task that reads replies. It is aborted on drop.
@@ -104,7 +104,7 @@ impl Connection {
         let budget = Budget::new(settings.reply_bytes);
         let handshake = async {
             let stream = Stream::new(tcp, tls, name, Arc::clone(&budget)).await.map_err(&unreachable)?;
-            // Timeouts are applied per call instead.
+            // Disable the timeouts of the `redis` crate. Each call applies its own.
             let session = session(credentials);
             let config = AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
             match MultiplexedConnection::new_with_config(&session, stream, config).await {
@@ -225,7 +225,7 @@ impl Connection {
         let values = self.await_reply(time_limit, connection.send_packed_commands(&pipeline, 0, count)).await?;
         if values.len() != count {
             self.broken.store(true, Ordering::Release);
-            let reason = format!("{} replies to {count} commands", values.len());
+            let reason = format!("expected {count} replies to a pipeline, but received {}", values.len());
             return Err(ConnectionError::Lost { address: self.address.clone(), reason });
         }
         Ok(values.into_iter().map(reply).collect())
@@ -350,7 +350,7 @@ pub(crate) async fn diagnose_timeout(
         TcpStream::connect(socket_addr).await.ok().map(|_| socket_addr)
     };
     let socket_addr = timeout(ACCEPT_TIMEOUT, accepted).await.ok()??;
-    // A plain server treats a TLS handshake as an incomplete command and waits for more input.
+    // A server without TLS treats a TLS handshake as an incomplete command and waits for more input.
     let is_encrypted = settings.access(host, port).1.is_some();
     let mismatch =
         if is_encrypted { detect_tls_mismatch(socket_addr, true, &settings.table(host, port)).await } else { None };

@@ -27,7 +27,7 @@ pub struct ConnectionPool {
     term: Mutex<Term>,
     pub(crate) in_doubt: InDoubtSlots,
     pub(crate) capabilities: CapabilityCache,
-    /// The learned batch size for each source.
+    /// The adaptive `MIGRATE` batch size for each source node.
     sizers: Mutex<BTreeMap<NodeId, BatchSizer>>,
     /// For each unreachable address, the times of the first and the latest failed probe.
     outages: Mutex<BTreeMap<String, (Instant, Instant)>>,
@@ -45,7 +45,8 @@ struct Term {
     users: BTreeMap<ClusterName, TermUser>,
     /// The ACL user for each cluster whose fencing has started.
     pending_users: BTreeMap<ClusterName, TermUser>,
-    /// Per-cluster locks that serialize the claims of repairs. Each holds the time of the last claim.
+    /// One lock per cluster, so that only one repair claims a slot at a time. Each lock stores the time of the last
+    /// claim.
     claims: BTreeMap<ClusterName, Arc<tokio::sync::Mutex<Instant>>>,
 }
 
@@ -104,8 +105,8 @@ impl ConnectionPool {
         self.locked(|term| Arc::clone(term.claims.entry(cluster.clone()).or_insert_with(new_lock)))
     }
 
-    /// Returns when the node became unreachable, or the current time if it is reachable. This keeps each action from
-    /// waiting for the full timeout again.
+    /// Returns when the node became unreachable, or the current time if it is reachable. Actions measure their timeout
+    /// from this time, so that they do not each wait for a full timeout during the same outage.
     pub(crate) fn unreachable_since(&self, node: &Node) -> Instant {
         let outages = self.outages.lock().unwrap_or_else(PoisonError::into_inner);
         let outage = outages
@@ -285,7 +286,7 @@ impl ConnectionPool {
             return Connection::dial(&self.settings, self.settings.access(host, port).0, (host, port), ended).await;
         };
         match Connection::dial(&self.settings, Some(&user.credentials), (host, port), ended.clone()).await {
-            // The server was unreachable during fencing, or lost its users in a restart.
+            // The server lacks this term's ACL user: it was unreachable during fencing, or lost its users in a restart.
             Err(ConnectionError::Denied { .. }) => {
                 install_user(&self.dial_as_configured(host, port).await?, &user).await?;
                 Connection::dial(&self.settings, Some(&user.credentials), (host, port), ended).await

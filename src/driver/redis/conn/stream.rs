@@ -21,7 +21,8 @@ use crate::driver::redis::config::Tls;
 
 /// The timeout for detecting whether a server uses TLS.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
-/// The extra cost of each RESP line. Parsing even `*1\r\n` allocates space for four values.
+/// The bytes that each RESP line counts against the reply size limit, in addition to its length. They account for the
+/// parser's memory: even `*1\r\n` allocates space for four values.
 const LINE_BYTES: u64 = 80;
 
 /// The number of bytes that a server may send for one call.

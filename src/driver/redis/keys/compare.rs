@@ -15,7 +15,8 @@ use crate::driver::redis::probe::NodeError;
 pub(crate) struct KeyDump {
     dump: Vec<u8>,
     digest: Option<String>,
-    /// Negative if the key does not expire. `PEXPIRETIME` would need Redis 7.0 and synchronized clocks.
+    /// The remaining TTL in milliseconds, or a negative value if the key does not expire. Comparing absolute times with
+    /// `PEXPIRETIME` would need Redis 7.0 and synchronized clocks.
     ttl_ms: i64,
     /// The TTL was read between this time and `received_at`.
     requested_at: Instant,
@@ -29,7 +30,7 @@ impl PartialEq for KeyDump {
         let is_persistent = |key: &Self| key.ttl_ms < 0;
         let difference = Duration::from_millis(self.ttl_ms.abs_diff(other.ttl_ms));
         let same_ttl = is_persistent(self) == is_persistent(other) && difference <= SLACK + elapsed;
-        // Equal values can have different encodings.
+        // Also compare the digests, because equal values can have different encodings and therefore different dumps.
         let digest = self.digest.is_some() && self.digest == other.digest;
         same_ttl && (self.dump == other.dump || digest)
     }
@@ -37,7 +38,8 @@ impl PartialEq for KeyDump {
 
 /// Dumps a key, or returns `None` if it does not exist. Set `asking` if the server imports the slot.
 pub(crate) async fn dump_key(conn: &Connection, key: &Key, asking: bool) -> Result<Option<KeyDump>, NodeError> {
-    // A dump is about as large as the value, but the reply budget charges extra for each CRLF in it.
+    // Allow a reply far larger than the value, because each CRLF in a dump counts as extra bytes against the reply size
+    // limit.
     conn.raise_reply_limit(10 * key.bytes + (32 << 20));
     let mut commands = Vec::new();
     for words in [&["DUMP"][..], &["PTTL"], &["DEBUG", "DIGEST-VALUE"]] {

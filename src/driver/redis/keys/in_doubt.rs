@@ -4,9 +4,10 @@
 //! client then deletes such a key on the source, `ASK` sends the next client to the stale copy. A rejected `AUTH` or
 //! `SELECT` has the same effect on a cached connection, except that no copies arrive later.
 //!
-//! `MIGRATE` therefore runs in a script. On such an error, the script atomically redirects the slot to a third primary,
-//! which sends clients back, and reports which keys remain on the source. The slot is then *in doubt*. The driver
-//! points it at the target again after discarding pending restores and deleting the stale copies.
+//! `MIGRATE` therefore runs in a Lua script, called the *guard*. On such an error, the script atomically marks the slot
+//! as `MIGRATING` to a third primary and reports which keys remain on the source. The third primary sends clients back
+//! to the source, so they never see a stale copy. The slot is then *in doubt*. The driver marks it as `MIGRATING` to
+//! the target again after discarding the target's pending restore commands and deleting the stale copies.
 //!
 //! See `docs/internals/redis-protocol.md` and `migrateCommand` in Redis 7.0.
 
@@ -28,8 +29,8 @@ use crate::driver::redis::migration_state::{InDoubtSlot, locked};
 use crate::driver::redis::probe::{NodeError, NodeProbe, member_ids, members};
 use crate::driver::redis::setslot::{SetSlot, set_slot};
 
-/// `ARGV` holds the slot, the redirect node, the index of the first key, the index of the command and the deadline,
-/// followed by optional padding and the command.
+/// The guard script. `ARGV` holds the slot, the ID of the third primary, the index of the first key, the index of the
+/// command and the deadline, followed by optional padding and the `MIGRATE` command.
 const SCRIPT: &str = concat!(
     deadline_check!("5"),
     "\
@@ -46,12 +47,13 @@ return redis.error_reply(sent.err .. ' held=' .. (held.ok and '1' or '0') .. ' l
 );
 /// Starts the status fields that the script appends to an error.
 const STATUS_MARKER: &str = " held=";
-/// The number of arguments that the slow log keeps. Padding puts the password beyond them, because the server redacts
-/// it only in a plain `MIGRATE`.
+/// The number of arguments that the slow log records per command. The driver pads the script's arguments so that the
+/// password is not among them. The server redacts passwords in a plain `MIGRATE`, but not in `EVAL`.
 const SLOWLOG_ARGS: usize = 31;
-/// `EVAL`, the script, the key count and the script's five parameters.
+/// The number of arguments before the padding: `EVAL`, the script, the key count and the script's five parameters.
 const PREFIX_ARGS: usize = 8;
-/// How often to scan the target's clients. A connection accepted before the first scan has been read by the second.
+/// How many times to search the target's `CLIENT LIST` for `MIGRATE` connections. A new connection is recognizable only
+/// after the server has read from it, which has happened by the second scan.
 const CLIENT_SCANS: usize = 2;
 
 /// The meaning of an error reply to a guarded `MIGRATE`.
@@ -80,11 +82,13 @@ pub(crate) struct MigrateGuard<'a> {
 }
 
 impl<'a> MigrateGuard<'a> {
-    /// Creates a guard. It is inactive on Valkey, which cannot run `SETSLOT` in a script, and without a third primary.
-    /// It is also inactive when returning keys, because the receiver already serves the slot.
+    /// Creates a guard. The guard does nothing on Valkey, which cannot run `SETSLOT` in a script, or if the cluster has
+    /// no third primary. It also does nothing when keys are moved back to the slot's owner, which already serves the
+    /// slot.
     ///
-    /// `trusted` holds the source's history from when the target had no keys in each slot. If the history has changed,
-    /// the source's keys may be outdated, so the target's copies are never deleted.
+    /// For each slot, `trusted` holds the source's `NodeProbe::history` from when the target had no keys in the slot.
+    /// If the source has restarted or failed over since, its keys may be outdated, so the target's copies are never
+    /// deleted.
     pub(crate) fn new(
         pool: &'a ConnectionPool,
         job: &'a Job,
@@ -181,8 +185,9 @@ fn parse_remaining(message: &str) -> Option<&str> {
 
 /// Finds the slots that `owner` redirects because they are in doubt.
 ///
-/// Such a slot is `MIGRATING` to a third node that has neither a flag nor keys for it. Another tool's migration would
-/// have left one of them. If the third node is unreachable, an `IMPORTING` flag on `other` identifies the slot instead.
+/// Such a slot is `MIGRATING` to a third node that neither has the slot open nor holds keys in it. If another tool were
+/// migrating the slot, that node would have a flag or keys. If the third node is unreachable, the slot counts as in
+/// doubt if `other` is importing it.
 pub(crate) async fn find_redirected(
     pool: &ConnectionPool,
     job: &Job,
@@ -238,15 +243,15 @@ pub(crate) async fn resolve_in_doubt(
         _ => None,
     };
     let redirected: Vec<(Slot, NodeId)> = slots.iter().filter_map(|slot| Some((*slot, redirect(slot)?))).collect();
-    // A record is obsolete if something else has ended the redirect.
+    // Forget the in-doubt records of slots that are no longer redirected to a third node.
     for slot in slots.iter().filter(|slot| !redirected.iter().any(|(redirected, _)| redirected == *slot)) {
         locked(&pool.in_doubt.slots).remove(&(job.cluster.clone(), *slot));
     }
     clear(pool, job, source, target, &redirected).await
 }
 
-/// Resolves slots whose batch the target rejected and points them at the target again. This must happen immediately:
-/// the migration may stop here, and clients need the keys that have already moved.
+/// Removes stale copies after the target rejected a batch, and marks the slots as `MIGRATING` to the target again. This
+/// must happen immediately: the migration may stop here, and clients need the keys that have already moved.
 pub(crate) async fn resume(
     pool: &ConnectionPool,
     job: &Job,
@@ -336,7 +341,8 @@ async fn discard_pending_restores(
     source: &NodeProbe,
     target: &NodeProbe,
 ) -> Result<(), NodeError> {
-    // Servers accept connections in order, so a new connection proves that the source's has been accepted.
+    // Servers accept connections in order. Once this new connection works, the target has also accepted the source's
+    // earlier `MIGRATE` connection.
     let conn = pool.connect(&job.cluster, &target.node).await?;
     let from = pool.shared(&job.cluster, &source.node).await.ok().map(|conn| conn.ip().to_string());
     for _ in 0..CLIENT_SCANS {
@@ -345,7 +351,8 @@ async fn discard_pending_restores(
     Ok(())
 }
 
-/// Deletes `keys` on the target. Uses the existing connection, because a new one may be rejected like the source's.
+/// Deletes `keys` on the target. Uses the existing connection, because a target that rejected the source's `AUTH` may
+/// also reject a new connection from the controller.
 async fn remove_stale_copies(
     pool: &ConnectionPool,
     job: &Job,

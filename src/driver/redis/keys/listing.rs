@@ -24,7 +24,7 @@ const MEASURE_COST: Duration = Duration::from_micros(5);
 const SAMPLES: u32 = 5;
 /// The assumed size of a key that cannot be measured.
 const UNKNOWN_BYTES: u64 = 512;
-/// The limits of one `MIGRATE`.
+/// The maximum number of keys and bytes in one `MIGRATE`.
 const KEYS_MAX: usize = 100;
 pub(crate) const BYTES_MAX: u64 = 1 << 20;
 
@@ -178,8 +178,9 @@ impl KeyBatch {
         self.keys.iter().map(|key| weight(key.bytes)).sum()
     }
 
-    /// Returns the key count and weight of the next `MIGRATE`. Batches are about equal in size. They may exceed
-    /// `weight_max` by a quarter, because each extra command has a fixed cost.
+    /// Returns the key count and weight (estimated cost, see `throttle::weight`) of the next `MIGRATE`. The keys are
+    /// split into batches of about equal weight. A batch may exceed `weight_max` by a quarter, to save the fixed cost
+    /// of another command.
     pub(crate) fn next_size(&self, weight_max: u64) -> (usize, u64) {
         let total = self.weight();
         if self.tries > 0 {

@@ -28,7 +28,7 @@ use crate::driver::{Hint, Job, Reason};
 const MIGRATE_TIMEOUT_MS: u64 = 500;
 /// The default for servers that do not report `cluster-node-timeout`.
 const NODE_TIMEOUT_MS: u64 = 15_000;
-/// How often a batch with an unknown outcome is resent before both nodes are probed again.
+/// How many times a batch with an unknown outcome is resent before both nodes are probed again.
 const MAX_RETRIES: u32 = 4;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -50,12 +50,13 @@ pub(crate) struct KeyMigrator<'a> {
     pub(crate) source: &'a NodeProbe,
     pub(crate) target: &'a NodeProbe,
     pub(crate) limiter: &'a ByteRateLimiter,
-    /// For each slot, the source's history when the target had no keys in it. `None` if the source has closed the slot
-    /// since.
+    /// For each slot, the source's `NodeProbe::history` from when the target had no keys in the slot, or `None` if the
+    /// source has closed the slot since. Used to decide whether the source's copy of a duplicate key is newer.
     pub(crate) trusted: &'a BTreeMap<Slot, Option<String>>,
-    /// Whether the source only imports the slots and is returning their keys.
+    /// Whether the keys are moving back to the owner of the slots. If so, `source` is a node that only imports the
+    /// slots.
     pub(crate) returns_keys: bool,
-    /// A larger key blocks its slot.
+    /// The key size limit in bytes, if any. A larger key stops the migration of its slot.
     pub(crate) max_key_bytes: Option<u64>,
     /// Counts migrated batches. Key counts cannot measure progress, because clients change them too.
     pub(crate) sent: &'a AtomicU64,
@@ -83,11 +84,13 @@ impl KeyMigrator<'_> {
         };
         let target = self.target_host(conn).await?;
         if conn.rtt().is_zero() {
-            // Measure the round trip now, or the first batch would be mistaken for it.
+            // Measure the network round-trip time with `PING`. Otherwise the duration of the first batch would be taken
+            // as the round-trip time.
             drop(conn.request(&command(&["PING"]), conn.timeout()).await?);
         }
         if sizer.is_new() {
-            // Command statistics exclude the AOF sync, so they are useless with `appendfsync always`.
+            // `INFO commandstats` excludes the time of the AOF sync. With `appendfsync always`, it would understate how
+            // long `MIGRATE` blocks the source.
             sizer.begin(if syncs_every_write(conn).await? { None } else { migrate_stats(conn).await? });
         }
         let mut outcomes: BTreeMap<Slot, SlotOutcome> = BTreeMap::new();
@@ -239,7 +242,8 @@ impl KeyMigrator<'_> {
             in_doubt::warn_of_stale_copies(self.job, self.target, &group.iter().map(|batch| batch.slot).collect());
         })?;
         let elapsed = started.elapsed();
-        // A separate request keeps the block short. Its failure must not discard the `MIGRATE` replies.
+        // Read the statistics in a separate request, so that the `MIGRATE` pipeline does not block the server for
+        // longer. Ignore a failure, because the `MIGRATE` replies must still be handled.
         let stats = if sizer.needs_stats() { migrate_stats(conn).await.unwrap_or_default() } else { None };
         let has_moved =
             |(_, reply): &(&KeyBatch, &Reply)| reply.as_ref().is_ok_and(|value| text(value) != Some("NOKEY"));
@@ -474,8 +478,8 @@ impl KeyMigrator<'_> {
     }
 
     /// Returns whether the source has been the primary since before the migration. A promoted replica can hold keys
-    /// that had already moved. The topology alone cannot show this, because it follows failovers. For a repair, the
-    /// earlier history is unknown.
+    /// that had already moved. The topology alone cannot show this, because it is updated after each failover. Always
+    /// returns `false` for a repair, because it is unknown when the slot was opened.
     fn is_original_primary(&self, source: &NodeProbe) -> bool {
         let mut shards = self.job.topology.shards.iter();
         let is_original = shards

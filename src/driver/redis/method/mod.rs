@@ -54,7 +54,8 @@ impl ProbedServer {
 
     async fn select_method(&self, pool: &ConnectionPool, target: &Self) -> Result<MethodChoice, String> {
         let setting = pool.settings().migration_method;
-        // Redis servers authenticate to each other with an internal secret, and ACLs do not apply.
+        // Only Valkey needs the login check. Redis servers authenticate to each other with an internal secret, and ACLs
+        // do not apply.
         let logs_in = [self, target].iter().all(|server| server.capabilities.dialect == Some(Dialect::Valkey));
         let login = if logs_in && setting != MethodSetting::Classic {
             self.check_login(pool, &target.address, &probe::IMPORT_PERMISSIONS).await
@@ -67,7 +68,8 @@ impl ProbedServer {
 
 /// Selects the method for an action that is about to start. The inner error explains why no method works.
 ///
-/// Writes are not probed: the selected method reports a rejected write, and the driver retries it.
+/// This does not test whether the servers accept writes. If one does not, the migration itself reports the error and
+/// the driver retries.
 pub(super) async fn select_for_action(
     pool: &ConnectionPool,
     cluster: &ClusterName,
@@ -155,7 +157,8 @@ pub(super) async fn check_join(
     }
     let compatible = select::check_membership(&candidate.capabilities, &peers);
     let Some(primary) = primary.filter(|_| compatible.is_ok()) else { return Ok(compatible) };
-    // A login that cannot be checked risks no data: plans report a replica that has no link to its primary.
+    // Refuse only if the replication login is known to fail. An unchecked login risks no data, because plan checks
+    // report a replica that has no link to its primary.
     if let Err(Unmet::Failed(reason)) = candidate.check_login(pool, primary, &["PSYNC ? -1"]).await {
         return Ok(Err(reason));
     }

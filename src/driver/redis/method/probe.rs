@@ -47,7 +47,8 @@ pub(super) async fn capabilities(conn: &Connection, cache: &CapabilityCache) -> 
         version: field(info, &format!("{product}_version")).and_then(|number| ServerVersion::parse(product, number)),
         dialect: query(conn, &["CLUSTER", "HELP"]).await?.ok().as_ref().and_then(parse_dialect),
         databases: if is_valkey { count_databases(conn).await? } else { Some(1) },
-        // The replication section has this field exactly when the setting is in effect, so CONFIG is not needed.
+        // `INFO` has `min_slaves_good_slaves` exactly when `min-replicas-to-write` is in effect, so `CONFIG GET` is not
+        // needed.
         requires_replicas: field(info, "connected_slaves").map(|_| field(info, "min_slaves_good_slaves").is_some()),
         // Valkey lists its script engine as a module, but that module stores no keys.
         modules: info.lines().filter_map(parse_module).filter(|(name, _)| name != "lua").collect(),
@@ -84,13 +85,13 @@ fn parse_module(line: &str) -> Option<(String, u64)> {
     Some((name.to_owned(), rest.split(',').next()?.parse().ok()?))
 }
 
-/// A dump ends with a two-byte format version and an eight-byte checksum.
+/// Reads the RDB version from a dump payload, which ends with a two-byte version and an eight-byte checksum.
 fn parse_rdb_version(dump: &Value) -> Option<RdbVersion> {
     let [low, high, ..] = *bytes(dump)?.last_chunk::<10>()?;
     Some(RdbVersion(u16::from_le_bytes([low, high])))
 }
 
-/// Returns for each name whether the server resolves it to that command, or `None` if `COMMAND` is unavailable.
+/// Returns whether each command in `names` is available under that name, or `None` if `COMMAND` is unavailable.
 async fn look_up(conn: &Connection, names: &[&str]) -> Result<Option<Vec<bool>>, ConnectionError> {
     let reply = query(conn, &[&["COMMAND", "INFO"], names].concat()).await?.ok();
     let entries = reply.as_ref().and_then(list).filter(|entries| entries.len() == names.len());
@@ -115,7 +116,8 @@ async fn disabled_commands(conn: &Connection) -> Result<BTreeSet<&'static str>, 
     let available = if let Some(available) = look_up(conn, &names).await? {
         available
     } else {
-        // None of these commands takes two arguments, so the server only reports whether it knows the name.
+        // Call each command with the wrong number of arguments. Nothing is executed, and the error shows whether the
+        // server knows the command.
         let calls = names.iter().map(|name| command(&[name, "0", "0"])).collect();
         let replies = conn.pipeline(calls, conn.timeout()).await?;
         replies.into_iter().map(|reply| reply.is_err_and(|error| error.text().contains("wrong number"))).collect()
@@ -134,7 +136,8 @@ pub(crate) async fn count_databases(conn: &Connection) -> Result<Option<u32>, Co
     let (mut valid, mut invalid) = (0_u32, i32::MAX.unsigned_abs());
     while valid + 1 < invalid {
         let index = (2 * valid + 1).min(valid.midpoint(invalid));
-        // One pipeline, so that other users of a shared connection always find database 0 selected.
+        // Send both `SELECT` commands in one pipeline, so that other users of a shared connection always find database
+        // 0 selected.
         let selects = vec![command(&["SELECT", &index.to_string()]), command(&["SELECT", "0"])];
         match conn.pipeline(selects, conn.timeout()).await?.remove(0) {
             Ok(_) => valid = index,
@@ -149,7 +152,7 @@ pub(crate) async fn count_databases(conn: &Connection) -> Result<Option<u32>, Co
 }
 
 /// Tests whether the server accepts writes. `MIGRATE` without keys passes the same checks as any write and then does
-/// nothing. It blocks while writes are paused, so `link` must not be shared.
+/// nothing. It blocks while writes are paused, so `conn` must not be shared.
 pub(super) async fn probe_writes(conn: &Connection, server: &mut Capabilities) -> Result<(), ConnectionError> {
     let mut reply = query(conn, &["MIGRATE", "127.0.0.1", "0", "", "0", "1", "KEYS"]).await?;
     if reply.as_ref().is_err_and(|error| error.is_denied() || error.text().contains("unknown command")) {
@@ -157,7 +160,8 @@ pub(super) async fn probe_writes(conn: &Connection, server: &mut Capabilities) -
     }
     let rejects_writes = |code: &str| matches!(code, "NOREPLICAS" | "MISCONF");
     if reply.as_ref().is_err_and(|error| !rejects_writes(error.code())) {
-        // Redis 8 redirects that command to the owner of slot 0. A script without `no-writes` also counts as a write.
+        // The `MIGRATE` probe was inconclusive, for example because Redis 8 redirects it to the owner of slot 0. Try a
+        // script instead: without the `no-writes` flag, the server treats it as a write.
         reply = query(conn, &["EVAL", "#!lua flags=allow-oom\nreturn 0", "0"]).await?;
     }
     server.write_error = match reply {
@@ -172,7 +176,7 @@ pub(super) async fn probe_writes(conn: &Connection, server: &mut Capabilities) -
 
 /// Checks that `server` accepts the replication credentials of `client` and permits `commands` for that user.
 ///
-/// `link` is a connection to `client`.
+/// `conn` is a connection to `client`.
 pub(super) async fn check_login(
     settings: &Settings,
     conn: &Connection,
@@ -185,7 +189,8 @@ pub(super) async fn check_login(
     };
     let credentials = replication_credentials(conn).await.map_err(|error| unknown(&error))?;
     let configured = settings.access(&server.host, server.port).0;
-    // Send the password only to a server that is already given the credentials needed to read it.
+    // Send the replication password to `server` only if the controller uses the same credentials for both servers. In
+    // that case, `server` could already read the password from `client`.
     if credentials.is_some() && configured != settings.access(&client.host, client.port).0 {
         return Err(unknown(&"the controller uses different credentials for the two servers"));
     }
@@ -212,7 +217,9 @@ pub(super) async fn check_login(
     for reply in admin.pipeline(dry_runs, admin.timeout()).await.map_err(|error| unknown(&error))? {
         match text(&reply.map_err(|error| unknown(&error))?) {
             Some("OK") => {}
-            Some(denial) => return Err(Unmet::Failed(format!("{server} restricts the replication user: {denial:?}"))),
+            Some(denial) => {
+                return Err(Unmet::Failed(format!("{server} denies a command to the replication user: {denial:?}")));
+            }
             None => return Err(unknown(&"unexpected reply to ACL DRYRUN")),
         }
     }

@@ -17,7 +17,7 @@ pub(super) const GENERATED_COMMANDS: &str = "select multi exec restore set del u
     rpop lmove rpoplpush sadd srem zadd zpopmin zpopmax hset hmset hdel hpexpireat hpersist hsetex xadd xtrim xsetid \
     xgroup xclaim";
 
-/// A prerequisite that is not established.
+/// A prerequisite of a migration method that does not hold or could not be checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Unmet {
     /// The prerequisite does not hold.
@@ -122,7 +122,8 @@ fn check_atomic(source: &Capabilities, target: &Capabilities, login: Result<(), 
     };
     let address = &target.address;
     if dialect == Dialect::Redis {
-        // The current number of replicas is irrelevant, because a replica can fail during the import.
+        // `min-replicas-to-write` rules out an atomic import even if the target has enough replicas now, because a
+        // replica can fail during the import.
         if target.requires_replicas != Some(false) {
             let state = if target.requires_replicas.is_some() { "set" } else { "unknown" };
             return Err(Unmet::Failed(format!(
@@ -177,7 +178,8 @@ fn check_classic(source: &Capabilities, target: &Capabilities) -> Result<(), Str
     check_writable(source)
 }
 
-/// Key counts and `MIGRATE` cover one database, so closing a slot would hide its keys in the others.
+/// Fails unless the server has exactly one database. Key counts and `MIGRATE` cover only one database, so closing a
+/// slot would make its keys in the others unreachable.
 pub(crate) fn check_single_database(address: &str, databases: Option<u32>) -> Result<(), String> {
     match databases {
         Some(1) => Ok(()),

@@ -66,7 +66,7 @@ impl<'a> NodeClient<'a> {
         const ARGS: [&str; 2] = ["FUNCTION", "DUMP"];
         let mut replies = self.pipeline(vec![command(&["INFO", "memory"]), command(&ARGS)]).await?.into_iter();
         let mut next = || replies.next().expect("one reply per command");
-        // Permission to dump is required only if libraries exist.
+        // The controller needs permission for `FUNCTION DUMP` only if the server has function libraries.
         let info = next().ok();
         let info = info.as_ref().and_then(text);
         let has_libraries =

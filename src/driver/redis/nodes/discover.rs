@@ -86,7 +86,7 @@ fn operator_notes(statuses: &[NodeStatus]) -> Vec<String> {
     }
     let lossy = names(&|node| node.facts.durability != Durability::Always);
     if !lossy.is_empty() {
-        notes.push(format!("a crash can lose writes without appendfsync always: {lossy}"));
+        notes.push(format!("a crash can lose writes on these nodes, which lack `appendfsync always`: {lossy}"));
     }
     let migrating = names(&|node| node.facts.replica_migration == Some(true));
     if !migrating.is_empty() {

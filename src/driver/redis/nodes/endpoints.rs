@@ -72,7 +72,8 @@ impl Servers {
         }
     }
 
-    /// A server that completes a handshake with a node that it already knows updates that node's address.
+    /// Asks peers to `CLUSTER MEET` a node at its current address. A peer that already knows the node updates its
+    /// address after the handshake.
     pub(super) async fn send_meet(
         &self,
         guard: &LeaseGuard,

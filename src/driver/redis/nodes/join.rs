@@ -150,7 +150,8 @@ async fn check_compatible(
     }
     let mut peers: Vec<Address> = by_version.into_values().collect();
     if peers.is_empty() {
-        // An empty survey establishes nothing, so probe a primary and report its error.
+        // No member replied to the survey. Probe a primary anyway, so that the check reports its error instead of
+        // passing.
         peers.extend(live_shards(topology).next().map(|shard| Address::from(&shard.primary)));
     }
     let primary = replica_of.and_then(|id| survey.nodes.get(id)).map(|node| &node.address);
@@ -305,7 +306,7 @@ async fn pending_join(
             _ => continue,
         };
         let at = Address::from(&shard.primary);
-        return Err(NodesError::Unavailable(format!("the primary of shard {} at {at}: {reason}", shard.id)));
+        return Err(NodesError::Unavailable(format!("cannot use the primary of shard {} at {at}: {reason}", shard.id)));
     }
     let is_member = |view: &View, node: &NodeId| {
         view.node(node).is_some_and(|entry| matches!(entry.role, Role::Master | Role::ReplicaOf(_)))
@@ -318,11 +319,12 @@ async fn pending_join(
     let mut unmet: Vec<(&NodeId, &NodeReport)> = members.iter().copied().filter(is_unmet).collect();
     unmet.sort_by_key(|(id, _)| !primaries.contains(id));
     if let Some((id, _)) = unmet.first() {
-        let reason = format!("it and {} do not know each other", survey.nodes[*id].address);
+        let reason = format!("the new node and {} do not know each other", survey.nodes[*id].address);
         let peers = unmet.iter().map(|(id, _)| survey.nodes[*id].address.clone()).collect();
         return Ok(Some(PendingJoin { reason, peers }));
     }
-    // Membership spreads before slot ownership, but planning requires matching views. Another MEET sends the slots.
+    // The candidate learns of other nodes before it learns their slots, but planning requires all nodes to agree on
+    // slot ownership. Another `CLUSTER MEET` makes a primary send its slots.
     let slots = |view: &View, id: &NodeId| view.node(id).map(|node| node.ranges.clone());
     let has_unseen_slots = |(id, report): &(&NodeId, &NodeReport)| {
         let is_primary = report.view.node(id).is_some_and(|node| node.role == Role::Master);
@@ -331,7 +333,7 @@ async fn pending_join(
     let lagging = members.iter().copied().filter(has_unseen_slots);
     let peers: Vec<Address> = lagging.map(|(id, _)| survey.nodes[id].address.clone()).collect();
     if let Some(at) = peers.first() {
-        return Ok(Some(PendingJoin { reason: format!("it does not know the slots of {at}"), peers }));
+        return Ok(Some(PendingJoin { reason: format!("it has not learned which slots {at} owns"), peers }));
     }
     for (id, report) in members {
         if let Some(node) = report.view.nodes.iter().find(|node| node.role == Role::Handshake) {
@@ -345,8 +347,8 @@ async fn pending_join(
 /// When each node was last sent `CLUSTER MEET`.
 type MeetTimes = BTreeMap<Address, Instant>;
 
-/// Sends `CLUSTER MEET` with the candidate's resolved IP address to each peer that is due. The outer error is fatal;
-/// the inner error is the first failed command.
+/// Sends `CLUSTER MEET` with the candidate's resolved IP address to each peer that was not sent one recently. The outer
+/// error is fatal; the inner error is that of the first failed command.
 async fn meet(
     servers: &Servers,
     guard: &LeaseGuard,

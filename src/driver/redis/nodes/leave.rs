@@ -13,7 +13,8 @@ use crate::domain::{Address, NodeId, NodeRepair, NodeState, Topology, plural};
 use crate::driver::drift::node_repairs;
 use crate::driver::nodes::{Depth, LeaseGuard, NodeReport, NodesError, Removal, Survey};
 
-/// Well below the 60 s for which `CLUSTER FORGET` keeps gossip from adding the node again.
+/// The time limit for making all nodes forget a node. It must be well below 60 s, because `CLUSTER FORGET` stops gossip
+/// from adding the node back only for that long.
 const FORGET_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -36,7 +37,7 @@ pub(super) async fn forget(
         let reset = servers.client(&address).execute(guard, &["CLUSTER", "RESET", "HARD"], "before-reset").await;
         if let Err(error) = reset {
             guard.confirm().await?;
-            // The node may have just been promoted.
+            // The reset may have failed because the node was just promoted, so check again that it can be removed.
             survey = servers.survey_cluster(topology, Depth::Views).await;
             check(topology, &survey, id, &address)?;
             removal.notes.push(format!("the node was not reset: {error}"));

@@ -37,7 +37,8 @@ const SURVEY_TIMEOUT: Duration = Duration::from_millis(1_500);
 const QUERY_TIMEOUT: Duration = Duration::from_millis(1_200);
 /// The maximum number of nodes queried concurrently.
 const CONCURRENCY: usize = 64;
-/// The same limit for nodes that failed the previous survey. It bounds memory use if they all recover at once.
+/// The maximum number of concurrent queries to nodes that failed the previous survey. It bounds memory use if they all
+/// recover at once.
 const UNREACHABLE_CONCURRENCY: usize = 4 * CONCURRENCY;
 
 /// Implements [`NodeAdmin`] for Redis and Valkey.
@@ -63,7 +64,8 @@ impl Servers {
         let previously_unreachable =
             self.unreachable.lock().unwrap_or_else(PoisonError::into_inner).get(&topology.cluster_id).cloned();
         let previously_unreachable = previously_unreachable.unwrap_or_default();
-        // Use a separate queue for these nodes, so that a zone outage does not delay the healthy ones.
+        // Query previously unreachable nodes in a separate queue, so that their timeouts do not delay the healthy
+        // nodes.
         let (mut suspects, mut others) = (Vec::new(), Vec::new());
         for (id, address) in nodes_of(topology) {
             let queue = if previously_unreachable.contains(id) { &mut suspects } else { &mut others };

@@ -94,7 +94,8 @@ async fn sample_node(server: &NodeClient<'_>, slots: &[Slot]) -> Result<Sample, 
     Ok(sample)
 }
 
-/// Estimates each slot's size from its own mean key size, or from the server's if the slot was not sampled.
+/// Estimates each slot's size in bytes as its key count times its mean key size. For a slot that was not sampled, uses
+/// the mean of all keys sampled on the server.
 fn slot_bytes(sample: &Sample, sizes: &Sizes) -> BTreeMap<u16, u64> {
     let all = (sample.measured, sample.bytes);
     let estimate = |(slot, keys): (&u16, &u64)| {

@@ -11,13 +11,14 @@ use crate::driver::redis::conn::reply::{command, fields, list, number};
 
 /// Commands per pipeline.
 const PIPELINE_SIZE: usize = 512;
-/// Surveys share the connection and time out behind a large reply.
+/// The number of slots per `CLUSTER SLOT-STATS` call. A larger reply could make health queries on the same connection
+/// time out.
 const SLOTS_PER_QUERY: u16 = 512;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct SlotStats {
     pub keys: u64,
-    /// Reported only by Redis with `cluster-slot-stats-enabled yes`.
+    /// The slot's memory usage in bytes. Reported only by Redis with `cluster-slot-stats-enabled yes`.
     pub bytes: Option<u64>,
     /// Cumulative CPU time in microseconds. Requires `cluster-slot-stats-enabled yes`.
     pub busy_us: Option<u64>,

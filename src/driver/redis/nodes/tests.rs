@@ -107,7 +107,7 @@ fn membership_is_determined_when_primaries_are_lost() {
             shard.primary.state = NodeState::Lost;
         }
     }
-    // The first node added after all others were lost.
+    // A node that knows no other node is a member if it is the first one added after all others were lost.
     assert_eq!(is_member(&topology, EMPTY, &alone), (true, 7));
     assert_eq!(is_member(&topology, REPLICA, &foreign_view(REPLICA)), (false, 6));
     for shard in &mut topology.shards {
@@ -183,7 +183,7 @@ fn foreign_server_at_a_member_address_blocks_removal() {
     assert_eq!(may_leave(REPLICA, "", (REPLICA, &owns_all)), Ok(()));
 }
 
-/// The reset node's own removal is concurrent, or was interrupted.
+/// A node can be reset but still in the topology if its own removal is in progress or was interrupted.
 #[test]
 fn reset_node_does_not_block_other_removals() {
     let alone = format!("{OTHER} 127.0.0.1:21010@31010 myself,master - 0 0 0 connected\n");
@@ -240,7 +240,7 @@ async fn time_two_surveys(servers: usize) -> [Duration; 2] {
     durations
 }
 
-/// Longer than one round of timeouts and shorter than two.
+/// A duration that is longer than one survey timeout and shorter than two consecutive ones.
 const ROUND_LIMIT: Duration = Duration::from_secs(2);
 
 #[tokio::test(start_paused = true)]

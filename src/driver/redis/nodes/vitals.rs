@@ -1,4 +1,4 @@
-//! Reads the values that the back-off limits apply to.
+//! Reads a node's latency, memory usage and replication offset, which determine whether a rollout backs off.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,7 +20,8 @@ pub(in crate::driver::redis) async fn read_vitals(pool: &ConnectionPool, node: &
 }
 
 async fn query(pool: &ConnectionPool, node: &Node) -> Result<Vitals, ConnectionError> {
-    // The handshake of a new connection would absorb a stall before the measurement starts.
+    // Reuse the shared connection. With a new one, a stalled server would delay the handshake instead of the timed
+    // queries, and the latency would look normal.
     let conn = pool.shared_at(None, &node.host, node.port).await?;
     let (mut info, mut latency) = (String::new(), Duration::ZERO);
     for section in ["memory", "replication"] {

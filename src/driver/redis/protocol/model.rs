@@ -10,7 +10,7 @@ use super::{Flag, SlotPair, SlotState, Step, back, forward};
 use crate::driver::redis::ownership::check_claim;
 
 type Id = usize;
-/// One key may have moved while the other has not.
+/// Two keys are enough to model a partly migrated slot: one has moved and the other has not.
 const KEYS: usize = 2;
 
 const SOURCE: Id = 0;
@@ -79,13 +79,13 @@ struct State {
     failovers: u8,
     deletes: u8,
     stalls: u8,
-    /// Whether a coordinator reported completion in an incomplete state.
+    /// Whether a coordinator reported completion before the slot reached its final state.
     finished_early: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Event {
-    /// The coordinator reads the source, and then the target and decides.
+    /// The coordinator probes the source. In `ProbeTarget`, it then probes the target and chooses the next step.
     ProbeSource(usize),
     ProbeTarget(usize),
     /// The coordinator's command reaches the server.
@@ -175,7 +175,7 @@ impl Move {
 
     /// Applies the ownership invariant as `authorize_claim` does.
     fn is_authorized(&self, state: &State, (step, node, peer): (Step, Id, Id), mut probes: Vec<SlotState<Id>>) -> bool {
-        // These flaws show what an unchecked claim does.
+        // Skip the check for these deliberate flaws, so that the model shows the effect of an unchecked claim.
         if matches!(self.flaw, Flaw::NoOwnershipCheck | Flaw::EarlyFinalise) {
             return true;
         }

@@ -40,7 +40,7 @@ fn task(id: u64, slots: &str, state: &'static str) -> Task {
 struct FakeCluster {
     dialect: Option<Dialect>,
     ports: [u16; 2],
-    /// Slots 0-9 that the target owns.
+    /// The subset of slots 0-9 that the target owns.
     moved: BTreeSet<u16>,
     tasks: Vec<Task>,
     /// The tasks that a Redis source lists.
@@ -392,7 +392,7 @@ async fn rate_limit_wait_is_reported_and_ends_on_abort() {
     let mut job = job(&fake);
     job.limits.bytes_per_second = Some(10_000);
     driver.execute(&job).await.unwrap();
-    // Reset ownership. The second migration has to wait for the 9 MB of the first.
+    // Return the slots to the source. The rate limit delays the second migration, because the first one sent 9 MB.
     fake.lock().unwrap().moved.clear();
     let abort = async {
         job.progress.changed().await;

@@ -1,7 +1,7 @@
 //! Crash recovery after each step of classic migration.
 //!
-//! Each test leaves one slot at every step, injects a fault and runs the job again. Afterwards every key must exist
-//! exactly once and no slot may be open.
+//! Each test stops the migrations of several slots, each after a different step. It then injects a fault and runs the
+//! job again. Afterwards every key must exist exactly once and no slot may be open.
 
 use std::sync::Arc;
 

@@ -99,7 +99,8 @@ async fn target_cut_off_from_majority_gets_no_slots() {
     assert!(!matches!(result, Ok(Ok(()))), "{result:?}");
     let owner = cluster.servers[0].view().owner(Slot::new(SLOT).unwrap()).unwrap().id.clone();
     assert_eq!(owner, cluster.servers[0].id());
-    // Assigning a lost shard's slots is blocked too, because the other two paused primaries still count.
+    // Assigning a lost shard's slots is blocked too. The other two paused primaries are not declared lost, so the
+    // target still cannot reach a majority.
     let result = timeout(Duration::from_secs(6), driver.execute(&cluster.job_for(&topology, assign))).await;
     assert!(!matches!(result, Ok(Ok(()))), "{result:?}");
     assert_eq!(cluster.servers[4].view().owner(Slot::new(LOST).unwrap()).unwrap().id, lost);

@@ -16,7 +16,8 @@ fn epoch(server: &Server) -> u64 {
     server.view().myself().unwrap().config_epoch
 }
 
-/// Otherwise a delayed message from the source could override the target's claim.
+/// The target must claim the slot with a higher config epoch than the source's. Otherwise a delayed message from the
+/// source could override the claim.
 #[tokio::test(flavor = "multi_thread")]
 async fn target_epoch_exceeds_unannounced_source_epoch() {
     let cluster = Cluster::start(2, 1, 0, &[]);

@@ -132,8 +132,8 @@ fn relay((mut client, mut server): (TcpStream, TcpStream), pattern: &str, error_
     drop(server.shutdown(std::net::Shutdown::Both));
 }
 
-/// An ending rollout cannot receive a `big-key` acknowledgement, and cannot finish without these keys. One is in a
-/// fully migrated slot and one in a partly migrated slot.
+/// A rollback must return oversized keys, because the operator cannot acknowledge `big-key` after an abort. One such
+/// key is in a fully migrated slot, and one is in a partly migrated slot.
 #[tokio::test(flavor = "multi_thread")]
 async fn rollback_returns_oversized_keys() {
     const HALF: u16 = SLOT + 1;
@@ -158,7 +158,7 @@ async fn rollback_returns_oversized_keys() {
     }
 }
 
-/// These errors are not fatal, because the target already owns the slot.
+/// An error reply to the source's final `SETSLOT NODE` is not fatal, because the target already owns the slot.
 #[tokio::test(flavor = "multi_thread")]
 async fn migration_survives_rejected_release_on_source() {
     for error_reply in [

@@ -231,7 +231,8 @@ async fn unassigned_slot_is_assigned_only_to_node_with_its_keys() {
     assert_eq!(value, "kept");
 }
 
-/// This happens after restoring a controller backup taken before the source was drained and removed.
+/// A plan can name a removed source if the controller is restored from a backup taken before that node was drained and
+/// removed.
 #[tokio::test(flavor = "multi_thread")]
 async fn abort_ends_migration_from_removed_stopped_node() {
     let mut cluster = Cluster::start(3, 1, 0, &[]);

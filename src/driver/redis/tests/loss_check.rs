@@ -30,7 +30,7 @@ fn fill(cluster: &Cluster, slot: u16, options: &[&str]) {
     }
 }
 
-/// Migrates `slot` and its successor, and runs `interfere` on `server` at the first of `failpoints` that is reached.
+/// Migrates `slot` and `slot + 1`, and runs `interfere` on `server` at the first of `failpoints` that is reached.
 async fn migrate_with(
     cluster: &Cluster,
     slot: u16,
@@ -52,14 +52,14 @@ async fn migrate_with(
     job
 }
 
-/// Reloading an old snapshot stands in for a cause of loss that no counter records.
+/// The test reloads an old snapshot to simulate a key loss that no server statistic records.
 async fn unexplained_loss_names_the_slots(flavor: Flavor) {
     let cluster = Cluster::start_with(&flavor.binary(), (2, 0, 0), &[]);
     cluster.servers[TARGET].call(&["SAVE"]);
     fill(&cluster, 100, &[]);
     let job = migrate_with(&cluster, 100, AFTER, TARGET, |target| {
         run(target, "DEBUG RELOAD NOSAVE");
-        // Reads and plain writes must not count as an explanation.
+        // The check must not attribute the missing keys to reads, or to writes that cannot delete keys.
         run(target, "SET a 1");
         run(target, "GET a");
     })

@@ -105,7 +105,7 @@ async fn assert_deletes_persist(fenced: bool) {
     driver.execute(&job).await.unwrap();
     if fenced {
         let log = format!("{:?}", cluster.servers[0].call(&["SLOWLOG", "GET", "-1"]));
-        // The term's password has 64 hex digits; node ids have 40.
+        // Detect the ACL user's password in the slow log by its length: it has 64 hex digits, whereas node ids have 40.
         let digits = log.split(|letter: char| !letter.is_ascii_hexdigit()).map(str::len).max();
         assert!(log.contains("local now") && digits < Some(64), "the slow log must show scripts but no password");
     }
@@ -169,7 +169,7 @@ async fn keys_deleted_during_auth_failure_stay_deleted() {
 async fn migrated_keys_are_served_and_rolled_back_despite_auth_failure() {
     let cluster = Arc::new(Cluster::start(2, 1, 0, &[]));
     let mut source = cluster.servers[0].connect().unwrap();
-    // More keys than one listing returns, so 500 have moved when the password changes.
+    // The driver lists at most 500 keys at a time, so 500 of these 520 keys have moved when the password changes.
     let keys: Vec<Vec<u8>> = (0..520).map(|number| key_in(SLOT, number)).collect();
     for key in &keys {
         cmd("SET").arg(key).arg("kept").exec(&mut source).unwrap();
@@ -343,7 +343,8 @@ async fn stalled_target_blocks_source_once_for_all_slots() {
         cluster.assert_owned(slot, 1);
         assert_eq!((cluster.servers[0].keys_in(slot), cluster.servers[1].keys_in(slot)), (0, 1), "{slot}");
     }
-    // One `MIGRATE` blocks for 500 ms. One per slot would block the source for the entire pause.
+    // One `MIGRATE` to the paused target blocks the source for 500 ms. Sending one for each slot would block the source
+    // for the entire pause.
     let (longest, all) = *longest.lock().unwrap();
     assert!((Duration::from_millis(400)..Duration::from_millis(1400)).contains(&longest), "{longest:?}");
     assert!(all < Duration::from_millis(2200), "{all:?}");

@@ -341,7 +341,8 @@ async fn concurrent_repairs_in_a_cycle_keep_keys() {
 }
 
 test_on!(aborted_slots_keep_their_keys_when_moved_again: redis8, valkey);
-/// Loses keys on the Redis releases affected by redis#12564, where preflight requires an acknowledgement instead.
+/// This scenario loses keys on the Redis releases affected by redis#12564. On those releases, a preflight check
+/// requires the operator to acknowledge the risk.
 async fn aborted_slots_keep_their_keys_when_moved_again(flavor: Flavor) {
     // More slots than one SETSLOT batch holds.
     const LAST: u16 = SLOT + 150;

@@ -90,7 +90,7 @@ async fn equal_duplicates_are_merged_and_conflicts_are_reported() {
     cluster.assert_owned(701, 1);
 }
 
-/// Redis 6 has no `PEXPIRETIME`.
+/// The driver must detect the difference with `PTTL`, because Redis 6 has no `PEXPIRETIME`.
 #[tokio::test(flavor = "multi_thread")]
 async fn equal_values_with_different_ttls_conflict() {
     let cluster = Cluster::start(2, 1, 0, &[]);
@@ -286,7 +286,8 @@ async fn migration_continues_after_nokey() {
     assert!(!target.contains("cmdstat_restore"), "{target}");
 }
 
-/// A node that blocks for `cluster-node-timeout` (2 s here) is marked as failed. One key may take half of that.
+/// A node that blocks for `cluster-node-timeout` (2 s here) is marked as failed, so migrating one key may take at most
+/// half of that time.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_timeout_lowers_the_big_key_limit() {
     let cluster = Cluster::start(2, 1, 0, &[]);

@@ -112,7 +112,7 @@ async fn unassigned_and_lost_slots_are_assigned(flavor: Flavor) {
 }
 test_on!(unassigned_and_lost_slots_are_assigned: redis7, redis8, valkey);
 
-/// The replica would follow the new owner and drop the last copy of the data.
+/// If the slots were reassigned, the returned replica would follow the new owner and drop the last copy of the data.
 async fn lost_slots_are_not_reassigned_after_replica_returns(flavor: Flavor) {
     let mut cluster = Cluster::start_with(&flavor.binary(), (3, 0, 1), &["--cluster-replica-no-failover", "yes"]);
     let topology = Arc::new(cluster.topology());

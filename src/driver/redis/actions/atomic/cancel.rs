@@ -19,10 +19,11 @@ use crate::driver::redis::probe::{NodeError, NodeProbe};
 /// How long a Redis source may take to notice that the target has cancelled.
 const EXPORT_FAILURE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Cancels all exports unless one is handing over. `ARGV[1]` is the deadline.
+/// A Lua script that cancels all slot exports on a Valkey source, unless one is already handing ownership over to its
+/// target. `ARGV[1]` is the deadline.
 ///
-/// Valkey would also cancel a granted hand-over, and then accept writes that are lost when it learns of the new owner
-/// (`clusterCommandCancelSlotMigrations` in Valkey 9.1).
+/// Without that check, Valkey would cancel even a hand-over that it has granted. It would then accept writes and lose
+/// them when it learns of the new owner (`clusterCommandCancelSlotMigrations` in Valkey 9.1).
 const CANCEL_EXPORTS: &str = concat!(
     deadline_check!("1"),
     "\
@@ -98,7 +99,7 @@ pub(super) async fn cancel_export(
     if !exports.iter().any(|task| is_active(Dialect::Valkey, task, slots)) {
         return Ok(());
     }
-    // The script checks this too, but the user may not be allowed to run scripts.
+    // The cancel script also checks for a hand-over, but the controller's ACL user may not be allowed to run scripts.
     if Dialect::Valkey.hands_over(&exports) {
         return Err(format!("{} is handing over slots", source.node));
     }

@@ -37,17 +37,18 @@ use crate::driver::redis::setslot::{SetSlot, set_slot};
 use crate::driver::redis::throttle::ByteRateLimiter;
 use crate::driver::{Direction, DriverError, Job, Reason, Transfer};
 
-/// How long a node may be unreachable, or a hand-over unconfirmed, before the attempt fails.
+/// The attempt fails if a node is unreachable for this long, or if only one of the two nodes reports the new owner for
+/// this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 10 } else { 25 });
 /// How long a task may stay in a normally brief state. This exceeds the servers' own `repl-timeout` of one minute.
 const TASK_STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 15 } else { 90 });
-/// How long a task may continue once the rollout is ending.
+/// How long a task may continue after the rollout starts to abort or roll back.
 const ABORT_GRACE: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });
 /// The bounds of the poll interval, which is a fraction of the time since the last change.
 const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 /// The delay before a retry, multiplied by the number of failures.
 const RETRY_DELAY: Duration = Duration::from_millis(if cfg!(test) { 100 } else { 500 });
-/// The sample for estimating the size of a finished migration.
+/// How many slots, and keys per slot, are sampled to estimate the size of a finished migration.
 const SAMPLE_SLOTS: usize = 16;
 const SAMPLE_KEYS_PER_SLOT: usize = 4;
 const HAND_OVER_PENDING: &str = "the source and the target disagree on whether the hand-over has happened";
@@ -116,7 +117,7 @@ struct PollState {
     start_at: Option<Instant>,
     /// Whether the current task's bytes were charged to the rate limiter.
     is_charged: bool,
-    /// Reserves both shards on Redis.
+    /// The reservation of the source and target shards. Only Redis needs one, because it runs one task at a time.
     permit: Option<ShardPermit>,
     /// The failure to report once the cancelled task has ended.
     failure: Option<String>,
@@ -127,7 +128,7 @@ struct PollState {
     last_primaries: (NodeId, NodeId),
     /// The node that runs and lists the tasks.
     task_holder: Node,
-    /// Identifies the target process at the last probe.
+    /// The target's `NodeProbe::history` at the last probe. A change means that the target restarted or failed over.
     target_history: Option<String>,
 }
 
@@ -246,7 +247,8 @@ impl AtomicMigration<'_> {
         slots: &SlotSet,
         state: &mut PollState,
     ) -> Result<NextPoll, Interrupt> {
-        // An ending rollout does not retry, except for rollbacks and partly migrated actions.
+        // Do not retry failed tasks once the rollout is aborting or rolling back, unless this job is itself a rollback
+        // or some of its slots have already moved.
         let is_ending = self.job.is_ending() && observed.pending.remaining == *slots;
         state.ending_since = state.ending_since.filter(|_| is_ending).or_else(|| is_ending.then(Instant::now));
         let request = MigrationRequest {
@@ -326,11 +328,12 @@ impl AtomicMigration<'_> {
             return Err(abandon(observed, slots, reason));
         }
         if [&observed.source, &observed.target].into_iter().any(has_open_slots) {
-            // Redis checks only the target for open slots. A target that lost its flags in a failover would delete the
-            // keys that it has already imported.
+            // Use classic migration if either node has an open slot. Redis checks for open slots only on the target. If
+            // the target lost its `IMPORTING` flags in a failover, an atomic import would delete the keys that it
+            // already has.
             return Err(Interrupt::Finished(Outcome::Classic));
         }
-        // Release the shards while waiting.
+        // Release the reservation of both shards while waiting, so that other actions can use them.
         state.permit = None;
         if !state.target_is_empty && self.target_has_keys(observed).await? {
             return Err(Interrupt::Finished(Outcome::Classic));
@@ -339,7 +342,8 @@ impl AtomicMigration<'_> {
         if self.job.is_ending() && observed.pending.remaining == *slots {
             return Err(abandon(observed, slots, ROLLOUT_ENDED.to_owned()));
         }
-        // Checked before every task, because settings and primaries change during a rollout.
+        // Select the migration method again before every task, because settings and primaries can change during a
+        // rollout.
         let choice =
             method::select_for_action(self.pool, &self.job.cluster, &observed.source.node, &observed.target.node);
         let choice = choice.await.map_err(NodeError::from)?.map_err(|reason| abandon(observed, slots, reason))?;
@@ -351,7 +355,8 @@ impl AtomicMigration<'_> {
             return Ok(NextPoll::Now);
         }
         if !self.acquire_shards(state).await {
-            // An ending rollout skips the wait, so avoid a busy loop.
+            // The wait above returns immediately if the rollout is aborting or rolling back. Delay the next poll in
+            // that case, to avoid a busy loop.
             return Ok(if self.job.is_ending() { NextPoll::Later } else { NextPoll::Now });
         }
         if self.dialect == Dialect::Redis && (observed.busy || self.tasks(&observed.source.node).await?.busy) {
@@ -448,11 +453,13 @@ impl AtomicMigration<'_> {
                 on_target.iter().chain(&on_source).find(|owner| ![&source.id, &target.id].contains(owner))
             {
                 if member_ids(self.to).contains(other) {
-                    // The ownership check explains what to do about a former primary.
+                    // If an unreachable former primary owns the slots, `authorize_claim` fails with instructions for
+                    // the operator.
                     let contested: Vec<Slot> = slots.iter().filter(|slot| !source.owns(*slot)).collect();
                     authorize_claim(self.pool, self.job, &target, &[&source], &contested).await?;
                 }
-                // After a failover, gossip resolves this. A change by another tool runs into the timeout.
+                // If a failover caused the unexpected owner, gossip corrects it. If another tool moved the slot, this
+                // error repeats until the attempt times out.
                 return Err(NodeError::Transient(
                     format!("slot {slot} is owned by node {other}, not by the source or target").into(),
                 ));
@@ -589,8 +596,9 @@ impl AtomicMigration<'_> {
         Ok(has_keys)
     }
 
-    /// Sends `SETSLOT` for the remaining slots to the target. It rejects slots that it is importing atomically or
-    /// trimming. Those errors are ignored, because such keys are not needed.
+    /// Sends `SETSLOT` for the remaining slots to the target. The target rejects the command for a slot that it is
+    /// importing atomically, or whose leftover keys it is deleting (trimming). Those errors are ignored, because the
+    /// keys in such slots need not be preserved.
     async fn set_remaining(&self, observed: &Observation, state: SetSlot<'_>) -> Result<(), NodeError> {
         let conn = self.pool.shared(&self.job.cluster, &observed.target.node).await?;
         let commands = observed.pending.remaining.iter().map(|slot| set_slot(slot, state)).collect();
@@ -607,8 +615,8 @@ impl AtomicMigration<'_> {
         Ok(())
     }
 
-    /// Tries to reserve both shards. On failure, waits for a release and returns `false`, so that the caller polls
-    /// again.
+    /// Tries to reserve the source and target shards. If one is in use, waits for another action to release its shards
+    /// and returns `false`, so that the caller polls again.
     async fn acquire_shards(&self, state: &mut PollState) -> bool {
         if self.dialect == Dialect::Valkey {
             return true;
@@ -618,7 +626,7 @@ impl AtomicMigration<'_> {
         state.permit = self.busy.try_acquire(pair);
         if state.permit.is_none() {
             OTHER_TASK_RUNNING.clone_into(&mut state.rejection);
-            // Wake up in time to report the wait.
+            // Wait at most `REPORT_AFTER`, so that the caller can report why the action is waiting.
             let freed = timeout(REPORT_AFTER, freed);
             let forward = self.job.direction == Direction::Forward;
             tokio::select! {
@@ -667,7 +675,7 @@ impl AtomicMigration<'_> {
         Ok(false)
     }
 
-    /// Charges a task that an earlier leader started to the rate limiter.
+    /// Counts the bytes of a running task against the rate limit if an earlier leader started that task.
     async fn charge_inherited_task(&self, observed: &Observation, state: &mut PollState) {
         let limit = self.job.limits.bytes_per_second;
         if state.is_charged || limit.is_none() {

@@ -1,6 +1,6 @@
 //! The next step of an atomic slot migration, as a pure function of task lists and slot ownership.
 //!
-//! Only ownership proves that a migration is complete. Tasks explain why it is not.
+//! A migration is complete only when the target owns the slots. The task lists show why it is not complete yet.
 //!
 //! Based on the behavior of Valkey 9.1 and Redis 8.8, and on `cluster_migrateslots.c` and `cluster_asm.c` for states
 //! that tests cannot observe.
@@ -62,7 +62,7 @@ pub struct PendingSlots {
 /// The number of consecutive identical failures after which an action fails.
 pub const FAILURES_MAX: u64 = 5;
 
-/// Servers keep tasks only in memory.
+/// The error for a task that its server no longer lists. Servers keep tasks only in memory.
 const FORGOTTEN: &str = "the task has disappeared: its server restarted or failed over";
 
 /// Tracks consecutive task failures.
@@ -72,7 +72,7 @@ pub struct Failures {
     pub count: u64,
     /// The latest error.
     pub message: String,
-    /// Whether a task was started and has not been counted as missing.
+    /// Whether the driver has started a task whose absence from the server's list would count as a new failure.
     pub requested: bool,
     /// The id and retry number of the last counted attempt.
     counted: Option<(String, u64)>,
@@ -145,8 +145,8 @@ impl MigrationRequest<'_> {
         if !pending.unconfirmed.is_empty() {
             return Ok(Next::Settle);
         }
-        // If the target's host dies, a Valkey source keeps the task for `repl-timeout` and rejects others for its
-        // slots.
+        // Look for a task that exports to a former primary of the target shard. If the target's host dies, a Valkey
+        // source keeps the task until `repl-timeout` expires, and rejects new tasks for the same slots.
         let mut active = overlapping.iter().filter(|task| !self.dialect.has_ended(task));
         if active.any(|task| self.members.iter().any(|member| member.as_str() == task.target)) {
             return Ok(Next::Redirect);

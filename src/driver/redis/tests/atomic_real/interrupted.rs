@@ -147,7 +147,7 @@ async fn stalled_task_survives_failover(flavor: Flavor) {
     for victim in [0, 3] {
         let (mut cluster, topology) = cluster(&binary, 1);
         fill(&cluster.servers[0], 300..=303);
-        // A primary without slots does not fail over.
+        // Give the target a slot first, because a primary without slots does not fail over.
         cluster.execute(&cluster.job(&topology, 0, 3, &[(310, 310)])).await.unwrap();
         for index in [0, 3] {
             cluster.settle_replicas(index);
@@ -225,7 +225,7 @@ async fn migration_waits_for_busy_server(flavor: Flavor) {
     );
     let first = first.await;
     let other = tokio::spawn(execute(cluster.job(&topology, 0, 1, &[(704, 707)])));
-    // Longer than five attempts at one-second intervals.
+    // Wait longer than the five attempts, one second apart, after which the action would fail.
     tokio::time::sleep(Duration::from_secs(7)).await;
     assert!(!first.is_finished() && !other.is_finished());
     StallPoint::Replicating.set(&cluster, dialect, false);

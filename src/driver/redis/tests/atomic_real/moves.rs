@@ -193,7 +193,7 @@ async fn byte_rate_limit_delays_task_starts(flavor: Flavor) {
     for result in futures::future::join_all(jobs.iter().map(|job| driver.execute(job))).await {
         result.unwrap();
     }
-    // The third task waits for the first two, whose values alone use one second of the rate limit each.
+    // The third task starts after at least two seconds, because the rate limit allows the data of one task per second.
     assert!(started.elapsed() >= std::time::Duration::from_secs(2), "{:?}", started.elapsed());
     for slot in 400..=405 {
         cluster.assert_owned(slot, 3);

@@ -25,10 +25,10 @@ fn start_succeeding(dialect: Dialect, after: Duration) -> Shared {
     })
 }
 
-/// Stopping would leave the action neither completed nor reverted.
+/// Some slots have already moved, so stopping at the abort would leave the action neither completed nor reverted.
 #[tokio::test(flavor = "multi_thread")]
 async fn partial_migration_completes_during_abort() {
-    // Longer than the grace period that applies when no slot has moved yet.
+    // The task takes longer than `ABORT_GRACE`, after which an abort would cancel it if no slot had moved yet.
     let fake = start_succeeding(Dialect::Redis, Duration::from_millis(1500));
     let job = Job { ending: true, ..job(&fake) };
     fake.lock().unwrap().moved.insert(0);
@@ -47,7 +47,7 @@ fn setslot_commands(state: &str) -> Vec<String> {
     job_slots().into_iter().map(|slot| format!("target: CLUSTER SETSLOT {slot} {state}")).collect()
 }
 
-/// These keys may be the only copies, and an atomic import would delete them.
+/// Keys left on the target may be the only copies, and an atomic import would delete them.
 #[tokio::test(flavor = "multi_thread")]
 async fn leftover_keys_on_target_force_classic_migration() {
     let fake = start_succeeding(Dialect::Redis, Duration::ZERO);
@@ -76,7 +76,7 @@ async fn failed_over_target_without_keys_uses_atomic_migration() {
     assert_eq!(fake.lock().unwrap().commands, expected);
 }
 
-/// Redis rejects `SETSLOT` while it trims a slot.
+/// Redis rejects `SETSLOT` while it trims a slot, that is, deletes the leftover keys of a slot that it does not own.
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_pending_trim_do_not_force_classic_migration() {
     let fake = start_succeeding(Dialect::Redis, Duration::ZERO);

@@ -134,7 +134,8 @@ async fn inherited_task_with_unreachable_target_is_cancelled_or_reported() {
     assert_eq!(redis.1, [""; 0]);
 }
 
-/// `rollout resume` is rejected while a rollout is running or ending.
+/// A hint must not suggest an immediate `rollout resume` while the rollout is running, aborting or rolling back,
+/// because the command would be rejected.
 #[tokio::test(flavor = "multi_thread")]
 async fn hint_matches_the_rollout_state() {
     let job = job(&start(None, |_, _, _| {}));
