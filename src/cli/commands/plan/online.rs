@@ -65,13 +65,15 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
         ..PlanRequest::default()
     };
     let api = Api::open(settings)?;
-    for node in &mut body.add {
-        // An unknown shard may be one that this plan adds.
-        if let Some(ShardRef::Id(shard)) = &mut node.replica_of
-            && let Ok(known) = api.shard(shard.as_str())
-        {
-            *shard = known;
-        }
+    let added: Vec<_> = body.add.iter().map(|node| (node.host.clone(), node.port.get())).collect();
+    for primary in body.add.iter_mut().filter_map(|node| node.replica_of.as_mut()) {
+        let shard = match &*primary {
+            // An unknown shard may be one that this plan adds.
+            ShardRef::Id(shard) => api.shard(shard.as_str()).unwrap_or_else(|_| shard.clone()),
+            ShardRef::Address(address) if added.contains(&(address.host.clone(), address.port)) => continue,
+            ShardRef::Address(address) => api.shard(&address.to_string()).map_err(|error| error.context("--add"))?,
+        };
+        *primary = ShardRef::Id(shard);
     }
     body.drain = args.drain.iter().map(|text| api.node(text).map(Into::into)).collect::<Result<_, _>>()?;
     body.drain_shards = args.drain_shard.iter().map(|text| api.shard(text)).collect::<Result<_, _>>()?;
