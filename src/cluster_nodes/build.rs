@@ -11,7 +11,7 @@ use crate::domain::{
 /// The lines and their line numbers, by node ID.
 pub(super) type Lines = BTreeMap<NodeId, (usize, Line)>;
 
-/// `running` contains the other nodes' views when importing a live cluster.
+/// Builds the cluster that `text` describes. For a live cluster, `running` holds the views of the other nodes.
 pub(super) fn adopt(
     text: &[u8],
     default_host: Option<&Host>,
@@ -233,7 +233,8 @@ fn two_owners(lines: &Lines, slot: Slot, a: &NodeId, b: &NodeId) -> ParseError {
     malformed(*later.0, reason)
 }
 
-/// Returns the addresses of healthy nodes. A server that restarts with a new ID leaves a stale entry at its address.
+/// Returns the addresses of healthy nodes, which are used to recognize stale entries: a server that restarts with a new
+/// ID leaves its old entry behind at the same address.
 fn healthy_addresses(lines: &Lines) -> BTreeSet<(&Host, u16)> {
     let is_member = |line: &&Line| matches!(line.role, Role::Master | Role::ReplicaOf(_));
     let healthy = lines.values().map(|(_, line)| line).filter(is_member).filter(|line| line.health == Health::Good);

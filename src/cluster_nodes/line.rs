@@ -2,7 +2,7 @@
 
 use crate::domain::{Host, Invalid, NodeId, Slot, SlotRange};
 
-/// Fields before the slots.
+/// The number of fields that precede the slot list.
 const FIELDS: usize = 8;
 /// The length of a Redis node ID.
 const ID_DIGITS: usize = 40;
@@ -40,9 +40,9 @@ pub struct Open {
 /// The migration state of an open slot.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Flag<N = NodeId> {
-    /// `[slot->-node]`: keys are moving to this node, and requests for missing keys are redirected to it.
+    /// `[slot->-node]`: keys are moving to the given node, and requests for missing keys are redirected there.
     Migrating(N),
-    /// `[slot-<-node]`: keys come from this node.
+    /// `[slot-<-node]`: keys are arriving from the given node.
     Importing(N),
 }
 
@@ -184,7 +184,7 @@ fn address(
     number(bus)?;
     let port = number(port)?;
     let hostname = extras.split(',').next().filter(|name| !name.is_empty() && !name.contains('='));
-    // Servers check only the character set, so they can announce invalid host names.
+    // Ignore an invalid host name. A server can announce one, because it checks only which characters the name uses.
     let hostname = hostname.and_then(|name| Host::new(name).ok());
     let host = if host.is_empty() { None } else { Some(Host::new(host).map_err(error_text)?) };
     let host = host.or_else(|| default_host.cloned()).or_else(|| hostname.clone());
@@ -213,7 +213,7 @@ fn flags(text: &str) -> Result<(bool, RoleFlag, Health), String> {
     let (mut myself, mut role, mut health) = (false, RoleFlag::Unknown, Health::Good);
     for flag in text.split(',') {
         let mut set_role = |new: RoleFlag| {
-            // A role that accompanies the handshake flag is unconfirmed.
+            // The `handshake` flag overrides any role flag, because the role is not confirmed until the handshake ends.
             if role == RoleFlag::Handshake || new == RoleFlag::Handshake {
                 role = RoleFlag::Handshake;
             } else if role == RoleFlag::Unknown || role == new {

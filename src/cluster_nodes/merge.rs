@@ -1,6 +1,8 @@
-//! Merges the views of a running cluster, which may disagree, into the seed's lines.
+//! Merges the `CLUSTER NODES` views of a running cluster, which may disagree, into the view of the seed (the node from
+//! which the import started).
 //!
-//! A node that supplied a view is the authority on its own role and slots. Its peers speak for any other node.
+//! A node that supplied a view is trusted about its own role and slots. For a node that supplied none, the reports of
+//! its peers are used.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,9 +13,9 @@ use crate::domain::{Address, Host, NodeId, SLOT_COUNT, Slot, SlotRange, ranges_o
 /// The evidence that a node owns a slot, weakest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Evidence {
-    /// Peers name the node, but it does not claim the slot.
+    /// Peers list the node as the owner, but the node's own view does not claim the slot.
     Disowned,
-    /// Peers name the node, and it supplied no view.
+    /// Peers list the node as the owner, and the node supplied no view of its own.
     Reported,
     /// The node claims the slot.
     Claimed,
@@ -67,7 +69,8 @@ fn resolve_owners<'a>(
     for (evidence, epoch, node, range) in claims.into_iter().rev() {
         for slot in range.slots() {
             let (best, best_epoch, owner) = *owners[slot.index()].get_or_insert((evidence, epoch, node));
-            // An unreachable node with a higher config epoch takes the slot back when it returns.
+            // Two nodes with equal evidence dispute the slot. So does an unreachable node with a higher config epoch
+            // than the chosen owner, because it takes the slot back when it returns.
             if node != owner && (evidence == best || evidence == Evidence::Reported && epoch > best_epoch) {
                 disputed.entry([owner, node]).or_default().insert(slot);
             }
@@ -103,7 +106,8 @@ fn describe_dispute(lines: &Lines, nodes: [&NodeId; 2], slots: BTreeSet<Slot>) -
     ))
 }
 
-/// Points each replica at the primary at the end of its replication chain. Without one, its role is unknown.
+/// Points each replica at the primary at the end of its replication chain. If the chain does not end at a primary, the
+/// replica's role becomes unknown.
 fn flatten_replication(lines: &mut Lines) {
     let roles: BTreeMap<NodeId, Role> = lines.iter().map(|(id, (_, line))| (id.clone(), line.role.clone())).collect();
     for (id, (_, line)) in lines.iter_mut().filter(|(_, (_, line))| matches!(line.role, Role::ReplicaOf(_))) {
@@ -116,7 +120,8 @@ fn flatten_replication(lines: &mut Lines) {
     }
 }
 
-/// Makes ordinary members of the dead primaries that may hold keys, so that only an operator can abandon them.
+/// Marks dead primaries that may hold keys as healthy, so that the import keeps them. Only an operator may decide to
+/// give up their keys. Returns notes for the operator.
 fn keep_dead_primaries(lines: &mut Lines, views: &[&View], reporters: &Reporters<'_>) -> Vec<String> {
     let running = lines.iter().filter(|(id, _)| reporters.contains_key(id));
     let mut addresses: BTreeSet<_> = running.map(|(_, (_, line))| (line.host.clone(), line.port)).collect();

@@ -215,7 +215,7 @@ fn failed_replica_without_a_primary_is_skipped() {
     }
 }
 
-/// The replica has just joined, or its primary was forgotten.
+/// A replica has no primary ID if it has just joined, or if its primary was forgotten.
 #[test]
 fn view_accepts_a_replica_without_a_primary() {
     let text = primary(A, 7000, "0-16383") + &line(B, "10.0.0.2:1@1", "slave", "-", "");
@@ -234,7 +234,7 @@ fn announced_host_name_is_preserved() {
     assert_eq!(names, [(A, "a.eu-1.example.com")]);
 }
 
-/// Redis checks only the character set.
+/// Redis can announce an invalid host name, because it checks only which characters the name uses.
 #[test]
 fn invalid_announced_host_name_is_ignored() {
     for name in ["a-.example.com", "a..b", &"x".repeat(64)] {

@@ -23,7 +23,7 @@ pub enum HashingError {
         /// Its weight.
         lightest: u32,
     },
-    /// Jump can remove only the last bucket.
+    /// Jump consistent hashing can remove only the last node in the list.
     #[error("jump can only remove the last node ({last}), not {leaving}")]
     NotLastNode {
         /// The node to remove.

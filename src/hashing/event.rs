@@ -17,7 +17,7 @@ impl Event {
     /// Returns the nodes after the event.
     ///
     /// # Errors
-    /// [`Invalid`] for `add`, `drain` or `weights`, naming the node.
+    /// Returns [`Invalid`] if a node is unknown, is given twice, or is added although it already exists.
     pub fn apply(&self, before: &[PlacedNode]) -> Result<Vec<PlacedNode>, Invalid> {
         let mut after = before.to_vec();
         for (name, weight) in &self.reweight {
@@ -63,7 +63,7 @@ fn unknown(field: &'static str, name: &NodeId, nodes: &[PlacedNode]) -> Invalid 
 /// Returns `count` nodes of weight 1, named `node-1` and so on, zero-padded to the width of `max(count, widest)`.
 ///
 /// # Errors
-/// [`Invalid`] above [`super::NODES_MAX`].
+/// Returns [`Invalid`] if `count` exceeds [`super::NODES_MAX`].
 pub fn numbered(count: usize, widest: usize) -> Result<Vec<PlacedNode>, Invalid> {
     if count > super::NODES_MAX {
         return Err(Invalid::new("nodes", format!("{count} exceeds the limit of {}", super::NODES_MAX)));
@@ -112,7 +112,7 @@ pub fn describe(before: &[PlacedNode], after: &[PlacedNode]) -> String {
 /// Truncates the list to `to` nodes, or extends it with numbered nodes of weight 1.
 ///
 /// # Errors
-/// [`Invalid`] when a name is taken, or above [`super::NODES_MAX`].
+/// Returns [`Invalid`] if a generated name is already in use, or if `to` exceeds [`super::NODES_MAX`].
 pub fn resized(before: &[PlacedNode], to: usize) -> Result<Vec<PlacedNode>, Invalid> {
     let more = numbered(to, before.len())?.split_off(before.len().min(to));
     let add = Event { add: more, ..Event::default() };

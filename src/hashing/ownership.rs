@@ -6,17 +6,19 @@ use std::collections::BTreeMap;
 use super::circle::Circle;
 use super::fixed::ONE;
 
-/// The nominal key count that the fill times in [`Ownership::Circle`] refer to.
+/// The number of keys that represents the entire key space in the key counts of [`Ownership::Circle`].
 pub const ALL_KEYS: u64 = 1 << 32;
 
 #[derive(Clone, Debug)]
 pub enum Ownership {
-    /// Equally likely table entries. Compared tables must have equal or coprime lengths.
+    /// The owner of each entry of a lookup table whose entries are equally likely. Two tables can be compared only if
+    /// their lengths are equal or coprime.
     Table(Vec<u16>),
     /// A ring, and for each node id the number of keys after which the node is full and skipped. Unlisted nodes never
     /// fill.
     Circle(Circle, Vec<u64>),
-    /// Each node's share in units of 2⁻⁶². Keys rank nodes independently, so a removal spreads keys over all others.
+    /// Each node's share in units of 2⁻⁶². Every key has its own ranking of the nodes, so the keys of a removed node
+    /// spread over all other nodes.
     Ranked(BTreeMap<u16, u64>),
 }
 

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use super::scenario::Scenario;
 use crate::domain::{Comparison, Family, FamilyMetrics, Millionths, SLOT_COUNT, ShardId};
 
-/// Smallest significant difference in waste, in millionths (1 %).
+/// The smallest difference between the `waste` scores of two families that is significant, in millionths (1 %).
 const BAND_MIN: u64 = 10_000;
 /// Memory use is compared in units of this many bytes.
 const MEMORY_GRANULARITY: u64 = 1 << 10;
@@ -28,8 +28,8 @@ pub(super) fn advice(comparison: &Comparison) -> Vec<String> {
     let least_waste = ranked.iter().map(|(_, metrics)| waste(metrics, comparison.keys)).min().unwrap_or(0);
     let least_peak = ranked.iter().map(|(_, metrics)| metrics.misses.peak_per_second).min().unwrap_or(0);
     let band = band(comparison);
-    // Compare waste in noise-sized bands so that another sample gives the same ranking. Break ties by supported events,
-    // then peak miss rate, then memory.
+    // Round `waste` down to multiples of the sampling noise, so that a different key sample gives the same ranking.
+    // Break ties by supported events, then peak miss rate, then memory.
     ranked.sort_by_key(|(family, metrics)| {
         let waste = (waste(metrics, comparison.keys) - least_waste) / band;
         let flexibility = (Reverse(family.any_may_leave()), Reverse(family.has_weights()));
@@ -63,7 +63,8 @@ pub(super) fn imbalance_note(scenario: &Scenario) -> Option<String> {
     })
 }
 
-/// Sums excess moves, excess load on the fullest node and stray moves, in millionths.
+/// Returns a score in millionths, where lower is better. It sums the key moves beyond the minimum, the fullest node's
+/// load beyond its share, and the moves between nodes that the event did not change.
 fn waste(metrics: &FamilyMetrics, keys: u64) -> u64 {
     let above_one = |ratio: Millionths| ratio.0.saturating_sub(Millionths::ONE.0);
     metrics.moved_to_least.map_or(Millionths::ratio(metrics.keys_moved, keys).0, above_one)

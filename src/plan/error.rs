@@ -43,7 +43,7 @@ pub enum PlanError {
         first: Slot,
     },
     /// The `bytes` objective was combined with a load goal.
-    #[error("the objective bytes cannot be combined with the goal balance_load, which selects slots by load")]
+    #[error("the objective `bytes` cannot be combined with the goal balance_load, which selects slots by load")]
     ObjectiveMismatch,
     /// A load goal cannot satisfy the `min_slots` of a shard with weight 0.
     #[error(

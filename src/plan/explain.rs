@@ -107,7 +107,7 @@ impl<'a> Explainer<'a> {
         }
     }
 
-    /// Only lost shards appear as the source of `AssignSlots`.
+    /// Whether the plan treats `shard` as lost. Only lost shards appear as the source of `AssignSlots`.
     fn is_lost(&self, shard: &ShardId) -> bool {
         let from =
             |action: &Action| matches!(&action.kind, ActionKind::AssignSlots { from: Some(from), .. } if from == shard);
@@ -478,7 +478,8 @@ impl<'a> Explainer<'a> {
     }
 }
 
-/// With hot slots, the bound applies only to plans that place them on the same shards.
+/// Returns the caveat to add to the lower bound of a plan with hot slots: the bound holds only for plans that put those
+/// slots on the same shards.
 fn hot_slot_qualifier(load: Option<&LoadReport>) -> &'static str {
     if load.is_some_and(|load| !load.hot.is_empty()) { " with the same hot slot placement" } else { "" }
 }

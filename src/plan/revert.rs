@@ -39,7 +39,8 @@ pub fn revert(input: &Input<'_>, original: &PlanBody, limits: &Limits) -> Result
     }
     let desired = TargetCounts { bands: Bands::fixed(&targets), targets, left_unassigned: indexed.unassigned };
     let mut body = schedule::build_body(&indexed, &desired, &after, limits);
-    // Every selected slot must move. The count-based bound is too low if a shard both gives and receives.
+    // A revert must move every selected slot, so their number is the lower bound. The bound derived from slot counts
+    // would be too low if a shard both gives and receives.
     body.summary.lower_bound = body.summary.slots;
     if body.actions.is_empty() {
         let reason =

@@ -3,7 +3,7 @@
 use super::model::index::IndexedInput;
 use crate::domain::{CurvePoint, Goal, Tolerance};
 
-/// Sample points in parts per million.
+/// The tolerances at which the curve is sampled, in parts per million.
 pub(super) const TOLERANCES: [u32; 14] =
     [0, 5_000, 10_000, 20_000, 30_000, 50_000, 75_000, 100_000, 150_000, 200_000, 300_000, 500_000, 750_000, 1_000_000];
 
@@ -12,7 +12,7 @@ pub(super) fn of(goal: Goal, indexed: &IndexedInput<'_>) -> Vec<CurvePoint> {
     if matches!(goal, Goal::DrainOnly | Goal::BalanceLoad { .. }) {
         return Vec::new();
     }
-    // Shards within their exact band contribute nothing at any tolerance, so filter them out once.
+    // A shard that already owns its share, rounded down or up, needs no move at any tolerance. Filter those out once.
     let is_within =
         |shard: usize| (indexed.shares.floor(shard)..=indexed.shares.ceil(shard)).contains(&indexed.counts[shard]);
     let outside: Vec<usize> = (0..indexed.counts.len()).filter(|&shard| !is_within(shard)).collect();
@@ -29,8 +29,8 @@ pub(super) fn sample(moves: impl Fn(Tolerance) -> u32) -> Vec<CurvePoint> {
             break;
         }
     }
-    // A bound for a wide tolerance also applies to narrower ones. Raw load bounds are not monotonic, because hot slots
-    // change the shares at narrow tolerances.
+    // Make the curve non-increasing: a lower bound for one tolerance also holds for all smaller tolerances. The bounds
+    // of a load goal need this correction, because hot slots change the shares at small tolerances.
     let mut wider = 0;
     for point in curve.iter_mut().rev() {
         wider = point.moves.max(wider);

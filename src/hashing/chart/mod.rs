@@ -197,7 +197,8 @@ fn balance(svg: &mut Svg, comparison: &Comparison, bottom: i64) {
     }
 }
 
-/// Skewed requests add a marker, because the busiest node may differ from the fullest.
+/// Draws the legend of the load panel. If requests are skewed (`uneven`), it has an extra marker, because the node with
+/// the most requests may not be the one with the most keys.
 fn balance_legend(svg: &mut Svg, uneven: bool) {
     let x = RIGHT.0 - 34;
     svg.circle("light", (x, 110), 5);

@@ -11,7 +11,7 @@ use crate::hashing::placement::{Member, Placement, bytes_of, require_equal_weigh
 pub struct Anchor {
     /// `A`: 0 for a working bucket, otherwise the size of the working set just after its removal.
     size_after: Vec<u32>,
-    /// `W`: the working buckets first.
+    /// `W`: the list of buckets, starting with those in use (the working set).
     working: Vec<u32>,
     /// `L`: each bucket's index in `W`.
     location: Vec<u32>,
@@ -120,7 +120,7 @@ impl Placement for Anchor {
     }
 
     fn metadata_bytes(&self) -> u64 {
-        // Clients must agree on the removal order.
+        // Clients need the stack of removed buckets, because lookups depend on the order of removal.
         bytes_of(&self.removed)
     }
 }

@@ -20,7 +20,8 @@ pub struct Ketama {
 }
 
 impl Ketama {
-    /// Builds the ring. Each node's point count depends on all weights, so weighted ketama is not monotone.
+    /// Builds the ring. Each node's point count depends on all weights, so with unequal weights a change to one node
+    /// can also move keys between other nodes.
     pub fn new(members: &[Member]) -> Result<Self, HashingError> {
         let node = |member| -> (u16, &str, u32) {
             let m: &Member = member;

@@ -22,9 +22,9 @@ pub struct Maglev {
 /// A node's permutation and weight.
 #[derive(Clone, Copy, Debug)]
 pub struct Backend {
-    /// First entry, in `0..size`.
+    /// The first table index of the node's permutation, in `0..size`.
     pub offset: u32,
-    /// Step, in `1..size`.
+    /// The distance between consecutive indexes of the permutation, in `1..size`.
     pub skip: u32,
     pub weight: u32,
     pub id: u16,
@@ -44,7 +44,7 @@ impl Maglev {
             weight: member.node.weight,
             id: member.id,
         };
-        // Sort by id, which follows the name, so that list order does not affect the table.
+        // Sort by id, which is the same as sorting by name, so that the order of `members` does not affect the table.
         let mut backends: Vec<Backend> = members.iter().map(backend).filter(|backend| backend.weight > 0).collect();
         backends.sort_unstable_by_key(|backend| backend.id);
         Ok(Self { entries: fill(&backends, size) })

@@ -1,5 +1,5 @@
-//! Multi-probe consistent hashing (Appleton and O'Reilly 2015): each node has one point, and the probe closest to a
-//! point determines the owner.
+//! Multi-probe consistent hashing (Appleton and O'Reilly 2015). Each node has one point on a ring, and each key is
+//! hashed to several positions, called probes. The probe that is closest to a point determines the owner.
 
 use crate::domain::Family;
 use crate::hashing::circle::Circle;

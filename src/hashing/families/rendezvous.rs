@@ -54,7 +54,8 @@ impl Candidate {
         score(self.hash_of(key), self.weight)
     }
 
-    /// Returns the score if it exceeds `highest`. The bound −ln(h) ≥ 1 − h avoids most logarithms.
+    /// Returns the node's score for `key` if it exceeds `highest`. Since −ln(h) ≥ 1 − h, most nodes can be ruled out
+    /// without computing a logarithm.
     fn score_above(&self, key: &Key, highest: f64) -> Option<f64> {
         let hash = self.hash_of(key);
         if f64::from(self.weight) < highest * (1.0 - unit(hash)) {

@@ -113,8 +113,8 @@ impl Placement for Slots {
 
     /// Each range takes three 16-bit values: first slot, last slot and owner.
     fn metadata_bytes(&self) -> u64 {
-        6 * u64::try_from(self.table.range_count()).expect("at most one range a slot")
+        6 * u64::try_from(self.table.range_count()).expect("at most one range per slot")
     }
 }
 
-const _: () = assert!(SLOT_COUNT == 1 << 14, "the mask of `Key::rehash`");
+const _: () = assert!(SLOT_COUNT == 1 << 14, "`Key::rehash` assumes 14-bit slot numbers");

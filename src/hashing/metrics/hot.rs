@@ -1,4 +1,5 @@
-//! Simulates hot-key requests against random cache trees (Karger et al. 1997), traversed by nodes or by clients.
+//! Simulates requests for hot keys that are cached in a random tree of nodes (Karger et al. 1997). After a miss, either
+//! the node or the client asks the parent in the tree.
 
 use crate::domain::{HotKeys, Millionths, tree::Tree};
 use crate::hashing::key::{Key, SplitMix64, combine, scale};
@@ -66,7 +67,8 @@ pub fn simulate(members: &[Member], arity: u32, keys: &[Key], counts: &[u64]) ->
     }
 }
 
-/// Twice the bit length of `nodes`, in millionths: a logarithmic bound with a margin for noise.
+/// Returns the load that the busiest node should stay within, in millionths of a fair share. The limit is twice the bit
+/// length of `nodes`: logarithmic, with a margin for noise.
 fn bound(nodes: u32) -> u64 {
     2_000_000 * u64::from(nodes.ilog2() + 1)
 }
@@ -119,7 +121,8 @@ impl Simulation<'_> {
         loads
     }
 
-    /// The client walks from a leaf toward the root until it finds the key. In a cold burst only the owner has it.
+    /// Returns the requests per node if each client walks from a leaf toward the root until it finds the key. With
+    /// `cold`, all requests arrive before any cache is filled, so only the owner has the key.
     fn clients_climb(&mut self, cold: bool) -> Vec<u64> {
         let (mut loads, mut cached) = (vec![0; self.nodes], self.only_owners());
         self.for_each_request(|simulation, key, leaf| {

@@ -5,7 +5,8 @@ use crate::hashing::key::{Key, SplitMix64, synthetic_keys};
 use crate::hashing::placement::{Member, Placement, preference};
 use crate::hashing::scenario::Scenario;
 
-/// Sample size for stale views: keys per node, minimum keys and maximum total lookups.
+/// These three constants size the key sample for simulating clients with stale node lists: keys per node, minimum
+/// number of keys, and maximum lookups over all clients.
 const VIEW_KEYS_PER_NODE: usize = 400;
 const VIEW_KEYS_MIN: usize = 10_000;
 const VIEW_WORK: usize = 4_000_000;
@@ -85,8 +86,9 @@ pub fn least_moves(scenario: &Scenario, keys: usize) -> u64 {
     u64::try_from((keys * shrunk + denominator / 2) / denominator).expect("at most all keys")
 }
 
-/// Measures spread and load (Karger et al. 1997) for clients that each know a random subset of at least 1/t of the
-/// nodes. Uses synthetic keys, because the user's sample may have too few per node.
+/// Simulates clients that each know a random subset of at least `1 / view_part` of the nodes. Measures how many nodes a
+/// key is sent to (spread) and how many keys a node is sent (load), as in Karger et al. 1997. Uses synthetic keys,
+/// because the user's sample may have too few per node.
 pub fn views(scenario: &Scenario, placement: &dyn Placement) -> ViewMetrics {
     let (members, options) = (&scenario.after, &scenario.options);
     let mut rng = SplitMix64::seeded(u64::from(options.view_part));

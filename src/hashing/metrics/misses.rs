@@ -12,8 +12,8 @@ use crate::hashing::scenario::Scenario;
 
 pub const STEPS: u32 = 40;
 
-/// Returns the step length shared by all curves. They span 1.5 to 4 times the duration of a minimal rollout, longer if
-/// the cache warms slowly, and between 10 s and one day.
+/// Returns the length of one time step, which all miss curves share. A curve covers 1.5 to 4 times the duration of a
+/// minimal rollout (closer to 4 if the cache warms slowly), but at least 10 s and at most one day.
 pub fn step_ms(scenario: &Scenario, sample: &Sample, least_keys: u64) -> u64 {
     let keys = u128::try_from(sample.len()).expect("fits in memory");
     let slots = u128::from(least_keys) * 16_384 / keys;

@@ -1,4 +1,5 @@
-//! Measures how many nodes receive a removed node's keys and their largest growth, exactly over the key space.
+//! Measures how many nodes take over the keys of a removed node, and the largest factor by which one of them grows.
+//! Uses the entire key space instead of a sample.
 
 use std::cmp::Reverse;
 
@@ -7,7 +8,7 @@ use crate::hashing::ownership::Ownership;
 use crate::hashing::placement::{Member, Placement};
 use crate::hashing::scenario::Scenario;
 
-/// Number of removals to try, in addition to the last node.
+/// The maximum number of nodes whose removal is simulated, in addition to the last node in the list.
 const REMOVALS: usize = 4;
 
 /// Returns the worst of several removals, or `None` if no node can be removed or ownership is too costly to compute.
@@ -16,7 +17,7 @@ pub fn takeover(scenario: &Scenario, before: &dyn Placement) -> Option<Takeover>
     let old = before.ownership()?;
     let active: Vec<usize> = (0..members.len()).filter(|&index| members[index].node.weight > 0).collect();
     let step = active.len().div_ceil(REMOVALS).max(1);
-    // Always try the last node, the only one that jump can remove.
+    // Always try the last node, because jump consistent hashing can remove no other.
     let (last, others) = active.split_last()?;
     let found = others.iter().step_by(step).chain([last]).filter_map(|&index| {
         let mut rest: Vec<Member> = members.clone();

@@ -41,7 +41,7 @@ fn modulo_moves_nearly_every_slot() {
     assert_eq!(8190, moved(&*by_modulo(&all[..10]), &*by_modulo(&equal(20)), &slots), "10→20");
 }
 
-/// 99.9 % for 1000→1001.
+/// Growing from 1000 to 1001 nodes moves 99.9 % of the keys.
 #[test]
 fn modulo_moves_n_over_n_plus_1_keys() {
     let all = equal(1001);
@@ -50,9 +50,9 @@ fn modulo_moves_n_over_n_plus_1_keys() {
     assert!((99_840..=99_950).contains(&moved), "{moved}");
 }
 
-/// `OpenStack` Swift, `ring_background.rst`: 99.01 %, 49.02 % and 0.90 % of 10 million ids for 100→101. Here 300 000
-/// ids with a tolerance of four standard deviations; `benches/hashing.rs` counts all 10 million and compares the exact
-/// numbers.
+/// According to `ring_background.rst` in `OpenStack` Swift, growing from 100 to 101 nodes moves 99.01 % of 10 million
+/// ids with modulo, 49.02 % with ranges and 0.90 % with virtual nodes. This test uses 300 000 ids and allows four
+/// standard deviations. `benches/hashing.rs` checks the exact numbers for all 10 million.
 #[test]
 fn moved_fractions_match_the_swift_documentation() {
     const IDS: u64 = 10_000_000;
@@ -64,7 +64,8 @@ fn moved_fractions_match_the_swift_documentation() {
     let by_modulo = moved(&*placed(Family::Modulo, &all[..100]), &*placed(Family::Modulo, &all), &hashes);
     assert!((share(by_modulo) - 0.990_098_9).abs() < 0.000_8, "{by_modulo}");
 
-    // One range each, all of them shifted: a circle with points at the starts of the ranges.
+    // Each node owns one equal range, so adding a node shifts all ranges. Model this as a ring with a point at the
+    // start of each range.
     let ranges = |nodes: u16| Circle::new((0..nodes).map(|n| (u64::from(n) * (IDS / u64::from(nodes)), n)).collect());
     let (before, after) = (ranges(100), ranges(101));
     let shifted = ids.iter().filter(|&&id| before.owner(id % IDS) != after.owner(id % IDS)).count();
@@ -78,7 +79,8 @@ fn moved_fractions_match_the_swift_documentation() {
     assert!((share(taken) - 0.009_042_3).abs() < 0.000_7, "{taken}");
 }
 
-/// Lamping and Veach, and the test of Guava's `consistentHash`'s C++ original.
+/// The expected buckets come from Lamping and Veach, and from the test of the C++ code on which Guava's
+/// `consistentHash` is based.
 #[test]
 fn jump_agrees_with_other_implementations() {
     for (key, buckets, bucket) in [
@@ -103,7 +105,7 @@ fn jump_bucket_probabilities_are_uniform() {
     reached[0] = 1.0;
     for b in 0..buckets {
         let at = usize::try_from(b).unwrap();
-        // The next jump of a draw r goes to ⌊(b+1)·2³¹/r⌋.
+        // From bucket b, the random number r makes the algorithm jump to bucket ⌊(b+1)·2³¹/r⌋.
         let draws = |least: u64| ((b + 1) * DRAWS / least).min(DRAWS);
         for j in b + 1..buckets {
             reached[usize::try_from(j).unwrap()] += reached[at] * (draws(j) - draws(j + 1)) as f64 / DRAWS as f64;
@@ -115,8 +117,8 @@ fn jump_bucket_probabilities_are_uniform() {
     assert!((2.4e-7..2.5e-7).contains(&error), "{error:e}");
 }
 
-/// The paper measured 0.9979, 0.3150, 0.09968 and 0.03158 at 1000 machines with 1, 10, 100 and 1000 points; the closed
-/// form is √((n−1)/(n·v+1)).
+/// Lamping and Veach measured standard errors of 0.9979, 0.3150, 0.09968 and 0.03158 for n = 1000 nodes with v = 1, 10,
+/// 100 and 1000 points each. The closed form is √((n−1)/(n·v+1)).
 #[test]
 fn ring_standard_error_matches_the_closed_form() {
     for (points, measured, rings) in [(1_u32, 0.998, 24), (10, 0.315, 24), (100, 0.0997, 6), (1000, 0.0316, 1)] {
@@ -128,7 +130,7 @@ fn ring_standard_error_matches_the_closed_form() {
     }
 }
 
-/// The standard error of the arcs of 1000 nodes, not of keys that fall on them.
+/// Returns the standard error of the ring fractions that 1000 nodes own, from arc lengths instead of sampled keys.
 fn arc_error(points: u32, ring: u32) -> f64 {
     let name = |node: u16| format!("ring-{ring}-node-{node}");
     let mut all: Vec<(u64, u16)> = (0..1000_u16)
@@ -184,7 +186,7 @@ fn maglev_nodes_take_turns_by_weight() {
         let backends: Vec<Backend> = (0..nodes).map(backend).collect();
         assert_eq!(round_by_round(&backends, 101), fill(&backends, 101), "{backends:?}");
     }
-    // 596,432 rounds: each of the light nodes takes an entry in every 10,000th.
+    // Filling this table takes 596,432 rounds. A node of weight 1 claims an entry only once every 10,000 rounds.
     let weight = |id: u16| if id == 500 { 10_000 } else { 1 };
     let backend = |id: u16| Backend { offset: u32::from(id) * 61, skip: u32::from(id) + 1, weight: weight(id), id };
     let backends: Vec<Backend> = (0..1000).map(backend).collect();
@@ -206,7 +208,7 @@ fn overprovisioning_matches_the_maglev_paper() {
     let all = equal(1000);
     for (table, of_ring, of_rendezvous) in [(65_537_u32, 0.297, Some(0.495)), (655_373, 0.103, None)] {
         let entries: Vec<Key> = (0..u64::from(table)).map(|entry| numbered(point("entry", entry))).collect();
-        // Entries evenly along the circle, not hashed: only the arcs are uneven.
+        // Space the entries evenly around the ring instead of hashing them, so that only unequal arcs cause imbalance.
         let even: Vec<Key> = (0..u64::from(table)).map(|entry| numbered(u64::MAX / u64::from(table) * entry)).collect();
         let ring = build(
             Family::VirtualNodes,
@@ -283,7 +285,8 @@ fn a_ring_with_virtual_nodes_moves_a_thousandth() {
     assert!((120..=300).contains(&moved), "{moved} of 200 000");
 }
 
-/// Mirrokni et al.: no machine above ⌈(1+ε)·m/n⌉, and O(1/ε²) keys move per change.
+/// Mirrokni et al. prove that with m keys on n nodes, no node holds more than ⌈(1+ε)·m/n⌉ keys, and that O(1/ε²) keys
+/// move per change.
 #[test]
 fn bounded_load_keeps_its_bound() {
     let all = equal(11);
@@ -301,7 +304,7 @@ fn bounded_load_keeps_its_bound() {
             let limit = (1.0 + epsilon as f64 / 1e6) + nodes as f64 / keys.len() as f64;
             let peak = peak(placement, &keys, nodes);
             assert!(peak <= limit, "{peak} above {limit}");
-            assert!(peak > limit - 0.001, "one point a node overflows: {peak}");
+            assert!(peak > limit - 0.001, "with one point per node, some node should reach the limit: {peak}");
         }
         // A plain modulo would move ten elevenths of 100 000.
         let moved = moved(&before, &after, &keys);

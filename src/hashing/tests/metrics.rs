@@ -25,13 +25,13 @@ fn metrics_of(comparison: &Comparison, family: Family) -> &FamilyMetrics {
 fn scaling_from_10_to_11_matches_expected_metrics() {
     let comparison = compare(&grow(10, 11), &sample(100_000));
     assert_eq!(Family::ALL.to_vec(), comparison.outcomes.iter().map(|outcome| outcome.family).collect::<Vec<_>>());
-    // 1/11 of the keys.
+    // The new node must receive 1/11 of the keys.
     assert_eq!(9091, comparison.least_keys);
     let modulo = metrics_of(&comparison, Family::Modulo);
-    // n/(n+1) of the keys, of which one in eleven goes to the new node.
+    // Modulo moves 10/11 of the keys, although only 1/11 of the keys go to the new node.
     assert!(modulo.keys_moved.abs_diff(90_909) < 500 && modulo.stray_moves.abs_diff(81_818) < 500, "{modulo:?}");
     let slots = metrics_of(&comparison, Family::Slots);
-    // 1489 of 16384 slots.
+    // The slots family moves 1489 of 16384 slots.
     assert!(slots.keys_moved.abs_diff(9088) < 300 && slots.stray_moves == 0, "{slots:?}");
     // Memory: 2 bytes per slot. Metadata: 15 ranges of 6 bytes, and 11 nodes of 7 + 3 bytes.
     assert_eq!((32_768, 15 * 6 + 11 * 10), (slots.memory_bytes, slots.metadata_bytes));
@@ -58,7 +58,8 @@ fn scaling_from_10_to_11_matches_expected_metrics() {
     assert!(comparison.advice.last().unwrap().starts_with("Recommendation: "), "{:?}", comparison.advice);
 }
 
-/// Spread and load are O(t · log n).
+/// If each client knows at least 1/t of the n nodes, the nodes per key (spread) and the relative keys per node (load)
+/// are both O(t · log n).
 #[test]
 fn spread_and_load_grow_with_t_and_the_logarithm() {
     let sample = sample(5_000);
@@ -86,7 +87,7 @@ fn moves_between_nodes_that_did_not_change_are_strays() {
     let comparison = compare(&scenario, &sample(20_000));
     assert_eq!(0, metrics_of(&comparison, Family::Rendezvous).stray_moves);
     assert!(metrics_of(&comparison, Family::Ketama).stray_moves > 0, "weighted ketama is not monotone");
-    // From 1/3 to 4/6: a third of all keys.
+    // The reweighted node's share grows from 1/3 to 4/6, so a third of all keys must move.
     assert_eq!(6667, comparison.least_keys);
     let ring = comparison.outcomes.iter().find(|outcome| outcome.family == Family::Ring).unwrap();
     let message = ring.figures.as_ref().unwrap_err();
@@ -233,7 +234,7 @@ fn chart_is_valid_labeled_and_escaped() {
     assert!(!text.contains("by requests"), "requests are uniform");
 }
 
-/// Zero misses are drawn one decade below one miss.
+/// A logarithmic axis has no zero, so the chart draws 0 one grid line below 1.
 #[test]
 fn chart_has_a_log_scale_curve_per_family() {
     let mut comparison = compare(&grow(10, 11), &sample(3_000));

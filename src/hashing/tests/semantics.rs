@@ -7,7 +7,7 @@ use crate::hashing::error::HashingError;
 use crate::hashing::key::mix;
 use crate::hashing::preference;
 
-/// Karger: the first point at or after the key, wrapping; not strictly after.
+/// As in Karger et al., a key that hashes exactly to a point belongs to that point, and the ring wraps around.
 #[test]
 fn the_owner_is_the_first_point_at_or_after_the_key() {
     let circle = Circle::new(vec![(10, 0), (20, 1), (30, 2)]);
@@ -30,7 +30,7 @@ fn new_node_takes_keys_from_its_successor() {
     }
 }
 
-/// Equal points: the lower id wins, and removing one restores the other.
+/// If two nodes have the same point, the lower id owns it. If one node is removed, the other owns the point.
 #[test]
 fn lower_id_wins_equal_points() {
     let both = Circle::new(vec![(20, 5), (20, 3), (40, 9)]);
@@ -41,7 +41,7 @@ fn lower_id_wins_equal_points() {
     assert_eq!(3, Circle::new(vec![(20, 3), (40, 9)]).owner(15), "without 5");
 }
 
-/// Rendezvous with the score −(clockwise distance) is the ring.
+/// Rendezvous hashing equals a ring if a node's score is the negated clockwise distance from the key.
 #[test]
 fn rendezvous_by_distance_is_the_ring() {
     let points: Vec<(u64, u16)> = (0..50_u16).map(|id| (mix(u64::from(id) + 1), id)).collect();
@@ -52,8 +52,9 @@ fn rendezvous_by_distance_is_the_ring() {
     }
 }
 
-/// CRC16 is linear: χ²/df per slot of 200 000 sequential keys is 0.5 for `user:%d`, 2.4 for `user:%08d`, 7.6 for
-/// `%016x`; MD5 1.0. Ten contiguous shards stay within 0.5 %.
+/// CRC16 is linear, so it does not spread sequential keys randomly. For 200 000 keys, the reduced χ² of keys per slot
+/// is 0.5 for `user:%d`, 2.4 for `user:%08d` and 7.6 for `%016x`, compared with 1.0 for MD5. Ten contiguous shards
+/// still stay within 0.5 % of their shares.
 #[test]
 fn crc_fills_slots_unevenly_and_shards_evenly() {
     const KEYS: u32 = 200_000;
@@ -97,7 +98,7 @@ fn ring_families_never_use_crc() {
 fn monotone_families_move_keys_only_to_the_new_node() {
     let all = equal(12);
     let keys = keys(20_000);
-    // A bound so tight that keys overflow.
+    // Use a load limit so tight that bounded-load passes keys on to other nodes.
     let tuning = Tuning { epsilon: crate::domain::Millionths(10_000), ..Tuning::default() };
     for family in Family::ALL {
         let before = build(family, &all[..11], tuning, None).unwrap();
@@ -124,7 +125,7 @@ fn readded_node_gets_its_keys_back() {
         let back = before.with_members(&without).unwrap().with_members(&all).unwrap();
         assert_eq!(0, moved(&*before, &*back, &keys), "{family}");
     }
-    // Anchor: two leave and come back in the opposite order.
+    // With `AnchorHash`, no key changes owner if two nodes leave and then return in the opposite order.
     let before = placed(Family::Anchor, &all);
     let once = before.with_members(&all[1..]).unwrap();
     let twice = once.with_members(&all[2..]).unwrap();

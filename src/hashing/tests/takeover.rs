@@ -73,7 +73,7 @@ fn all_receivers_are_found_among_1000_nodes() {
             "{family}"
         );
     }
-    // One point has exactly one receiver.
+    // On a plain ring each node has one point, so a single successor receives all of its keys.
     let ring = found(Family::Ring);
     assert!(ring.receivers == 1 && ring.receiver_growth > Some(Millionths(2_000_000)), "{ring:?}");
     // 160 points have up to 160 distinct successors.

@@ -9,7 +9,7 @@ use crate::hashing::metrics::hot::simulate;
 #[test]
 fn a_tree_is_complete() {
     let tree = Tree::new(10, 3).unwrap();
-    // 0 → 1 2 3; 1 → 4 5 6; 2 → 7 8 9; leaves 3..=9.
+    // Position 0 has children 1-3, position 1 has 4-6, and position 2 has 7-9. Positions 3-9 are the leaves.
     assert_eq!((7, 3, 9), (tree.leaves(), tree.leaf(0), tree.leaf(6)));
     assert_eq!(vec![9, 2, 0], tree.path(9).collect::<Vec<_>>());
     assert_eq!(vec![3, 0], tree.path(3).collect::<Vec<_>>());
@@ -24,10 +24,10 @@ fn a_tree_is_complete() {
 #[test]
 fn only_node_forwarding_absorbs_a_cold_burst() {
     let hot = simulate(&equal(100), 4, &keys(1), &[1]);
-    assert_eq!(100_000_000, hot.owner_alone.0, "all requests on one of a hundred");
+    assert_eq!(100_000_000, hot.owner_alone.0, "one of the 100 nodes serves all requests");
     assert_eq!(hot.clients_climb_cold, hot.owner_alone, "in a cold burst every client reaches the owner");
     assert!(hot.nodes_climb <= hot.bound && hot.clients_climb_warm <= hot.bound, "{hot:?}");
-    // 100 has 7 binary digits.
+    // The bound is twice the bit length of the node count, and 100 has 7 bits.
     assert_eq!(14_000_000, hot.bound.0);
 }
 

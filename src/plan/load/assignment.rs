@@ -1,4 +1,5 @@
-//! The mutable slot assignment of the load search, with greedy construction and levelling.
+//! The slot assignment that the load search modifies, and the greedy steps that bring each shard into its *band* (its
+//! allowed load range).
 
 use std::collections::BTreeSet;
 
@@ -8,7 +9,7 @@ use super::sets::SortedVec;
 use crate::domain::Slot;
 use crate::plan::model::index::IndexedInput;
 
-/// The number of partners to try before treating a shard as stuck.
+/// How many other shards to try as the donor or receiver of a move before giving up on a shard.
 const PARTNERS_MAX: usize = 24;
 
 /// Slot owners with derived loads, counts and queues. All changes go through [`Self::transfer`], which keeps them
@@ -22,7 +23,7 @@ pub(crate) struct Assignment<'a> {
     pub count: Vec<u32>,
     /// Marks the hot slots, which stay on the shards chosen by [`LoadBands`].
     pub hot: Vec<bool>,
-    /// Each shard's movable original slots as ascending `(load, slot)` pairs.
+    /// The unpinned slots that each shard owned in the input and still owns, as ascending `(load, slot)` pairs.
     pub own: Vec<Vec<(u64, u16)>>,
     /// Each shard's movable received slots, in the same form.
     pub received: Vec<Vec<(u64, u16)>>,
@@ -247,8 +248,9 @@ impl<'a> Assignment<'a> {
         }
     }
 
-    /// Places slots that exceed the smallest band, which happens with unequal weights. In descending load order, each
-    /// stays if it fits, or moves to the most underloaded shard where it does.
+    /// Places slots whose load is too large for some shards, which happens with unequal weights. Slots are handled
+    /// largest first. Each stays with its owner if it fits there, and otherwise moves to the most underloaded shard
+    /// that can hold it.
     pub fn place_large(&mut self, ranking: &Ranking) {
         let open: Vec<usize> =
             (0..self.load.len()).filter(|&i| self.is_weighted(i) && self.may_have_others(i)).collect();
@@ -316,7 +318,7 @@ impl<'a> Assignment<'a> {
         }
     }
 
-    /// Moves slots greedily, overloaded shards first, until every shard is in band or stuck.
+    /// Moves slots greedily, overloaded shards first, until each shard is within its load band or no move helps it.
     pub fn level(&mut self) {
         let mut stuck = BTreeSet::new();
         loop {
@@ -366,7 +368,8 @@ impl<'a> Assignment<'a> {
         donors.find_map(|from| Some((self.find_slot(from, to)?, to)))
     }
 
-    /// Prefers a slot that brings both shards into band and close to their shares, then the largest slot that fits.
+    /// Selects a slot to move from `from` to `to`. Prefers one that brings both shards into their load bands and close
+    /// to their shares, and otherwise takes the largest slot that fits.
     fn find_slot(&self, from: usize, to: usize) -> Option<u16> {
         let most = self.may_give(from)?.min(self.may_take(to)?);
         let need = self.excess(from).max(self.deficit(to));
@@ -383,5 +386,5 @@ impl<'a> Assignment<'a> {
     }
 }
 
-/// Larger clusters get a shorter search to limit planning time.
+/// Clusters with more than this many shards get a shorter search, to limit planning time.
 pub(super) const FULL_SEARCH_SHARDS_MAX: usize = 500;

@@ -1,4 +1,5 @@
-//! Load shares, their tolerance bands, and the tolerance floor.
+//! Computes each shard's share of the load, its *band* (the load range that the tolerance allows around the share), and
+//! a lower bound on the tolerance that any plan can reach.
 
 use super::ranking::Ranking;
 use crate::domain::{Slot, Tolerance};
@@ -21,7 +22,7 @@ pub(crate) struct LoadBands {
     pub hot: Vec<(u16, u16)>,
     /// Each shard's pinned load.
     pinned: Vec<u64>,
-    /// The unclamped weighted shares are `nums[i] / unit`.
+    /// `nums[i] / unit` is the share of shard `i` by weight, before it is clamped to pinned load or a hot slot.
     nums: Vec<u128>,
     unit: u128,
 }
@@ -68,8 +69,8 @@ impl LoadBands {
         // A shard's base load changes only when it is clamped, so both shard lists can be computed once.
         let mut with_pins: Vec<usize> = (0..shards).filter(|&i| base[i] > 0).collect();
         let pins = pin_counts(indexed);
-        // The slots not reserved by any shard's minimum. A hot slot consumes one, unless it counts toward its holder's
-        // `min_slots`.
+        // Count the slots that no shard needs to reach its minimum slot count. Placing a hot slot uses up one of them,
+        // unless that slot counts toward the `min_slots` of the shard that gets it.
         let mut spare = indexed.total - indexed.bounds.iter().map(|bounds| bounds.lb).sum::<u32>();
         let has_capacity = |i: usize, spare: u32| indexed.bounds[i].ub.min(indexed.bounds[i].lb + spare) > pins[i];
         // The holder of a hot slot must give away its other loaded slots.
@@ -196,8 +197,8 @@ fn gap(deviation: u128, unit: u128) -> u128 {
     if deviation < unit { 0 } else { deviation }
 }
 
-/// Returns the unavoidable shortfall, in parts per million, of shards without any of the `j` hottest slots, maximized
-/// over `j`.
+/// Returns how far below their shares, in parts per million, the shards that hold none of the `j` hottest slots must
+/// end. The result is the maximum over all `j`.
 fn shortfall(largest: &[u128], hottest: impl Iterator<Item = u128>, unit: u128) -> u128 {
     let smallest = largest.last().expect("at least one shard has a share") / unit;
     let (mut others, mut above, mut most) = (largest.iter().sum::<u128>(), 0_i128, 0);

@@ -1,5 +1,6 @@
-//! Trades moves for ranges. The plan with the fewest moves, the *baseline*, takes the largest slots wherever they are.
-//! Contiguous ranges often transfer the same load with about the same amount of data.
+//! Finds a load plan that leaves fewer slot ranges at the cost of more moves. The plan with the fewest moves, the
+//! *baseline*, takes the largest slots wherever they are. Contiguous ranges often transfer the same load with about the
+//! same amount of data.
 
 use std::cmp::Reverse;
 
@@ -14,7 +15,8 @@ use crate::plan::schedule;
 /// How much more data than the baseline a plan may move.
 const EXTRA_DATA_PERCENT: u64 = 10;
 
-/// Candidates with more shards outside their bands are discarded, because each swap scans the entire table.
+/// Discard a candidate if more than this many shards are outside their load bands. Fixing them would be too slow,
+/// because each swap scans the entire table.
 const UNBALANCED_MAX: usize = 128;
 
 /// Returns the cost of changing the slot owners to `after`.
@@ -44,7 +46,8 @@ pub(super) fn owners(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBand
     let score = |cost: LoadCost| cost.ranges as usize * MOVES_PER_RANGE + cost.slots as usize;
     let limit = cost(indexed, baseline);
     let (mut best, mut best_score) = (baseline.to_vec(), score(limit));
-    // Large slots are hard to fit and transfer much load per move, so later candidates keep the largest baseline moves.
+    // Each candidate keeps more of the baseline's largest moves than the one before. Large slots are hard to fit into
+    // contiguous ranges, and they transfer much load per move.
     let mut sizes = [0, 1, 4, 16, 64, 128, 192].map(|part| (moved.len() * part).div_ceil(256)).to_vec();
     sizes.dedup();
     for kept in sizes {
@@ -80,7 +83,8 @@ fn complete(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBands, owners
         counts[usize::from(owner)] += 1;
     }
     let unassigned = counts.pop()?;
-    // Starting from `owners` lets the search move received slots too. A new shard has no others.
+    // Treat `owners` as the original table, so that the search can also move slots that a shard has just received. A
+    // new shard has only such slots.
     let indexed = IndexedInput { owners: owners.to_vec(), counts, unassigned, ..indexed.clone() };
     let mut assignment = Assignment::new(&indexed, loads, bands);
     assignment.place_orphans();

@@ -72,7 +72,8 @@ pub(super) fn plan(
     figures.costs = costs;
     body.figures.curve = tolerance_curve::sample(|wide| {
         let narrow = LoadBands::new(indexed, loads, &ranking, wide);
-        // A bound for wider bands also holds for bands nested within them.
+        // A lower bound on moves also holds for any stricter goal, so reuse it if every shard's allowed load range lies
+        // within the requested one.
         let known = if wide <= tolerance && narrow.are_within(&bands) { proven.moves } else { 0 };
         Bound::fast(indexed, loads, &ranking, &narrow).max(known)
     });
@@ -140,7 +141,7 @@ fn figures(
         costs: LoadCosts::default(),
         shards: (0..indexed.shards.len()).map(shard).collect(),
     };
-    // Compare with the unclamped shares, because pins and hot slots may have shifted the bands.
+    // `reached` is measured against the shares by weight, not the bands, which pins and hot slots may have shifted.
     if reached > tolerance {
         figures.unreached = Some(unreached_reason(indexed, &figures, farthest));
     }

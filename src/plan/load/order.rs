@@ -1,4 +1,5 @@
-//! Orders the steps of a load plan by source urgency, then by steepest descent of Σ(load − share)²/weight.
+//! Orders the steps of a load plan. Steps with the most urgent source, such as a lost or draining shard, come first.
+//! Among those, the next step is the one that reduces the imbalance Σ(load − share)²/weight fastest.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -30,7 +31,8 @@ pub(super) fn steps(
         let steps = &mut pairs[pair];
         let step = steps.last().expect("queued pairs have a remaining step");
         let current = gain(&load, step);
-        // Lazy greedy selection: gains decrease as loads approach the shares, so requeue stale entries.
+        // A step's gain decreases as the loads approach the shares. If it has decreased since the step was queued,
+        // requeue the step, because another may now be better.
         if current < cached {
             queue.push((current, Reverse(pair)));
             continue;

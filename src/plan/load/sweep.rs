@@ -10,7 +10,7 @@ use super::bands::LoadBands;
 use crate::domain::owner_runs;
 use crate::plan::model::index::IndexedInput;
 
-/// The number of additional moves that saving one range justifies. It is the default size of one action.
+/// A plan may move this many extra slots to end with one slot range fewer. This is the default size of one action.
 pub(super) const MOVES_PER_RANGE: usize = 64;
 
 /// A shard above its target load is a donor, and a shard below it is a receiver.
@@ -50,7 +50,8 @@ impl<'a> Sweep<'a> {
 
     /// Moves each shard's load toward its entry in `targets`, which must be within its band.
     pub fn run(&mut self, targets: &[u64]) {
-        // Rounding to entire slots leaves some shards outside their bands. The last two rounds correct that.
+        // Slots are indivisible, so the first pass can leave shards outside their load bands. Two more passes correct
+        // that by aiming at each shard's maximum and then its minimum load.
         for targets in [targets, &self.bands.hi, &self.bands.lo] {
             for (shard, &target) in targets.iter().enumerate() {
                 self.surplus[shard] = self.load[shard].saturating_sub(target);
@@ -66,8 +67,8 @@ impl<'a> Sweep<'a> {
         (0..self.load.len()).filter(|&i| !(self.bands.lo[i]..=self.bands.hi[i]).contains(&self.load[i])).count()
     }
 
-    /// Visits the shortest ranges first, which removes earlier fragmentation. Unless `may_split` is set, receivers only
-    /// extend their ranges.
+    /// Offers the donors' slots to receivers, shortest ranges first, which reduces existing fragmentation. Unless
+    /// `may_split` is set, a receiver takes only slots next to those that it already owns.
     fn sweep(&mut self, may_split: bool) {
         let mut runs: Vec<_> = owner_runs(&self.owners).collect();
         runs.sort_by_key(|(_, run)| run.len());
@@ -88,9 +89,11 @@ impl<'a> Sweep<'a> {
         }
     }
 
-    /// Chooses where the donor starts to give: at either end of `run`, or where its load is densest.
+    /// Chooses the first slot that the donor gives from the range `run`: at either end, or where load per slot is
+    /// highest.
     fn start(&self, from: usize, run: &Range<usize>) -> usize {
-        // Two adjacent donors can share one new range.
+        // Penalize a start that creates a new range. Next to another donor the penalty is halved, because one new range
+        // can take slots from both.
         let penalty = |neighbor: usize| match self.owner(neighbor) {
             Some(shard) if self.demand[shard] > 0 => 0,
             Some(shard) if self.is_donor(shard) => MOVES_PER_RANGE / 2,
@@ -157,7 +160,7 @@ impl<'a> Sweep<'a> {
         fits && self.demand[shard] > 0
     }
 
-    /// A shard that has reached `max_slots` has no demand.
+    /// Sets the load that the shard has yet to take, or 0 if it has reached `max_slots`.
     fn set_demand(&mut self, shard: usize, demand: u64) {
         self.receivers.remove(&(self.demand[shard], Reverse(shard)));
         self.demand[shard] = if self.count[shard] < self.indexed.bounds[shard].ub { demand } else { 0 };

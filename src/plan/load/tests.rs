@@ -10,7 +10,7 @@ use crate::domain::{NodeId, Shard, ShardId, Slot, SlotSet, Tolerance, Weight};
 use crate::plan::model::index::IndexedInput;
 use crate::plan::model::quota::{Bounds, water_fill};
 
-/// xorshift*.
+/// A pseudo-random number generator (xorshift*).
 struct Rng(u64);
 
 impl Rng {
@@ -207,7 +207,8 @@ fn coldest_sufficient_slot_is_moved() {
     assert_eq!(after, [0, 0, 0, 1, 0, 1, 1]);
 }
 
-/// The bound must always be valid. The rates of exact bounds and optimal plans are deterministic.
+/// The lower bound must never exceed the optimum. The inputs are deterministic, so the test also checks how often the
+/// bound and the plan equal the optimum.
 #[test]
 fn load_search_and_bound_are_near_exhaustive_optimum() {
     let mut rng = Rng(0x9E37_79B9_7F4A_7C15);
@@ -247,7 +248,8 @@ fn load_search_and_bound_are_near_exhaustive_optimum() {
     assert!(exact * 100 > reachable * 91, "the bound is exact on {exact} of {reachable}");
 }
 
-/// The floor need not be attainable; deciding that is as hard as bin packing.
+/// The floor is only a lower bound on the reachable tolerance. Deciding whether an assignment attains it is as hard as
+/// bin packing.
 #[test]
 fn no_assignment_beats_the_tolerance_floor() {
     let mut rng = Rng(7);

@@ -1,8 +1,8 @@
 //! Finds the best slot counts within a move budget.
 //!
-//! The objective is lexicographic: slots on lost shards, slots on shards being emptied, then the imbalance. It is
-//! separable and convex, so greedy marginal allocation is optimal (Fox, 1966). Invariant: after `k` iterations, the
-//! counts are the best that `k` moves can reach.
+//! The goal is to minimize, in order of priority, the slots left on lost shards, the slots left on shards being
+//! emptied, and the imbalance. This objective is a sum of convex per-shard terms, so repeatedly making the best single
+//! move is optimal (Fox, 1966). Invariant: after `k` iterations, the counts are the best that `k` moves can reach.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;

@@ -68,7 +68,7 @@ pub(crate) fn complete_remedies(mut error: PlanError, shards: &[Shard], pins: &[
 }
 
 fn complete(mut remedy: Remedy, shards: &[Shard], pins: &[u32]) -> Option<Remedy> {
-    // Each shard has at most two conflicts of its own, and only a few are cluster-wide.
+    // Each iteration resolves one conflict. The limit allows for two conflicts per shard and a few cluster-wide ones.
     for _ in 0..2 * shards.len() + 8 {
         let Err(next) = check_changes(&remedy.0, shards, pins) else { return Some(minimize(remedy, shards, pins)) };
         for change in next.remedy()?.0 {

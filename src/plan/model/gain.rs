@@ -1,4 +1,5 @@
-//! The gain of a move: the urgency of its source, then the reduction in imbalance from moving one slot.
+//! Ranks moves by their *gain*: first by how urgently the source must give up slots, then by how much moving one slot
+//! reduces the imbalance.
 
 use std::cmp::Ordering;
 
@@ -33,7 +34,7 @@ pub(crate) trait Gains {
     fn is_fresh(cached: Self::Gain, current: Self::Gain) -> bool;
 }
 
-/// Plans with more shard pairs use [`ApproximateGains`].
+/// Plans with more than this many (source, target) pairs use [`ApproximateGains`].
 pub(crate) const EXACT_PAIRS_MAX: usize = 256;
 
 pub(crate) struct ExactGains<'a> {
@@ -98,10 +99,10 @@ impl PartialEq for Gain {
 
 impl Eq for Gain {}
 
-/// Fixed-point gains that stay fresh until they drop by one eighth. Exact gains would requeue all of a shard's pairs
-/// after each of its steps.
+/// Fixed-point gains for large plans. A shard pair keeps its queue position until its gain drops by one eighth. With
+/// exact gains, every step would requeue all pairs that involve its shards.
 ///
-/// The gain is separable: `saved[source] - cost[target]`.
+/// The gain of a pair is `saved[source] - cost[target]`.
 pub(crate) struct ApproximateGains<'a> {
     exact: ExactGains<'a>,
     saved: Vec<i64>,

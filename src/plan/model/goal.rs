@@ -1,4 +1,4 @@
-//! Translates a goal into a band and a target slot count for each shard.
+//! Translates a goal into each shard's band (its range of acceptable slot counts) and target slot count.
 
 use super::budget;
 use super::index::IndexedInput;
@@ -8,7 +8,7 @@ use crate::domain::{Goal, Tolerance};
 use crate::plan::PlanError;
 use crate::plan::error::Remedy;
 
-/// The slot counts that a plan must reach, and the bands that certify its minimality.
+/// The slot counts that a plan must reach, and the acceptable ranges from which the lower bound on moves follows.
 #[derive(Clone)]
 pub(crate) struct TargetCounts {
     pub bands: Bands,
@@ -47,8 +47,9 @@ impl TargetCounts {
         Self { bands: Bands::fixed(&targets), targets, left_unassigned: indexed.unassigned }
     }
 
-    /// Moves slots off draining shards only; unassigned slots remain unassigned. Receivers are water-filled from their
-    /// current counts, or from `min_slots` if the drained slots can satisfy every shard's minimum.
+    /// Moves slots off draining shards only; unassigned slots remain unassigned. The slots go to the shards with the
+    /// fewest slots per unit of weight. Shards below `min_slots` come first, if there are enough drained slots to
+    /// satisfy all of them.
     fn drain(indexed: &IndexedInput<'_>) -> Result<Self, PlanError> {
         let total = indexed.total - indexed.unassigned;
         let bounds = |with_floors: bool| -> Vec<Bounds> {

@@ -21,7 +21,7 @@ pub(crate) struct Shares {
     pub unit: i64,
     /// The numerators.
     pub nums: Vec<i64>,
-    /// Cached `⌊q⌋`.
+    /// Each share rounded down, cached.
     pub floors: Vec<u32>,
 }
 
@@ -40,7 +40,7 @@ pub(crate) fn water_fill(bounds: &[Bounds], total: u32) -> Shares {
     Shares { unit, nums, floors }
 }
 
-/// Fast path: returns the level as a fraction if no bound is active.
+/// Fast path: returns the level λ as a fraction if no share has to be clamped to its shard's bounds.
 fn plain_level(bounds: &[Bounds], total: u32) -> Option<(i64, i64)> {
     let unit: i64 = bounds.iter().map(|b| i64::from(b.weight)).sum();
     let unweighted: i64 = bounds.iter().filter(|b| b.weight == 0).map(|b| i64::from(b.lb)).sum();
@@ -93,22 +93,22 @@ fn signed(number: u64) -> i64 {
 }
 
 impl Shares {
-    /// `⌊q⌋`.
+    /// Returns the shard's share, rounded down.
     pub fn floor(&self, shard: usize) -> u32 {
         self.floors[shard]
     }
 
-    /// `⌈q⌉`.
+    /// Returns the shard's share, rounded up.
     pub fn ceil(&self, shard: usize) -> u32 {
         self.floor(shard) + u32::from(self.remainder(shard) > 0)
     }
 
-    /// `(q − ⌊q⌋) · unit`.
+    /// Returns the fractional part of the shard's share, multiplied by `unit`.
     pub fn remainder(&self, shard: usize) -> i64 {
         self.nums[shard] - i64::from(self.floors[shard]) * self.unit
     }
 
-    /// `(count − q) · unit`.
+    /// Returns `count` minus the shard's share, multiplied by `unit`.
     pub fn deviation(&self, shard: usize, count: u32) -> i64 {
         i64::from(count) * self.unit - self.nums[shard]
     }

@@ -12,25 +12,27 @@ pub(crate) struct Bands {
     pub hi: Vec<u32>,
 }
 
-/// Every surplus slot must leave its shard, and every deficit must be filled by a move or an unassigned slot.
+/// The minimum number of moves. Every surplus slot must leave its shard, and every deficit must be filled by a move or
+/// an unassigned slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LowerBound {
-    /// The total number of slots above the bands.
+    /// The total number of slots by which shards exceed the goal's maximum counts.
     pub surplus: u32,
-    /// The total number of slots missing below the bands.
+    /// The total number of slots by which shards fall short of the goal's minimum counts.
     pub deficit: u32,
     /// `max(surplus, deficit − unassigned, 0)`.
     pub moves: u32,
 }
 
 impl Bands {
-    /// `⌊q⌋..=⌈q⌉`.
+    /// Returns the bands for exact balance: each share rounded down and up.
     pub fn exact(shares: &Shares) -> Self {
         let all = 0..shares.nums.len();
         Self { lo: all.clone().map(|i| shares.floor(i)).collect(), hi: all.map(|i| shares.ceil(i)).collect() }
     }
 
-    /// `min(⌈(1−ε)q⌉, ⌊q⌋) ..= max(⌊(1+ε)q⌋, ⌈q⌉)`, within the shard's own bounds.
+    /// Returns the bands for tolerance ε. A share `q` gets `min(⌈(1−ε)q⌉, ⌊q⌋) ..= max(⌊(1+ε)q⌋, ⌈q⌉)`, clamped to the
+    /// shard's slot count bounds.
     pub fn tolerant(shares: &Shares, bounds: &[Bounds], tolerance: Tolerance) -> Self {
         const MILLION: i128 = 1_000_000;
         let ppm = i128::from(tolerance.0).min(MILLION);
@@ -73,9 +75,10 @@ impl Bands {
 
 /// Returns the counts that sum to `total`, need the fewest moves and, among those, are closest to the shares.
 ///
-/// This is the largest remainder method with bounds. Binary search finds the highest level `m` at which `⌊q⌋ + m`,
-/// clamped to the optimal box, fits the total. Leftover slots go to the largest remainders. Ties follow the table
-/// position `place`, so that adjacent donors can give one contiguous range.
+/// This is the largest remainder method with bounds. Each shard gets its share rounded down plus a common offset (the
+/// level), clamped to `Bands::optimal_box`. Binary search finds the highest level at which the sum is at most `total`.
+/// Leftover slots go to the shards with the largest remainders. Ties follow the table position `place`, so that
+/// adjacent donors can give one contiguous range.
 pub(crate) fn choose(
     counts: &[u32],
     bands: &Bands,
@@ -94,7 +97,7 @@ pub(crate) fn choose(
     let (mut below, mut above) = (-farthest, farthest);
     let [fewest, most] = [&bounds.lo, &bounds.hi].map(|bounds| bounds.iter().sum::<u32>());
     assert!(fewest <= total && total <= most, "the optimal box must contain the total");
-    // Try the common case first: exact bands have level 0.
+    // Try levels 0 and 1 before the binary search. For exact balance, the common case, the level is 0.
     for guess in [0, 1] {
         if sum(guess) <= total { below = below.max(guess) } else { above = above.min(guess) }
     }

@@ -1,8 +1,8 @@
 //! Places replicas and primaries with two minimum-cost flows. The first spreads each active shard over hosts and zones
 //! with the fewest node reassignments. The second balances primaries across hosts with the fewest failovers.
 //!
-//! A shard's serving node never leaves it. Draining and lost nodes are ignored. Surplus nodes remain extra replicas of
-//! their current shard.
+//! A shard's *serving node* is its primary, or its first active replica if the primary is inactive. That node never
+//! leaves the shard. Draining and lost nodes are ignored. Surplus nodes remain extra replicas of their current shard.
 
 use std::collections::BTreeMap;
 

@@ -90,7 +90,8 @@ fn hosts(model: &PlacementModel<'_>, chosen: &Membership, primaries: &[usize]) -
 /// Returns the node index of each shard's primary.
 fn choose(model: &PlacementModel<'_>, chosen: &Membership) -> Vec<usize> {
     let (shards, hosts) = (model.shards.len(), model.hosts.len());
-    // The costs encode a strict priority: host balance, failovers, then promotions of new members.
+    // Scale the costs so that host balance always outweighs the number of failovers, which in turn outweighs promoting
+    // a node that is new to its shard.
     let failover = i64::try_from(shards).expect("at most 4096") + 1;
     let imbalance = failover * (failover + 1);
     let of_host = |host: usize| 2 + shards + host;

@@ -1,9 +1,10 @@
 //! Assigns replicas to hosts by minimum-cost flow: source → shard → (shard, zone) → host → sink. Keeping a replica on
 //! its host costs 0 and any other host costs 1. Primaries stay in place and are not in the network.
 //!
-//! To keep the network small, new replicas first go through one hub per zone. This relaxes host anti-affinity, so its
-//! cost is a lower bound. If bipartite matching can spread those replicas over distinct hosts, the result is optimal.
-//! Otherwise the flow is solved again with one arc per shard and host.
+//! To keep the network small, the first attempt routes all new replicas of a zone through one vertex, the zone's *hub*.
+//! This ignores the rule that a shard's nodes need distinct hosts, so its cost is a lower bound. If bipartite matching
+//! can then spread those replicas over distinct hosts, the result is optimal. Otherwise the flow is solved again with
+//! one arc per shard and host.
 
 use std::collections::BTreeMap;
 
@@ -144,7 +145,8 @@ impl ReplicaNetwork {
     /// Returns each shard's replica hosts. Requires at most one replica per shard and hub.
     fn hosts(&self) -> Vec<Vec<usize>> {
         let mut hosts = vec![Vec::new(); self.shards];
-        // All hosts behind a hub cost the same, so any flow decomposition is optimal.
+        // All hosts of a zone cost the same, so it does not matter which shard gets which of the hosts that the flow
+        // chose.
         let mut places: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
         for &(zone, host, arc) in self.hubs.iter().rev() {
             let units = self.network.flow(arc) as usize;

@@ -370,7 +370,7 @@ fn placement_matches_exhaustive_optimum() {
             let placed = primaries::finish(&model, &replicas::assign_nodes(&model, &hosts));
             if placed.placement.changes > least {
                 let violations = cluster.check(goal, &placed).expect_err("a placement that changes more nodes");
-                assert_eq!(vec!["placement: fewer nodes could change".to_owned()], violations, "{case}");
+                assert_eq!(vec!["placement: another placement reassigns fewer nodes".to_owned()], violations, "{case}");
                 worse += 1;
             }
         }

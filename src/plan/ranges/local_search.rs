@@ -8,7 +8,8 @@ use std::collections::{BTreeSet, BinaryHeap};
 
 use super::runs::{OwnerRun, Segment, Transfers};
 
-/// The search budget, about 1 ms. Doubling it saves less than half a range on average in tables of 60 ranges.
+/// The maximum number of exchanges to evaluate, which takes about 1 ms. In tables of 60 ranges, doubling it lowers the
+/// average range count by less than 0.5.
 const EVALUATIONS_MAX: usize = 5_000;
 
 /// Maximum number of ranges that one exchange may add.

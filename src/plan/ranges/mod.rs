@@ -1,5 +1,6 @@
 //! Chooses which slots move so that few contiguous ranges remain, given how many slots each shard gives or receives.
 //!
+//! A *run* is a range of consecutive slots with one owner. A *junction* is the boundary between the runs of two donors.
 //! With several receivers the problem is strongly NP-hard, so this is a greedy heuristic:
 //!
 //! 1. Receivers absorb adjacent donor slots. This step repeats after every later transfer.
@@ -17,10 +18,12 @@ use runs::{OwnerRun, Runs, Segment, Side, Transfers, segments};
 mod local_search;
 pub(super) mod runs;
 
-/// Tables with more runs get a single pass, because the variants differ little at that size.
+/// Try only one variant of the heuristic if the table has more than this many slot ranges: the variants give similar
+/// results at that size.
 const MULTI_START_RUNS_MAX: usize = 256;
 
-/// Tables with more runs skip local search, which is quadratic and gains little at that size.
+/// Skip local search if the table has more than this many slot ranges: the search is quadratic and gains little at that
+/// size.
 const LOCAL_SEARCH_RUNS_MAX: usize = 64;
 
 /// Returns the new owner of every slot. Owner `transfers.give.len() - 1` means unassigned.
@@ -86,8 +89,9 @@ fn lay_out<'a>(before: impl Iterator<Item = &'a Segment>, transfers: Transfers, 
     layout.runs.in_order().map(|run| layout.runs.get(run)).map(|run| (run.owner, run.len)).collect()
 }
 
-/// A donor run adjacent to a receiver. Lower values are absorbed first: class 0 joins two runs of the receiver, class 1
-/// moves an entire run and class 2 moves part of one. Within a class, short runs and large parts go first.
+/// A donor's slot range that an adjacent receiver can grow into. The lowest `class` goes first: class 0 joins two
+/// ranges of the receiver, class 1 moves an entire range, and class 2 moves part of one. Within a class, entire ranges
+/// go shortest first and parts go largest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Absorption {
     class: u8,
@@ -143,7 +147,7 @@ impl Layout {
         }
     }
 
-    /// Extends receivers into adjacent donor runs until none can grow.
+    /// Extends each receiver's slot ranges into adjacent donor ranges until none can grow.
     fn absorb(&mut self) {
         while let Some(Reverse(cached)) = self.queue.pop() {
             let Some(current) = self.absorption(cached.run) else { continue };
@@ -191,7 +195,7 @@ impl Layout {
         lowest.map(|(_, Reverse(shard))| *shard)
     }
 
-    /// Assigns entire runs by best-fit decreasing.
+    /// Moves entire donor ranges, longest first, each to the receiver with the smallest demand that can take it.
     fn assign_whole_runs(&mut self) {
         let is_whole = |&run: &u32| self.runs.get(run).len <= self.give_of(run);
         let mut whole: Vec<u32> = self.runs.alive().filter(is_whole).collect();
@@ -209,14 +213,15 @@ impl Layout {
         }
     }
 
-    /// Takes the surplus of two adjacent donors as one range. Donors are paired by minimum-degree greedy matching.
+    /// Gives a receiver one range that spans the boundary between two donors and contains the surplus of both. Donors
+    /// with the fewest possible partners are paired first.
     fn bridge_junctions(&mut self) {
         let mut junctions = Junctions::new(self);
         while let Some((left, right)) = junctions.next(self) {
             let (a, b) = (self.give_of(left), self.give_of(right));
             let Some(to) = self.best_fit(a + b) else { continue };
             self.transfer(left, Side::Right, a, to);
-            // The second donor is now adjacent to the receiver, so absorption takes its part.
+            // The second donor is now adjacent to the receiver, so `absorb` transfers its slots.
             self.absorb();
         }
     }
@@ -231,7 +236,8 @@ impl Layout {
             && self.best_fit(a + b).is_some()
     }
 
-    /// Serves the largest receiver from a donor with an equal surplus, or else from the largest donor.
+    /// Cuts the remaining slots from the ends of donor ranges. The receiver that needs the most slots takes them from a
+    /// donor with exactly that surplus, or else from the donor with the largest surplus.
     fn cut_ends(&mut self) {
         let mut owned: Vec<Vec<u32>> = vec![Vec::new(); self.transfers.give.len()];
         for run in self.runs.in_order().filter(|&run| self.give_of(run) > 0) {
@@ -266,19 +272,20 @@ impl Layout {
         let run = *choice.or_else(longest).expect("a donor has runs to give");
         let count = count.min(self.runs.get(run).len);
         let other_donor = |side| self.runs.neighbour(run, side).is_some_and(|neighbour| self.give_of(neighbour) > 0);
-        // Cut next to another donor if the receiver needs more slots. Otherwise preserve that junction.
+        // If the receiver needs more slots, cut at the end that borders another donor, so that the new range can grow
+        // into that donor. Otherwise leave that boundary for another receiver.
         let needs_more = take > count;
         let side = if other_donor(Side::Left) == needs_more { Side::Left } else { Side::Right };
         self.transfer(run, side, count, to);
     }
 }
 
-/// The graph of adjacent donors, with a queue ordered by ascending degree.
+/// Records which donors own adjacent ranges. The queue yields the donor with the fewest such boundaries first.
 struct Junctions {
-    /// Junctions of each donor, as pairs of runs.
+    /// Each donor's boundaries with other donors, as the indexes of the two adjacent runs.
     of: Vec<Vec<(u32, u32)>>,
     queue: BinaryHeap<Reverse<(usize, u16)>>,
-    /// Donors whose degree may have dropped since the last match.
+    /// Donors that may have lost a usable boundary since the last pair was chosen.
     fewer: Vec<u16>,
 }
 
@@ -322,7 +329,7 @@ impl Junctions {
         None
     }
 
-    /// Drops a donor's unusable junctions and returns its degree.
+    /// Drops the donor's boundaries that a new range can no longer span, and returns how many remain.
     fn refresh(&mut self, layout: &Layout, donor: u16) -> usize {
         let of = &mut self.of[usize::from(donor)];
         of.retain(|&(left, right)| layout.bridgeable(left, right));

@@ -1,8 +1,9 @@
-//! The slot table as a doubly linked list of runs. Reassigning a run or one of its ends takes O(1).
+//! The slot table as a doubly linked list of *runs*: ranges of consecutive slots with one owner. Reassigning a run or
+//! one of its ends takes O(1).
 
 use crate::domain::owner_runs;
 
-/// No neighbour.
+/// The value of `prev` or `next` at the ends of the list.
 pub(crate) const NONE: u32 = u32::MAX;
 
 /// Consecutive slots with one owner.

@@ -322,7 +322,7 @@ fn unfenced(review: &ReviewInput<'_>) -> Option<Finding> {
 /// Warns about limits that the driver does not enforce.
 fn unenforced(review: &ReviewInput<'_>) -> Option<Finding> {
     let (driver, limits) = (review.driver, review.limits);
-    // External movers decide when to start an action.
+    // The controller cannot limit the slot rate if external tools move the data, because they decide when to start.
     let slots = limits.slots_per_second.filter(|_| driver.capabilities().external_movers);
     let bytes = limits.bytes_per_second.filter(|_| !driver.capabilities().counts_bytes);
     let slots = slots.map(|rate| format!("slots_per_second {rate}"));

@@ -12,7 +12,7 @@ use crate::domain::{
 
 /// The replication lag above which a warning is raised.
 const LAG_MAX_BYTES: u64 = 16 << 20;
-/// With a shorter `cluster-node-timeout`, a blocking `MIGRATE` can trigger a failover.
+/// Warn if `cluster-node-timeout` is below this value, because a blocking `MIGRATE` could then trigger a failover.
 const NODE_TIMEOUT_MIN_MS: u64 = 2_000;
 /// The oldest supported server version.
 const VERSION_MIN: (u32, u32) = (4, 0);
@@ -230,9 +230,11 @@ fn agreement(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Finding {
         };
         match fact.kind.as_str() {
             "unreachable" | "unknown-node" | "replica-elsewhere" => false,
-            // The leader reconnects all nodes during a repair, including those that moved after planning.
+            // A stale address does not block a repair: the leader then reconnects all nodes, including those whose
+            // address changed after planning.
             "stale-address" => !body.is_repair(),
-            // Clients would never be redirected to this node, or would be redirected in a loop.
+            // Such a node must not receive slots or be promoted: clients would never be redirected to it, or would be
+            // redirected in a loop.
             "missing-node" | "open-at-replica" => fact.node.as_ref().is_some_and(|node| receivers.contains(node)),
             _ => fact.slots.is_empty() || !is_fixed,
         }
@@ -423,7 +425,7 @@ fn memory(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Op
     }
 }
 
-/// Warns if a drained primary would automatically become a replica of the last target.
+/// Warns if Redis would automatically turn a drained primary into a replica of the node that takes its last slot.
 fn replica_migration(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Finding> {
     let repairs = body.actions.iter().any(|action| matches!(action.kind, ActionKind::RepairSlot { .. }));
     // A repair can also empty a node that owns no slots according to the table.

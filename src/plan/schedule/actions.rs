@@ -20,7 +20,7 @@ pub(crate) struct Step {
     pub sub_ranges: Vec<SubRange>,
 }
 
-/// Returns the steps that turn `before` into `after`, in steepest-descent order of the imbalance.
+/// Returns the steps that turn `before` into `after`. Steps that reduce the imbalance fastest come first.
 pub(crate) fn steps(
     before: &[u16],
     after: &[u16],
@@ -53,7 +53,8 @@ fn order_by_gain<G: Gains>(mut steps: Vec<Step>, mut gains: G) -> Vec<Step> {
     let mut ordered = Vec::with_capacity(steps.len());
     while let Some((cached, Reverse(at))) = queue.pop() {
         let (from, to) = (steps[at].from, steps[at].to);
-        // Gains only decrease as counts approach the shares, so a top entry that is still fresh is the maximum.
+        // Gains only decrease as slot counts approach the shares. If the gain of the top entry is still up to date, no
+        // other entry can be better.
         let current = gains.of(from, to);
         if !G::is_fresh(cached, current) {
             queue.push((current, Reverse(at)));

@@ -22,7 +22,7 @@ pub fn eta_seconds(body: &PlanBody, limits: &Limits, driver: DriverKind) -> Opti
     if !body.actions.iter().all(|action| has_estimate(&action.kind)) {
         return None;
     }
-    // A cache rollout completes its assignments when it starts.
+    // In a cache cluster, `AssignSlots` actions complete as soon as the rollout starts, so they add no time.
     let is_immediate =
         |kind: &&ActionKind| !driver.capabilities().moves_data && matches!(kind, ActionKind::AssignSlots { .. });
     let immediate: usize =

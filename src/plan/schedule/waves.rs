@@ -22,7 +22,8 @@ pub(crate) fn colour(edges: &[Edge], shards: usize, per_source: u32, per_target:
     (colouring.colours, rounds)
 }
 
-/// `max_v max(⌈out_v/a⌉, ⌈in_v/b⌉)`.
+/// Returns the minimum number of waves: the highest `⌈outgoing / per_source⌉` or `⌈incoming / per_target⌉` of any
+/// shard.
 pub(crate) fn bound(edges: &[Edge], shards: usize, per_source: u32, per_target: u32) -> u32 {
     let (mut out, mut into) = (vec![0_u32; shards], vec![0_u32; shards]);
     for edge in edges {

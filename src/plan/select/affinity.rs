@@ -129,7 +129,8 @@ impl TransferBounds {
         let (source, sink, hub) = (0, 1, 2);
         let (donor, receiver) = (|shard: usize| 3 + shard, |shard: usize| 3 + entries + shard);
         let total: u32 = self.give.iter().map(|[_, preferred, _]| preferred).sum();
-        // The costs encode a strict priority: mandatory transfers, returned slots, then the preferred counts.
+        // Scale the costs so that mandatory transfers always outweigh returning slots to previous owners, which in turn
+        // outweighs keeping the preferred slot counts.
         let non_return_cost = 2 * (i64::from(total) + 1);
         let optional = non_return_cost * (i64::from(total) + 1);
         let mut network = Network::new(3 + 2 * entries);
@@ -185,7 +186,7 @@ fn returnable(
     returnable
 }
 
-/// Selects `count` of the ascending `slots`, longest runs first.
+/// Selects `count` of the ascending `slots`, taking the longest contiguous ranges first.
 fn first_of_long_runs(slots: &[usize], count: usize) -> Vec<usize> {
     let mut runs: Vec<&[usize]> = slots.chunk_by(|a, b| a + 1 == *b).collect();
     runs.sort_by_key(|run| std::cmp::Reverse(run.len()));

@@ -21,7 +21,8 @@ impl Choice {
         Self { desired, after, cost }
     }
 
-    /// Minimizes bytes moved. Target counts may shift within their bands toward donors with smaller slots.
+    /// Selects the slots that minimize bytes moved. Donors with smaller slots may give more of them than `desired`
+    /// specifies, as far as the goal allows.
     fn cheapest(indexed: &IndexedInput<'_>, mut desired: TargetCounts, bytes: &[u64]) -> Self {
         let moving = cheapest_slots(indexed, &mut desired, bytes);
         let after = schedule::owners(indexed, &desired, |slot| moving[slot]);
@@ -61,7 +62,8 @@ pub(crate) fn choose(
     };
     let few_ranges = Choice::new(indexed, desired.clone(), few_ranges());
     let few_bytes = Choice::cheapest(indexed, desired.clone(), bytes);
-    // A tie-break must not change the target counts, so also minimize bytes with those counts fixed.
+    // The `ranges` objective uses bytes only to break ties, which must not change the target counts. Compute a second
+    // candidate that minimizes bytes with those counts fixed.
     let same_counts = (few_bytes.desired.targets != desired.targets).then(|| {
         let fixed = Bands { lo: desired.targets.clone(), hi: desired.targets.clone() };
         let choice = Choice::cheapest(indexed, TargetCounts { bands: fixed, ..desired.clone() }, bytes);

@@ -173,8 +173,8 @@ fn budget_skips_moves_that_increase_imbalance() {
     assert_eq!(cluster.plan(Goal::Budget { max_moves: 3 }).shards, exact.shards);
 }
 
-/// The empty shard has weight 1 and a share of 1.6. Both of its slots gain more than any slot for the shard of weight
-/// 10000, although that shard is 100 slots short.
+/// The empty shard has weight 1 and a share of 1.6 slots. Each of the first two slots that it receives reduces the
+/// imbalance more than a slot for the shard of weight 10000 would, although that shard is 100 slots short.
 #[test]
 fn budget_fills_low_weight_shard_first() {
     let cluster = cluster(&[1, 1, 10000], &[103, 0, 16281]);

@@ -92,7 +92,8 @@ fn cluster(shards: usize, event: u32, loads: &[u64]) -> Cluster {
     cluster
 }
 
-/// Checks the gap to the bound per plan and per distribution. A plan that misses its tolerance must give a reason.
+/// Checks how far the move count exceeds the lower bound, per plan and per load distribution. A plan that misses its
+/// tolerance must give a reason.
 #[test]
 fn skewed_loads_are_near_bound_or_report_a_reason() {
     let mut rng = Rng(1);
@@ -224,7 +225,7 @@ fn load_is_balanced_despite_slot_count_bounds() {
     }
 }
 
-/// With few moves, staying within 10% requires an almost exact bound.
+/// A plan with few moves is within 10% of the lower bound only if that bound is almost exact.
 #[test]
 fn short_plans_are_near_bound() {
     let body = cluster(100, 1, &loads(&mut Rng::from_seed(2), Skew::Zipf(0.3))).plan_fewest_moves(goal("5"));
@@ -232,7 +233,7 @@ fn short_plans_are_near_bound() {
     assert!(slots <= 31 && slots * 10 <= bound * 11, "{slots} moves, bound {bound}");
 }
 
-/// On these inputs, plain local search stops at 1.2 to 1.3 times the bound.
+/// On these inputs, local search alone needs 1.2 to 1.3 times as many moves as the lower bound.
 #[test]
 fn plans_with_large_slots_are_near_bound() {
     for (skew, shards, event, seed) in [

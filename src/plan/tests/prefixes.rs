@@ -158,8 +158,9 @@ fn measure(at_once: u32) -> PrefixStats {
     stats
 }
 
-/// Range minimization fixes the donor-receiver pairs, so some prefixes cannot be optimal. A concurrency limit of 1
-/// widens the gap, because each wave advances several pairs regardless of their gains.
+/// The planner pairs donors with receivers to minimize ranges, so the first k moves are not always the best k moves for
+/// balance. A concurrency limit of 1 makes this worse, because each wave then advances several pairs regardless of how
+/// much they improve the balance.
 #[test]
 fn prefixes_are_near_optimal_with_many_pairs() {
     let (order, waves) = (measure(64), measure(1));

@@ -103,7 +103,7 @@ fn wider_tolerance_needs_fewer_moves() {
     }
 }
 
-/// Random ownership is the worst case for the number of runs.
+/// Random ownership gives the most fragmented slot table.
 #[test]
 fn random_owners_and_weights_are_planned_exactly() {
     let mut cluster = Cluster::equal(1000);

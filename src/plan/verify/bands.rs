@@ -1,4 +1,4 @@
-//! Recomputes the slot count bands of a goal.
+//! Recomputes each shard's *band*: the range of slot counts that the goal accepts.
 
 use std::ops::RangeInclusive;
 
@@ -60,8 +60,8 @@ impl Expected {
         }
     }
 
-    /// Draining shards keep only pinned slots. Receivers are water-filled from their current counts, or from
-    /// `min_slots` if every minimum can be met.
+    /// Draining shards keep only pinned slots. Their other slots go to the shards with the fewest slots per unit of
+    /// weight. Shards below `min_slots` come first, if all of them can reach it.
     fn drain(input: &Input<'_>, replay: &Replay, violations: &mut Violations) -> Self {
         let shard = |floors: bool, i: usize, shard: &Shard| {
             let (count, most) = (replay.count_before[i], input.shards[i].max_slots.map_or(u32::MAX, u32::from));

@@ -1,7 +1,7 @@
 //! Verifies that a plan with a move budget is optimal.
 //!
-//! The imbalance is separable and convex, so a local optimum is global. It suffices to show that changing one donor,
-//! changing one receiver, or adding or removing one move gives no improvement.
+//! The imbalance is a sum of convex per-shard terms, so a local optimum is also global. It suffices to show that
+//! changing one donor, changing one receiver, or adding or removing one move gives no improvement.
 
 use std::cmp::Ordering;
 

@@ -49,7 +49,8 @@ fn moved<'a>(input: &'a Input<'_>, replay: &'a Replay) -> impl Iterator<Item = S
 }
 
 /// Verifies the cost reported for the objective that was not selected. That plan is unavailable, so its range count
-/// cannot be recomputed. Its bytes must be minimal (`bytes`) or must not beat the selected plan (`ranges`).
+/// cannot be recomputed. If the unselected objective is `bytes`, its byte count must be the minimum. If it is `ranges`,
+/// it must not cost less than the selected plan.
 pub(super) fn other(
     input: &Input<'_>,
     replay: &Replay,
@@ -71,7 +72,7 @@ pub(super) fn other(
             violations.add("costs: the other objective costs less, although this plan claims to minimize bytes");
         }
         Objective::Bytes => {}
-        Objective::Moves => violations.add("costs: only load plans have the objective moves"),
+        Objective::Moves => violations.add("costs: the objective is `moves`, which is valid only for load plans"),
     }
 }
 
@@ -82,18 +83,18 @@ pub(super) fn load(body: &PlanBody, report: &LoadReport, violations: &mut Violat
     let chosen = match objective {
         Objective::Ranges => ranges,
         Objective::Moves => moves,
-        Objective::Bytes => return violations.add("load costs: the objective must be ranges or moves"),
+        Objective::Bytes => return violations.add("load costs: the objective is bytes, but must be ranges or moves"),
     };
     let (keys, bytes) = (summary.keys_est, summary.bytes_est);
     if chosen != (LoadCost { slots: summary.slots, ranges: summary.ranges_after, keys, bytes }) {
         violations.add("load costs: the cost of the chosen objective does not match the summary");
     }
     if ranges != moves && (ranges.ranges >= moves.ranges || moves.slots >= ranges.slots) {
-        violations.add("load costs: each objective must be better at what it minimizes");
+        violations.add("load costs: the `ranges` and `moves` plans differ, but one is no better at what it minimizes");
     }
     let data = |cost: LoadCost| u128::from(cost.bytes.or(cost.keys).unwrap_or_else(|| cost.slots.into()));
     if data(ranges) * 10 > data(moves) * 11 {
-        violations.add("load costs: the objective ranges moves over 10 % more data than the objective moves");
+        violations.add("load costs: the `ranges` plan transfers over 10 % more data than the `moves` plan");
     }
 }
 
@@ -125,8 +126,8 @@ fn least_bytes(input: &Input<'_>, replay: &Replay, bands: &[std::ops::RangeInclu
     cheaper.saturating_add(price.saturating_mul(moved.saturating_sub(all(price)) as u64))
 }
 
-/// Verifies the `bytes` objective. The feasible slot sets are the bases of a matroid, so a set is optimal exactly when
-/// no single exchange makes it cheaper.
+/// Verifies that the plan moves the fewest bytes. It suffices to check that no moved slot can be exchanged for a
+/// smaller unmoved one, because the feasible slot sets are the bases of a matroid.
 pub(super) fn cheapest(
     input: &Input<'_>,
     replay: &Replay,
@@ -170,7 +171,7 @@ pub(super) fn cheapest(
 pub(super) fn curve(goal: Goal, replay: &Replay, shares: &[Share], curve: &[CurvePoint], violations: &mut Violations) {
     if matches!(goal, Goal::DrainOnly | Goal::BalanceLoad { .. }) {
         if goal == Goal::DrainOnly && !curve.is_empty() {
-            violations.add("curve: must be empty for drain_only");
+            violations.add("curve: the plan has a tolerance curve, but the goal `drain_only` has no tolerance");
         }
         return;
     }
@@ -190,7 +191,7 @@ pub(super) fn curve(goal: Goal, replay: &Replay, shares: &[Share], curve: &[Curv
 /// Verifies that tolerances ascend from 0 and that each point is the maximum of `bound` at that or any wider tolerance.
 pub(super) fn points(curve: &[CurvePoint], bound: impl Fn(u32) -> u32, violations: &mut Violations) {
     if !curve.is_sorted_by(|a, b| a.tolerance < b.tolerance) || curve.first().is_some_and(|p| p.tolerance.0 > 0) {
-        violations.add("curve: tolerances must ascend from 0");
+        violations.add("curve: the tolerances do not start at 0 or are not in ascending order");
     }
     let mut wider = 0;
     for point in curve.iter().rev() {

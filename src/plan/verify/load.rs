@@ -1,5 +1,5 @@
-//! Verifies the bands, loads and lower bound of a load plan. Values that the planner maintains incrementally are
-//! recomputed from scratch.
+//! Verifies the bands (each shard's allowed load range), loads and lower bound of a load plan. Values that the planner
+//! maintains incrementally are recomputed from scratch.
 
 use std::ops::RangeInclusive;
 
@@ -17,7 +17,7 @@ mod large_slots;
 
 const MILLION: u128 = 1_000_000;
 
-/// Limits branch and bound. Must be at least the planner's case limit.
+/// The maximum number of branch-and-bound subproblems to verify. Must be at least the planner's `CASES_MAX`.
 const CASES_MAX: u32 = 4096;
 
 /// A load balancing problem, or one of its branch-and-bound subproblems.
@@ -27,11 +27,11 @@ struct LoadInput<'a> {
     /// The `(slot, shard)` assignments fixed by branching. They override the slot table.
     placed: Vec<(usize, usize)>,
     loads: &'a [u64],
-    /// 0 for shards that are being emptied.
+    /// Each shard's weight, or 0 if the shard is being emptied.
     weights: Vec<u128>,
     /// Each shard's allowed slot count.
     counts: Vec<RangeInclusive<u32>>,
-    /// Indexed by slot.
+    /// Whether each slot may move, indexed by slot number.
     movable: Vec<bool>,
     /// The movable slots by descending load.
     hottest: Vec<usize>,
@@ -68,7 +68,8 @@ pub(super) fn check(
         Err(reason) => return violations.add(reason),
     };
     let claimed_bound = body.summary.lower_bound;
-    // Branch and bound proves any bound for an infeasible problem, so require a feasible plan as a witness.
+    // If the problem has no solution, branch and bound can prove any lower bound. Accept its proof only if this plan is
+    // a solution, with every shard in its load band.
     let reaches = || {
         let after = problem.sums(&replay.after);
         (0..after.len()).all(|i| (bands.lo[i]..=bands.hi[i]).contains(&after[i])) && claimed_bound <= body.summary.slots
@@ -249,7 +250,8 @@ impl<'a> LoadInput<'a> {
         let reached = self.farthest(&after);
         violations.compare("load: reached, in ppm", claimed.reached.0, reached);
         if (reached > claimed.requested.0) != claimed.unreached.is_some() {
-            violations.add("load: unreached must be set if and only if the tolerance is missed");
+            violations
+                .add("load: `unreached` is absent although the plan misses the tolerance, or set although it meets it");
         }
         let floor = self.floor();
         violations.compare("load: floor, in ppm", claimed.floor.0, floor);
@@ -277,8 +279,9 @@ impl<'a> LoadInput<'a> {
         u32::try_from(self.weights.iter().zip(after).map(deviation).max().unwrap_or(0)).unwrap_or(u32::MAX)
     }
 
-    /// Computes the tolerance floor by the pigeonhole principle: the `j` hottest slots either occupy `j` shards or two
-    /// of them share one. Pinned load and the load left for other shards also bound the floor.
+    /// Computes a lower bound on the tolerance that any plan can reach. By the pigeonhole principle, the `j` hottest
+    /// slots either occupy `j` shards or two of them share one. Pinned load, and too little load left for the other
+    /// shards, can raise the bound further.
     fn floor(&self) -> u32 {
         let (load, unit) = self.totals();
         let mut weights: Vec<u128> = self.weights.iter().copied().filter(|weight| *weight > 0).collect();

@@ -155,7 +155,7 @@ fn check_common(
     costs::check(input, &replay, body, violations);
     waves::check(limits, body, violations);
     if body.no_plan_reason.is_some() != body.actions.is_empty() {
-        violations.add("no_plan_reason must be set if and only if the plan has no actions");
+        violations.add("the plan has both actions and a `no_plan_reason`, or has neither");
     }
     Some((replay, shares))
 }

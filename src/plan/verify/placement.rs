@@ -197,7 +197,7 @@ impl<'a> HostModel<'a> {
         let shard = &placed.shard;
         violations.compare(format_args!("{shard}: replication factor"), placed.nodes().count(), self.copies as usize);
         if !placed.nodes().any(|node| node == self.serving[index]) {
-            violations.add(format_args!("{shard}: serving node {} must stay in the shard", self.serving[index]));
+            violations.add(format_args!("{shard}: the placement removes serving node {}", self.serving[index]));
         }
         let hosts: BTreeSet<usize> = placed.nodes().map(|node| self.host_of[node]).collect();
         if hosts.len() < placed.nodes().count() {
@@ -267,7 +267,7 @@ impl<'a> HostModel<'a> {
             residual.arc(of_host(host), sink, used, capacity.max(used), 0);
         }
         if residual.has_negative_cycle() {
-            violations.add("placement: fewer nodes could change");
+            violations.add("placement: another placement reassigns fewer nodes");
         }
     }
 

@@ -86,7 +86,9 @@ pub(in crate::plan) fn solve(constraints: Vec<(u32, RangeInclusive<u32>)>, total
             }
             return Ok(shares);
         }
-        // The side with the larger total violation is at its bounds in the optimum, so fix those variables.
+        // If the total shortfall below the minimums is at least the total excess above the maximums, the shards that
+        // fall short get exactly their minimum in the optimum. Otherwise those in excess get their maximum. Fix these
+        // shares and repeat with the rest.
         let cut_low = lows >= highs;
         let (cut, rest): (Vec<usize>, Vec<usize>) =
             free.iter().partition(|&&i| if cut_low { short(&shares[i]) > 0 } else { over(&shares[i]) > 0 });

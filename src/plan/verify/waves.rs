@@ -34,7 +34,7 @@ pub(super) fn check(limits: &Limits, body: &PlanBody, violations: &mut Violation
         ];
         for (end, shard_at, limit) in ends {
             for (shard, degree) in degrees(&kinds, shard_at).into_iter().filter(|(_, degree)| *degree > limit) {
-                violations.add(format_args!("in wave {number} {degree} actions {end} {shard}; the limit is {limit}"));
+                violations.add(format_args!("in wave {number}, {degree} actions {end} {shard}; the limit is {limit}"));
             }
         }
     }
@@ -47,7 +47,7 @@ pub(super) fn check(limits: &Limits, body: &PlanBody, violations: &mut Violation
     violations.compare("summary: waves_lower_bound", body.summary.waves_lower_bound, bound);
     violations.compare("summary: waves", body.summary.waves as usize, body.waves.len());
     if body.waves.len() != bound as usize {
-        violations.add(format_args!("{} waves, but the minimum is {bound}", body.waves.len()));
+        violations.add(format_args!("the plan has {} waves, but the minimum is {bound}", body.waves.len()));
     }
 }
 

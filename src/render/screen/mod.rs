@@ -32,7 +32,7 @@ pub struct Screen<'a> {
     pub full: bool,
     /// Do not truncate or wrap.
     pub wide: bool,
-    /// False for a dry run.
+    /// Whether the plan is stored. False for a dry run.
     pub stored: bool,
     /// The file that the plan was read from, if any.
     pub file: Option<&'a str>,

@@ -313,7 +313,7 @@ pub(super) fn title(plan: &PlanView, names: &ShortIds) -> String {
     } else if promoted > 0 {
         words.push(format!("promote {}", plural(promoted as u64, "replica")));
     }
-    // An empty plan has only its reason to describe it.
+    // A plan without changes or actions uses its `reason` as the title.
     if words.is_empty() && plan.actions.is_empty() && !plan.intent.reason.is_empty() {
         return names.shorten(&escape(&plan.intent.reason));
     }
@@ -351,7 +351,7 @@ pub(super) fn totals(plan: &PlanView) -> String {
 /// Returns the command that verifies the plan in `file`.
 pub(super) fn check(plan: &PlanView, file: &str) -> String {
     let stats = if plan.load.is_some() || plan.costs.is_some() { " --stats FILE" } else { "" };
-    // `CLUSTER NODES` output has no zones.
+    // `CLUSTER NODES` output has no zones, so verifying an offline placement by zone also needs `--zones`.
     let needs_zones =
         plan.placement.as_ref().is_some_and(|placement| matches!(placement.goal.spread, SpreadView::Zone));
     let zones = if needs_zones && plan.author.as_str() == "offline" { " --zones FILE" } else { "" };

@@ -1,4 +1,4 @@
-//! Each shard's distance from its load band, shared by all lower bounds.
+//! The input of all lower bounds: how far each shard is from its band (its allowed load range).
 
 use crate::plan::load::bands::LoadBands;
 use crate::plan::load::ranking::Ranking;

@@ -4,16 +4,17 @@
 //! the charges sum to the number of moves. Minimizing each shard's charge independently therefore gives a lower bound
 //! for *any* prices.
 //!
-//! A slot's price is the number of slots that its first, second or third cheapest receiver must shed to fit it. The
-//! latter two prevent a single empty shard from making every large slot free.
+//! A slot's price is the number of slots that a receiver must give away to make room for it. The bound is computed for
+//! the cheapest, the second cheapest and the third cheapest receiver. With the cheapest alone, one empty shard would
+//! give every large slot a price of 0.
 //!
 //! Each shard's subproblem enumerates the subsets of its four largest priced slots, sheds further slots largest first
 //! at a charge of 1, and fills the free capacity by solving a 0/1 knapsack problem over all priced slots.
 
 use super::input::BoundInput;
 
-/// The knapsack resolution: the largest band maximum is divided into this many units, and loads are rounded down. Slots
-/// below `PRICED_FROM` units have no price.
+/// The resolution of the knapsack: the highest load allowed on any shard is divided into this many units, and loads are
+/// rounded down to whole units. Slots smaller than `PRICED_FROM` units have a price of 0.
 const PARTS: usize = 1024;
 const PRICED_FROM: u64 = 32;
 
@@ -24,8 +25,8 @@ const PRICE_MAX: usize = 2000;
 /// The number of price vectors to try. Vector `n` uses each slot's `n`-th cheapest receiver.
 const RECEIVERS: usize = 3;
 
-/// Returns each shard's charge under the best price vector. Negative charges are deducted from the other shards in
-/// index order.
+/// Returns each shard's charge (its contribution to the lower bound) under the prices that give the highest total. A
+/// negative charge becomes 0, and the difference is deducted from the other shards in index order.
 pub(crate) fn charges(input: &BoundInput<'_>) -> Vec<u32> {
     let relaxation = Relaxation::new(input);
     let (mut best, mut most) = (Vec::new(), i64::MIN);
@@ -35,7 +36,7 @@ pub(crate) fn charges(input: &BoundInput<'_>) -> Vec<u32> {
         if sum >= most {
             (best, most) = (solution.charges, sum);
         }
-        // If the `nth` receiver exists and gives only zero prices, so do all cheaper receivers.
+        // Stop if every price is 0 at the `nth` cheapest receiver: cheaper receivers would also give only zero prices.
         let exists = relaxation.levels.iter().all(|top| top.len() > nth + 1);
         if exists && solution.prices.iter().all(Vec::is_empty) {
             break;
@@ -98,7 +99,7 @@ impl Solution {
     }
 }
 
-/// For each number of extra slots shed, the best receivers as `(free capacity, shard)`.
+/// Entry `k` lists the receivers with the most room after they give away `k` extra slots, as `(free capacity, shard)`.
 type Levels = Vec<Vec<(i64, usize)>>;
 
 struct Relaxation<'a> {
@@ -219,7 +220,8 @@ impl<'a> Relaxation<'a> {
                 let capacity = u64::try_from(signed(sums[given]) - missing_load).unwrap_or(0) / self.part;
                 gains[usize::try_from(capacity).map_or(PARTS, |capacity| capacity.min(PARTS))]
             };
-            // Shedding every slot maximizes the credit, which gives a pruning bound.
+            // The credit for received slots is highest if the shard gives away all of its own. The loop stops once even
+            // that credit cannot bring the charge below `least`.
             let most = gain(slots.len());
             for given in first.min(slots.len())..=slots.len() {
                 let charge = charge + signed((given - large) as u64);

@@ -1,4 +1,5 @@
-//! Tightens an overloaded shard's charge by treating its largest priced slots as indivisible.
+//! Raises the lower bound for an overloaded shard by treating its largest priced slots as indivisible. The parent
+//! module defines *price*, *charge* and *part*.
 //!
 //! The bound is the minimum over all subsets of those slots. Each moved slot is charged `1 + price`, and parts of the
 //! other slots cover any remaining excess. The shard may fill the freed capacity with other shards' priced slots, so
@@ -41,15 +42,16 @@ impl Offers {
                 return Some(charge);
             }
             let (profit, rounded) = self.profit(shard, gap.max(load.saturating_sub(excess)), &rest[covering..]);
-            // The last covering part may be only partly needed, so round the credit up.
+            // The last part that covers the excess may be larger than necessary, so round the credit up to keep the
+            // bound valid.
             Some(charge - profit - i64::from(rounded && covering > 0))
         };
         let least = (0..1_u32 << large.len()).filter_map(charge).min();
         u32::try_from(least.unwrap_or(0)).unwrap_or(0)
     }
 
-    /// Maximizes the price of received slots minus the parts shed to fit them. Returns the maximum rounded down and
-    /// whether it had a fractional part.
+    /// Returns the most that the shard can gain by receiving slots: their total price, minus 1 for each part that it
+    /// gives away to make room. The result is that gain rounded down, and whether it had a fractional part.
     fn profit(&self, shard: usize, gap: u64, parts: &[u64]) -> (i64, bool) {
         let mut offers = self.0.iter().filter(|item| usize::from(item.owner) != shard);
         let mut steps = (gap > 0).then_some((gap, 0_u32)).into_iter().chain(parts.iter().map(|&part| (part, 1)));

@@ -1,4 +1,4 @@
-//! Lower bounds on the moves needed to reach the load bands.
+//! Lower bounds on the number of moves that bring every shard into its band (its allowed load range).
 //!
 //! Every move is one departure and one arrival. The two are bounded separately (`shed` and `fill`), and the larger
 //! total is used.
@@ -48,9 +48,9 @@ mod large_slots;
 mod prices;
 
 pub(crate) struct Bound {
-    /// Departure charges by shard.
+    /// Each shard's contribution to the lower bound on the number of slots that leave a shard.
     pub shed: Vec<u32>,
-    /// Arrival charges by shard, including arrivals of unassigned slots.
+    /// Each shard's contribution to the lower bound on the number of slots that arrive, including unassigned slots.
     pub fill: Vec<u32>,
     /// `max(Σ shed, Σ fill − unassigned)`.
     pub moves: u32,
@@ -90,12 +90,12 @@ impl BoundInput<'_> {
         shed.iter().sum::<u32>().max(fill.iter().sum::<u32>().saturating_sub(self.indexed.unassigned))
     }
 
-    /// The unpriced departure bound, including moves forced by `max_slots`.
+    /// Returns the per-shard bound on departing slots with all prices at 0. Includes moves forced by `max_slots`.
     fn plain_shed(&self) -> Vec<u32> {
         self.shed(&PlainDepartures(self), |i| self.indexed.counts[i].saturating_sub(self.indexed.bounds[i].ub))
     }
 
-    /// The unpriced arrival bound, including moves forced by `min_slots`.
+    /// Returns the per-shard bound on arriving slots with all prices at 0. Includes moves forced by `min_slots`.
     fn plain_fill(&self) -> Vec<u32> {
         self.fill(&PlainArrivals(self), |i| self.indexed.bounds[i].lb.saturating_sub(self.indexed.counts[i]))
     }

@@ -1,4 +1,5 @@
-//! Computes departure and arrival prices and splits slots into parts. The parent module defines both terms.
+//! Computes each slot's *price*, the number of extra moves that moving it forces, and splits its load into `price + 1`
+//! equal *parts*. The parent module explains how the lower bound uses both.
 
 use std::cmp::Reverse;
 
@@ -10,7 +11,8 @@ use crate::domain::Slot;
 const PRICE_MAX: usize = 40;
 const LEAVING_PRICE_MAX: usize = 2000;
 
-/// Prices depend on each other. Every iteration gives a valid bound, and two nearly reach the fixed point.
+/// How many times prices are computed, since they depend on each other. Every round gives a valid bound, and prices
+/// change little after the second.
 const ROUNDS: u32 = 2;
 
 /// The parts available to each shard, by descending load.
@@ -160,7 +162,7 @@ impl Level {
         }
     }
 
-    /// Returns the threshold for slots of `owner`, which cannot be their receiver.
+    /// Returns the highest threshold among the receivers other than `owner`, which cannot receive its own slots.
     fn of(&self, owner: u16) -> u64 {
         if self.2 == Some(usize::from(owner)) { self.1 } else { self.0 }
     }

@@ -1,4 +1,5 @@
-//! Simulated annealing (Kirkpatrick, Gelatt and Vecchi, 1983) for assignments that exceed their lower bound.
+//! Simulated annealing (Kirkpatrick, Gelatt and Vecchi, 1983) for assignments that use more moves than the lower bound
+//! or leave a shard outside its *band* (its allowed load range).
 //!
 //! Each round anneals the owners of the large slots, then levels the small slots greedily. A round that worsens the
 //! assignment is reverted. The seed and step counts are fixed, so results are deterministic.
@@ -31,7 +32,8 @@ const ROUNDS: [Round; 5] = [
     restart_round(4, 300),
 ];
 
-/// Repeated after [`ROUNDS`]. Cooler rounds penalize band violations more heavily.
+/// The rounds that repeat after [`ROUNDS`]. The lower the temperature, the higher the penalty for a shard outside its
+/// band.
 const RESTART_ROUNDS: [Round; 11] = [
     restart_round(1, 300),
     restart_round(4, 100),
@@ -51,13 +53,14 @@ const fn restart_round(part: u64, temperature: i64) -> Round {
     Round { steps: 400_000, part, temperature, restart: true }
 }
 
-/// The round limit while the bands are not reached, since no feasible assignment may exist.
+/// The maximum number of rounds while any shard is outside its band. It is low because there may be no solution.
 const ROUNDS_WHEN_INFEASIBLE: usize = 8;
 
-/// The round limit while the plan is more than 10% above its bound.
+/// The maximum number of rounds while the move count is more than 10% above the lower bound.
 const ROUNDS_MAX: usize = 49;
 
-/// The round limit below [`FEW_MOVES`] moves, where one extra move already exceeds 10% and more rounds rarely help.
+/// The maximum number of rounds for a plan with fewer than [`FEW_MOVES`] moves. One extra move already puts such a plan
+/// more than 10% above the lower bound, and further rounds rarely help.
 const ROUNDS_WHEN_FEW: usize = ROUNDS_WHEN_INFEASIBLE + 2;
 const FEW_MOVES: u32 = 10;
 
@@ -68,31 +71,32 @@ const WITH_MANY_SHARDS: [Round; 2] = [
 ];
 const WITH_MANY_SHARDS_WHEN_HOT: [Round; 1] = [Round { steps: 50_000, part: 1, temperature: 700, restart: true }];
 
-/// The round limit once the plan is within 10% of its bound.
+/// The maximum number of rounds once the move count is within 10% of the lower bound.
 const ROUNDS_WHEN_NEAR: usize = 3;
 
-/// With hot slots the bound is too weak to serve as a stopping rule, so only one round runs.
+/// The only round that runs if there are hot slots. The lower bound is then too weak to tell when to stop.
 const WHEN_HOT: [Round; 1] = [Round { steps: 100_000, part: 1, temperature: 700, restart: true }];
 
-/// Caps the length of a round on small tables.
+/// A round runs at most this many steps per slot, which shortens it on small tables.
 const STEPS_PER_SLOT: usize = 500;
 
-/// Geometric cooling: each stage removes `1 / COOLING` of the temperature, ending at about a tenth.
+/// A round has this many stages. Each removes `1 / COOLING` of the temperature, so the round ends at about a tenth of
+/// its initial temperature.
 const STAGES: usize = 32;
 const COOLING: i64 = 14;
 
 /// The fixed-point scale of the temperature.
 const TEMPERATURE_SCALE: i64 = 256;
 
-/// At this temperature, a violation that small slots cannot fix costs one move per quarter of the band width. The
-/// penalty grows as the temperature falls.
+/// Scales the penalty for an excess or deficit of load that small slots cannot correct. At this temperature, each
+/// quarter of the mean band width costs as much as one move. The penalty grows as the temperature falls.
 const REFERENCE_TEMPERATURE: i64 = 700;
 
 /// The number of slots sampled when searching for a swap partner.
 const TRIES: usize = 4;
 
-/// Anneals until the assignment meets its bound or the round limit. A remaining gap may be due to a weak bound, so
-/// branch and bound tightens `proven` between rounds.
+/// Anneals until the move count reaches the lower bound or the rounds run out. The lower bound may itself be too low,
+/// so branch and bound tries to raise `proven` between rounds.
 pub(crate) fn improve(assignment: &mut Assignment<'_>, ranking: &Ranking, proven: &mut ProvenBound) {
     let shards =
         (0_u16..).take(assignment.load.len()).filter(|&shard| assignment.is_weighted(usize::from(shard))).collect();
@@ -185,7 +189,7 @@ impl Search {
         candidate.owners()
     }
 
-    /// xorshift*.
+    /// Returns the next pseudo-random number (xorshift*).
     fn next(&mut self) -> u64 {
         self.rng ^= self.rng << 13;
         self.rng ^= self.rng >> 7;
@@ -214,7 +218,7 @@ impl Search {
         (i64::from(zeros) + 1) * MOVE - fraction.cast_signed()
     }
 
-    /// Proposes a change. Even steps first try a swap that brings a shard into its band.
+    /// Proposes a change. If `step` is even, first tries a swap that brings a shard into its band.
     fn change(&mut self, candidate: &Candidate, step: usize) -> Option<Change> {
         if step.is_multiple_of(2)
             && let Some(change) = self.fixing_swap(candidate)
@@ -228,8 +232,8 @@ impl Search {
         }
     }
 
-    /// Swaps a moved slot of an out-of-band shard so that the shard enters its band. The partner is another moved slot
-    /// or an unmoved slot of the same origin.
+    /// Picks a shard outside its band and a slot that moved to or from it. Proposes to swap that slot so that the shard
+    /// enters its band, either with another moved slot or with an unmoved slot of the same original owner.
     fn fixing_swap(&mut self, candidate: &Candidate) -> Option<Change> {
         let shard = usize::from(self.one_of(candidate.fixable.entries())?);
         let slot = self.one_of(&candidate.slots[shard].moves)?;
@@ -291,33 +295,33 @@ const MOVE: i64 = 1 << 10;
 /// Caps a shard's cost so that sums cannot overflow.
 const PART_MAX: u64 = 1 << 36;
 
-/// The fixed extra cost of an out-of-band shard.
+/// The fixed extra cost of a shard whose load is outside its band.
 const OUT_OF_BAND_PENALTY: i64 = MOVE / 8;
 
-/// One move can reduce both an excess and a deficit, but not every donor matches every receiver. The larger side
-/// therefore counts in full and the smaller side is divided by this value.
+/// Of the total costs of overloaded and of underloaded shards, the larger counts in full and the smaller is divided by
+/// this value. One move can often reduce both, but not every donor has a slot that suits every receiver.
 const MINOR_SIDE_DIVISOR: i64 = 4;
 
 /// The annealing state: owners for the large slots, and an estimate of the resulting move count.
 ///
-/// Small slots are narrower than a band, so they can be levelled afterwards without overshooting it. The estimate only
-/// counts how many of them each out-of-band shard needs.
+/// The load of a small slot is less than the width of a band, so small slots can be moved greedily afterwards without
+/// overshooting the band. The estimate only counts how many such moves each shard needs.
 struct Candidate {
     slot_states: Vec<SlotState>,
     shards: Vec<ShardState>,
     slots: Vec<ShardSlots>,
     /// Slots that are not at their original owner.
     moved: SparseSet,
-    /// Out-of-band shards.
+    /// The shards whose load is outside their band.
     outside: SparseSet,
-    /// Out-of-band shards that are the source or target of a move.
+    /// The shards in `outside` that are the source or target of a move.
     fixable: SparseSet,
     /// The total cost of the shards above and below their bands.
     above: i64,
     below: i64,
     /// Prefix sums of all small slot loads, largest first, up to the largest possible deficit.
     small: Vec<u64>,
-    /// The load that costs one move after a shard's small slots are exhausted.
+    /// Once a shard has run out of small slots, each `grain` of its remaining excess or deficit counts as one move.
     grain: u64,
     /// The mean band width.
     width: u64,
@@ -380,7 +384,8 @@ impl Candidate {
                 moves: Vec::new(),
             }
         };
-        // No deficit exceeds the largest band minimum. Truncating there speeds up the binary searches.
+        // Collect only enough small slots to cover the largest possible deficit, which is the highest minimum load of
+        // any shard. A shorter list speeds up the binary searches.
         let mut missing_load = bands.lo.iter().max().copied().unwrap_or(0);
         let loads_of =
             ranking.slots.iter().filter(|slot| assignment.is_own(**slot)).map(|slot| loads[usize::from(*slot)]);

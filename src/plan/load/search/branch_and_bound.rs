@@ -1,7 +1,8 @@
 //! Tightens the lower bound by best-first branch and bound (Land and Doig, 1960).
 //!
-//! Each case fixes the owners of the hottest slots, where the divisible-load relaxations are weakest. Invariant: the
-//! open cases cover every feasible assignment up to symmetry, so their minimum bound holds for every plan.
+//! Each subproblem, or *case*, fixes the owners of the hottest slots. The other bounds treat load as divisible, so they
+//! are least accurate for these slots. Invariant: the queued cases cover every feasible assignment up to symmetry, so
+//! the lowest of their bounds holds for every plan.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -21,7 +22,7 @@ const FULL_BOUND_COST: usize = 2_500;
 const CLONE_COST: usize = 60;
 const PLACE_COST: usize = 15;
 
-/// Limits the cases that the verifier has to repeat.
+/// The maximum number of subproblems to explore. The verifier has to repeat them to check the bound.
 const CASES_MAX: u32 = 4000;
 
 /// The best lower bound on moves proven so far.

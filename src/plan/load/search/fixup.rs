@@ -1,15 +1,16 @@
-//! Local search after greedy levelling: swaps, ejection chains, slot count bounds and removal of redundant moves.
+//! Improves the greedy assignment by local search: swaps slots, makes room on full receivers, enforces slot count
+//! bounds and removes redundant moves. A shard's *band* is its allowed load range.
 
 use std::cmp::Reverse;
 
 use crate::plan::load::assignment::{Assignment, FULL_SEARCH_SHARDS_MAX};
 
-/// The breadth of the ejection search.
+/// How many slots, receivers and overloaded shards `eject_once` tries.
 const SLOTS_TRIED: usize = 4;
 const RECEIVERS_TRIED: usize = 3;
 const SHARDS_TRIED: usize = 4;
 
-/// The ejection search is skipped if more shards than this are out of band.
+/// Skip `eject` if more than this many shards are outside their load bands.
 const STUCK_MAX: usize = 100;
 const EJECTIONS_MAX: u32 = 40;
 
@@ -60,12 +61,12 @@ pub(crate) fn is_fixed(assignment: &Assignment<'_>, slot: u16) -> bool {
     assignment.hot[usize::from(slot)]
 }
 
-/// Ejection chains: moves a slot from an overloaded shard to a receiver that lacks capacity, then levels again. A chain
-/// is kept only if it lowers the assignment's cost.
+/// Tries ejection chains: moves a slot from an overloaded shard to a receiver that has no room for it, then rebalances
+/// greedily so that the receiver gives other slots away. Keeps a chain only if it lowers the cost.
 pub(crate) fn eject(assignment: &mut Assignment<'_>) {
     let (over, under) = assignment.outside();
-    // Many stuck shards indicate a tolerance finer than the slot sizes. In that case and in large clusters, each trial
-    // is slow, so the work is left to annealing.
+    // Trying a chain is slow in large clusters, and when many shards are outside their bands (a sign that the slots are
+    // too large for the tolerance). Leave those cases to annealing.
     if over.len() + under.len() <= STUCK_MAX && assignment.load.len() <= FULL_SEARCH_SHARDS_MAX {
         for _ in 0..EJECTIONS_MAX {
             if !eject_once(assignment) {
@@ -84,7 +85,7 @@ fn least_constrained(assignment: &Assignment<'_>, except: usize) -> Vec<usize> {
     receivers.into_iter().take(RECEIVERS_TRIED).map(|(_, to)| to).collect()
 }
 
-/// Applies the best ejection for the first overloaded shard that has an improving one.
+/// Finds the first overloaded shard for which an ejection chain lowers the cost, and applies its best chain.
 fn eject_once(assignment: &mut Assignment<'_>) -> bool {
     for from in assignment.outside().0.into_iter().take(SHARDS_TRIED) {
         let received =
@@ -135,8 +136,9 @@ fn swap(assignment: &Assignment<'_>, shard: usize, sheds: bool) -> Option<(u16, 
         };
         let most = ours.min(theirs);
         let (large, small) = if sheds { (shard, partner) } else { (partner, shard) };
-        // A shard at a slot count bound needs many swaps. Redirecting a moved slot adds no move, so each moved slot
-        // doubles the score. Otherwise drained slots would stay at their first receiver and displace others.
+        // Double a swap's score for each of its slots that has already moved, because redirecting such a slot adds no
+        // move. This matters for a shard at `min_slots` or `max_slots`, which needs many swaps. Without the bonus,
+        // drained slots would stay at their first receiver and force other slots to move.
         let options = [
             (&assignment.own[large], &assignment.own[small], 1),
             (&assignment.own[large], &assignment.received[small], 2),

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use super::fixup::is_fixed;
 use crate::plan::load::assignment::Assignment;
 
-/// Bounds the running time on any input.
+/// The maximum number of comparisons between moves, which limits the running time on any input.
 const COMPARISONS_MAX: u32 = 100_000;
 
 /// The inclusive range of slot loads that keeps a shard within its band.
@@ -115,8 +115,9 @@ fn revert(assignment: &mut Assignment<'_>, moved: &Move) {
     }
 }
 
-/// Searches breadth-first from moves that their receivers do not need to moves that their donors do not need. The
-/// applied paths are shard-disjoint, so they cannot invalidate each other.
+/// Searches breadth-first for augmenting paths, each of which saves one move. A path starts at a move that its receiver
+/// does not need and ends at a move that its donor does not need. The applied paths have no shard in common, so they
+/// cannot invalidate each other.
 fn augment(assignment: &mut Assignment<'_>, budget: &mut u32) -> bool {
     let moves = moves(assignment);
     let mut targets: Vec<usize> = (0..moves.len()).filter(|&n| moves[n].receiver_needs).collect();

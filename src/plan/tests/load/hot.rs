@@ -39,7 +39,7 @@ fn hot_slot_goes_to_shard_needing_fewest_moves() {
     assert!(body.summary.slots <= 20, "{}", body.summary.slots);
 }
 
-/// Without branch and bound, the bound is only a fifth of the moves.
+/// Without the branch-and-bound search, the lower bound would be only a fifth of the plan's move count.
 #[test]
 fn plans_with_hot_slots_are_near_bound() {
     for (skew, shards, seed) in [(Skew::Zipf(0.9), 100, 1), (Skew::Keys(100_000, 0.9), 100, 2)] {
@@ -51,7 +51,7 @@ fn plans_with_hot_slots_are_near_bound() {
     }
 }
 
-/// Slot 1 fits in no other band, but moving it lowers the maximum load from 9 to the unavoidable 7.
+/// Slot 1 overloads any shard that receives it, but moving it lowers the maximum load from 9 to the unavoidable 7.
 #[test]
 fn hot_shard_sheds_its_other_slots() {
     let load = few(3, 0, &[(0, 7), (1, 2), (6000, 2), (12000, 2)]).plan(goal("0")).figures.load.unwrap();
@@ -64,7 +64,8 @@ fn hot_shard_sheds_its_other_slots() {
     let load = cluster(10, 0, &loads).plan(goal("5")).figures.load.unwrap();
     let after: Vec<u64> = load.shards.iter().map(|shard| shard.after).collect();
     assert_eq!(load.hot.len(), 1);
-    // Nine shards divide the remaining 177820, or 19757 each. The hot shard may keep 5% of that.
+    // Nine shards divide the remaining load of 177820, or 19757 each. The hot slot's owner may keep 5% of 19757 in
+    // addition to that slot.
     assert!((50_000..=50_987).contains(&after[0]), "{after:?}");
     assert!(after[1..].iter().all(|load| (18_770..=20_745).contains(load)), "{after:?}");
 }

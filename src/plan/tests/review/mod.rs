@@ -156,7 +156,7 @@ fn stalest_replicas_are_listed_first() {
     assert_eq!(named, ["late-9", "late-7", "late-5", "and 2 more"]);
 }
 
-/// `CLUSTER FAILOVER` would time out.
+/// Without a replication link, `CLUSTER FAILOVER` would time out.
 #[test]
 fn disconnected_replica_cannot_replace_a_running_primary() {
     let (cluster, mut facts) = healthy_cluster();
@@ -366,7 +366,7 @@ fn replica_migration_warning_applies_only_to_emptied_sources() {
     let body = cluster.plan(BALANCE);
     node(&mut facts, 1).replica_migration = Some(true);
     let names = |facts: &Facts| found(&cluster, &body, facts).into_iter().map(|(_, name, ..)| name).collect::<Vec<_>>();
-    assert!(!names(&facts).contains(&"replica-migration".to_owned()), "it keeps slots");
+    assert!(!names(&facts).contains(&"replica-migration".to_owned()), "a shard that keeps slots needs no warning");
     node(&mut facts, 0).replica_migration = Some(true);
     assert!(names(&facts).contains(&"replica-migration".to_owned()));
 }
@@ -433,7 +433,7 @@ fn repair_records_the_owners_of_unassigned_slots() {
     wrong.actions[0].kind = ActionKind::RepairSlot { slot: Slot::at(0), owner: id(9) };
     assert!(check_repair(&cluster.input(), &limits(), &wrong).unwrap_err().join("; ").contains("s-0009"));
 
-    // A regular plan is blocked, because it would assign the slots without regard to their claimant.
+    // A regular plan is blocked, because it would assign the slots without regard to the node that already claims them.
     let balance = cluster.plan(BALANCE);
     let blockers = |body: &PlanBody, facts: &Facts| obstacles(body, &cluster.shards, facts).len();
     let fact = |kind: &str, slots: std::ops::Range<usize>| DriftFact {

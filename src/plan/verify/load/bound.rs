@@ -176,7 +176,7 @@ impl ShardLoads<'_> {
         let demand = |i: usize| {
             let least = if counts { self.counts(i).0.saturating_sub(self.count[i]) } else { 0 };
             let (own, most) = (self.deficit(i), self.capacity(i));
-            // `fewest` never reads past this prefix.
+            // Collect only as many parts as `fewest` can use.
             let (mut sum, mut count) = (0, 0);
             let wanted = |part: &u64| {
                 let more = sum < most.max(own) || count < least;

@@ -1,5 +1,5 @@
-//! Recomputes the Lagrangian bound defined in `plan/load/bound/lagrangian.rs`, with a full sort per price level and a
-//! knapsack over size classes.
+//! Recomputes the Lagrangian bound defined in `plan/load/bound/lagrangian.rs`. Unlike the planner, it sorts all
+//! receivers for each price, and adds all slots of one size to the knapsack at once.
 
 use std::cmp::Reverse;
 
@@ -52,7 +52,8 @@ pub(super) fn charges(current: &ShardLoads<'_>) -> Vec<u32> {
     charges.into_iter().map(|charge| u32::try_from(charge).unwrap_or(u32::MAX)).collect()
 }
 
-/// For each number of slots shed beyond the mandatory ones, lists the receivers by descending free capacity.
+/// Entry `k` lists the receivers by descending free capacity, after each gives away `k` more slots than its own excess
+/// load requires.
 fn levels(shards: &[ShardSlots]) -> Vec<Vec<(i128, usize)>> {
     let largest = shards.iter().filter_map(|shard| shard.slots.first()).max().copied().unwrap_or(0);
     let most = shards.iter().filter(|shard| shard.takes).map(|shard| shard.slots.len()).max().unwrap_or(0);
