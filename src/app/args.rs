@@ -108,8 +108,8 @@ pub struct ServeArgs {
     pub redis: RedisTable,
 }
 
-/// Gives `--foo-bar` the variable `SLOTKEEPER_FOO_BAR`. A switch also gets an optional value, so that one source can
-/// turn off what another turned on.
+/// Lets the environment variable `SLOTKEEPER_FOO_BAR` set the flag `--foo-bar`. A boolean flag also accepts a value, so
+/// that `--foo-bar=false` can override the environment or the configuration file.
 fn add_variable(arg: Arg) -> Arg {
     // clap needs a static name.
     let name: &'static str = format!("SLOTKEEPER_{}", arg.get_id().as_str().to_uppercase()).leak();

@@ -24,7 +24,7 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// Address of the HTTP interface.
     pub listen: SocketAddr,
-    /// The origin of the web console, as browsers send it.
+    /// The URL of the web console, in the form that browsers send in the `Origin` header.
     pub public_url: Option<String>,
     /// TLS on the API port.
     pub tls: Option<TlsConfig>,
@@ -42,7 +42,7 @@ pub struct Config {
     pub peer_secret: Option<Secret>,
     /// How to join a group.
     pub join: Option<JoinConfig>,
-    /// Short raft timeouts.
+    /// Use shorter Raft heartbeat and election timeouts.
     pub fast_lan: bool,
     /// Treat requests without a token as admin.
     pub insecure_dev: bool,
@@ -71,7 +71,8 @@ pub enum InitialToken {
     Generated,
     /// The operator supplied the token.
     Supplied(Bearer),
-    /// The configured file does not exist, and the member already has a store.
+    /// The token file does not exist. Startup continues because the member already has a store, so its group may not
+    /// need the token any more.
     Missing(PathBuf),
 }
 
@@ -86,7 +87,7 @@ pub struct JoinConfig {
     pub ca_file: Option<PathBuf>,
 }
 
-/// Minimum length in bytes, to resist guessing.
+/// Minimum length of the peer secret in bytes. A shorter secret would be too easy to guess.
 const PEER_SECRET_MIN: usize = 16;
 
 impl Config {
@@ -254,7 +255,8 @@ fn initial_admin_token(args: &ServeArgs, data_dir: &Path) -> Result<InitialToken
     if args.admin_token_file.is_some() {
         return Err(inconsistent("--initial-admin-token-file and --admin-token-file are mutually exclusive"));
     }
-    // An unusable store is reported when it is opened.
+    // The token file may be missing once the member has a store. An error from `has_member` is ignored here, because
+    // opening the store reports it later.
     if matches!(path.try_exists(), Ok(false)) && !matches!(raft::has_member(data_dir), Ok(false)) {
         return Ok(InitialToken::Missing(path.clone()));
     }
@@ -267,7 +269,8 @@ fn initial_admin_token(args: &ServeArgs, data_dir: &Path) -> Result<InitialToken
 fn check_admin_token_file(path: &Path, data_dir: &Path, joins: bool) -> Result<(), ConfigError> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
     if let Some(dir) = dir.filter(|dir| !dir.is_dir()) {
-        // Fail now: if the write fails later, the token is printed to the log.
+        // Fail at startup. Otherwise, writing the token file would fail later and the token would be printed to the log
+        // instead.
         let reason = format!("--admin-token-file {}: directory {} does not exist", path.display(), dir.display());
         return Err(ConfigError::Inconsistent(reason));
     }

@@ -5,7 +5,7 @@ use tracing::{info, warn};
 
 /// Descriptors reserved for the store, peers and other internal use.
 const RESERVED: u64 = 512;
-/// Lower bound on the connection limit, even if it uses reserved descriptors.
+/// Always allow this many client connections, even if fewer than `RESERVED` descriptors then remain.
 const CONNECTIONS_MIN: u64 = 64;
 
 /// Raises the open file limit to the hard limit. Returns the number of client connections to allow, at most `wanted`.
@@ -24,8 +24,8 @@ pub fn connections(wanted: usize) -> usize {
     connections
 }
 
-/// Returns how many unauthenticated connections the peer port may hold: a quarter of the descriptors that
-/// `client_connections` leave.
+/// Returns how many unauthenticated connections the peer port may hold: a quarter of the file descriptors that remain
+/// after subtracting `client_connections` from the open file limit.
 pub fn unauthenticated_peer_connections(client_connections: usize) -> usize {
     let limit = getrlimit(Resource::Nofile).current.and_then(|limit| usize::try_from(limit).ok());
     (limit.unwrap_or(usize::MAX).saturating_sub(client_connections) / 4).clamp(8, 4096)

@@ -12,7 +12,7 @@ use crate::domain::{Address, ClusterName};
 pub fn print_banner(address: SocketAddr, data_dir: &str, started: &[u16], controller: &Controller) {
     let nodes = if started.is_empty() { Vec::new() } else { nodes(controller) };
     let ports = nodes.iter().map(|node| node.port).chain(started.iter().copied());
-    // Start above all known ports, because the port of a stopped node looks free.
+    // Suggest a port for a new node. Search above all known ports, because the port of a stopped node looks free.
     let free = ports.max().and_then(|last| free_ports(1, last.checked_add(1)?).ok()?.first().copied());
     let text = text(address, data_dir, started, &nodes, free, open_plan(controller));
     // A closed stdout must not stop the controller.

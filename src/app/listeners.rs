@@ -50,7 +50,8 @@ impl Listener {
     pub async fn serve(self, router: Router, controller: Controller, stopping: watch::Receiver<bool>) {
         let reloading = self.tls.clone().map(|tls| {
             let is_peer = tls.is_mutual();
-            // The address comes from the membership, because `member update` does not change the configuration.
+            // Give the certificate watcher this member's current peer address. Read it from the Raft membership,
+            // because `member update` changes the address there but not in the configuration.
             tokio::spawn(tls.watch(move || {
                 let status = is_peer.then(|| controller.status())?;
                 status.members.into_iter().find_map(|(id, address)| (id == status.id).then_some(address))

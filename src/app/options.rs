@@ -26,8 +26,8 @@ struct ConfigFile {
     options: Table,
 }
 
-/// Returns the effective options, and those that are set explicitly as a TOML table. `matches` holds the flags and
-/// environment variables, which take precedence over the file.
+/// Merges the configuration file with `matches`, whose flags and environment variables take precedence. Returns the
+/// merged options and a TOML table for `--print-config`. The table omits options that the user did not set.
 pub(super) fn resolve(matches: &ArgMatches) -> Result<(ServeArgs, Table), ConfigError> {
     let parser = ServeArgs::augment_args(Command::new("serve").no_binary_name(true)).mut_args(|arg| arg.env(None));
     let mut flags = Vec::new();
@@ -59,7 +59,8 @@ pub(super) fn resolve(matches: &ArgMatches) -> Result<(ServeArgs, Table), Config
     Ok((ServeArgs { redis: file.redis, ..args }, explicit.collect()))
 }
 
-/// Returns the log format even if other options are invalid, so that their errors can use it.
+/// Returns the configured log format even if other options are invalid, so that configuration errors can be printed in
+/// that format.
 pub(super) fn log_format(matches: &ArgMatches) -> LogFormat {
     let from_file = || {
         let file: Table = toml::from_str(&std::fs::read_to_string(matches.get_one::<PathBuf>("config")?).ok()?).ok()?;
@@ -69,7 +70,8 @@ pub(super) fn log_format(matches: &ArgMatches) -> LogFormat {
     if is_default { from_file() } else { matches.get_one("log_format").copied() }.unwrap_or_default()
 }
 
-/// Keeps only the origin, because chat tools put their credentials in the rest of the URL.
+/// Redacts everything in a webhook URL except the scheme, host and port, because chat services put credentials in the
+/// rest of the URL.
 fn redact_url(text: String) -> String {
     match reqwest::Url::parse(&text).map(|url| url.origin().ascii_serialization()) {
         Ok(origin) if origin == text => text,
@@ -94,7 +96,7 @@ fn flag(arg: &Arg, value: impl AsRef<OsStr>) -> OsString {
     flag
 }
 
-/// Converts and validates the value of one key.
+/// Converts the value of one configuration file key to command-line flags and validates them.
 fn to_flags(parser: &Command, arg: &Arg, value: &Value) -> Result<Vec<OsString>, String> {
     let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
     let flags = items.iter().map(|item| match item {

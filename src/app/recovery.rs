@@ -62,7 +62,8 @@ pub struct AuditArgs {
     pub by: PrincipalName,
 }
 
-/// Maximum distance of `--at` from now. Generations and token expiry derive from it and cannot be moved back.
+/// Maximum difference between `--at` and the current time. Cluster generations and token expiry are computed from
+/// `--at`, and the effects of a wrong time cannot be undone.
 const MAX_CLOCK_OFFSET_MS: u64 = 24 * 3600 * 1000;
 
 impl AuditArgs {

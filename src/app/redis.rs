@@ -55,12 +55,13 @@ impl RedisTable {
     /// Interval at which the leader polls the nodes of each cluster.
     ///
     /// # Errors
-    /// [`ConfigError`] naming the key.
+    /// Returns [`ConfigError`] if a setting is invalid. The message names the setting.
     pub fn observe_every(&self) -> Result<Duration, ConfigError> {
         duration_between("observe_interval", self.observe_interval.as_deref().unwrap_or("1s"), "100ms", "1m")
     }
 
-    /// Whether a user who can add a node could obtain the password by naming their own server.
+    /// Whether the Redis password is sent to any address. A user could then obtain it by adding their own server as a
+    /// node.
     fn trusts_every_address(&self) -> bool {
         self.password_file.is_some() && self.tls.is_none() && self.allow_networks.is_empty()
     }
@@ -69,7 +70,7 @@ impl RedisTable {
     /// the driver must never connect to.
     ///
     /// # Errors
-    /// [`ConfigError`] naming the key.
+    /// Returns [`ConfigError`] if a setting is invalid. The message names the setting.
     pub fn load(&self, own: Vec<SocketAddr>) -> Result<Settings, ConfigError> {
         let inconsistent = |reason: &str| ConfigError::Inconsistent(format!("[redis] {reason}"));
         let tables = self.access.iter().map(|access| (access.section_name(), &access.username));
@@ -102,7 +103,8 @@ impl RedisTable {
 }
 
 fn parse_block_time(text: &str) -> Result<Duration, ConfigError> {
-    // Below this range the round trip dominates; above it, a batch delays clients longer than a slow command.
+    // With a limit under 50 us, a batch of keys would spend most of its time on the network round trip. With a limit
+    // over 100 ms, a batch would block Redis clients for too long.
     duration_between("max_block_time", text, "50us", "100ms")
 }
 

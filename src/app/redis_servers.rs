@@ -21,7 +21,8 @@ const PROGRAM: &str = "redis-server";
 const HINT: &str = "install it (Debian: apt-get install redis-server), or start without --with-redis";
 const BUS_PORT_OFFSET: u16 = 10_000;
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// Startup continues after this timeout, because the cluster may include nodes that `dev` does not manage.
+/// How long to wait for a restarted cluster to become healthy. Startup continues after the timeout, because the cluster
+/// may include nodes that `dev` does not start.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(8);
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Marker file created once the cluster is formed.
@@ -50,14 +51,14 @@ impl RedisServers {
         let dir = &data_dir.join("redis");
         let mut ports = ports_in(dir)?;
         let fresh = !dir.join(FORMED).exists();
-        // The existing controller state would not describe these servers.
+        // Do not form a new Redis cluster for an existing controller, whose state would not describe the new servers.
         ensure!(
             !fresh || !raft::has_member(data_dir)?,
             "{0} holds a controller that was started without servers: use another --data-dir or remove {0}",
             data_dir.display(),
         );
         if fresh && ports.len() != usize::from(count) {
-            // No previous start allocated all ports.
+            // Choose new ports, unless an interrupted earlier start already chose one for each server.
             ports = free_ports(count, base)?;
         }
         // Create the data directory first so that it gets mode 0700.
@@ -83,7 +84,8 @@ impl RedisServers {
             File::create(dir.join(FORMED)).and_then(|file| file.sync_all())?;
         } else {
             match wait_until_healthy(&mut connections, None, RESTART_TIMEOUT) {
-                // Nodes added later are not started here. The controller reports them if they are down.
+                // Ignore a timeout: the cluster may be waiting for nodes that the user added, which `dev` does not
+                // start. The controller reports those nodes if they are down.
                 Err(error) if !error.is::<ClusterTimeout>() => return Err(error),
                 _ => {}
             }

@@ -38,7 +38,7 @@ const EXIT_CONFIGURATION: u8 = 2;
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The import is retried because new nodes take a moment to agree on the topology.
+/// How many times `dev` tries to import its Redis cluster. New nodes take a moment to agree on the topology.
 const IMPORT_ATTEMPTS: u32 = 20;
 const IMPORT_RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -126,7 +126,7 @@ async fn run_controller(
     let webhook = webhook(&config, &api_listener)?;
     let joined = tokio::select! {
         joined = join(&config) => joined?,
-        // Nothing has started yet.
+        // No task has started yet, so there is nothing to shut down.
         () = signals.recv() => return Ok(()),
     };
     let raft_config = raft::Config { tls: peer_tls.clone(), ..raft_config(&config, joined) };
@@ -173,7 +173,8 @@ async fn run_controller(
         } => ExitReason::Signal,
     };
     info!("stopping");
-    // Keep the listeners open during the transfer so that requests are forwarded to the new leader.
+    // Transfer leadership before closing the listeners, so that requests that arrive meanwhile are forwarded to the new
+    // leader.
     controller.hand_over().await;
     stop.send_replace(true);
     for task in tasks.into_iter().filter(|task| !task.is_finished()) {
@@ -181,7 +182,8 @@ async fn run_controller(
             error!(%error, "background task failed");
         }
     }
-    // Stop the peer listener last: in-flight client requests need entries from the new leader.
+    // Stop the peer listener last: in-flight client requests can finish only while this member still receives log
+    // entries from the new leader.
     stop_peers.send_replace(true);
     if !peers.is_finished()
         && let Err(error) = peers.await
@@ -263,7 +265,10 @@ async fn join(config: &Config) -> anyhow::Result<Option<raft::Join>> {
     let response = client.join().await.with_context(|| format!("joining through {}", join.endpoints.join(", ")))?;
     info!(member = response.member_id, group = response.group_id, "joining");
     if config.peer_address.as_ref() != Some(&response.peer_address) {
-        warn!(address = response.peer_address, "advertised address must route to --peer-listen");
+        warn!(
+            address = response.peer_address,
+            "the advertised address differs from --peer-listen; make sure that it routes to that listener"
+        );
     }
     Ok(Some(raft::Join {
         group_id: response.group_id,
@@ -275,7 +280,8 @@ async fn join(config: &Config) -> anyhow::Result<Option<raft::Join>> {
 /// Creates the default cluster and first admin token of a new group.
 async fn bootstrap(controller: &Controller, config: &Config, address: SocketAddr) {
     if let InitialToken::Missing(path) = &config.initial_admin_token {
-        // A member has a store before its group first forms. Bootstrapping now would generate a token and log it.
+        // The token file is missing. Having a store does not prove that the group was bootstrapped, so catch up with
+        // the leader and check. Bootstrapping without the file would generate a different token and log it.
         while controller.linearize().await.is_err() {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }

@@ -1,8 +1,8 @@
 //! The controller's three tokio runtimes.
 //!
-//! Raft and the peer listener have their own thread, so heartbeats never queue behind client requests. A second Raft
-//! thread cost 20% more CPU per write in cross-thread wakeups. The executor and drivers run at lower priority so that
-//! they yield to the API and to Redis servers on the same host.
+//! Raft and the peer listener share one dedicated thread, so heartbeats never queue behind client requests. In
+//! measurements, two Raft threads used 20% more CPU per write than one, because of cross-thread wakeups. The executor
+//! and drivers run at lower priority so that they yield to the API and to Redis servers on the same host.
 
 use std::io;
 use std::num::NonZero;

@@ -17,7 +17,8 @@ use crate::raft::REPEATING_TARGETS;
 /// Minimum interval between repeated warnings from the same call site.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Returns the filter for a level. Libraries log less, because their details would hide the controller's.
+/// Returns the `tracing` filter for `level`. Libraries get a less verbose level, so that their messages do not bury
+/// those of the controller.
 pub const fn filter(level: LogLevel) -> &'static str {
     match level {
         LogLevel::Error => "error",
@@ -65,8 +66,8 @@ pub fn report(format: LogFormat, level: Level, message: &str) {
     }
 }
 
-/// Suppresses repeated warnings about authentication, which any client can cause, and from openraft, such as one per
-/// election while there is no quorum.
+/// Rate-limits two kinds of warnings: authentication failures, which any client can cause, and openraft warnings, which
+/// repeat, for example at every election while there is no quorum.
 struct RepeatFilter {
     verbose_raft: bool,
     last_logged: Mutex<HashMap<Identifier, Instant>>,

@@ -5,7 +5,8 @@ use std::time::Duration;
 const INITIAL_DELAY: Duration = Duration::from_millis(100);
 pub(super) const MAX_DELAY: Duration = Duration::from_secs(10);
 
-/// The step doubles from 100 ms to 10 s. Each delay is a random 50% to 100% of the step.
+/// Produces retry delays. `step` starts at 100 ms and doubles after each delay, up to 10 s. Each delay is a random 50%
+/// to 100% of `step`.
 #[derive(Debug)]
 pub(super) struct Backoff {
     step: Duration,

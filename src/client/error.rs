@@ -51,13 +51,13 @@ fn problem_suffix(last_problem: Option<&Problem>) -> String {
 }
 
 impl ClientError {
-    /// The HTTP status of a problem.
+    /// Returns the HTTP status if the controller sent an error response.
     #[must_use]
     pub fn status(&self) -> Option<u16> {
         if let Self::Problem(problem) = self { Some(problem.status) } else { None }
     }
 
-    /// The stable code of a problem, such as `plan-stale`.
+    /// Returns the stable error code, such as `plan-stale`, if the controller sent an error response.
     #[must_use]
     pub fn code(&self) -> Option<&str> {
         if let Self::Problem(problem) = self { Some(&problem.code) } else { None }

@@ -25,7 +25,7 @@ pub fn slot_of_key(key: &[u8]) -> Slot {
     Slot::at(usize::from(crc16(hashed) & 0x3fff))
 }
 
-/// Returns the part to hash of a key that contains an opening brace.
+/// Returns the hash tag of `key`, or the whole key if it has no valid tag. `key` must contain `{`.
 #[cold]
 fn tag(key: &[u8]) -> &[u8] {
     let open = memchr::memchr(b'{', key).expect("the caller saw the brace");
@@ -36,7 +36,7 @@ fn tag(key: &[u8]) -> &[u8] {
     }
 }
 
-/// Returns whether `key` contains `{`. The last word may overlap the previous one.
+/// Returns whether `key` contains `{`. Checks 8 bytes at a time; the last 8 bytes may overlap the previous chunk.
 #[inline]
 fn short_has_brace(key: &[u8]) -> bool {
     let Some(last) = key.last_chunk::<8>() else { return key.contains(&b'{') };
@@ -44,7 +44,7 @@ fn short_has_brace(key: &[u8]) -> bool {
     chunks.iter().fold(word_has_brace(*last), |seen, &chunk| seen | word_has_brace(chunk))
 }
 
-/// Applies Mycroft's zero-byte test (1987) after XOR with `{`.
+/// Returns whether any byte is `{`. XOR turns each `{` into a zero byte, which Mycroft's test (1987) then detects.
 #[inline]
 const fn word_has_brace(bytes: [u8; 8]) -> bool {
     const ONES: u64 = u64::MAX / 255;
@@ -63,7 +63,7 @@ fn crc16(bytes: &[u8]) -> u16 {
     rest.iter().fold(crc, |crc, &byte| TABLES.table()[0][usize::from((crc >> 8) as u8 ^ byte)] ^ (crc << 8))
 }
 
-/// Adds `N` bytes to the checksum. The number of following bytes selects each byte's table.
+/// Adds `N` bytes to the checksum. A byte that has `k` bytes after it in the block is looked up in table `k`.
 #[inline]
 fn step<const N: usize>(crc: u16, block: &[u8; N]) -> u16 {
     let tables = TABLES.table();

@@ -20,7 +20,7 @@ impl Routes {
     pub fn new(topology: Topology) -> Self {
         assert!(
             topology.shards.iter().map(|shard| &shard.id).eq(topology.table.shards()),
-            "a topology and its table list the same shards"
+            "the topology and its slot table list different shards"
         );
         let primaries = topology.shards.iter().map(|shard| Arc::new(shard.primary.clone())).collect();
         Self { topology, primaries }
@@ -58,8 +58,9 @@ impl Routes {
         self.primaries.get(usize::from(self.topology.table.owners()[slot.index()]))
     }
 
-    /// Returns the nodes to try for a hot key, from a random leaf of its read tree up to its owner, without duplicates.
-    /// The path is empty if the slot is unassigned.
+    /// Returns the nodes to try, in order, when reading a hot key. To spread reads, each key has a tree of nodes with
+    /// the key's owner at the root. The path leads from a random leaf to the owner, without duplicates. It is empty if
+    /// the slot is unassigned.
     ///
     /// Read from the first node that has the value, then cache it on the nodes before that one. All clients with the
     /// same topology use the same tree.
@@ -68,7 +69,7 @@ impl Routes {
         self.path_from(key, rand::random())
     }
 
-    /// Returns the path from the leaf selected by `draw`.
+    /// Returns the read path that starts at the leaf selected by the random number `draw`.
     fn path_from(&self, key: &[u8], draw: u32) -> Vec<Arc<Node>> {
         let Some(owner) = self.route(key) else { return Vec::new() };
         let positions = u32::try_from(self.primaries.len()).expect("at most as many shards as slots");
@@ -93,8 +94,9 @@ impl Routes {
         self.topology.shards.get(usize::from(self.topology.table.owners()[slot.index()]))
     }
 
-    /// Returns the previous primary of a slot that was just flipped and is still listed as moving. After a cache miss,
-    /// try this node before the origin. Before a write or a delete, delete the key on this node.
+    /// Returns the previous primary of a slot that has just changed owner and is still listed as moving. After a cache
+    /// miss on the new owner, try this node before the backing store. Before a write or a delete, delete the key on
+    /// this node.
     ///
     /// `docs/reference/client-protocol.md` lists the cases in which a read can still return a stale value.
     #[must_use]
@@ -163,7 +165,7 @@ mod tests {
         for draw in 0..30 {
             let path = routes.path_from(b"hot", draw);
             assert_eq!(path.last(), routes.route(b"hot"), "the path ends at the owner");
-            // 40 positions, four children each: a leaf is two or three steps below the root.
+            // The tree has 40 positions with up to four children each, so a leaf is two or three levels below the root.
             assert!(path.len() <= 4, "{path:?}");
             let nodes: std::collections::BTreeSet<&str> = path.iter().map(|node| node.id.as_str()).collect();
             assert_eq!(nodes.len(), path.len(), "each node once: {path:?}");

@@ -22,10 +22,11 @@ use crate::domain::MemberId;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Entries are retained only for followers that responded within this time.
 const ACTIVE_WINDOW: Duration = Duration::from_secs(5);
-/// Limits on retention for followers, as multiples of the normal retention.
+/// For a lagging follower, the leader retains at most these multiples of `entries_kept` and `log_bytes`.
 const MAX_RETENTION_FACTOR: u64 = 20;
 const MAX_RETENTION_BYTES_FACTOR: u64 = 8;
-/// A purge waits for this many entries or an eighth of the retained tail, whichever is less.
+/// Entries are purged in batches. The minimum batch is this many entries or an eighth of the retained entries,
+/// whichever is less.
 const BATCH_MAX: u64 = 256;
 
 /// Purges the log periodically, and triggers a snapshot when the log exceeds its byte limit.
@@ -50,7 +51,7 @@ pub(crate) async fn run(core: Core, outgoing: Arc<OutgoingSnapshots>, store: Sto
             };
             (log, index(now.last_applied.as_ref()))
         };
-        // The trigger is ignored while a snapshot is being built.
+        // Repeating the trigger is harmless: openraft ignores it while a snapshot is being built.
         if store.bytes_between(log.snapshot, applied) > log_bytes && core.trigger().snapshot().await.is_err() {
             return;
         }

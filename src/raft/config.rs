@@ -38,7 +38,8 @@ pub struct Config {
     pub on_authenticated: fn(&Extensions),
     /// The group to join. Ignored if the store already has an identity.
     pub join: Option<Join>,
-    /// The advertised feature level. Only tests set a value other than [`COMMAND_VERSION`].
+    /// The highest command version that this member tells its peers it supports. Only tests set a value other than
+    /// [`COMMAND_VERSION`].
     pub level: u16,
     /// Timing and snapshots.
     pub tuning: Tuning,
@@ -60,7 +61,7 @@ pub struct Join {
 /// Timing and snapshots; see `docs/decisions` for how the values were found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tuning {
-    /// Heartbeat interval. A follower's fsync must fit into 3/4 of it.
+    /// Heartbeat interval. A follower must be able to complete an fsync within three quarters of this interval.
     pub heartbeat_ms: u64,
     /// Minimum election timeout.
     pub election_min_ms: u64,
@@ -70,7 +71,8 @@ pub struct Tuning {
     pub snapshot_every: u64,
     /// Entries retained before the latest snapshot, for lagging followers.
     pub entries_kept: u64,
-    /// Byte limit that applies in addition to both `snapshot_every` and `entries_kept`.
+    /// Log size limit in bytes. A snapshot is taken early if the entries since the last snapshot exceed this size. It
+    /// also caps the total size of the entries that `entries_kept` retains.
     pub log_bytes: u64,
 }
 

@@ -15,13 +15,15 @@ use super::runtime::Runtime;
 
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// The time before which this member does not request votes. On a fast disk it passes well before the election timeout.
+/// The earliest time at which this member may request votes again. With a fast disk, the backoff ends well before the
+/// election timeout and so delays nothing.
 #[derive(Debug, Default)]
 pub(crate) struct ElectionBackoff(Mutex<Option<Instant>>);
 
 impl ElectionBackoff {
-    /// Backs off for 1.5 to 4 times the duration of a vote sync. Other voters need about as long, and the winner syncs
-    /// once more before its first heartbeat.
+    /// Delays the next election by 1.5 to 4 times `elapsed`, the time that this member took to sync its vote to disk.
+    /// This lets the current election finish: other voters need about as long to sync, and the winner syncs once more
+    /// before its first heartbeat.
     pub(crate) fn record_sync(&self, elapsed: Duration) {
         let max = elapsed.saturating_mul(4).min(PAUSE_MAX);
         let min = (elapsed * 3 / 2).min(max);

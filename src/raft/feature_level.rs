@@ -1,7 +1,8 @@
 //! Command version negotiation for rolling upgrades.
 //!
-//! Members advertise their feature level in every request and response. The leader proposes a command only if all
-//! members support its version; otherwise their states could diverge.
+//! A member's feature level is the highest command version that it supports. Members advertise it in every request and
+//! response. The leader proposes a command only if all members support its version; otherwise their states could
+//! diverge.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -54,7 +55,8 @@ impl FeatureLevels {
     }
 }
 
-/// Parses an `AppendEntries` request. A newer command produces a version error even if it cannot be parsed.
+/// Parses an `AppendEntries` request. If a command's version is above `own`, this member's feature level, the error
+/// asks for an upgrade, even if the command also fails to parse.
 pub(crate) fn read_entries(body: &[u8], own: u16) -> Result<AppendEntriesRequest<Types>, String> {
     let newer = |found: u16| {
         format!("the leader sent an entry of version {found}, but this member supports up to {own}; upgrade it")

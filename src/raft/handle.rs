@@ -34,7 +34,8 @@ use crate::state::{Applied, AuditRecord, Command, State};
 
 /// Time allowed for finding a leader and getting its response.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Shorter than [`REQUEST_TIMEOUT`], so that a read can be retried on a new leader.
+/// Timeout of one read index request. It is shorter than [`REQUEST_TIMEOUT`], so that a read can be retried on a new
+/// leader.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A member of the group. Cheap to clone.
@@ -219,14 +220,15 @@ impl Raft {
                 ServerState::Learner => "learner",
                 ServerState::Follower | ServerState::Shutdown => "follower",
             },
-            // Until a quorum acknowledges a new leader, use its last contact with the previous leader.
+            // `unconfirmed` is `None` on a follower, and on a new leader that no quorum has acknowledged yet. Both fall
+            // back to the messages that they last received from a leader.
             stale_ms: unconfirmed.or_else(|| self.inner.contact.age(self.inner.applied_state.index()).map(millis)),
             silent_ms: unconfirmed.or_else(|| self.inner.contact.silence().map(millis)),
             recovered: *self.inner.recovered.borrow(),
         }
     }
 
-    /// Audit records with `after < seq`, ascending, at most `limit`.
+    /// Returns up to `limit` audit records with sequence numbers above `after`, oldest first.
     ///
     /// # Errors
     /// [`RaftError::Fatal`] when the store cannot be read.
@@ -267,7 +269,8 @@ impl Raft {
     /// Creates the handle and spawns its background tasks.
     pub(crate) fn start(inner: Inner, bootstrap: Bootstrap, on_fatal: FatalHook) -> Self {
         let raft = Self { inner: Arc::new(inner) };
-        // Tasks must not hold the handle, or dropping it would never free it.
+        // The tasks must not hold a clone of `raft`: the clone would keep `Inner` alive after all callers have dropped
+        // their handles.
         let (core, peers, id) = (raft.inner.core.clone(), raft.inner.peers.clone(), raft.id());
         let mut others = bootstrap.members.clone();
         others.extend(bootstrap.known);
@@ -284,7 +287,8 @@ impl Raft {
             if core.wait_for_recovery(None).await.is_err() {
                 return;
             }
-            // Members can be added once this one is ready, so its address must be recorded first.
+            // Report this member as recovered only after the Raft membership has its configured peer address.
+            // Otherwise, a member added right away would be given the outdated address.
             let mut metrics = core.metrics();
             while membership::address_changed(&metrics.borrow_watched().clone(), bootstrap.own_address.as_ref()) {
                 if metrics.changed().await.is_err() {
@@ -373,11 +377,11 @@ impl Raft {
     }
 
     async fn wait_applied(&self, index: u64) {
-        // The sender lives as long as this handle.
+        // The wait cannot fail, because the channel's sender lives as long as this handle.
         let _ = self.applied().wait_for(|&applied| applied >= index).await;
     }
 
-    /// Returns a copy, because holding a borrow blocks the Raft core.
+    /// Returns a copy of the Raft metrics, because holding a borrow of them blocks the Raft core.
     pub(crate) fn metrics(&self) -> RaftMetrics<Types> {
         self.inner.core.metrics().borrow_watched().clone()
     }
@@ -525,7 +529,8 @@ async fn watch_core(weak: std::sync::Weak<Inner>, core: Core, on_fatal: FatalHoo
         }
         drop(inner);
         if metrics.changed().await.is_err() {
-            // A panic in the core only closes the channel. The process must not keep running without it.
+            // If the Raft core panics, the only sign is that the metrics channel closes. The process must not keep
+            // running without the core.
             if let Some(inner) = weak.upgrade().filter(|inner| !inner.stopping.load(Ordering::Acquire)) {
                 inner.leader_term.publish(None);
                 on_fatal.call("Raft core exited unexpectedly; see the preceding log lines");

@@ -1,13 +1,15 @@
 //! Detects replaced, copied and rolled-back data directories.
 //!
-//! Each store has a random incarnation ID, and each process start appends a random boot ID. Peers remember the latest
-//! boot of each member. A copy's history diverges from the original's, so it lacks that boot.
+//! Each store gets a random incarnation ID when it is created. Each process start (a boot) adds a random boot ID to the
+//! store's history. Peers remember each member's latest boot ID. A copy of a store lacks the boot IDs that the original
+//! added later, so peers can tell the two apart.
 
 use serde::{Deserialize, Serialize};
 
 use crate::domain::MemberId;
 
-/// Number of boot IDs sent to peers. A peer that missed this many restarts cannot detect a copy.
+/// Number of recent boot IDs sent to peers. A peer that missed this many restarts of a member cannot tell the member's
+/// store from a copy.
 const RECENT_MAX: usize = 64;
 /// Placeholder boot ID for a permanently rejected store.
 const BANNED: &str = "barred";
@@ -46,8 +48,8 @@ impl BootHistory {
     }
 }
 
-/// A member's log progress. Committed, durable entries are never removed, so a store that restarts below an earlier
-/// `durable` index was rolled back.
+/// The log progress that a member reports to its peers. Committed, durable entries are never lost, so if `at_start` is
+/// below a `durable` index that the member reported before it restarted, its store was rolled back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LogWatermark {
     /// Last log or snapshot index at process start.
@@ -79,13 +81,13 @@ pub(crate) struct PeerRecord<'a> {
 /// Result of comparing a peer's identity with its record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// The known process.
+    /// The peer is the same process as in the record.
     Same,
-    /// A new peer or a later boot of the known store. Contains the updated record.
+    /// The peer has no record yet, or it restarted with the recorded store. Contains the updated record.
     Later(String),
-    /// A different incarnation.
+    /// The peer uses a different store: its incarnation ID does not match the record.
     OtherStore,
-    /// The known store with an older or diverged history.
+    /// The incarnation ID matches, but the store was rolled back, copied or banned.
     StaleStore,
 }
 
@@ -149,7 +151,8 @@ pub(crate) fn compare_identity(
 pub(crate) struct Identity {
     pub(crate) member_id: MemberId,
     pub(crate) group_id: String,
-    /// Random per store. Detects a member that lost its disk and restarted under its old ID.
+    /// A random ID generated when the store is created. It lets peers detect a member that lost its disk and restarted
+    /// under its old member ID.
     pub(crate) incarnation: String,
     /// The group was created by recovery, so its ID does not derive from the initial members.
     #[serde(default)]
@@ -202,7 +205,7 @@ mod tests {
     fn copy_stays_rejected_after_many_restarts() {
         let mut known = None;
         present(&mut known, &boots(&["a", "b"]));
-        // Copied after boot a; the original continued with b.
+        // The store was copied after boot `a`. The original then restarted as boot `b`, and the copy as boot `x`.
         let mut copy = boots(&["a", "x"]);
         assert_eq!(present(&mut known, &copy), Verdict::StaleStore, "same boot count, different history");
         for number in 0..60 {

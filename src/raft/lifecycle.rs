@@ -19,7 +19,7 @@ use crate::domain::MemberId;
 /// Maximum delay between handshakes.
 const HANDSHAKE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How often peer watermarks are persisted.
+/// How often the log progress that peers report (`LogWatermark`) is saved to disk.
 const PERSIST_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Membership information available at startup.
@@ -76,7 +76,7 @@ pub(crate) async fn run_handshakes(
             peers.auth.persist_watermarks().await
         };
         if let Err(error) = advertised.and(persisted) {
-            // The store reports its own fatal errors.
+            // Debug level is enough, because the store itself reports a failed write as fatal.
             tracing::debug!("failed to persist log watermarks: {error}");
         }
         let outcome = others.iter().map(|(&id, node)| peers.handshake((id, &node.addr)));

@@ -75,8 +75,9 @@ impl Config {
         self.initial_members.iter().map(|(&id, address)| (id, BasicNode::new(address))).collect()
     }
 
-    /// Derives the group ID from the member list, so that members agree on it without communicating. Groups with the
-    /// same list differ only in their store incarnations. A standalone member uses a random ID.
+    /// Derives the group ID from the member list, so that members agree on it without communicating. Two groups created
+    /// from the same list get the same ID, and only the incarnation IDs of their stores tell them apart. A standalone
+    /// member uses a random ID.
     fn new_group_id(&self) -> String {
         if self.initial_members.is_empty() {
             return random_id();
@@ -99,9 +100,11 @@ impl Config {
             max_payload_entries: 512,
             install_snapshot_timeout: 10_000,
             enable_pre_vote: Some(true),
-            // A restored leader could serve reads before it has replayed its log.
+            // Require a new election after a leader restarts. If it resumed leadership directly, it could serve reads
+            // before it has replayed its log.
             enable_leader_restore: Some(false),
-            // At least the lease and one election: less can deadlock five members in a partial partition.
+            // This interval must cover the leader lease plus one election. With a shorter interval, a five-member group
+            // can deadlock in a partial network partition.
             quorum_loss_probe_interval: Some(1300.max(2 * tuning.election_max_ms + tuning.heartbeat_ms)),
             backoff: "50ms 100ms 200ms ...500ms".to_owned(),
             ..openraft::Config::default()
@@ -168,7 +171,8 @@ impl Raft {
         };
         let unwritable = |cause| OpenError::Directory { path: config.data_dir.clone(), cause };
         if vote.is_none() {
-            // openraft appends its first entry before it votes, but a log without a vote counts as corrupt.
+            // Save an initial vote now. openraft appends its first entry before it votes, so a crash in between would
+            // leave a log without a vote, which startup rejects as corrupt.
             store.persist_vote(Vote::new(0, identity.member_id)).await.map_err(unwritable)?;
         }
         let boots = boots.with_boot(random_id()[..8].to_owned());

@@ -34,7 +34,7 @@ use super::status::{self, LeaderContact};
 use super::types::Freshness;
 use crate::domain::MemberId;
 
-/// Request body limits.
+/// Body size limit for requests that carry no log entries, commands or snapshot chunks.
 const SMALL_MAX_BYTES: usize = 64 << 10;
 const FORWARDED_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -82,7 +82,8 @@ async fn authenticate(Shared(member): Shared<RpcState>, request: Request, next: 
         reject(&rejection)
     })?;
     (member.on_authenticated)(&head.extensions);
-    // This is the largest limit of any route. Other read errors mean that the connection is broken.
+    // `ENTRIES_MAX_BYTES` is the largest body limit of any route. Report every read error as "too large": the only
+    // other cause is a broken connection, which cannot receive the response.
     let body = to_bytes(body, ENTRIES_MAX_BYTES).await;
     let body = body.map_err(|error| (StatusCode::PAYLOAD_TOO_LARGE, error.to_string()))?;
     if !member.auth.signer.verify_body(&head.headers, &body) {
@@ -135,8 +136,8 @@ impl RpcState {
         Err((StatusCode::MISDIRECTED_REQUEST, format!("this is member {own}, not {target}")))
     }
 
-    /// Accepts a restarted member only if the process at its registered address has the same identity, so that a copy
-    /// cannot displace the original.
+    /// Accepts a request from a restarted member only if the process at the member's registered address has the same
+    /// identity as the sender. This keeps a process on a copied data directory from replacing the original.
     async fn identify(&self, member: MemberId, headers: &HeaderMap) -> Result<MemberId, PeerRejection> {
         let Some(address) = self.address_of(member) else {
             return self.auth.check(headers, Origin::Response).await;
@@ -296,8 +297,8 @@ async fn change_group(
     reply(Ok::<_, io::Error>(outcome))
 }
 
-/// Returns this member's identity. The caller's store is not verified, because two restarted members would otherwise
-/// call each other in a loop.
+/// Returns this member's identity in the response headers. The caller's store is not verified, because verification
+/// itself calls this route: two restarted members would call each other in a loop.
 async fn identity(Shared(member): Shared<RpcState>, Path(target): Path<MemberId>) -> Reply {
     member.check_target(target)?;
     reply(Ok::<_, io::Error>(()))
@@ -353,14 +354,15 @@ async fn snapshot(
         Ok(checked) => checked,
         Err(reason) => {
             *slot = None;
-            tracing::error!("a snapshot that was received is refused: {reason}");
+            tracing::error!("rejected a snapshot from the leader: {reason}");
             return Err((StatusCode::UNPROCESSABLE_ENTITY, reason));
         }
     };
     let meta = snapshot_file.header.meta.clone();
     let content = SnapshotContent { state, received: Some(ReceivedSnapshot { snapshot_file, path }) };
     let core = member.core.clone();
-    // Spawn so that the slot stays locked until installation ends, even if the sender disconnects.
+    // Install in a separate task, so that `incoming` stays locked until the installation ends, even if the sender
+    // disconnects.
     let installing = tokio::spawn(async move {
         let installed = core.install_full_snapshot(chunk.vote, Snapshot { meta, snapshot: content }).await;
         *slot = None;

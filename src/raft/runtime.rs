@@ -35,8 +35,8 @@ pub async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'st
     spawn_blocking(work).await.map_err(io::Error::other)
 }
 
-/// Runs CPU-heavy work while another thread takes over this thread's other tasks. Unlike with [`off_thread`], the work
-/// can borrow.
+/// Runs CPU-heavy `work` on this thread while tokio moves the thread's other tasks elsewhere. Unlike [`off_thread`],
+/// this lets `work` borrow from the caller.
 pub fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => block_in_place(work),
@@ -123,7 +123,7 @@ pub(crate) fn random_id() -> String {
 }
 
 thread_local! {
-    /// Set by the future that is being polled on this thread.
+    /// The time limit that the future being polled on this thread requested through `extend_timeout`.
     static REQUESTED_TIMEOUT: Cell<Option<Duration>> = const { Cell::new(None) };
 }
 
@@ -132,8 +132,8 @@ pub(crate) fn extend_timeout(time_limit: Duration) {
     REQUESTED_TIMEOUT.set(Some(time_limit));
 }
 
-/// A timeout that the inner future can extend. openraft cancels vote RPCs after `election_timeout_min`, so without this
-/// no election succeeds on a disk that syncs more slowly.
+/// A timeout that the inner future can extend. openraft cancels vote RPCs after `election_timeout_min`. Without an
+/// extension, no election could succeed if syncing a vote to disk takes longer than that.
 pub(crate) struct ExtendableTimeout<F> {
     future: Pin<Box<F>>,
     started: Instant,

@@ -18,7 +18,8 @@ use super::store::snapshot_format::SnapshotFile;
 use super::types::{Entry, LogId, Request, Response, SnapshotMeta, StoredMembership, Types};
 use crate::state::{Applied, State};
 
-/// On a cluster with more nodes, even a small command such as an approval can take milliseconds to apply.
+/// On a cluster with more than this many nodes, even a small command such as an approval can take milliseconds to
+/// apply.
 const LARGE_CLUSTER_NODES: usize = 1024;
 
 pub(crate) type Snapshot = openraft::alias::SnapshotOf<Types, SnapshotContent>;
@@ -53,7 +54,7 @@ impl AppliedState {
         read(&inner.state, inner.last.map_or(0, |id| id.index))
     }
 
-    /// Clones the state. This is cheap because clusters are shared.
+    /// Clones the state. This is cheap because the clone shares each cluster's data with the original.
     pub(crate) fn snapshot(&self) -> (SnapshotMeta, State) {
         let inner = self.inner();
         let meta = SnapshotMeta { last_log_id: inner.last, last_membership: inner.membership.clone() };
@@ -96,7 +97,8 @@ impl AppliedState {
         if let EntryPayload::Normal(request) = &entry.payload
             && self.is_slow_to_apply(request)
         {
-            // Work on a copy, so that neither heartbeats nor readers wait. This task is the only writer.
+            // Apply a slow command to a copy of the state, so that it blocks neither heartbeats nor readers. Replacing
+            // the state afterwards loses no update, because this task is the only writer.
             let (meta, mut state) = self.snapshot();
             let applied = run_blocking(|| state.apply(request.command()));
             self.replace(&SnapshotMeta { last_log_id: Some(entry.log_id), ..meta }, state);

@@ -99,8 +99,8 @@ struct ContactTimes {
     last: Option<Instant>,
     /// Time of the latest message whose commit index is applied.
     fresh: Option<Instant>,
-    /// Time and commit index of the oldest message that is not yet applied. Keeping the newest instead would leave a
-    /// slightly lagging follower stale forever.
+    /// Arrival time and commit index of the oldest leader message whose commit index is not yet applied. If newer
+    /// messages replaced it, a follower that always lags slightly would never reach the index and never update `fresh`.
     pending: Option<(Instant, u64)>,
 }
 

@@ -11,7 +11,8 @@ use crate::state::Applied;
 #[serde(transparent)]
 pub(crate) struct Response(pub(crate) Option<Applied>);
 
-// Fencing compares terms, so each term must have at most one leader. openraft's default leader ID allows several.
+// Use the standard Raft leader ID, which allows one leader per term; openraft's default allows several. Former leaders
+// are fenced off by comparing terms, so a term must identify a single leader.
 openraft::declare_raft_types!(
     pub(crate) Types:
         D = Request,

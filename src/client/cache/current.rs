@@ -1,4 +1,5 @@
-//! The cached topology and its replacement rule: only a newer version of the same or an accepted cluster replaces it.
+//! The cached topology. Only a newer version replaces it. That version must have the same cluster ID, or an ID that the
+//! application passed to `TopologyCache::accept`.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -14,7 +15,8 @@ pub(super) struct CurrentTopology {
     routes: ArcSwapOption<Routes>,
     /// A different cluster ID that may replace the cached one.
     accepted: Mutex<Option<ClusterId>>,
-    /// The topology from disk. It may be old, so it is held back until the controllers had a chance to respond.
+    /// The topology loaded from disk. It may be outdated, so it is not used for routing until the controllers have had
+    /// a chance to respond.
     saved: Mutex<Option<Topology>>,
     versions: watch::Sender<Option<Version>>,
 }
@@ -24,7 +26,7 @@ pub(super) struct CurrentTopology {
 pub(super) enum OfferOutcome {
     /// The topology was stored.
     Stored(Version),
-    /// The topology was not newer than this cached version.
+    /// The offered topology was not newer than the cached one. Contains the cached version.
     Ignored(Version),
 }
 

@@ -19,7 +19,8 @@ pub(super) fn load(path: &Path) -> Option<Topology> {
     }
 }
 
-/// Saves new versions until the task is aborted. A slow disk skips versions instead of delaying the poller.
+/// Saves each new topology version until the task is aborted. If the disk is slow, intermediate versions are skipped,
+/// so the poller never waits.
 pub(super) async fn save_updates(shared: Arc<Shared>, path: Option<PathBuf>) {
     let Some(path) = path else { return };
     let mut versions = shared.current.watch();

@@ -13,10 +13,11 @@ use crate::client::http::Failure;
 use crate::client::{PollResponse, Routes};
 use crate::domain::Version;
 
-/// An unchanged response faster than this was not a real long poll, so the poller backs off.
+/// If a member answers "unchanged" in less than this time, it did not hold the long poll open. The poller then backs
+/// off to avoid a busy loop.
 const MIN_POLL_DURATION: Duration = Duration::from_millis(100);
-/// A poll that fails after this long had connected, and was ended by a member shutdown or a proxy timeout. It does not
-/// increase the backoff.
+/// If a poll lasts at least this long before it fails, assume that it connected and was then cut off by a member
+/// shutdown or a proxy timeout. Such a failure does not increase the backoff.
 const CONNECTED_THRESHOLD: Duration = Duration::from_secs(3);
 /// Long poll duration when falling back to members that may be partitioned from their group.
 const STALE_POLL_WAIT: Duration = Duration::from_secs(2);
@@ -31,7 +32,8 @@ pub(super) async fn run(shared: Arc<Shared>, options: CacheOptions) {
     loop {
         let (endpoint, started) = (rotation.endpoints[0], Instant::now());
         versions.mark_unchanged();
-        // The first request is not a long poll. A slow failure suggests overload and must increase the backoff.
+        // Without a cached topology, the request is not a long poll, so a slow failure suggests overload. Treat its
+        // duration as zero, so that the failure increases the backoff.
         let has_topology = versions.borrow().is_some();
         let (outcome, retry_after) = poll(&shared, endpoint, options.wait, rotation.requires_fresh()).await;
         let elapsed = if has_topology { started.elapsed() } else { Duration::ZERO };
@@ -69,8 +71,9 @@ impl EndpointRotation {
         }
     }
 
-    /// Returns `false` once every endpoint has failed, since a stale member is better than none. A single endpoint is
-    /// also tried for fresh state first, because it may be a load balancer.
+    /// Whether the next poll asks the member to reject it if the member's state is stale. Returns `false` once every
+    /// endpoint has failed, because a stale topology is better than none. The same rule applies to a single endpoint,
+    /// which may be a load balancer in front of several members.
     fn requires_fresh(&self) -> bool {
         self.consecutive_failures < self.endpoints.len()
     }
@@ -85,7 +88,8 @@ impl EndpointRotation {
         let (is_normal, was_fresh) = (elapsed >= min_duration, self.requires_fresh());
         if is_normal {
             self.consecutive_failures = 0;
-            // Keep the backoff while only stale members respond.
+            // Reset the backoff only if the poll required fresh state, so that it keeps growing while all members are
+            // stale.
             if was_fresh {
                 self.backoff = Backoff::new();
             }
@@ -101,7 +105,8 @@ impl EndpointRotation {
             Err(_) => self.endpoints.rotate_left(1),
         }
         if matches!(outcome, Err(CacheError::OtherCluster { .. })) {
-            // This persists until an operator intervenes, and every response is a full topology.
+            // Poll as rarely as possible: the cluster ID mismatch lasts until an operator intervenes, and each poll
+            // downloads a full topology.
             self.backoff = Backoff::longest();
             return self.backoff.next();
         }

@@ -16,10 +16,11 @@ use crate::wire::{
     TopologyBody, TopologyDelta,
 };
 
-/// Maximum accepted staleness. It is well above the duration of an election.
+/// How far a member's state may lag behind the leader's before the member rejects a topology request. An election takes
+/// much less time, so it does not cause rejections.
 const STALE_MAX: &str = "10s";
 
-/// Time allowed for a long poll in addition to its wait.
+/// How long to wait for the response to a long poll after its `wait` duration has passed.
 const POLL_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// Makes a partitioned member reject the request instead of returning stale state.
@@ -81,7 +82,7 @@ impl Cluster {
         self.client.call(Request::get(self.path(""))).await
     }
 
-    /// Changes driver or policy.
+    /// Changes the cluster's driver or policy.
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
@@ -198,7 +199,7 @@ impl Cluster {
         self.client.call(Request::get(self.path(&format!("/shards/{id}")))).await
     }
 
-    /// Changes a shard's weight, bounds or pins.
+    /// Changes a shard's weight, its minimum and maximum slot counts, or its pinned slots.
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
@@ -407,7 +408,7 @@ fn read_update(received: &RawResponse, cached: &Topology) -> Result<Option<PollR
     }
 }
 
-/// Parses a full or unchanged response.
+/// Parses a response that either contains the full topology or reports that nothing changed.
 fn read_poll_response(received: &RawResponse) -> Result<PollResponse, ClientError> {
     if received.status == 200 {
         return Ok(PollResponse::Newer(Box::new(read_topology(received)?)));

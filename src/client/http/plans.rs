@@ -1,4 +1,4 @@
-//! Requests for one plan: review, rollout control and mover actions.
+//! Requests for one plan: review, rollout control, and progress reports from external tools that move the data.
 
 use super::{Cluster, Request};
 use crate::client::ClientError;
@@ -102,7 +102,7 @@ impl PlanHandle {
         self.cluster.client.call(Request::post(self.path("/withdrawal"), body)).await
     }
 
-    /// Proposes a replacement computed from the current cluster state.
+    /// Proposes a new plan to replace this one, computed from the current cluster state.
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
@@ -157,7 +157,7 @@ impl PlanHandle {
         self.cluster.client.call(Request::post(self.path("/rollout/throttle"), body)).await
     }
 
-    /// Claims an action as an external mover.
+    /// Claims an action for an external tool that moves the data itself.
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.

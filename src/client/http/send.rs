@@ -20,7 +20,7 @@ use crate::wire::{Problem, Revision};
 
 /// Maximum response body size.
 const RESPONSE_MAX_BYTES: usize = 64 << 20;
-/// Maximum number of rounds over all endpoints.
+/// Maximum number of rounds for one request. A round tries each endpoint once.
 const ROUNDS_MAX: u32 = 4;
 /// Minimum timeout of an attempt, unless the deadline is closer.
 const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(250);
@@ -174,8 +174,8 @@ impl Client {
             return self.send_with_deadline(&request, started + inner.timeout).await;
         }
         if inner.endpoints.len() > 1 {
-            // With the long timeout, a hung controller resembles one that is waiting for nodes. Find a responsive one
-            // first.
+            // This request has a long timeout, which a hung controller would waste. Probe `/livez` first, so that the
+            // request starts at a controller that responds.
             drop(self.try_each_endpoint(&Request::get("/livez"), started + inner.timeout.min(TIMEOUT)).await);
         }
         self.send_with_deadline(&request, started + inner.nodes_timeout).await

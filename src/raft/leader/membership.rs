@@ -36,7 +36,8 @@ const PENDING_AFTER: Duration = Duration::from_secs(1);
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 const ADDRESS_RETRY_DELAY: Duration = Duration::from_millis(5);
 pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
-/// In entries. Under load, a learner's lag never reaches zero.
+/// A learner can be promoted if it is at most this many entries behind the leader. The limit is not zero, because a
+/// learner never catches up completely under load.
 const MAX_PROMOTION_LAG: u64 = 1_000;
 
 /// A membership or leadership change. Each is safe to retry.
@@ -59,7 +60,8 @@ pub enum GroupChange {
     Remove {
         /// The member to remove.
         id: MemberId,
-        /// Proceed even if the remaining voters have no quorum. The removal completes when they do.
+        /// Proceed even if too few of the remaining voters are reachable to form a quorum. The removal completes once
+        /// enough of them return.
         force: bool,
         /// Validate the change without applying it.
         dry_run: bool,
@@ -77,7 +79,8 @@ pub enum GroupChange {
     Transfer {
         /// The target voter.
         to: MemberId,
-        /// Accept any new leader, because the current one is leaving.
+        /// Succeed even if a voter other than `to` becomes leader. Used when the current leader is stopping or being
+        /// removed.
         #[serde(default)]
         or_another: bool,
     },
@@ -129,8 +132,9 @@ impl GroupChange {
     }
 }
 
-/// Sends a heartbeat and counts the `members` that acknowledge it, until `needed` do or the probe times out. Earlier
-/// contact does not count, because a change that needs a dead member's vote blocks the group.
+/// Sends a heartbeat and counts the `members` that acknowledge it. Stops when the count reaches `needed` or after
+/// `PROBE_TIMEOUT`. Earlier responses are ignored: a member may have died since, and a membership change that needs its
+/// vote would block the group.
 async fn count_reachable(core: &Core, members: &BTreeSet<MemberId>, needed: usize) -> usize {
     let started = Instant::now();
     if let Err(error) = core.trigger().heartbeat().await {
@@ -316,11 +320,13 @@ pub(crate) fn address_changed(metrics: &RaftMetrics<Types>, own: Option<&OwnAddr
     }
 }
 
-/// On the leader, completes interrupted joint consensus changes and records the address of a single member.
+/// On the leader, completes interrupted joint consensus changes. In a single-member group, also writes the configured
+/// peer address to the membership.
 pub(crate) async fn reconcile(core: Core, change_lock: ChangeLock, mut own_address: Option<OwnAddress>) {
     loop {
         let metrics = core.metrics().borrow_watched().clone();
-        // Poll quickly, because the member is not ready until its address is recorded.
+        // Poll more often while the membership lacks this member's configured address, because the member is not ready
+        // until the address is recorded.
         let pause =
             if address_changed(&metrics, own_address.as_ref()) { ADDRESS_RETRY_DELAY } else { RECONCILE_INTERVAL };
         sleep(pause).await;
@@ -355,8 +361,8 @@ pub(crate) struct LeaderTerm {
 }
 
 impl LeaderTerm {
-    /// Publishes the leader term. A term with a transfer counts as ended, although openraft reports leadership until it
-    /// sees the new leader.
+    /// Publishes the term in which this member leads. Once a leadership transfer has started in that term, publishes
+    /// `None` instead, although openraft reports this member as leader until it sees the new one.
     pub(crate) fn publish(&self, term: Option<u64>) {
         self.current.send_if_modified(|current| {
             let term = term.filter(|term| !self.is_transferred(*term));
@@ -388,11 +394,13 @@ pub(crate) fn current_leader_term(metrics: &RaftMetrics<Types>) -> Option<u64> {
 
 /// Starts a leadership transfer if this member is the leader.
 ///
-/// The target need not wait for the lease to expire, so this member steps down before it contacts the target.
+/// The target can be elected before this member's leader lease expires, so this member stops acting as leader before it
+/// contacts the target.
 pub(crate) async fn start_transfer(core: &Core, to: MemberId) -> Result<(), Fatal<Types>> {
     let Some(term) = current_leader_term(&core.metrics().borrow_watched()) else { return Ok(()) };
     let core = core.clone();
-    // Spawn so that cancellation cannot leave a member that has stepped down without starting the transfer.
+    // Run both steps in a separate task. Otherwise, cancelling the caller could make this member step down but never
+    // start the transfer.
     let transferred = tokio::spawn(async move {
         core.extension::<LeaderTerm>().start_transfer(term);
         core.trigger().transfer_leader(to).await

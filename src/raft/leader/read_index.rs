@@ -59,7 +59,7 @@ impl TaskGuard {
 
 impl Drop for TaskGuard {
     fn drop(&mut self) {
-        // After a normal exit, another task may already be running.
+        // Reset the queue only after a panic. After a normal exit, a new task may already be serving the queue.
         if std::thread::panicking() {
             let mut queue = self.0.queue();
             queue.running = false;

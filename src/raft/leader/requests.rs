@@ -41,8 +41,8 @@ pub(crate) enum ReadIndex {
 
 /// Proposes a command. With `term`, it is appended only if this member is the leader in that term.
 ///
-/// A leader that has lost its quorum rejects client commands, since their outcome would be unknown. Term-fenced
-/// commands come from the executor, which runs until the term ends, and are still appended.
+/// A leader that has lost its quorum rejects client commands, since their outcome would be unknown. It still appends
+/// commands that have a `term`: they come from the executor, which keeps running until the term ends.
 pub(crate) async fn write(
     core: &Core,
     levels: &FeatureLevels,
@@ -94,7 +94,8 @@ pub(crate) async fn read_index(core: &Core, freshness: Freshness, time_limit: Du
     }
 }
 
-/// Milliseconds since the last quorum acknowledgement, or 0 within the lease. `None` before the first one.
+/// Returns the milliseconds since a quorum last acknowledged this leader, or 0 if that time is within `lease_ms`.
+/// Returns `None` before the first acknowledgement.
 pub(crate) fn unconfirmed_ms(metrics: &RaftMetrics<Types>, lease_ms: u64) -> Option<u64> {
     // A sole voter is its own quorum, but openraft updates the timestamp only when a peer responds.
     let mut voters = metrics.membership_config.get_joint_config().iter().flatten();

@@ -27,7 +27,7 @@ pub(crate) const BOOTS_HEADER: &str = "x-slotkeeper-boots";
 /// See [`LogWatermark`]. Optional.
 pub(crate) const WATERMARK_HEADER: &str = "x-slotkeeper-watermark";
 
-/// Rejections within this window count towards a majority.
+/// How long a peer's rejection of this member counts towards the majority in `should_ignore_rejection`.
 const REJECTION_WINDOW: Duration = Duration::from_secs(60);
 
 /// HTTP status for a sender outside the group.
@@ -78,7 +78,7 @@ pub(crate) struct PeerAuthenticator {
     persisted: Mutex<BTreeMap<MemberId, String>>,
     removed: watch::Sender<Option<String>>,
     pub(crate) signer: Signer,
-    /// Time of the last rejection from each peer whose own store identity is unexpected.
+    /// When each peer last rejected this member. Lists only peers that themselves failed the store identity check.
     suspect_rejections: Mutex<BTreeMap<MemberId, Instant>>,
     on_fatal: FatalHook,
 }
@@ -128,7 +128,7 @@ impl PeerAuthenticator {
         Ok(())
     }
 
-    /// Persists the peers' watermarks if they changed.
+    /// Saves the peer records, which include each peer's durable log index, if they changed since the last save.
     pub(crate) async fn persist_watermarks(&self) -> io::Result<()> {
         let peers = self.peers.lock().expect("lock poisoned").clone();
         if peers == *self.persisted.lock().expect("lock poisoned") {
@@ -176,8 +176,8 @@ impl PeerAuthenticator {
         Err(PeerRejection::Unauthenticated(reason))
     }
 
-    /// Checks that a peer is the latest known process on its original store. `headers` must have passed
-    /// [`Self::authenticate`].
+    /// Checks that a peer still uses its original store and is the most recent process known to have started on it.
+    /// `headers` must have passed [`Self::authenticate`].
     pub(crate) async fn check(&self, headers: &HeaderMap, origin: Origin) -> Result<MemberId, PeerRejection> {
         let unauthenticated = |reason: String| PeerRejection::Unauthenticated(reason);
         let member = sender_of(headers).ok_or_else(|| unauthenticated(format!("invalid {MEMBER_HEADER}")))?;
@@ -238,8 +238,9 @@ impl PeerAuthenticator {
 
     /// Whether to ignore a rejection because the rejecting peer's own store identity is unexpected.
     ///
-    /// A group recreated from the same member list has the same ID, and a disk of the old group must not shut it down.
-    /// Such rejections count only when they come from a majority of the current `members` (0 if unknown).
+    /// A group recreated from the same member list has the same ID as the old group. A peer that still runs on a disk
+    /// of the old group rejects the new members, and that must not shut them down. Such rejections therefore count only
+    /// when they come from a majority. `members` is the current group size, or 0 if unknown.
     pub(crate) async fn should_ignore_rejection(&self, by: MemberId, headers: &HeaderMap, members: usize) -> bool {
         if !matches!(
             self.check(headers, Origin::Response).await,
@@ -311,7 +312,7 @@ mod tests {
                 no_fatal(),
             )
         };
-        // Members 4 and 5 were removed since.
+        // The old disk has records of members 2 to 5, but members 4 and 5 have since left the group.
         let old_disk = || member(1, "old", (2..=5).map(|id| (id, "old".to_owned())).collect());
         let new = |id| member(id, "new", BTreeMap::new()).headers();
         let stale_member = old_disk();

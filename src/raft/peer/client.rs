@@ -31,7 +31,7 @@ const ENTRIES_TIMEOUT: Duration = Duration::from_secs(2);
 const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
 
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Limit for the body of an unauthenticated response, which is read only for the log.
+/// Size limit for the body of an unauthenticated response. The body is used only in a log message.
 const UNAUTHENTICATED_MAX_BYTES: usize = 1 << 10;
 
 /// Why a peer request failed.
@@ -46,7 +46,8 @@ pub(crate) enum PeerError {
     /// The request may have been executed.
     #[error("no response: {0}")]
     Unknown(String),
-    /// The response did not come from the member. Its sender may still deliver the request, so the outcome is unknown.
+    /// The response could not be authenticated as the target member's. Whoever answered may still relay the request to
+    /// that member, so the outcome is unknown.
     #[error("{0}")]
     Unauthenticated(String),
 }
@@ -81,8 +82,9 @@ impl PeerClient {
 
     /// Verifies that member `id` is running at the new `address`.
     ///
-    /// If it also appears to be running at its `known` address, both must be the same process, so that a copy cannot
-    /// replace it. Rejections from the new address are not trusted.
+    /// If the member also appears to be running at its old address, `known`, both addresses must lead to the same
+    /// process. This keeps a process on a copied data directory from replacing the member. A rejection from the new
+    /// address fails the check but does not stop this member.
     pub(crate) async fn verify_address(
         &self,
         id: MemberId,
@@ -94,7 +96,8 @@ impl PeerClient {
         let at_old_address = is_self
             || match self.identify((id, known)).await {
                 Ok(()) => true,
-                // After a timeout the process may only be paused. After a failed connect it is gone.
+                // A timeout may mean that the process is only paused, so assume that it still runs if it was recently
+                // active. A failed connection means that it is gone.
                 Err(PeerError::Unknown(_)) => recently_active,
                 Err(_) => false,
             };
@@ -234,7 +237,7 @@ impl PeerClient {
     }
 }
 
-/// A client for one peer on one lane.
+/// A client for one peer and one traffic class (`Lane`).
 pub(crate) struct Peer {
     pub(crate) lane: Lane,
     pub(crate) peers: PeerClient,
@@ -309,8 +312,8 @@ impl From<PeerError> for RPCError<Types> {
     }
 }
 
-/// Timeout for an `AppendEntries` request. openraft's `budget` suits a heartbeat; a large batch would time out on every
-/// retry and never commit.
+/// Returns the timeout for an `AppendEntries` request. `budget`, the timeout that openraft suggests, is sized for a
+/// heartbeat. It is extended for requests with entries, or a large batch would time out on every retry.
 pub(crate) fn append_timeout(batch: &AppendEntriesRequest<Types>, bytes: usize, budget: Duration) -> Duration {
     if batch.entries.is_empty() { budget } else { budget.max(ENTRIES_TIMEOUT + transfer_time(bytes)) }
 }

@@ -39,15 +39,16 @@ struct Attempt {
 
 /// Resolves the peer's name for every connection, so that its IP address can change.
 ///
-/// A DNS lookup and a handshake can take longer than a heartbeat's timeout. If each request started over, no heartbeat
-/// would ever be sent, so the next request continues the attempt of a cancelled one.
+/// A DNS lookup and a TLS handshake can take longer than a heartbeat's timeout. If each request connected from scratch,
+/// no heartbeat would ever be sent. A connection attempt therefore keeps running when its request is cancelled, and the
+/// next request takes it over.
 #[derive(Clone)]
 pub(super) struct Connector {
     tls: Option<Arc<Tls>>,
     attempts: Arc<Mutex<HashMap<Uri, AttemptSlot>>>,
 }
 
-/// Locked while a request waits for the attempt in it.
+/// Holds the pending connection attempt to one peer. A request keeps the lock while it waits for that attempt.
 type AttemptSlot = Arc<tokio::sync::Mutex<Option<Attempt>>>;
 
 impl Connector {
@@ -58,7 +59,7 @@ impl Connector {
     async fn connect(self, uri: Uri) -> io::Result<Box<dyn PeerStream>> {
         let slot =
             Arc::clone(self.attempts.lock().unwrap_or_else(PoisonError::into_inner).entry(uri.clone()).or_default());
-        // Concurrent requests need their own connections.
+        // If another request is already waiting for the pending attempt, open a separate connection.
         let Ok(mut slot) = slot.try_lock() else { return open(self.tls, uri).await };
         slot.take_if(|attempt| attempt.started.elapsed() > ATTEMPT_TIMEOUT);
         let attempt = slot.get_or_insert_with(|| {

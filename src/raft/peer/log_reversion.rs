@@ -14,11 +14,12 @@ use crate::raft::types::{LogId, Types, Vote};
 #[derive(Default)]
 pub(crate) struct AckTracker(Mutex<BTreeMap<MemberId, (Vote, LogId)>>);
 
-/// A request and the follower's acknowledged position when it was sent. Responses can arrive out of order, so later
-/// acknowledgements must not be compared with it.
+/// An `AppendEntries` request, with the last entry that the follower had acknowledged when the request was sent. The
+/// response is checked against that entry, not against later acknowledgements, because responses can arrive out of
+/// order.
 pub(crate) struct AppendAttempt {
     vote: Vote,
-    /// The entry before the first of the request.
+    /// The log entry that precedes the request's first entry.
     pub(crate) previous: Option<LogId>,
     /// The last entry of the request, or `previous` if it is empty.
     pub(crate) last: Option<LogId>,

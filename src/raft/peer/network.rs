@@ -19,7 +19,8 @@ use crate::raft::runtime::extend_timeout;
 use crate::raft::state_machine::{Snapshot, SnapshotContent};
 use crate::raft::types::{Types, Vote};
 
-/// Long enough for a slow disk to sync the vote. A late vote for an old term is harmless.
+/// Timeout of a vote request. It is long enough for a voter with a slow disk to sync its vote. A vote that arrives
+/// after its term has ended is harmless.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl RaftNetworkFactory<Types> for PeerClient {
@@ -64,7 +65,7 @@ impl RaftNetworkV2<Types> for Peer {
         self.send("vote", body, VOTE_TIMEOUT).await
     }
 
-    // The default implementation grants every pre-vote.
+    // This override is required: openraft's default implementation treats every pre-vote as granted.
     async fn pre_vote(
         &mut self,
         request: VoteRequest<Types>,

@@ -19,7 +19,8 @@ pub(crate) struct LogPurged {
 
 #[derive(Default)]
 pub(crate) struct OutgoingSnapshots {
-    /// Cached until a peer installs it, so that an interrupted transfer can resume.
+    /// The most recently exported snapshot file. It is kept until a peer installs it, so that an interrupted transfer
+    /// can resume.
     last: Mutex<Option<(SnapshotMeta, Arc<SnapshotFile>)>>,
     /// Index of the last snapshot sent to each peer, even if it is still in transit.
     upto: Mutex<BTreeMap<MemberId, u64>>,
@@ -33,8 +34,8 @@ impl OutgoingSnapshots {
         self.upto.lock().unwrap_or_else(PoisonError::into_inner).get(&peer).copied().unwrap_or_default()
     }
 
-    /// Stops replicating entries up to `upto`. openraft postpones a purge while replication succeeds, so a follower
-    /// that never catches up would otherwise block it forever.
+    /// Stops replicating entries up to `upto`. openraft does not purge entries while it is replicating them, so a
+    /// follower that never catches up would otherwise block the purge forever.
     pub(crate) fn mark_purged(&self, upto: u64) {
         self.purged.fetch_max(upto, Ordering::Relaxed);
     }

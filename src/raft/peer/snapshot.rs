@@ -25,10 +25,10 @@ use crate::raft::store::{Store, blocking, create};
 use crate::raft::types::{Types, Vote};
 
 const CHUNK_BYTES: usize = 1 << 20;
-/// One chunk and its header.
+/// Request size limit, with room for one chunk and its header.
 pub(crate) const CHUNK_REQUEST_MAX_BYTES: usize = CHUNK_BYTES + (64 << 10);
 pub(crate) const SNAPSHOT_MAX_BYTES: u64 = 16 << 30;
-/// Excludes transfer time.
+/// Time for the peer to store one chunk. The network transfer time is added to this.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time to verify and install a complete snapshot.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -122,7 +122,7 @@ async fn send_chunks(
     }
 }
 
-/// The snapshot being received. A different snapshot replaces it.
+/// The snapshot being received. It is discarded if a chunk of a different snapshot arrives.
 pub(crate) type IncomingSlot = Arc<tokio::sync::Mutex<Option<IncomingSnapshot>>>;
 
 pub(crate) struct IncomingSnapshot {

@@ -12,8 +12,8 @@ use reqwest::Body;
 use super::connector::Connector;
 use crate::tls::Tls;
 
-/// Shorter than the peer's 10 s idle timeout. A command sent while the peer closes the connection would have an unknown
-/// outcome.
+/// How long an idle connection is kept. This is shorter than the peer's 10 s idle timeout, because a command sent just
+/// as the peer closes the connection would have an unknown outcome.
 const IDLE_MAX: Duration = Duration::from_secs(5);
 
 /// A traffic class. Each has its own connections to avoid head-of-line blocking.

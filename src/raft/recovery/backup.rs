@@ -20,8 +20,8 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 const TRIGGER_INTERVAL: Duration = Duration::from_millis(100);
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// A snapshot of the applied state and retained audit records in an unlinked file. It contains token hashes and must be
-/// kept secret.
+/// A snapshot of the applied state and the retained audit records. It is stored in a temporary file that is open but
+/// already unlinked. It contains token hashes and must be kept secret.
 #[derive(Debug)]
 pub struct Backup {
     snapshot_file: SnapshotFile,
@@ -81,7 +81,7 @@ impl Raft {
     /// Takes a snapshot of this member's applied state and returns its log index.
     ///
     /// # Errors
-    /// [`RaftError`] when raft has stopped, or it takes longer than 60 s.
+    /// Returns [`RaftError`] if Raft has stopped or the snapshot takes longer than 60 s.
     pub async fn take_snapshot(&self) -> Result<u64, RaftError> {
         let core = &self.inner.core;
         let wanted = self.inner.applied_state.read(|_, index| index);
@@ -109,9 +109,10 @@ impl Raft {
     /// Creates a backup of this member's applied state.
     ///
     /// # Errors
-    /// [`RaftError::Fatal`] when it cannot be written.
+    /// Returns [`RaftError::Fatal`] if the backup cannot be written.
     pub async fn backup(&self) -> Result<Backup, RaftError> {
-        // Run between applies, so that the audit records of all applied entries are already queued.
+        // Copy the state on the state machine's task, while no entry is being applied. The audit records of all applied
+        // entries are then already queued for writing.
         let snapshot =
             self.inner.core.with_state_machine(|machine| Box::pin(std::future::ready(machine.snapshot()))).await;
         let (meta, state): (SnapshotMeta, State) = snapshot.map_err(|error| RaftError::Fatal(error.to_string()))?;

@@ -1,7 +1,7 @@
 //! Offline recovery: creates a new group from a backup or from one surviving store.
 //!
-//! The group gets a new ID so that members of the old group are rejected. Cluster generations are raised so that
-//! clients accept the restored topology.
+//! The group gets a new ID so that members of the old group are rejected. Each cluster's generation, the first part of
+//! its topology version, is raised so that clients treat the restored topology as newer than their cached one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -218,8 +218,9 @@ struct NewGroup {
     members: BTreeMap<MemberId, String>,
     position: Option<LogId>,
     incarnation: Option<String>,
-    /// Must exceed every term of the old group, because `fence_with_acl` rejects lower terms. The old group may have
-    /// advanced since the snapshot, so the Unix time is used.
+    /// The first Raft term of the new group. It must exceed every term of the old group, because the `fence_with_acl`
+    /// setting locks leaders with lower terms out of Redis. The old group's last term is unknown, so the Unix time in
+    /// seconds serves as an upper bound.
     term: u64,
 }
 

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::raft::types::Entry;
 
-/// The feature level that every version supports.
+/// The command version that every slotkeeper release supports.
 pub(crate) const BASE_LEVEL: u16 = 1;
 
 /// The newest version this member reads, and the one it writes.

@@ -12,7 +12,7 @@ use rustix::fs::OFlags;
 
 /// The database within the data directory.
 pub(crate) const DATABASE: &str = "slotkeeper.db";
-/// Held by the process that uses the directory.
+/// The lock file. The process that uses the directory holds a lock on it.
 pub(super) const LOCK: &str = "slotkeeper.lock";
 /// Subdirectory in which a restore builds the new store.
 pub(crate) const STAGING_DIR: &str = "slotkeeper.restoring";
@@ -88,7 +88,8 @@ fn make_private(path: &Path, file: &File) -> io::Result<()> {
 fn inherit_owner(path: &Path, file: &File) -> io::Result<()> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let (metadata, dir) = (file.metadata()?, fs::metadata(dir)?);
-    // Skip hard links: another user could have linked a file that they must not own.
+    // Skip files with several hard links. Otherwise, the directory's owner could take over another user's file by
+    // linking it into the directory.
     if !rustix::process::geteuid().is_root()
         || metadata.uid() == dir.uid()
         || metadata.is_file() && metadata.nlink() > 1

@@ -20,8 +20,8 @@ struct Marker {
     group: String,
     store: String,
     start: String,
-    /// The WAL may hold the only copy of some commits. Set after the first commit of a boot and cleared after a full
-    /// checkpoint. SQLite never shrinks the WAL in between.
+    /// Whether the WAL must exist because it may hold the only copy of some commits. Set after the first commit of each
+    /// process start and cleared after a full checkpoint. SQLite never shrinks the WAL in between.
     #[serde(default)]
     wal_required: bool,
 }

@@ -64,7 +64,8 @@ pub(crate) struct Store {
     dir: Arc<Path>,
     /// Written to snapshot headers.
     group_id: Arc<Mutex<String>>,
-    /// Log ID of the latest snapshot saved by this process. Held during slow snapshot file operations.
+    /// Log ID of the latest snapshot saved by this process. The mutex also serializes changes to the snapshot files, so
+    /// it can be held for a long time.
     snapshots: Arc<Mutex<Option<LogId>>>,
     on_fatal: FatalHook,
     pub(crate) election_backoff: Arc<ElectionBackoff>,
@@ -169,7 +170,7 @@ impl Store {
         self.lock().bytes_between(after, upto)
     }
 
-    /// Number of entries ending at `upto` that fit into `bytes`, at most `limit`.
+    /// Counts backwards from index `upto` and returns how many entries fit into `bytes`, up to `limit` entries.
     pub(crate) fn entries_within(&self, upto: u64, limit: u64, bytes: u64) -> u64 {
         let log = self.lock();
         let (mut low, mut high) = (upto.saturating_sub(limit), upto);
@@ -235,7 +236,8 @@ impl Store {
     /// Replaces all snapshots with one received from a peer, then imports its audit records. After a crash between
     /// these steps, startup completes the import.
     pub(crate) async fn adopt_snapshot(&self, snapshot_file: Arc<SnapshotFile>, received: PathBuf) -> io::Result<()> {
-        // Persist the truncation first: openraft rejects a log that conflicts with the snapshot.
+        // Flush any queued log truncation first. Otherwise, a crash could leave log entries that conflict with the
+        // snapshot, which openraft rejects at startup.
         self.durable(Job::Flush).await?;
         let last_log_id = snapshot_file.header.meta.last_log_id;
         self.with_snapshot_files(move |dir, newest| {
@@ -252,7 +254,7 @@ impl Store {
         self.dir.join(snapshots::INCOMING)
     }
 
-    /// Syncs a received snapshot. Failure is fatal; see `writer`.
+    /// Syncs a received snapshot. Failure is fatal, because the disk contents are unknown after a failed fsync.
     pub(crate) fn sync_received(&self, file: &File) -> io::Result<()> {
         let fatal = |error: &io::Error| self.on_fatal.call(&format!("failed to write a received snapshot: {error}"));
         file.sync_all().inspect_err(fatal)
@@ -269,7 +271,8 @@ impl Store {
         self.group_id.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Runs `work` with exclusive access to the snapshot files. Failure is fatal; see `writer`.
+    /// Runs `work` with exclusive access to the snapshot files. Failure is fatal, because the disk contents are then
+    /// unknown.
     async fn with_snapshot_files<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Path, &mut Option<LogId>) -> io::Result<T> + Send + 'static,
@@ -279,7 +282,7 @@ impl Store {
         done.inspect_err(|error| self.on_fatal.call(&format!("failed to write a snapshot: {error}")))
     }
 
-    /// Audit records with `after < seq`, ascending, at most `limit`.
+    /// Returns up to `limit` audit records with sequence numbers above `after`, oldest first.
     pub(crate) async fn audit(&self, after: u64, limit: usize) -> io::Result<Vec<AuditRecord>> {
         self.durable(Job::Flush).await?;
         let dir = Arc::clone(&self.dir);

@@ -20,7 +20,7 @@ use crate::raft::identity::Identity;
 use crate::raft::types::{LogId, Vote};
 use crate::state::{AuditRecord, State};
 
-/// Present at the root of an otherwise empty file system.
+/// A newly formatted volume contains this directory, so a data directory with nothing else counts as empty.
 const LOST_AND_FOUND: &str = "lost+found";
 
 /// An open store without a writer.
@@ -43,8 +43,8 @@ impl OfflineStore {
         self.lock
     }
 
-    /// Returns the retained audit records up to the head of `state`, including `added`. The transaction is rolled back,
-    /// because the old group could still resume and discard those entries.
+    /// Returns the retained audit records up to `state.audit_head`, including the records in `added`. The database is
+    /// left unchanged: if recovery fails, the old group could resume and discard the log entries that produced `added`.
     pub(crate) fn audit_until(
         &mut self,
         state: &State,
@@ -92,8 +92,8 @@ pub(crate) fn reset_to_snapshot(
 
 /// Builds a restored store in a subdirectory of the data directory and then moves it into place.
 ///
-/// The parent directory is not used, because the data directory may be a mount point. After a crash, the subdirectory
-/// prevents startup until the next restore cleans it up.
+/// The store is not built next to the data directory, because files cannot be renamed across a mount point. After a
+/// crash, the leftover subdirectory prevents startup until the next restore removes it.
 pub(crate) struct Staging {
     dir: PathBuf,
     work_dir: PathBuf,
@@ -159,7 +159,8 @@ impl Staging {
         }
     }
 
-    /// Removes a previous attempt. The staging directory goes last, because it marks the other files as disposable.
+    /// Removes the files of an unfinished restore. The staging directory is removed last, because its presence shows
+    /// that the other files are safe to delete.
     fn clear(&self) -> io::Result<()> {
         if !self.work_dir.exists() {
             return Ok(());

@@ -55,7 +55,7 @@ pub(super) fn open_database(dir: &Path, sync: Sync) -> Result<Connection, OpenEr
     let failed = |source| OpenError::sqlite(&path, source);
     let mut connection = Connection::open(&path).map_err(failed)?;
     if matches!(sync, Sync::Full) {
-        // Keep the WAL until the marker no longer requires it; see `close`.
+        // Stop SQLite from deleting the WAL on close while the marker file says that the WAL must exist; see `close`.
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).map_err(failed)?;
     }
     connection.pragma_update(None, "journal_mode", "WAL").map_err(failed)?;
@@ -73,7 +73,8 @@ pub(super) fn open_database(dir: &Path, sync: Sync) -> Result<Connection, OpenEr
     Ok(connection)
 }
 
-/// Checkpoints a large WAL. This replaces SQLite's automatic checkpoint, which hides sync errors and retries.
+/// Checkpoints the WAL once it reaches `CHECKPOINT_PAGES`. SQLite's automatic checkpoint is not used, because it
+/// ignores a failed sync and tries again later.
 pub(super) fn checkpoint_if_large(connection: &Connection) -> rusqlite::Result<()> {
     let pages: i64 = connection.prepare_cached("PRAGMA wal_checkpoint(NOOP)")?.query_row([], |row| row.get(1))?;
     if pages < CHECKPOINT_PAGES {

@@ -47,7 +47,8 @@ impl Disk {
         self.lock().failing = failing;
     }
 
-    /// Sets whether syncs are acknowledged early. This is a negative control that the simulation must detect.
+    /// Sets whether the disk acknowledges writes before they are durable. Tests use this fault to prove that the
+    /// simulation detects lost writes.
     pub fn set_lying(&self, lying: bool) {
         self.lock().lying = lying;
     }
@@ -82,7 +83,8 @@ impl Disk {
         writer.close();
     }
 
-    /// Commits a batch randomly before or after the sync delay, so that a crash can have either outcome.
+    /// Commits a batch either before or after the simulated sync delay, at random. A crash during the delay can
+    /// therefore keep or lose the batch.
     async fn commit(&self, writer: &mut Writer, batch: &mut Vec<Job>) -> Result<(), String> {
         let (sync, early, failing, lying) = {
             let mut inner = self.lock();

@@ -21,13 +21,13 @@ use crate::state::{AuditRecord, State};
 const FORMAT: u16 = 1;
 /// Prefix of every snapshot, in all format versions.
 const MAGIC: &[u8] = b"{\"slotkeeper_snapshot\":";
-/// `{"sha256":"`, 64 digits, `"}` and the end of the line.
+/// Length of the last line: `{"sha256":"`, 64 hex digits, `"}` and a newline.
 const TRAILER_BYTES: u64 = 78;
-/// The header includes the membership, so its size varies.
+/// Size limit of the header line, which grows with the number of members.
 const HEADER_MAX_BYTES: usize = 1 << 20;
 /// Sync incrementally, because one large sync would stall log writes on the same disk.
 const SYNC_EVERY_BYTES: usize = 1 << 20;
-/// Maximum pause after a sync, which leaves the disk to log writes.
+/// The snapshot writer pauses for at most this long after each sync, so that Raft log writes can use the disk.
 const PAUSE_MAX: Duration = Duration::from_millis(20);
 /// Bytes read or written at a time.
 const CHUNK_BYTES: usize = 128 << 10;
@@ -263,7 +263,10 @@ impl SnapshotFile {
         }
         let AuditSpan { first, last, .. } = self.header.audit;
         if count != self.header.records || count != (last + 1).saturating_sub(first) {
-            return Err(SnapshotError::corrupt("audit records", format!("found {count} for {first} to {last}")));
+            return Err(SnapshotError::corrupt(
+                "audit records",
+                format!("found {count} records, expected sequence numbers {first} to {last}"),
+            ));
         }
         Ok(())
     }

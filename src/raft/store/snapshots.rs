@@ -19,13 +19,14 @@ use crate::raft::OpenError;
 use crate::raft::types::SnapshotMeta;
 use crate::state::{AuditRecord, State};
 
-/// Records are read in pages, because a long read blocks WAL checkpoints.
+/// Number of audit records read per query. One long query would block WAL checkpoints.
 const AUDIT_PAGE_SIZE: u64 = 1024;
 
-/// Older audit records are deleted once no snapshot refers to them.
+/// Number of recent audit records to keep. Older records are deleted once no snapshot refers to them.
 pub(super) const AUDIT_RETAINED: u64 = 65_536;
 const SNAPSHOTS_RETAINED: u64 = 2;
-/// Large files are truncated in steps. Freeing one at once stalls log writes, especially with online discard.
+/// A large file is shrunk in steps of this size before it is deleted. Freeing all its blocks at once stalls Raft log
+/// writes, especially on a file system mounted with `discard`.
 const TRUNCATE_STEP_BYTES: u64 = 4 << 20;
 const TRUNCATE_PAUSE: Duration = Duration::from_millis(2);
 /// Niceness of the thread that writes a snapshot.
@@ -75,7 +76,8 @@ pub(super) fn remove_where(dir: &Path, matches: impl Fn(u64) -> bool) -> io::Res
     list(dir)?.into_iter().filter(|(number, _)| matches(*number)).try_for_each(|(_, path)| remove_gradually(dir, &path))
 }
 
-/// Renames the file first, so that a crash cannot leave a truncated file under a snapshot name.
+/// Deletes a snapshot by shrinking it in steps. Renames it first, so that a crash cannot leave a truncated file under a
+/// snapshot name.
 fn remove_gradually(dir: &Path, snapshot: &Path) -> io::Result<()> {
     let old = dir.join(TEMP_FILES[2]);
     fs::rename(snapshot, &old)?;
@@ -128,7 +130,7 @@ fn read_header(path: &Path) -> Option<Header> {
     serde_json::from_str(&line).ok()
 }
 
-/// The retained audit range that ends at the head of `state`.
+/// Returns the range of retained audit records that ends at `state.audit_head`.
 pub(super) fn span(
     connection: &Connection,
     state: &State,
@@ -152,7 +154,8 @@ pub(super) struct LoadedSnapshot {
     pub(super) meta: SnapshotMeta,
     pub(super) state: State,
     pub(super) snapshot_file: Arc<SnapshotFile>,
-    /// A newer snapshot was corrupt, so the stored audit records may start later than this header says.
+    /// Whether this snapshot was loaded because a newer one was corrupt. If so, the oldest audit records that its
+    /// header lists may already have been deleted.
     pub(super) is_fallback: bool,
 }
 
@@ -189,20 +192,21 @@ fn newest_valid(dir: &Path, group_id: Option<&str>, needed: u64) -> Result<Optio
         let file = File::open(&path).map_err(|cause| OpenError::Directory { path: path.clone(), cause })?;
         let read = SnapshotFile::open(file).and_then(|snapshot_file| Ok((snapshot_file.state()?, snapshot_file)));
         match read {
-            // Left by a completed or interrupted `force-new-group`.
+            // Skip a snapshot of another group. A completed or interrupted `force-new-group` can leave one behind.
             Ok((_, snapshot_file)) if snapshot_file.header.group_id != group_id => {}
             Ok((state, snapshot_file)) => {
                 let meta = snapshot_file.header.meta.clone();
                 if meta.last_log_id.as_ref().map_or(0, |log| log.index + 1) >= needed {
                     if let Some((path, _)) = &corrupt {
-                        // Otherwise the next snapshot would evict this one and keep the corrupt one.
+                        // Delete the corrupt snapshot. Only the two newest are kept, so the next snapshot would
+                        // otherwise evict this valid one.
                         fs::remove_file(path).map_err(failed)?;
                     }
                     let (snapshot_file, is_fallback) = (Arc::new(snapshot_file), corrupt.is_some());
                     return Ok(Some(LoadedSnapshot { meta, state, snapshot_file, is_fallback }));
                 }
             }
-            // Do not fall back: that would discard state written by the newer version.
+            // Do not fall back to an older snapshot: that would discard state written by a newer slotkeeper version.
             Err(error @ snapshot_format::SnapshotError::Newer { .. }) => {
                 return Err(OpenError::corrupt(&path, "the snapshot", &error));
             }

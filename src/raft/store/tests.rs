@@ -364,7 +364,7 @@ async fn crash_preserves_acknowledged_writes() {
         let image = crash(dir.path());
         let (mut after, loaded) = Store::open(image.path(), no_fatal()).unwrap();
         assert_eq!(loaded.vote, Some(Vote::new_committed(round + 1, 1)));
-        // A purge need not have reached the disk, an appended entry must have.
+        // A crash may lose a purge, but it must not lose an appended entry.
         assert!(loaded.purged <= purged);
         let last = after.get_log_state().await.unwrap().last_log_id;
         assert_eq!(last, Some(log_id(round * 3 + 2)));

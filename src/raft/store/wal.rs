@@ -56,8 +56,8 @@ fn find_corruption(bytes: &[u8]) -> Option<Corruption> {
         && (512..=65536).contains(&page_bytes)
         && sums == (word(header, 24), word(header, 28));
     if !header_good {
-        // The header can be torn only during the first commit. Count commits using the first frame's salts and the
-        // default page size.
+        // A crash can tear the header only during the first commit, so two or more commits indicate corruption. The
+        // header is unusable, so count commits with the first frame's salts and the default page size.
         let frames = &bytes[HEADER_BYTES..];
         let salts = frames.get(8..16)?;
         let commits_after = commits(frames, PAGE_BYTES, salts);
@@ -70,7 +70,8 @@ fn find_corruption(bytes: &[u8]) -> Option<Corruption> {
         checksum(&frame[FRAME_HEADER_BYTES..], big_endian, &mut sums);
         if frame[8..16] != *salts || sums != (word(frame, 16), word(frame, 20)) {
             let start = HEADER_BYTES + number * frame_bytes;
-            // A frame header that spans two sectors may be torn and show an older frame's commit flag.
+            // Do not count the invalid frame if its header spans two disk sectors: after a torn write, it may still
+            // show the commit flag of the frame that it overwrote.
             let in_one_sector = (start + 4) / SECTOR_BYTES == (start + 15) / SECTOR_BYTES;
             let from = if in_one_sector { start } else { start + frame_bytes };
             let commits_after = commits(&bytes[from..], page_bytes, salts);

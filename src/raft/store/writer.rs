@@ -28,7 +28,8 @@ use crate::state::AuditRecord;
 pub(super) const BATCH_MAX: usize = 1024;
 /// Limit on obsolete rows deleted per table and transaction, to bound latency.
 const SWEEP_MAX_ROWS: i64 = 256;
-/// Deleting a large row visits all its pages, so bytes are limited too.
+/// Limit on bytes deleted per table and transaction. A row limit is not enough, because SQLite visits every page of a
+/// large row to delete it.
 const SWEEP_MAX_BYTES: i64 = 4 << 20;
 /// Maximum number of buffered audit records.
 const DEFERRED_MAX: usize = 512;
@@ -43,7 +44,8 @@ pub(super) enum Job {
     Append { rows: Vec<(u64, String)>, flushed: IOFlushed<Types> },
     /// A `raft_meta` value. `done` is notified once it is durable.
     Meta { key: &'static str, text: String, done: Done },
-    /// The commit index, written with a later job. It lets a member restore most of its state without a leader.
+    /// The commit index. It is written together with a later job. After a restart, it lets the member apply most of its
+    /// log without waiting for a leader.
     Committed { text: String },
     /// Drops the log after an index.
     Truncate { after: Option<u64> },
@@ -86,7 +88,8 @@ impl Job {
     }
 }
 
-/// Field order matters: the lock must be dropped last.
+/// Writes jobs to the database. `lock` must be the last field, so that the directory stays locked until the connection
+/// is closed.
 pub(super) struct Writer {
     pub(super) connection: Connection,
     pub(super) dir: PathBuf,
@@ -97,8 +100,9 @@ pub(super) struct Writer {
     pub(super) lock: File,
 }
 
-/// Data that can be recovered from the log or the leader. Writing it with every append would double the dirty pages, so
-/// it is written periodically and before any other kind of job.
+/// Audit records and the commit index that are not yet written. After a crash, both can be recovered from the log or
+/// the leader. Writing them with every append would double the pages written, so they are written periodically, and
+/// before any job other than `Append`, `Audit` or `Committed`.
 #[derive(Default)]
 pub(super) struct Deferred {
     audit: Vec<AuditRecord>,
@@ -325,7 +329,8 @@ pub(super) fn put_audit(connection: &Connection, records: &[AuditRecord]) -> Res
             let stored: String = connection
                 .prepare_cached("SELECT record FROM raft_audit WHERE seq = ?")?
                 .query_row([signed(record.seq)], |row| row.get(0))?;
-            // Compare replayed records by value, because the encoding may differ between versions.
+            // The record already exists, for example after a log replay. Compare the parsed records, because their JSON
+            // encoding may differ between slotkeeper versions.
             if stored != text && serde_json::from_str::<AuditRecord>(&stored).ok().as_ref() != Some(record) {
                 return Err(WriteError::Diverged { seq: record.seq });
             }

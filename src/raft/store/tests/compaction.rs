@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Rows of a table whose key is below a bound.
+/// Counts the rows of `table` whose `key` column is below `bound`.
 fn rows_below(dir: &Path, table: &str, key: &str, bound: i64) -> i64 {
     let connection = schema::open_reader(dir).unwrap();
     let sql = format!("SELECT count(*) FROM {table} WHERE {key} < ?");
@@ -18,7 +18,7 @@ async fn compaction_deletes_a_bounded_number_of_rows_per_commit() {
     apply(&mut machine, 0..1500).await;
     store.durable(Job::Flush).await.unwrap();
     let other = schema::open_reader(dir.path()).unwrap();
-    // Changes with every transaction that another connection commits.
+    // `data_version` changes whenever another connection commits a transaction.
     let commits = || other.query_row("PRAGMA data_version", [], |row| row.get::<_, i64>(0)).unwrap();
 
     let before = commits();

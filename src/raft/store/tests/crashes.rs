@@ -21,11 +21,11 @@ struct Model {
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Vote(u64),
-    /// Term and number of entries.
+    /// Appends entries. The fields are the term and the number of entries.
     Append(u64, u64),
     /// Removes the entries after this index.
     Truncate(u64),
-    /// Snapshot index and purge index.
+    /// Takes a snapshot at the first index and purges the log up to the second.
     Compact(u64, u64),
 }
 
@@ -194,7 +194,7 @@ async fn wal_truncated_anywhere_keeps_acknowledged_writes() {
     assert!(reported_only > 100, "{reported_only} {more}");
 }
 
-/// The contents of `filled`, with the log extended to `last`.
+/// The expected contents of the store that `filled()` creates, after appending entries up to index `last`.
 fn filled_up_to(last: u64) -> Model {
     let entries = (4..=last).map(|index| (index, 1)).collect();
     Model { vote: Some(Vote::new_committed(1, 1)), purged: Some(3), entries }
@@ -226,7 +226,7 @@ async fn crash_during_checkpoint_or_wal_restart_loses_nothing() {
     drop(other);
     let after = database();
     assert!(before != after && old_log == log());
-    // Page by page, and in the middle of each.
+    // Interrupt the checkpoint at every page boundary and in the middle of every page.
     for cut in (0..=after.len()).step_by(2048) {
         let image = crash(dir.path());
         let partly = [&after[..cut], before.get(cut..).unwrap_or_default()].concat();

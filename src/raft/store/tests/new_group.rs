@@ -14,7 +14,7 @@ fn force(dir: &Path) -> Result<(), OpenError> {
 #[tokio::test]
 async fn force_new_group_holds_the_lock_until_done() {
     let dir = filled().await;
-    // Opening the store removes this file, which shows that the lock was taken.
+    // Opening the store takes the lock and then removes this file. Once the file is gone, the lock has been taken.
     let unfinished = dir.path().join("snapshot.part");
     fs::write(&unfinished, "half").unwrap();
     thread::scope(|scope| {
@@ -43,7 +43,7 @@ async fn interrupted_force_new_group_keeps_old_snapshots() {
     execute("DROP TRIGGER cut_off");
     assert_eq!(snapshot_files(dir.path()).len(), kept.len() + 1, "the new group's snapshot exists");
 
-    // Startup must remove it, or it would evict one of the old group's snapshots.
+    // Startup must remove the new group's snapshot, which would otherwise evict one of the old group's snapshots.
     let (store, _) = reopen(dir.path()).await;
     assert_eq!(snapshot_files(dir.path()), kept);
     store.close().await;

@@ -42,7 +42,7 @@ async fn audit_retention_drops_oldest_records_and_keeps_the_chain() {
     let dir = TempDir::new().unwrap();
     let (mut store, mut machine) = reopen(dir.path()).await;
     store.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
-    // Audit records come from applied entries, so the log needs only one.
+    // The test creates audit records by applying entries directly, so it appends only one entry to the Raft log.
     let last = AUDIT_RETAINED + SURPLUS - 1;
     store.blocking_append([note(0)]).await.unwrap();
     apply_notes(&mut machine, 0..AUDIT_RETAINED).await;
@@ -52,7 +52,7 @@ async fn audit_retention_drops_oldest_records_and_keeps_the_chain() {
     assert_eq!(verify_chain(&store, &full.audit_head).await, 1, "nothing is deleted at the limit");
 
     apply_notes(&mut machine, AUDIT_RETAINED..last + 1).await;
-    // Both retained snapshots must advance before records are deleted.
+    // Take two snapshots: old audit records are deleted only when neither of the two retained snapshots needs them.
     for _ in 0..2 {
         machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
     }
