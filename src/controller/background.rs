@@ -17,14 +17,16 @@ use crate::state::{IDEMPOTENCY_TTL_MS, State};
 
 /// Minimum time between two publications.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
-/// Extra delay for each waiting long poll. A response costs about 20 µs, and its client polls again immediately.
+/// Added to `PUBLISH_INTERVAL` for each waiting long poll, to limit CPU use. Each response costs about 20 µs, and its
+/// client polls again immediately.
 const DELAY_PER_WAITER: Duration = Duration::from_micros(50);
 const WAITER_DELAY_MAX: Duration = Duration::from_secs(1);
-/// Minimum time between two checks that publish nothing.
+/// Minimum time until the next check for topology changes, after a check that found none.
 const IDLE_INTERVAL: Duration = Duration::from_millis(1);
 /// How often the leader checks for expired plans, tokens and idempotency records.
 pub(super) const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long expired tokens stay listed, and how many. They count against the token limit.
+/// How long an expired token stays listed, and how many expired tokens are kept. They are purged because they count
+/// against the token limit.
 const EXPIRED_LISTED_MS: u64 = 7 * 24 * 3600 * 1000;
 const EXPIRED_LISTED_MAX: usize = 256;
 const TOKEN_BATCH_SIZE: usize = 8;
@@ -106,7 +108,8 @@ impl Controller {
         self.read(|state| state.generation_high.0 > 0)
     }
 
-    /// Commits only in `term`. If leadership changes, the next leader starts over with a new token.
+    /// Creates the first admin token and the cluster `default`, provided that this member is still the leader in
+    /// `term`. If leadership changes, the next leader starts over with a new token.
     async fn initialize(
         &self,
         term: u64,

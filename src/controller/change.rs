@@ -11,7 +11,7 @@ use crate::domain::{
 };
 use crate::plan;
 
-/// How often a plan is recomputed if the state changes before it is committed.
+/// Maximum number of times that a plan is recomputed because the state changed before the plan was committed.
 const REPLANS_MAX: u32 = 3;
 
 /// The changes to commit, the resulting cluster, and the plan.
@@ -26,7 +26,8 @@ impl PreparedChange {
         self.changes.is_empty() && self.draft.plan.is_none()
     }
 
-    /// Finds an open plan for the same drain or undrain. A plan that cannot start is not reused if the new one can.
+    /// Finds an open plan for the same drain or undrain, to return instead of the new plan. Ignores an open plan that
+    /// cannot start if the new plan can.
     fn find_duplicate(
         &self,
         before: &Cluster,
@@ -65,8 +66,8 @@ fn is_concurrent_change(error: &ControlError) -> bool {
     }
 }
 
-/// Returns whether an empty plan for this request shows that no pending change needs an action. A more lenient goal
-/// would let a change become final without a review.
+/// Returns whether the request asks for an exact balance. Only then does an empty plan prove that the pending changes
+/// need no actions. With a more lenient goal, a change could become final without a review.
 fn is_exact(propose: &Propose) -> bool {
     propose.goal == Goal::Balance { tolerance: Tolerance(0) } && propose.reverts.is_none() && !propose.repair
 }
@@ -108,8 +109,9 @@ impl Controller {
         for change in &mut changes {
             self.verify_address(caller, cluster, change).await;
         }
-        // A plain change is validated when it is applied, so it needs no linearizable read. A plan, or a response that
-        // commits nothing, must not be based on older state than the client has already read.
+        // A change without a plan is validated when it is applied, so it needs no linearizable read. Planning needs
+        // one, and so does a response that commits nothing: neither may use older state than the client has already
+        // read.
         let (mut is_current, mut replans) = (propose.is_some(), 0);
         if is_current {
             self.linearize_for(&caller.principal).await?;
@@ -224,8 +226,8 @@ impl Controller {
         Ok(())
     }
 
-    /// Stops the rollout from changing slot owners, which would make the plan for a lost node stale before its commit.
-    /// Returns whether the rollout was moving slots.
+    /// Stops the running rollout from changing slot owners. Otherwise, the plan that replaces a lost node could become
+    /// stale before it is committed. Returns whether the rollout was moving slots.
     pub(super) async fn stop_moves(&self, caller: &Caller, cluster: &Cluster) -> Result<bool, ControlError> {
         let Some(rollout) = cluster.active_plan().and_then(|record| record.rollout.as_ref()) else { return Ok(false) };
         let verb = match rollout.state {
@@ -240,8 +242,8 @@ impl Controller {
         }
     }
 
-    /// Applies the changes to a copy of the cluster and plans for it. Also applies the changes that the proposal
-    /// implies, except for a revert without actions.
+    /// Applies the changes to a copy of the cluster and computes a plan on that copy. Also applies the changes from
+    /// `draft::implied_changes`, unless the proposal is a revert that needs no actions.
     fn prepare(
         &self,
         caller: &Caller,
@@ -251,7 +253,7 @@ impl Controller {
         dry_run: bool,
         observations: Option<&Observations>,
     ) -> Result<PreparedChange, ControlError> {
-        // A request that commits nothing does not reach the state machine's check.
+        // Check `If-Match` here too, because a request that commits nothing never reaches the state machine.
         if let Some(precondition) = &caller.precondition {
             precondition.check(before)?;
         }

@@ -23,9 +23,9 @@ pub trait Group: Send + Sync {
     fn catch_up(&self, freshness: Freshness) -> BoxFuture<'_, Result<(), RaftError>>;
     /// Changes the group's membership or its leader.
     fn change_group(&self, change: GroupChange) -> BoxFuture<'_, Result<(), GroupError>>;
-    /// Registers the handler for leader calls.
+    /// Registers the handler for requests sent with `call_leader`.
     fn set_leader_call_handler(&self, handler: LeaderCallFn);
-    /// Runs a request on the leader, outside the log.
+    /// Runs a request on the leader without writing it to the Raft log.
     fn call_leader(&self, request: String, within: Duration) -> BoxFuture<'_, Result<String, RaftError>>;
     /// Returns the leader's view of the members.
     fn members(&self) -> BoxFuture<'_, Vec<MemberStatus>>;

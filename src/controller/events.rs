@@ -14,11 +14,11 @@ use tokio::time::sleep;
 use super::{Cluster, Controller, PlanRecord};
 use crate::domain::{ClusterName, Version};
 
-/// Minimum time between two comparisons of one subscription.
+/// Minimum time between two checks for changes by the same subscription.
 const COALESCE_INTERVAL: Duration = Duration::from_millis(100);
 const DRIFT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const DRIFT_CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The leader call that returns [`DriftCounts`] as JSON.
+/// The request that a member sends to the leader to get the [`DriftCounts`] as JSON.
 pub(super) const DRIFT_CALL: &str = "drift";
 
 /// The number of persistent drift items by cluster and kind. The drift of an omitted cluster is unknown.
@@ -77,7 +77,7 @@ impl Controller {
         stream::iter(initial).chain(changes.flatten())
     }
 
-    /// Polls the leader's drift while this member has subscribers. Drift is not replicated.
+    /// Polls the leader for its drift counts while this member has subscribers, because drift is not replicated.
     pub(super) async fn leader_drift_loop(&self) {
         let sender = &self.inner.leader_drift;
         loop {

@@ -11,22 +11,22 @@ const ALPHABET: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
 /// 256 random bits.
 pub type Bits = [u8; 32];
 
-/// `p-` and 8 characters.
+/// Returns a plan id: `p-` followed by 8 characters.
 pub fn plan_id(bits: &Bits) -> PlanId {
     PlanId::new(&format!("p-{}", letters(bits, 8))).expect("made of name characters")
 }
 
-/// 10 characters.
+/// Returns a token id of 10 characters.
 pub fn token_id(bits: &Bits) -> TokenId {
     TokenId::new(&letters(bits, 10)).expect("made of name characters")
 }
 
-/// 32 hex digits.
+/// Returns a cluster id of 32 hex digits.
 pub fn cluster_id(bits: &Bits) -> ClusterId {
     ClusterId::new(&hex(&bits[..16])).expect("made of name characters")
 }
 
-/// 64 hex digits.
+/// Returns a token secret of 64 hex digits.
 pub fn secret(bits: &Bits) -> String {
     hex(bits)
 }

@@ -153,14 +153,14 @@ impl Controller {
         if receipt.repeated {
             let reason = format!(
                 "member {member} was added by an earlier request with this idempotency key, and its token was shown \
-                 then: remove it and add another"
+                 only then: remove the member and add it again"
             );
             return Err(Rejection::conflict(reason).into());
         }
         Ok(Invitation { member, token: format!("sk_{token}_{secret}"), expires_at })
     }
 
-    /// Adds the member that the principal's join token belongs to as a learner. Idempotent.
+    /// Adds an invited member to the group as a learner. The principal's join token identifies the member. Idempotent.
     ///
     /// # Errors
     /// Fails if the token has no pending invitation or the group is unavailable.
@@ -200,7 +200,8 @@ impl Controller {
     pub async fn remove_member(&self, caller: &Caller, member: MemberId, force: bool) -> Result<Removal, ControlError> {
         self.linearize().await?;
         let remove = |dry_run| GroupChange::Remove { id: member, force, dry_run };
-        // A recorded removal always completes eventually. A rejection would wrongly imply that nothing changed.
+        // Once a removal is recorded, the leader eventually completes it. Report a later refusal as `Unavailable`,
+        // because a rejection would imply that nothing changed.
         let convert_error = |error: GroupError| match error {
             GroupError::Refused(reason) if self.was_removed(member) => ControlError::Unavailable(format!(
                 "member {member} is marked for removal, which will finish automatically: {reason}"
@@ -301,7 +302,8 @@ const PENDING_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time that the original request has to finish a membership change before the leader takes over.
 const PENDING_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// The missing half of a membership change. A crash can separate the state machine's record from Raft's own change.
+/// The remaining step of an interrupted membership change. A change updates both the state machine and the Raft
+/// configuration, and a crash can occur between the two.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PendingChange {
     /// The member is recorded as removed, but is still in the Raft configuration.

@@ -71,7 +71,7 @@ struct Inner {
     counters: Counters,
     /// The drift that the leader last observed in each cluster.
     observed: Mutex<BTreeMap<ClusterName, nodes::monitor::DriftTracker>>,
-    /// Held while the leader removes the servers of discarded plans.
+    /// Held while the leader removes servers from a Redis cluster because the plan that added them was discarded.
     departures: tokio::sync::Mutex<()>,
 }
 
@@ -217,7 +217,7 @@ impl Controller {
     /// Returns [`ControlError::Unavailable`] if there is no leader for 2 s.
     pub async fn catch_up(&self, freshness: Freshness) -> Result<(), ControlError> {
         self.inner.group.catch_up(freshness).await.map_err(|error| match error {
-            // `Timeout` would imply a write with an unknown outcome.
+            // Report `Unavailable`, because callers take `Timeout` to mean a write with an unknown outcome.
             RaftError::Timeout => ControlError::Unavailable("no leader confirmed the read".to_owned()),
             other => other.into(),
         })
@@ -337,7 +337,8 @@ impl Controller {
         Lease::new(term, move || *leading.borrow() == Some(term) && controller.standing().stale_ms == Some(0))
     }
 
-    /// Commits an operation. Use [`Self::change`] and [`Self::create_token`] for those two operations.
+    /// Commits an operation. To change the desired state or create a token, use [`Self::change`] or
+    /// [`Self::create_token`] instead.
     ///
     /// # Errors
     /// Fails if the operation is rejected, the group is unavailable, or the commit times out.

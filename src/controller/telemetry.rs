@@ -1,4 +1,4 @@
-//! The inputs of logs, metrics and the webhook.
+//! Counters and state transitions that the logs, the metrics and the webhook report.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;

@@ -10,8 +10,8 @@ use crate::domain::{ClusterScope, Instant, Principal, PrincipalName, Rejection, 
 use crate::raft::RaftError;
 use crate::state::Token;
 
-/// Requests with unknown tokens wait for the end of this interval and share one read from the leader, so that invalid
-/// tokens cannot overload it.
+/// A request with an unknown token makes this member catch up with the leader. All such requests within this interval
+/// share one read, so that invalid tokens cannot overload the leader.
 const TOKEN_SYNC_INTERVAL_MS: u64 = 100;
 
 /// Id of the token that a new group starts with.

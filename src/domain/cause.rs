@@ -24,15 +24,15 @@ pub enum CauseCode {
     ActionWarning,
     /// The driver aborted the rollout because continuing could do harm.
     UnsafeToContinue,
-    /// An external mover has had an action in flight for a long time.
+    /// An external mover (the program that moves data for the `manual` driver) is taking long to finish an action.
     MoverSlow,
-    /// An external mover reported a failure.
+    /// An external mover reported that its action failed.
     MoverFailed,
     /// The driver could not fence former leaders.
     FencingFailed,
     /// All actions are done, but the nodes disagree with the slot table.
     VerificationFailed,
-    /// An abort or a rollback cannot finish until the driver confirms that no slot is open.
+    /// An abort or a rollback cannot finish until the driver confirms that no slot is still migrating or importing.
     SlotsOpen,
     /// The state machine repeatedly rejected the executor's commands.
     CommitRejected,

@@ -1,4 +1,4 @@
-//! Results of comparing hash families on one scale event.
+//! Results of comparing hash families (algorithms that map keys to nodes) on one scale event, such as adding a node.
 //!
 //! Ratios are integer millionths, so the output is identical on every platform.
 
@@ -173,15 +173,16 @@ pub struct FamilyMetrics {
 /// Key counts of the nodes, relative to their fair shares.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Balance {
-    /// The heaviest node.
+    /// The highest ratio of a node's key count to its fair share.
     pub heaviest: Millionths,
-    /// The lightest node.
+    /// The lowest ratio of a node's key count to its fair share.
     pub lightest: Millionths,
     /// Standard deviation over mean.
     pub variation: Millionths,
 }
 
-/// Karger's spread and load over stale views.
+/// The effect of clients that have different, outdated node lists (views): "spread" and "load" as defined by Karger et
+/// al., 1997.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ViewMetrics {
     /// Maximum number of distinct owners of a key across all views.
@@ -223,8 +224,8 @@ pub struct MissCurve {
     pub misses: Vec<u64>,
     /// Peak miss rate, which the backing store must absorb.
     pub peak_per_second: u64,
-    /// Total expected misses. Each key is counted for the full duration of the curve after it moves, so this can exceed
-    /// the sum of `misses`.
+    /// Total expected misses. This can exceed the sum of `misses`, because each key's misses are counted for a full
+    /// curve length from the time it moves, which may extend past the last step.
     pub total: u64,
 }
 
@@ -240,9 +241,9 @@ pub struct Outcome {
 /// Uniformity of the key distribution: χ² per degree of freedom, about 1 for a random function.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Evenness {
-    /// Over the 16384 slots.
+    /// Uniformity across the 16384 slots.
     pub per_slot: Millionths,
-    /// Over the shards before the event. `None` if there is only one shard.
+    /// Uniformity across the shards before the event. `None` if there is only one shard.
     pub per_shard: Option<Millionths>,
 }
 

@@ -10,7 +10,8 @@ use super::{ActionKind, Limits};
 pub enum DriverKind {
     /// Changes slot ownership without moving data. Intended for caches.
     Flip,
-    /// An external mover claims actions through the REST API and reports their results.
+    /// An external program, called a mover, claims actions through the REST API, moves the data and reports the
+    /// results.
     Manual,
     /// Migrates slots between Redis or Valkey servers.
     Redis,

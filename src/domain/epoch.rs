@@ -12,7 +12,8 @@ use super::Invalid;
 #[serde(transparent)]
 pub struct Epoch(pub u64);
 
-/// Set to `max(previous + 1, Unix seconds)` when a cluster is created or restored.
+/// The major part of a topology version. Set to `max(previous + 1, Unix seconds)` when a cluster is created or
+/// restored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Generation(pub u64);

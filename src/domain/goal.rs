@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Invalid, PlacementGoal, ShardId, Weight};
 
-/// A tolerance in parts per million of the quota: 1 % is 10 000.
+/// An allowed deviation from a shard's exact share, in parts per million of that share: 1 % is 10 000.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Tolerance(pub u32);

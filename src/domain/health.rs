@@ -12,9 +12,9 @@ pub enum ProbeKind {
     Off,
     /// A TCP connection.
     Tcp,
-    /// `PING`.
+    /// The Redis `PING` command.
     Redis,
-    /// `version`.
+    /// The memcached `version` command.
     Memcached,
     /// A `GET` request that must return a 2xx status.
     Http,
@@ -49,9 +49,11 @@ pub struct HealthPolicy {
     pub recovery_ms: u64,
     /// The response to an unhealthy primary.
     pub failover: FailoverMode,
-    /// Failover is suspended while more than this share of the nodes, and more than one, is failing or lost.
+    /// Failover is suspended while more than this percentage of the nodes are failing or lost. A single node never
+    /// suspends it.
     pub max_ejected_percent: u8,
-    /// Whether the leader deletes all values on an ejected node that has recovered.
+    /// Whether the leader deletes all cached values on a recovered node before returning it to service after a
+    /// failover.
     pub flush_on_return: bool,
 }
 
@@ -61,7 +63,7 @@ pub struct HealthPolicy {
 pub enum HealthStatus {
     /// The node passes its probes.
     Healthy,
-    /// The node has failed and has not completed its recovery time.
+    /// The node has failed and has not yet passed its probes for long enough to count as recovered.
     Unhealthy,
     /// The node was not probed yet, or the controller's configuration prevents a probe.
     Unknown,
@@ -78,7 +80,7 @@ pub struct NodeHealth {
     pub error: Option<String>,
     /// The number of recent outages. Each one after the first doubles the recovery time.
     pub outages: u8,
-    /// Whether a failover marked the node as lost, so that the leader proposes its return.
+    /// Whether a failover marked the node as lost. If so, the leader proposes to return it to service when it recovers.
     pub ejected: bool,
 }
 
@@ -166,7 +168,7 @@ impl HealthPolicy {
         }
         let path = &self.http_path;
         if !path.starts_with('/') || path.len() > 256 || !path.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Err(Invalid::new("health.http_path", "expected / and up to 255 visible ASCII characters"));
+            return Err(Invalid::new("health.http_path", "expected / followed by up to 255 visible ASCII characters"));
         }
         if self.flush_on_return && matches!(self.probe, ProbeKind::Tcp | ProbeKind::Http) {
             return Err(Invalid::new("health.flush_on_return", "requires the redis or memcached probe"));

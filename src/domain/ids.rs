@@ -141,7 +141,7 @@ impl FromStr for ActionId {
             .filter(|digits| super::is_plain_number(digits))
             .and_then(|digits| digits.parse().ok())
             .map(Self)
-            .ok_or_else(|| Invalid::new("action id", format!("{text:?} is not a-N")))
+            .ok_or_else(|| Invalid::new("action id", format!("{text:?} is not of the form a-N, such as a-1")))
     }
 }
 

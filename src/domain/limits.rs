@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Invalid, WINDOWS_MAX, Window, are_within};
 
-/// Concurrency and rate limits of a rollout. An approval covers them, so throttling can only lower them.
+/// Concurrency and rate limits of a rollout. They are approved with the plan, so throttling can only lower them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Limits {
     /// Maximum concurrent actions per source shard, at least 1.
@@ -17,7 +17,8 @@ pub struct Limits {
     pub slots_per_second: Option<u32>,
     /// Byte rate limit across the rollout. `None` means unlimited. The plan warns if the driver cannot enforce it.
     pub bytes_per_second: Option<u64>,
-    /// How long a flipped range stays listed as moving.
+    /// With the `flip` driver, how long a slot range stays listed as moving after its owner has changed. During this
+    /// overlap, clients can fetch missing values from the previous owner.
     pub overlap_ms: u64,
     /// Weekly UTC windows in which actions may start. Empty means any time. Rollbacks ignore the windows.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -199,7 +199,7 @@ pub struct Certificate {
     pub deficit: u32,
     /// Slots without an owner.
     pub unassigned: u32,
-    /// One band per shard, sorted by shard id.
+    /// The allowed slot counts of each shard, sorted by shard id.
     pub bands: Vec<Band>,
 }
 
@@ -237,7 +237,7 @@ impl std::fmt::Display for Quota {
     }
 }
 
-/// One shard before and after.
+/// One shard's settings and its slot counts before and after the rollout.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardChange {
     /// The shard.
@@ -273,7 +273,7 @@ impl From<&Shard> for ShardBounds {
     }
 }
 
-/// Key statistics of a plan. The digest does not cover estimates.
+/// The main figures of a plan. The estimates among them are not part of the plan digest.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
     /// Slots that change their owner.
@@ -286,7 +286,7 @@ pub struct Summary {
     pub ranges_after: u32,
     /// Lower bound on `slots` for this goal.
     pub lower_bound: u32,
-    /// Number of waves.
+    /// Number of waves, which are groups of actions that may run concurrently.
     pub waves: u32,
     /// Lower bound on `waves` for these actions and limits.
     pub waves_lower_bound: u32,
@@ -305,9 +305,9 @@ pub struct Summary {
 /// The planner's output: a plan without its author, timestamps and policy.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanBody {
-    /// Key statistics.
+    /// The main figures, such as the number of moved slots.
     pub summary: Summary,
-    /// Proof of the lower bound.
+    /// Proof of the lower bound on the number of moved slots.
     pub certificate: Certificate,
     /// Every shard, sorted by id.
     pub shards: Vec<ShardChange>,
@@ -365,7 +365,7 @@ pub struct Plan {
     pub intent: Intent,
     /// The cluster state at planning time.
     pub base: Base,
-    /// The actions and their proof.
+    /// The actions, and the proof of how many slots must move.
     pub body: PlanBody,
     /// Results of the review and preflight checks.
     pub checks: Vec<Check>,
@@ -408,7 +408,8 @@ impl PlanBody {
         self.actions.iter().any(|action| action.kind.is_repair())
     }
 
-    /// Whether the plan assigns cache slots and moves none. Rollout limits have no cached values to protect then.
+    /// Whether the plan is exempt from rollout limits because it only assigns cache slots that no node serves. Such
+    /// slots have no cached values, so assigning them slowly would prevent no misses.
     #[must_use]
     pub fn is_unpaced(&self, driver: DriverKind) -> bool {
         let kinds = || self.actions.iter().map(|action| &action.kind);
@@ -417,8 +418,8 @@ impl PlanBody {
             && !kinds().any(|kind| matches!(kind, ActionKind::MoveSlots { .. }))
     }
 
-    /// Whether the actions may exceed the policy's `slots_per_move`, because the plan is unpaced or creates a Redis
-    /// cluster. Each assignment there waits for a round of gossip, whatever its size.
+    /// Whether the actions may exceed the policy's `slots_per_move`. They may if `is_unpaced` holds, or if the plan
+    /// assigns all slots of a new Redis cluster, where each action waits for a round of gossip regardless of its size.
     #[must_use]
     pub fn allows_large_actions(&self, driver: DriverKind) -> bool {
         let unowned = self.actions.iter().filter(|action| action.kind.source().is_none());

@@ -54,7 +54,8 @@ impl Digest {
         bytes.number(limits.overlap_ms);
         bytes.number(plan.approvals_required);
         bytes.number(u8::from(plan.author_may_approve));
-        // Optional fields come last and are omitted when empty, so they do not affect the digests of other plans.
+        // Optional fields come last and are omitted when empty, so they do not affect the digest of a plan that does
+        // not use them.
         if !limits.windows.is_empty() {
             bytes.text("windows");
             bytes.number(limits.windows.len());

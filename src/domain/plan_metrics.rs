@@ -10,12 +10,14 @@ use super::{LoadMetric, ShardId, Slot, Tolerance};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Objective {
-    /// Minimize the number of contiguous ranges. A load plan may move more slots and up to 10% more data to do so.
+    /// Minimize the number of contiguous slot ranges. To do so, a plan that balances load may move more slots, and up
+    /// to 10% more data, than with the `moves` objective.
     #[default]
     Ranges,
     /// Minimize the bytes moved. Requires slot statistics.
     Bytes,
-    /// Minimize the slots that a load plan moves. Other plans always do, and treat this as [`Self::Ranges`].
+    /// Minimize the number of slots moved when balancing load. Plans for other goals always move the fewest slots, and
+    /// treat this as [`Self::Ranges`].
     Moves,
 }
 
@@ -40,7 +42,7 @@ pub struct Cost {
     pub bytes: u64,
 }
 
-/// The cost of a plan compared with the cost under the other objective.
+/// The cost of a plan under its objective (`ranges` or `bytes`), compared with the cost under the other one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Costs {
     /// The objective that the plan uses.
@@ -64,7 +66,8 @@ pub struct LoadCost {
     pub bytes: Option<u64>,
 }
 
-/// The costs of a load plan under both objectives. They are equal if the planner found no worthwhile trade-off.
+/// The costs of balancing load under the `ranges` and `moves` objectives. They are equal if the planner found no
+/// worthwhile way to reduce the number of ranges.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoadCosts {
     /// The objective that the plan uses: `ranges` or `moves`.
@@ -97,9 +100,9 @@ pub struct ShardLoad {
     pub lo: u64,
     /// Maximum target load.
     pub hi: u64,
-    /// This shard's term in the lower bound on outgoing moves, including slot prices.
+    /// This shard's contribution to the lower bound on outgoing slot moves, adjusted by Lagrange multipliers.
     pub shed: u32,
-    /// This shard's term in the lower bound on incoming moves, including slot prices.
+    /// This shard's contribution to the lower bound on incoming slot moves, adjusted by Lagrange multipliers.
     pub fill: u32,
 }
 
@@ -114,8 +117,8 @@ pub struct HotSlot {
     pub shard: ShardId,
 }
 
-/// The result of load balancing and the proof of its lower bound. The bound is `max(Σ shed, Σ fill − unassigned)`
-/// unless branch and bound improved it.
+/// The result of load balancing, with the proof of a lower bound on the number of moved slots. The bound is
+/// `max(Σ shed, Σ fill − unassigned)` over `shards`, unless a branch-and-bound search raised it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoadReport {
     /// The balanced metric.
@@ -133,7 +136,7 @@ pub struct LoadReport {
     /// Explains why the requested tolerance was not reached and what would help.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unreached: Option<String>,
-    /// Slots that are too hot, hottest first.
+    /// Slots whose load alone is too high for any eligible shard, highest load first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hot: Vec<HotSlot>,
     /// Number of branch-and-bound cases explored. Zero if the bound follows from `shards` alone.
@@ -148,13 +151,13 @@ pub struct LoadReport {
 /// Optional metrics attached to a plan.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanMetrics {
-    /// Present if slot sizes are known.
+    /// The costs under the `ranges` and `bytes` objectives. Present if slot sizes are known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub costs: Option<Costs>,
     /// Minimum moves for increasing tolerances, starting at 0.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub curve: Vec<CurvePoint>,
-    /// Present if the goal is to balance load.
+    /// The result of load balancing. Present if the goal is to balance load.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub load: Option<LoadReport>,
 }

@@ -29,8 +29,8 @@ pub struct Policy {
 impl Policy {
     /// Whether a plan is small enough to need no approval.
     ///
-    /// A promotion counts as zero slots if the driver can verify the replica. Otherwise it could redirect a whole shard
-    /// to any host, so the plan is never small.
+    /// A promotion counts as zero slots if the driver can verify the replica. With other drivers, a promotion could
+    /// redirect a whole shard to any host, so a plan that contains one is never small.
     #[must_use]
     pub fn is_small(&self, body: &PlanBody, driver: DriverKind) -> bool {
         let promotes = body.actions.iter().any(|action| matches!(action.kind, ActionKind::Promote { .. }));

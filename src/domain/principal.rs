@@ -13,17 +13,17 @@ use super::{Invalid, PrincipalName, TokenId};
 pub enum Role {
     /// A client library: reads topology only.
     Client,
-    /// An external mover for the manual driver: reads state and reports action progress.
+    /// An external program that moves data for the `manual` driver: reads state and reports action progress.
     Mover,
     /// Reads everything but tokens.
     Viewer,
     /// Proposes and withdraws plans, and controls rollouts.
     Operator,
-    /// Approves and rejects.
+    /// Approves and rejects plans.
     Approver,
     /// Has every permission. Required for policy, tokens, members and forced operations.
     Admin,
-    /// The controller itself: executor and expiry. No token has it.
+    /// The controller's own tasks, such as the executor. No token has this role.
     System,
     /// A process joining the Raft group. Only `member add` issues tokens with this role.
     Joiner,

@@ -156,7 +156,8 @@ pub struct ActionProgress {
     /// The principal that started the action. No other mover can claim it while it is in flight.
     #[serde(default)]
     pub by: Option<PrincipalName>,
-    /// While the action is in flight, the action whose job also moves its slots. They finish or fail together.
+    /// The action with which this one was merged into a single driver job. Set only while in flight. Merged actions
+    /// finish or fail together.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub merged_into: Option<ActionId>,
 }
@@ -191,7 +192,8 @@ pub struct Rollout {
     /// until an operator resumes, aborts or rolls back.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restored: bool,
-    /// The most recent permanent side effects, oldest first. They are kept after the rollout ends.
+    /// The most recent warnings about permanent side effects of actions, oldest first. They are kept after the rollout
+    /// ends.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<Cause>,
     /// Progress of every action that was begun.
@@ -345,7 +347,7 @@ impl Rollout {
         self.in_flight().filter(|id| self.job_of(*id) == *id)
     }
 
-    /// Returns `ids`, followed by the other actions of their jobs.
+    /// Returns `ids`, followed by the actions that are merged with any of them.
     #[must_use]
     pub fn with_merged(&self, ids: &[ActionId]) -> Vec<ActionId> {
         let jobs: BTreeSet<ActionId> = ids.iter().map(|id| self.job_of(*id)).collect();

@@ -19,7 +19,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// Maximum entries per leaf. A leaf that overflows is split.
 const LEAF_MAX: usize = 32;
 
-/// Never empty.
+/// A chunk of entries, sorted by key. Never empty.
 type Leaf<K, V> = Arc<Vec<(K, V)>>;
 
 /// An ordered map whose clones share unchanged entries. Serialized as a map sorted by key.
@@ -231,8 +231,8 @@ impl<'a, K, V> Cursor<'a, K, V> {
         Some(entry)
     }
 
-    /// Advances both cursors past shared leaves. They reach a shared leaf together because all earlier keys are
-    /// smaller.
+    /// Advances both cursors past the leaves that their maps share. The cursors advance in key order, so they reach a
+    /// shared leaf at the same time.
     fn skip_shared(&mut self, other: &mut Self) {
         while let (0, 0, [mine, rest @ ..], [theirs, others @ ..]) =
             (self.offset, other.offset, self.leaves, other.leaves)

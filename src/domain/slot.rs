@@ -1,7 +1,6 @@
 //! Slot numbers and the Redis Cluster key hash.
 //!
-//! The shipped implementation is the `crc16` crate; the SDK has a faster table of its own and is
-//! tested against this one.
+//! This module uses the `crc16` crate. The SDK has its own faster implementation, which is tested against this one.
 
 use std::fmt;
 

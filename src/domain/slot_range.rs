@@ -79,7 +79,7 @@ impl FromStr for SlotRange {
     fn from_str(text: &str) -> Result<Self, Invalid> {
         let slot = |part: &str| {
             if part.is_empty() || part.len() > 5 || !part.bytes().all(|b| b.is_ascii_digit()) {
-                return Err(Invalid::new("slot range", format!("{text:?} is not a slot or a-b")));
+                return Err(Invalid::new("slot range", format!("{text:?} is not a slot or a range such as 0-99")));
             }
             let number: u32 = part.parse().map_err(|_| Invalid::new("slot", format!("{part:?} is not a number")))?;
             u16::try_from(number)

@@ -104,7 +104,7 @@ impl SlotSet {
     }
 }
 
-/// The maximal ranges of slots given in ascending order.
+/// Merges `slots`, which must be in ascending order, into as few ranges as possible.
 #[must_use]
 pub fn ranges_of(slots: impl IntoIterator<Item = Slot>) -> Vec<SlotRange> {
     let mut ranges: Vec<(Slot, Slot)> = Vec::new();
@@ -132,7 +132,7 @@ impl PartialEq for SlotSet {
 
 impl Eq for SlotSet {}
 
-/// `0-3,7`, or `none`.
+/// Formats the set as ranges, such as `0-3,7`, or as `none` if it is empty.
 impl fmt::Display for SlotSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.is_empty() {

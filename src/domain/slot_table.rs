@@ -15,8 +15,8 @@ pub const UNASSIGNED: u16 = u16::MAX;
 
 /// Maps each slot to at most one shard.
 ///
-/// The table lists all shards, including empty ones. It is serialized as the shard list and the maximal runs
-/// `[first, last, shard index]` of assigned slots.
+/// The table lists all shards, including empty ones. It is serialized as the shard list and one
+/// `[first, last, shard index]` entry for each range of consecutive slots with the same owner.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(try_from = "Encoded", into = "Encoded")]
 pub struct SlotTable {
@@ -148,7 +148,7 @@ impl SlotTable {
         Arc::make_mut(&mut self.owners)
     }
 
-    /// The maximal runs of slots with one owner (or none), ascending; together they cover the table.
+    /// Splits all slots into the longest possible ranges that have a single owner or none, in ascending order.
     pub fn runs(&self) -> impl Iterator<Item = (SlotRange, Option<&ShardId>)> + '_ {
         self.all_runs().map(|(index, range)| (range, self.shards.get(usize::from(index))))
     }
@@ -174,7 +174,8 @@ impl SlotTable {
         })
     }
 
-    /// Number of maximal ranges that have an owner: the size of the topology.
+    /// Returns the number of contiguous slot ranges that have an owner. This determines the size of the published
+    /// topology.
     #[must_use]
     pub fn range_count(&self) -> usize {
         owner_runs(&self.owners).filter(|(owner, _)| *owner != UNASSIGNED).count()
@@ -313,7 +314,7 @@ impl TryFrom<Encoded> for SlotTable {
             if usize::from(index) >= shard_count || !range.slots().all(|slot| assigned.insert(slot)) {
                 return Err(Invalid::new(
                     "slot table",
-                    format!("run {range} has an unknown shard index ({index}) or overlaps another run"),
+                    format!("slot range {range} has an unknown shard index ({index}) or overlaps another range"),
                 ));
             }
             owners[first.index()..=last.index()].fill(index);

@@ -14,7 +14,7 @@ const DAYS: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
 const DAY_MINUTES: u32 = 24 * 60;
 const WEEK_MINUTES: u32 = 7 * DAY_MINUTES;
 const MINUTE_MS: u64 = 60_000;
-/// 1970-01-01 was a Thursday.
+/// The minute of the week, counted from Monday, at which Unix time starts. 1970-01-01 was a Thursday.
 const EPOCH_MINUTE: u64 = 3 * DAY_MINUTES as u64;
 
 /// A weekly window such as `mon-fri 22:00-06:00` or `sun 00:00-24:00`. The end time is exclusive and falls on the next
@@ -25,9 +25,9 @@ pub struct Window {
     /// Inclusive day range with Monday as 0. Wraps past Sunday if `last_day < first_day`.
     first_day: u8,
     last_day: u8,
-    /// Minutes of the day, `0..1440`.
+    /// Start time in minutes since midnight, `0..1440`.
     from: u16,
-    /// `1..=1440`.
+    /// End time in minutes since midnight, `1..=1440`.
     to: u16,
 }
 
@@ -46,7 +46,7 @@ impl Window {
     }
 }
 
-/// Whether `now` is inside a window. An empty list is always open.
+/// Whether `now` is inside one of the windows. Always true if the list is empty.
 #[must_use]
 pub fn is_open(windows: &[Window], now: Instant) -> bool {
     windows.is_empty() || windows.iter().any(|window| window.contains(minute_of_week(now)))

@@ -23,7 +23,7 @@ impl ZonePattern {
     #[must_use]
     pub fn zone_of(&self, host: &Host) -> Option<Zone> {
         let host = host.as_str();
-        // The prefix is greedy too, so try the latest start first.
+        // Wildcards before `{zone}` are greedy too, so try the rightmost start of the zone first.
         for start in host.char_indices().map(|(at, _)| at).rev() {
             if !matches(&self.before, &host[..start]) {
                 continue;

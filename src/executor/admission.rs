@@ -8,7 +8,8 @@ use crate::controller::{Cluster, PlanRecord};
 use crate::domain::{ActionId, BackoffLimits, RolloutState, Route};
 use crate::driver::Driver;
 
-/// Returns the step that begins `ids`, or the first of them merged with later moves.
+/// Returns the step that begins the actions `ids`. If the first action can be merged with later moves into one
+/// transfer, returns the step that begins that transfer instead.
 ///
 /// # Errors
 /// Returns the exceeded back-off limits if the rollout must wait.
@@ -22,7 +23,7 @@ pub async fn admit(
     let (Some(nodes), Some(rollout)) = (driver.nodes(), &record.rollout) else { return Ok(Step::Begin(ids)) };
     let (plan, limits) = (&record.plan, cluster.policy.backoff);
     let mut max_bytes = cluster.policy.max_transfer_bytes;
-    // A rollback ignores the limits, because it is often what relieves the node.
+    // A rollback ignores the back-off limits, because rolling back is often what relieves an overloaded node.
     if rollout.state == RolloutState::Running && limits != BackoffLimits::NONE {
         let routes: Vec<Route> = ids.iter().filter_map(|id| route_of(plan.body.action(*id)?, false)).collect();
         let topology = cluster.topology();

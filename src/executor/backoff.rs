@@ -77,7 +77,7 @@ impl Violation {
 #[derive(Debug, Default)]
 pub struct ShardCheck {
     pub violations: Vec<Violation>,
-    /// How many more bytes a target can hold within the memory limit, if there is one.
+    /// How many more bytes the target shard can hold before it reaches the memory limit, if that limit is set.
     pub headroom_bytes: Option<u64>,
 }
 
@@ -126,7 +126,8 @@ pub struct RecoveryWait {
 }
 
 impl RecoveryWait {
-    /// Returns the wait after a check found `violations`. The reported violation stays the same while it lasts.
+    /// Returns the new wait state after a check, or `None` if there are no `violations`. Keeps reporting the previous
+    /// violation for as long as it persists.
     pub fn after_check(previous: Option<Self>, violations: Vec<Violation>, now_ms: u64) -> Option<Self> {
         let next_check_ms = now_ms + CHECK_INTERVAL_MS;
         if let Some(wait) = previous

@@ -1,4 +1,4 @@
-//! Runs one health checker for each cluster with probes while this member is the leader.
+//! While this member is the leader, runs one health checker for each cluster that has health probes enabled.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -16,9 +16,11 @@ use crate::domain::ClusterName;
 
 /// Limits concurrent node queries across clusters, to bound memory use. A single cluster may exceed it.
 const CONCURRENT_NODES_MAX: usize = 1000;
-/// A survey older than this is only waiting for unresponsive nodes, and no longer counts against the limit.
+/// A survey that has run for this long is assumed to be waiting only for unresponsive nodes, and no longer counts
+/// against `CONCURRENT_NODES_MAX`.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(2);
-/// Larger clusters are surveyed less often, because the total size of `CLUSTER NODES` replies grows quadratically.
+/// Above this many nodes, the survey interval grows in proportion to the cluster's size, because the total size of the
+/// `CLUSTER NODES` replies grows quadratically.
 const NODES_PER_INTERVAL: u32 = 250;
 
 /// Monitors the nodes while this member is the leader, until `stop` becomes true or its sender is dropped.
@@ -76,7 +78,7 @@ async fn run_term(controller: &Controller, interval: Duration, term: u64) {
                 name
             });
         }
-        // A cluster that is already due starts when another survey finishes.
+        // Set no timer for overdue clusters. Their surveys start when another survey finishes.
         let next = due.values().copied().filter(|at| *at > now).min().unwrap_or(now + interval).min(now + interval);
         tokio::select! {
             Some(name) = surveys.next() => drop(in_flight.remove(&name)),

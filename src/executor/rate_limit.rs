@@ -5,7 +5,7 @@
 /// The bucket starts empty and holds one second of tokens, so neither a leader change nor a pause causes a burst.
 #[derive(Clone, Copy, Debug)]
 pub struct SlotRateLimiter {
-    /// Thousandths of a slot.
+    /// Available tokens, in thousandths of a slot.
     tokens: u64,
     filled_at_ms: u64,
 }
@@ -36,7 +36,7 @@ impl SlotRateLimiter {
         self.tokens = self.tokens.saturating_sub(slots as u64 * 1000);
     }
 
-    /// Returns the tokens of slots that did not move.
+    /// Puts the tokens for slots that did not move back into the bucket.
     pub fn refund(&mut self, slots: usize) {
         self.tokens = self.tokens.saturating_add(slots as u64 * 1000);
     }

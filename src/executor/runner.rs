@@ -25,17 +25,19 @@ const RETRY_MS: u64 = 100;
 const RETRY_MS_MAX: u64 = 5_000;
 /// Consecutive failed commits after which a rejection blocks the rollout.
 const COMMIT_FAILURES_MAX: u32 = 8;
-/// Base of the backoff for the final verification. It is short because early disagreement is usually gossip delay.
+/// Initial retry delay of the final verification. It is short because nodes that disagree with the slot table just
+/// after the last move are usually only waiting for gossip.
 const VERIFY_RETRY_MS: u64 = 5;
-/// Verification retries before the rollout is blocked, about 25 s. A primary stays marked as failed for a while after
-/// it restarts.
+/// Number of verification retries before the rollout is blocked. They take about 25 s in total, because peers keep a
+/// restarted primary marked as failed for a while.
 const VERIFICATIONS_MAX: u32 = 13;
-/// A fencing failure is reported once both thresholds are reached. Retries continue.
+/// A failure to fence former leaders is reported only after both this time and this many attempts. Retries continue
+/// after the report.
 const FENCE_REPORT_AFTER: Duration = Duration::from_secs(2);
 const FENCE_REPORT_ATTEMPTS: u32 = 3;
 const FENCE_RETRY_MS_MAX: u64 = 2_000;
-/// How long failures do not count after an address change. Peers keep a restarted primary marked as failed for twice
-/// the `cluster-node-timeout`, which is 30 s by default.
+/// Grace period after a node's address changes, during which failures do not count against the retry limits. Peers keep
+/// a restarted primary marked as failed for twice the `cluster-node-timeout`: 2 × 15 s by default.
 const REJOIN_MS: u64 = 60_000;
 const REJOIN_RETRY_MS: u64 = 1_000;
 
@@ -61,14 +63,14 @@ pub struct RolloutRunner {
     verifications: u32,
     /// The plan that is being executed.
     plan: Option<PlanId>,
-    /// The plan and state for which `verifications` counts.
+    /// The plan and rollout state to which the attempt count in `verifications` applies.
     verifying: Option<(PlanId, RolloutState)>,
     /// Wait reasons, warnings and data loss reports from the driver.
     progress: ProgressReporter,
     /// Whether the driver has fenced the leaders of earlier terms.
     fenced: bool,
     fence_attempts: u32,
-    /// The cluster state whose node addresses the driver has.
+    /// The cluster state from which node addresses were last passed to the driver.
     addresses: Option<Arc<Cluster>>,
     /// When the grace period after the last address change ends.
     rejoin_until_ms: u64,
@@ -131,8 +133,9 @@ impl RolloutRunner {
                 local.observe(rollout, self.now_ms(), self.controller.now());
                 if rollout.is_ending() {
                     self.progress.mark_ending();
-                    // Adopt a cause set by fencing or by a former leader, so that the scheduler clears it. A cause
-                    // about rejected commits stays until a commit succeeds.
+                    // Treat a cause left by a fencing failure or a former leader as reported by this runner, so that
+                    // the scheduler clears it when it no longer applies. A cause about rejected commits stays until a
+                    // commit succeeds.
                     if local.reported.is_none() && self.commit_failures == 0 {
                         local.reported.clone_from(&rollout.cause);
                     }
@@ -194,8 +197,8 @@ impl RolloutRunner {
         self.now_ms() < self.rejoin_until_ms && !self.progress.is_ending()
     }
 
-    /// Must run after results are recorded and before scheduling. The scheduler then never sees an action's result
-    /// without the reports that the action made.
+    /// Copies the driver's reports into `local`. Call this after recording action results and before scheduling, so
+    /// that the scheduler never sees an action's result without its reports.
     fn read_driver_reports(&self, local: &mut LocalProgress) {
         local.waiting =
             self.progress.first_waiting().map(|(id, reason)| reason.to_cause(CauseCode::ActionWaiting).for_action(id));
@@ -343,14 +346,15 @@ impl RolloutRunner {
             && !is_ending(record)
             && let Some(outage) = driver.find_outage(&cluster.topology()).await
         {
-            // The first error is often only a symptom, such as `CLUSTERDOWN` from a healthy node.
+            // Report the node outage instead of the original error, which is often only a symptom, such as
+            // `CLUSTERDOWN` from a healthy node.
             *cause = outage.to_cause(cause.code);
         }
         if !self.is_leader() {
             return WaitFor::Nothing;
         }
         let result = self.submit(record, step.clone()).await;
-        // A commit that timed out may still be applied.
+        // Count the actions as begun even after a timeout, because the commit may still be applied.
         if let (Step::Begin(actions) | Step::BeginMerged(actions), Ok(()) | Err(ControlError::Timeout)) =
             (&step, &result)
         {
@@ -467,7 +471,8 @@ impl RolloutRunner {
         sleep(Duration::from_millis(RETRY_MS_MAX)).await;
     }
 
-    /// Commits a cause. Errors are only logged, because callers report again while the condition lasts.
+    /// Commits a step that reports why the rollout is blocked or waiting. Errors are only logged, because callers
+    /// report again while the condition lasts.
     async fn try_report(&self, record: &PlanRecord, step: Step) {
         if let Err(error) = self.submit(record, step).await {
             debug!(cluster = %self.cluster, %error, "could not commit the rollout's cause");
@@ -555,7 +560,7 @@ fn fence_failure_step(record: &PlanRecord, error: &DriverError) -> Option<Step> 
     let cause = error.reason().to_cause(CauseCode::FencingFailed).context("cannot fence former leaders");
     match rollout.state {
         RolloutState::Running | RolloutState::Aborting | RolloutState::RollingBack => Some(Step::Block(cause)),
-        // Actions in flight affect clients even while the rollout is paused.
+        // Report the failure even for a paused rollout, because its actions in flight still affect clients.
         RolloutState::Paused => Some(Step::SetCause(Some(cause.for_action(rollout.in_flight().next()?)))),
         _ => None,
     }

@@ -16,7 +16,8 @@ use crate::domain::{
 pub const CLUSTERS_MAX: usize = 256;
 /// Maximum finished plans per cluster. Superseded plans are dropped first, then the oldest.
 pub const FINISHED_PLANS_MAX: usize = 100;
-/// Every plan lists all shards, so a large cluster keeps only as many finished plans as list this many shards in total.
+/// Maximum total number of shard entries in a cluster's finished plans. Every plan lists all shards, so a large cluster
+/// keeps fewer than `FINISHED_PLANS_MAX` plans.
 pub const FINISHED_PLAN_SHARDS_MAX: usize = 100_000;
 /// Maximum shards per cluster.
 pub const SHARDS_MAX: usize = 4096;
@@ -97,7 +98,7 @@ pub struct Cluster {
     pub active: Option<PlanId>,
     /// The values that the pending changes replaced.
     pub undo: UndoLog,
-    /// Nodes of discarded plans that are no longer in the topology but must still leave the Redis cluster.
+    /// Nodes that a discarded plan added. They are no longer in the topology but must still leave the Redis cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub leaving: Vec<Node>,
     /// Tombstones of removed nodes, oldest first. Recorded only if the driver observes nodes.

@@ -86,8 +86,8 @@ pub enum Op {
         /// The plan, computed from the state after the changes.
         plan: Option<Arc<Plan>>,
     },
-    /// Make changes after which the cluster needs no plan. All pending changes become final, and an open plan that
-    /// this makes stale is withdrawn.
+    /// Apply changes for which the planner found no actions necessary. All pending changes become final. If the open
+    /// plan becomes stale as a result, it is withdrawn.
     Settle {
         /// The cluster name.
         cluster: ClusterName,
@@ -150,7 +150,7 @@ pub enum Op {
         plan: PlanId,
         /// The requested transition.
         verb: SteerVerb,
-        /// Acknowledgements, such as `stale-cache` for rolling a flip back.
+        /// Acknowledgements, such as `stale-cache` for a rollback with the `flip` driver.
         acks: BTreeSet<String>,
     },
     /// Set or clear a rollout's throttle.
@@ -272,12 +272,13 @@ pub enum Op {
     Eject {
         /// The cluster name.
         cluster: ClusterName,
-        /// The nodes to mark as lost. Empty if it is sufficient to end the rollout.
+        /// The nodes to mark as lost. Empty if ending the rollout is enough to route clients away from the failed
+        /// nodes.
         nodes: Vec<NodeId>,
         /// The plan that replaces the nodes, unless they serve no slots.
         plan: Option<Arc<Plan>>,
     },
-    /// Propose the return of ejected nodes that have recovered.
+    /// Propose a plan that returns recovered nodes to service after a failover.
     Readmit {
         /// The cluster name.
         cluster: ClusterName,
@@ -285,7 +286,7 @@ pub enum Op {
         nodes: Vec<NodeId>,
         /// The plan that gives them slots.
         plan: Arc<Plan>,
-        /// Whether the leader has deleted their values.
+        /// Whether the leader has deleted all cached values on the nodes.
         flushed: bool,
     },
     /// Expire plans and idempotency keys. Submitted by the leader.

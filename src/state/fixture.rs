@@ -24,7 +24,7 @@ pub(crate) fn command(seconds: u64, op: Op) -> Command {
     Command { version: COMMAND_VERSION, at, by, reason: None, idempotency: None, precondition: None, op }
 }
 
-/// Creates a cluster without approvals.
+/// Creates a cluster whose plans need no approval.
 pub(crate) fn create(name: &str, driver: DriverKind) -> Op {
     let policy = Policy { approvals: 0, ..Policy::default_for(driver) };
     Op::CreateCluster { name: id(name), id: ClusterId::new(&format!("id-{name}")).unwrap(), driver, policy }

@@ -1,8 +1,9 @@
 //! Desired-state changes that no rollout has completed yet.
 //!
-//! A change is visible in the cluster at once, and the cluster keeps the value that it replaced. The pending changes
-//! belong to the cluster's only unfinished plan, or else to the next one. They become final if that plan succeeds, and
-//! are discarded if it ends without a successor in any other way. See `docs/decisions/0026-pending-changes.md`.
+//! A change is visible in the cluster at once, and an undo log keeps the value that it replaced. The pending changes
+//! belong to the cluster's only unfinished plan, or else to the next one. They become final if that plan succeeds, pass
+//! to the new plan if it is superseded, and are discarded if it ends in any other way. See
+//! `docs/decisions/0026-pending-changes.md`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -104,15 +105,15 @@ impl Cluster {
         self.undo.states.iter().filter(|(_, from)| **from == NodeState::Lost).map(|(node, _)| node.clone()).collect()
     }
 
-    /// Whether a pending change affects a node of a draining shard that still owns slots, such as pinned ones.
+    /// Whether a pending change affects a node whose shard is draining but still owns slots, for example pinned slots.
     #[must_use]
     pub fn has_unfinished_drain(&self) -> bool {
         let mut shards = self.undo.states.keys().filter_map(|node| self.shards.containing(node));
         shards.any(|id| self.shards[id].value.state == ShardState::Draining && self.table.count_of(id) > 0)
     }
 
-    /// Returns the requests that restore what the abort of a plan discarded. Skips the nodes and settings that were
-    /// changed or removed since.
+    /// Returns the changes that were discarded when a plan was aborted, so that they can be applied again. Skips the
+    /// nodes and settings that were changed or removed since.
     #[must_use]
     pub fn remaining_changes(&self, aborted: &PlanRecord) -> Vec<Change> {
         let restore = |change: &PendingChange| match change {
@@ -143,12 +144,13 @@ impl Cluster {
         aborted.discarded.iter().filter_map(restore).collect()
     }
 
-    /// Returns the slots of `ranges` that `shard` owns. A shard can pin no others.
+    /// Returns the slots of `ranges` that `shard` owns, because a shard can pin only its own slots.
     pub(super) fn owned_slots(&self, shard: &ShardId, ranges: &[SlotRange]) -> SlotSet {
         ranges.iter().flat_map(|range| range.slots()).filter(|slot| self.table.owner(*slot) == Some(shard)).collect()
     }
 
-    /// Records how the nodes and shards differ from `before`. A value that returns to its original is not pending.
+    /// Records in the undo log how the nodes and shards differ from `before`. A value that was changed back to its
+    /// original is dropped from the log.
     pub(super) fn record_undo(&mut self, before: &Self) {
         let undo = &mut self.undo;
         for (id, old, new) in before.nodes.differences(&self.nodes, Arc::ptr_eq) {
@@ -171,7 +173,8 @@ impl Cluster {
     }
 }
 
-/// Stores `old` unless an earlier value is stored. Removes the entry if `new` is that value or no longer exists.
+/// Stores `old` as the original value of `key`, unless one is already stored. Removes the entry if `new` equals the
+/// original or is `None`.
 fn keep_original<K: Ord + Clone, V: PartialEq + Clone>(log: &mut SharedMap<K, V>, key: &K, old: V, new: Option<&V>) {
     let original = log.remove(key).unwrap_or(old);
     if new.is_some_and(|new| *new != original) {

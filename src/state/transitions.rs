@@ -67,7 +67,7 @@ impl Transitions {
         self.entries.get(&seq.max(self.last_seq.saturating_sub(RETAINED)).checked_add(1)?).cloned()
     }
 
-    /// Returns the sequence number that precedes the retained transitions at or after `time`.
+    /// Returns the sequence number to pass to `next_after` to read the retained transitions from `time` onward.
     #[must_use]
     pub fn seq_before(&self, time: Instant) -> u64 {
         self.entries.values().find(|entry| entry.at >= time).map_or(self.last_seq, |entry| entry.seq - 1)

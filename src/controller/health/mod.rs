@@ -20,7 +20,7 @@ use crate::domain::{
 use crate::driver::health::{ProbeError, Prober, contains_server};
 use crate::state::{PendingChange, UndoLog};
 
-/// Maximum concurrent probes per cluster, and status changes per log entry.
+/// Maximum number of concurrent probes per cluster. Also the maximum number of status changes in one log entry.
 const BATCH_SIZE: usize = 256;
 
 /// Checks one cluster during one leader term.
@@ -100,7 +100,8 @@ impl HealthChecker {
         }
     }
 
-    /// Whether clients send requests to this failed node, and no reviewer is responsible for it yet.
+    /// Whether this failed node is a primary to which clients still send requests. If failovers need a review, a node
+    /// whose failover was already proposed is excluded.
     fn needs_failover(&self, cluster: &Cluster, node: &NodeId) -> bool {
         let shard = &cluster.shard_of(node).expect("every node is in a shard").value;
         let is_previous_owner = cluster.moving.iter().any(|moving| moving.from == shard.id);
@@ -113,7 +114,7 @@ impl HealthChecker {
     async fn eject(&mut self, cluster: &Cluster, failed: &BTreeSet<NodeId>) -> Result<(), ControlError> {
         let caller =
             failover_caller("failover of", cluster, failed.iter().filter(|id| self.needs_failover(cluster, id)));
-        // Plan before pausing, so that an impossible failover leaves the rollout running.
+        // Plan the failover before pausing the rollout, so that the rollout keeps running if planning fails.
         let mut op = self.plan_ejection(&caller, cluster, failed)?;
         if self.controller.stop_moves(&caller, cluster).await? {
             op = self.plan_ejection(&caller, &*self.controller.cluster(&self.cluster)?, failed)?;
@@ -123,7 +124,8 @@ impl HealthChecker {
         Ok(())
     }
 
-    /// Ejects each failed primary with its replicas that are not healthy, so that the plan promotes none of those.
+    /// Builds the operation that marks each failed primary as lost. Its replicas that are not healthy are marked too,
+    /// so that the plan does not promote them.
     fn plan_ejection(&self, caller: &Caller, cluster: &Cluster, failed: &BTreeSet<NodeId>) -> Result<Op, ControlError> {
         let base = cluster.failover_base()?;
         let is_affected = |shard: &&Shard| {
@@ -136,9 +138,9 @@ impl HealthChecker {
         Ok(Op::Eject { cluster: self.cluster.clone(), plan: plan.filter(|_| !nodes.is_empty()), nodes })
     }
 
-    /// Applies promotions to Redis servers that still replicate from a lost node of their shard, because such a server
-    /// rejects writes and deletes. Runs after every round, so that a new leader completes the work. Returns the errors
-    /// to report as node health.
+    /// Sends `REPLICAOF` to Redis servers that still replicate from a lost node after a promotion, because a replica
+    /// rejects writes and deletes. Runs after every round of probes, so that a new leader completes an interrupted
+    /// failover. Returns the errors to record in each node's health.
     async fn redirect_replicas(&self) -> Result<BTreeMap<NodeId, ProbeError>, ControlError> {
         let cluster = self.controller.cluster(&self.cluster)?;
         let (policy, mut errors) = (&cluster.policy.health, BTreeMap::new());
@@ -173,7 +175,7 @@ impl HealthChecker {
                     Ok(true) => info!(cluster = %self.cluster, %node, %primary, "changed the replication source"),
                     Ok(false) => {}
                     Err(error) => {
-                        let message = format!("could not complete the failover; run `REPLICAOF` on it: {error}");
+                        let message = format!("could not complete the failover; run `REPLICAOF` on this node: {error}");
                         errors.insert(node.id.clone(), ProbeError::Inconclusive(message));
                     }
                 }
@@ -182,7 +184,8 @@ impl HealthChecker {
         Ok(errors)
     }
 
-    /// Proposes the return of recovered nodes. Skips shards with replicas, where a flush could be replicated.
+    /// Proposes a plan that returns recovered nodes to service. Skips shards with replicas, because flushing one node
+    /// could also empty the nodes that replicate from it.
     async fn readmit(&self, cluster: &Cluster) -> Result<(), ControlError> {
         let can_return = |shard: &&Shard| {
             cluster
@@ -209,14 +212,16 @@ impl HealthChecker {
         }
         let flushed = may_flush && self.flush(cluster, &nodes).await;
         if flushed {
-            // The `stale-cache` check finds returning nodes in the undo log.
+            // Flushed nodes have no stale values, so plan again without the `stale-cache` warning. That check looks for
+            // returning nodes in the undo log, so clear the log in this copy of the cluster.
             after.undo = UndoLog::default();
             plan = self.plan(&caller, &after, &changes, goal)?.unwrap_or(plan);
         }
         self.submit(&caller, Op::Readmit { cluster: self.cluster.clone(), nodes, plan, flushed }).await
     }
 
-    /// Whether no other node of any cluster uses these nodes' servers. An address may be reused during an outage.
+    /// Whether the servers behind `nodes` are used by no other node of any cluster. During an outage, a node's address
+    /// may have been given to another server.
     async fn are_exclusive(&self, cluster: &Cluster, nodes: &[NodeId]) -> bool {
         let clusters = self.controller.clusters();
         for id in nodes {

@@ -6,14 +6,14 @@ use crate::domain::{Address, HealthStatus, Node, NodeId};
 use crate::driver::health::ProbeError;
 use crate::state::{Cluster, HealthReport};
 
-/// A flapping node waits at most 32 recovery times.
+/// Each repeated outage doubles the time that a node must pass its probes, up to 2^5 = 32 times `recovery_ms`.
 const DOUBLINGS_MAX: u8 = 5;
 
 /// One leader's recent probe results for a cluster.
 #[derive(Default)]
 pub(super) struct HealthTracker {
     streaks: BTreeMap<Address, Streak>,
-    /// Consecutive rounds in which the failing nodes were within the ejection limit.
+    /// Number of consecutive probe rounds in which the failing nodes did not exceed `max_ejected_percent`.
     rounds_within_limit: u8,
 }
 
@@ -59,8 +59,9 @@ impl HealthTracker {
                 reports.push(HealthReport { node: node.id, address, status, error });
             }
         }
-        // A partition starts and ends at different times for different nodes. One failed probe therefore counts against
-        // the limit, and failures from before the end of the partition eject no node.
+        // A network partition must not eject nodes, but it starts and ends at different times for different nodes. A
+        // node therefore counts against the ejection limit from its first failed probe, and only probes that failed
+        // since the limit was last exceeded can eject it.
         let exceeded = cluster.exceeds_ejection_limit(|id| self.failures(&cluster.nodes[id].value) > 0);
         self.rounds_within_limit = if exceeded { 0 } else { self.rounds_within_limit.saturating_add(1) };
         reports

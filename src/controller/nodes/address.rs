@@ -1,4 +1,4 @@
-//! Follows nodes to new addresses, and verifies the addresses that operators set.
+//! Records the new addresses of nodes that have moved, and verifies the addresses that operators set.
 
 use std::sync::Arc;
 
@@ -50,8 +50,8 @@ impl Controller {
         Ok(())
     }
 
-    /// Introduces nodes to the peers that lost their address. A repair plan cannot start during a rollout, and the
-    /// rollout cannot end while its nodes are disconnected.
+    /// Introduces each node again to the peers that no longer know its address. A repair plan normally does this, but
+    /// it cannot start during a rollout, and the rollout cannot end while its nodes are disconnected.
     pub(super) async fn reconnect_during_rollout(
         &self,
         term: u64,
@@ -74,7 +74,7 @@ impl Controller {
     }
 
     /// Marks an address change as verified if the driver finds the same server at the new address. The state machine
-    /// decides whether the change needs this.
+    /// decides whether to accept an unverified change.
     pub(in crate::controller) async fn verify_address(&self, caller: &Caller, name: &ClusterName, change: &mut Change) {
         let changes_address = matches!(change, Change::SetNode { host, port, .. } if host.is_some() || port.is_some());
         let is_exempt = || caller.principal.role.may(Permission::Administer) && self.scope(&caller.principal).is_all();
@@ -88,21 +88,23 @@ impl Controller {
         {
             let moved = &after.nodes[&*node].value;
             *verified = is_same_server(inspector.nodes(), &before, &after, moved).await;
-            // Commit exactly the verified address, even if another request changes half of it first.
+            // Set both host and port, so that the verified address is committed even if a concurrent request changes
+            // one of them.
             (*host, *port) = (Some(moved.host.clone()), Some(moved.port));
         }
     }
 }
 
-/// Any server can claim a node id. Therefore another node must also know the node at the new address, or the old
-/// address must lead to the same process.
+/// Returns whether the node's new address leads to the same server. The node id is no proof, because any server can
+/// claim it. Another node must also know the node at the new address, or both addresses must lead to the same process.
 async fn is_same_server(nodes: &dyn NodeAdmin, before: &Cluster, after: &Cluster, node: &Node) -> bool {
     let (before, after) = (before.topology(), after.topology());
     let (old, new) = join(nodes.survey(&before, Depth::Full), nodes.survey(&after, Depth::Full)).await;
     let Some(report) = new.report(&node.id) else { return false };
     let run_id = &report.facts.run_id;
     let is_same_process = !run_id.is_empty() && old.report(&node.id).is_some_and(|old| old.facts.run_id == *run_id);
-    // An operator can add or redirect a node without slots, so only slot owners are trusted.
+    // Trust only peers that own slots. An operator can add a node without slots, or change its address, without a
+    // review.
     let mut peers = after.shards.iter().filter(|shard| after.table.count_of(&shard.id) > 0);
     let is_known_there = peers.any(|peer| {
         let entry = new.report(&peer.primary.id).and_then(|report| report.view.node(&node.id));

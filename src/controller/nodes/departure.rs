@@ -1,4 +1,4 @@
-//! Takes the servers of discarded plans out of their Redis cluster.
+//! Removes servers from their Redis cluster after the plan that added them was discarded.
 //!
 //! The state machine removes such a node from the topology and lists it in [`Cluster::leaving`]. The leader works
 //! through that list, so the removal survives node outages and leader changes.
@@ -61,7 +61,8 @@ impl Controller {
         inspector.fence(&guard, &topology).await?;
         let survey = inspector.nodes().survey(&topology, Depth::Full).await;
         let report = survey.report(&node.id).filter(|report| report.view.myself().is_some_and(|me| me.id == node.id));
-        // The keys of a replica are copies. The driver checks that they are not the last ones.
+        // Keys prevent only a primary from leaving. A replica's keys are copies, and the driver checks that they are
+        // not the last copies.
         if let Some(report) = report.filter(|report| report.facts.link_up.is_none() && report.facts.keys > 0) {
             let keys = report.facts.keys;
             let reason =
@@ -76,8 +77,8 @@ impl Controller {
     }
 }
 
-/// Returns the topology with an empty shard for each leaving node. All but `next` count as lost, so that they do not
-/// block its removal if they are down.
+/// Returns the topology with an empty shard for each leaving node. The leaving nodes other than `next` are marked as
+/// lost, so that `next` can be removed even if they are down.
 fn with_leaving(cluster: &Cluster, next: &Node) -> Topology {
     let mut topology = cluster.topology();
     topology.shards.extend(cluster.leaving.iter().map(|node| TopologyShard {

@@ -77,7 +77,8 @@ impl Controller {
         if let Some(before) = self.previous_import(caller, cluster).await? {
             return Ok(before);
         }
-        // The state machine would reject the import, but errors of the discovery would describe the servers.
+        // Reject a scoped token before contacting the seed. The state machine would reject it too, but a discovery
+        // error could first reveal details of servers outside the token's scope.
         let scope = self.scope(&caller.principal);
         if !scope.is_all() {
             let action = format!("import Redis servers: the token is limited to clusters {scope}");
@@ -109,7 +110,8 @@ impl Controller {
         let mut caller = caller.clone();
         if before.driver != DriverKind::Redis {
             imported.notes.push(format!("changed the driver from {} to redis", before.driver.as_str()));
-            // The switch changes the cluster's revision, so the precondition applies only to this commit.
+            // Switching the driver changes the cluster's revision, so check `If-Match` on this commit and not on the
+            // import that follows.
             let caller = Caller { idempotency: None, precondition: caller.precondition.take(), ..caller.clone() };
             self.submit(&caller, switch_to_redis(&before)).await?;
         }
@@ -137,7 +139,7 @@ impl Controller {
         before: Option<Arc<Cluster>>,
     ) -> Result<ImportResult, ControlError> {
         let ImportedCluster { mut nodes, names, mut shards, table, mut notes } = imported;
-        // An empty table is replaced by any import.
+        // A cluster without shards has nothing to compare or preserve, so it accepts any import.
         let before = before.filter(|before| !before.shards.is_empty());
         if let Some(before) = &before {
             self.check_same_cluster(caller, before, &nodes, &shards, &table)?;
@@ -145,7 +147,7 @@ impl Controller {
         notes.extend(options.zones.assign(&mut nodes, &names));
         notes.extend(self.overlap_warnings(caller, cluster, &nodes));
         if before.is_some() {
-            // Read the cluster again, because bounds can change without a new version.
+            // Read the cluster again, because a shard's slot bounds can change without a new topology version.
             notes.extend(preserve_settings(&*self.cluster(cluster)?, &mut nodes, &mut shards));
         }
         let replaces = before.map(|before| before.version());
@@ -199,7 +201,8 @@ impl Controller {
     }
 }
 
-/// Returns whether at least half of the old slot owners are among the new nodes, or the reverse.
+/// Returns whether at least half of the old slot owners are among the new nodes, or at least half of the new slot
+/// owners are among the old nodes.
 ///
 /// A smaller overlap proves nothing, because a server keeps its id when it moves to another cluster.
 fn is_same_cluster(before: &Cluster, nodes: &[Node], shards: &[Shard], table: &SlotTable) -> bool {

@@ -103,7 +103,8 @@ impl Controller {
         if let Some(other) = current.nodes.at(&address.host, address.port) {
             return Err(Rejection::Exists { what: "address".to_owned(), id: format!("{address} ({other})") }.into());
         }
-        // A new server would learn of a leaving one through gossip, or may be that server itself.
+        // First remove the servers that are still leaving the cluster. The new server would otherwise learn of them
+        // through gossip, and it may itself be one of them.
         if !current.leaving.is_empty()
             && let Err(error) = self.call_leader(caller, cluster, NodeOp::RemoveLeaving).await
             && current.leaving.iter().any(|node| Address::from(node) == *address)
@@ -133,7 +134,8 @@ impl Controller {
         if let Some(receipt) = self.previous_receipt(caller)? {
             return self.change_result(cluster, receipt, None, None);
         }
-        // The inspection was skipped for a driver or an idempotency record that has changed since.
+        // `candidate` skipped the inspection because of the cluster's driver or because the request was a retry. The
+        // driver or the idempotency record has changed since then.
         if candidates.len() != nodes.len() {
             return Err(Rejection::conflict("the new servers were not inspected; retry the request").into());
         }

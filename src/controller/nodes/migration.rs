@@ -44,7 +44,7 @@ impl Controller {
             }
         }
         let methods = inspector.nodes().select_methods(&cluster.topology(), &routes).await;
-        // If a node is down, the result of the review stands.
+        // A failed probe prevents the rollback only if the plan already warned that it cannot be rolled back.
         let one_way = record.plan.checks.iter().any(|check| check.name == NO_ROLLBACK_CHECK);
         methods
             .into_values()
@@ -83,7 +83,7 @@ pub(super) async fn probe_repairs(
     if repairs.is_empty() {
         return;
     }
-    // Keys come from the nodes that have a repaired slot open or claim it.
+    // A repair moves keys to the slot's owner from each node that claims the slot or is migrating or importing it.
     let mut routes: BTreeSet<Route> = BTreeSet::new();
     for drift in facts.drift.iter().filter(|drift| drift.kind != "disagreement") {
         let mut shards = cluster.shards.values().map(|shard| &shard.value);

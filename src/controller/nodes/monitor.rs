@@ -91,7 +91,8 @@ impl Controller {
         counts
     }
 
-    /// Returns whether each node replied to the last survey or is healthy. Only the leader returns any nodes.
+    /// Returns each node and whether it is up, according to the last survey or the health checks. The list is empty
+    /// unless this member is the leader.
     #[must_use]
     pub fn node_health(&self, cluster: &ClusterName) -> Vec<(NodeId, bool)> {
         if let Ok(cluster) = self.cluster(cluster)

@@ -20,8 +20,8 @@ use crate::driver::{Driver, NodeAdmin};
 use crate::plan::{self, DriftFact, Facts, NodeFacts, SampleFacts};
 use crate::raft::off_thread;
 
-/// How long to repeat a survey while its drift may be gossip delay. This is a time limit rather than a retry count,
-/// because unreachable nodes make each survey slow.
+/// How long to keep querying the nodes while the drift found could be caused by gossip delay. This is a time limit
+/// rather than a retry count, because unreachable nodes make each survey slow.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(2);
 const GOSSIP_RETRY_DELAY: Duration = Duration::from_millis(250);
 
@@ -231,7 +231,7 @@ fn expected_changes(cluster: &Cluster) -> ExpectedChanges {
     }
 }
 
-/// Like [`expected_changes`], but also excludes everything that changed while the survey was running.
+/// Like [`expected_changes`], but also treats as expected everything that changed while the survey was running.
 pub(in crate::controller) fn expected_changes_between(before: &Cluster, after: &Cluster) -> ExpectedChanges {
     let mut expected_changes = expected_changes(after);
     for (slot, shards) in busy(before) {

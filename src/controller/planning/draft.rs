@@ -50,7 +50,8 @@ pub fn draft(
     limits.validate().map_err(|invalid| Rejection::invalid("limits", &invalid))?;
     let shards: Vec<Shard> = cluster.shards.values().map(|shard| shard.value.clone()).collect();
     let lost = lost_shards(cluster);
-    // Predict the action size, so that a failover does not wait for a second planner run.
+    // A plan that only assigns cache slots may use the largest action size. Choose that size in advance if such a plan
+    // is likely, so that a failover does not have to run the planner twice.
     let large_actions = propose.limits.is_none() && may_be_unpaced(cluster, propose, &lost);
     if large_actions {
         limits.slots_per_move = Limits::SLOTS_PER_MOVE_MAX;
@@ -363,7 +364,8 @@ fn undrains(cluster: &Cluster, reverted: &PlanId) -> Result<Vec<Change>, Rejecti
     let can_return =
         |shard: &&Shard| shard.state == ShardState::Draining && shard.nodes().any(|node| rank(cluster, node) > 0);
     let shards = shards.filter(can_return).map(|shard| Change::UndrainShard { shard: shard.id.clone() });
-    // Placement plans also promote without a drain. Their old primaries may have been drained by a later request.
+    // A replica placement plan can replace a primary without draining it. If a later request drained that node, the
+    // revert must not undrain it.
     let was_drained = |id: &NodeId| {
         let drains = |change: &PendingChange| matches!(change, PendingChange::SetState { node, .. } if node == id);
         record.plan.intent.placement.is_none() || record.changes.iter().any(drains)
@@ -392,7 +394,8 @@ fn lost_shards(cluster: &Cluster) -> BTreeSet<ShardId> {
     lost.map(|shard| shard.id.clone()).collect()
 }
 
-/// Promotes a replica in each shard where one ranks above the primary. Ties go to the most up-to-date replica.
+/// Returns a promotion for each shard in which a replica has a higher `rank` than the primary. Among replicas of equal
+/// rank, the most up-to-date one is chosen.
 fn promotions(cluster: &Cluster, facts: Option<&Facts>, include: impl Fn(&Shard) -> bool) -> Vec<ActionKind> {
     let shards = cluster.shards.values().map(|shard| &shard.value).filter(|shard| include(shard));
     shards
@@ -453,7 +456,7 @@ fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose) -> Intent {
     let reweight: BTreeMap<ShardId, Weight> = inherited.chain(requested).collect();
     Intent {
         goal: propose.goal,
-        // A revert or an undrain fills existing shards.
+        // Do not list an empty shard as added if a revert or an undrain is only refilling it.
         add: shards()
             .filter(|shard| propose.reverts.is_none() && empty(shard) && !existed(shard))
             .map(|shard| (shard.id.clone(), shard.weight))

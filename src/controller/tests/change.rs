@@ -325,7 +325,7 @@ async fn revert_undrains_the_drained_shard() {
     let owners = |table: &SlotTable| Slot::all().map(|slot| table.owner(slot).cloned()).collect::<Vec<_>>();
     assert_eq!(owners(&fixture.cluster().table), owners(&before));
 
-    // A revert without actions does not undrain.
+    // A revert that needs no actions does not undrain the node.
     let drain = Change::DrainNode { node: id("node-a"), lost: false };
     fixture.controller.change(&admin(), &main(), vec![drain], None, false).await.unwrap();
     let (log, again) = (fixture.group.log().len(), Propose { reverts: Some(record.plan.id.clone()), ..balance() });

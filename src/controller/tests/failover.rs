@@ -115,7 +115,7 @@ async fn return_waits_for_other_plans_and_is_proposed_once() {
     assert_eq!(fleet.probe(15, &[]).await.open_plan().unwrap().plan.id, plan);
     fleet.fixture.submit(Op::Withdraw { cluster: main(), plan }).await.unwrap();
     assert_eq!(fleet.probe(1, &[]).await.returning_nodes().len(), 1);
-    // A plan that inherits the return also inherits its warning.
+    // A new plan takes over the node's pending return to service, so it must have the same warning.
     let record = fleet.fixture.change(Vec::new(), balance()).await.unwrap().plan.unwrap();
     assert!(record.plan.checks.iter().any(|check| check.name == "stale-cache" && check.needs_ack));
     fleet.fixture.submit(Op::Reject { cluster: main(), plan: record.plan.id.clone() }).await.unwrap();

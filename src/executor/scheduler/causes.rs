@@ -1,11 +1,13 @@
 //! Chooses the cause to report while a rollout is delayed or blocked.
 //!
-//! One cause is reported at a time and kept while it applies. Two alternating causes would be committed endlessly.
+//! One cause is reported at a time and kept while it applies. Otherwise, two causes could keep replacing each other,
+//! with a Raft commit each time.
 
 use super::{LocalProgress, NextWakeup, Scheduler, Step};
 use crate::domain::{Action, ActionId, ActionKind, ActionState, Cause, CauseCode, RolloutState};
 
-/// Time after which an external mover is reported as slow. Its action continues.
+/// Time after which an external mover (the program that moves data for the `manual` driver) is reported as slow. The
+/// report does not cancel its action.
 const SLOW_MOVER_MS: u64 = 30_000;
 
 impl Scheduler<'_> {
@@ -30,7 +32,8 @@ impl Scheduler<'_> {
         match self.rollout.state {
             RolloutState::Running | RolloutState::Paused => {
                 let backoff = local.recovery_wait.as_ref().map(|wait| &wait.violation.cause);
-                // Incomplete actions cannot block a paused rollout, but they still affect clients.
+                // A paused rollout cannot become blocked, so report partly applied actions as a wait. They still affect
+                // clients.
                 let mut candidates = local.waiting.iter().chain(local.incomplete.values()).chain(backoff);
                 match &self.rollout.cause {
                     Some(current) if candidates.clone().any(|cause| is_reported(cause, current)) => None,
@@ -41,7 +44,7 @@ impl Scheduler<'_> {
             RolloutState::Aborting | RolloutState::RollingBack => match (&local.waiting, &local.reported) {
                 (Some(cause), Some(reported)) if cause.action == reported.action => None,
                 (Some(cause), _) => Some(Step::Block(cause.clone())),
-                // Only the next verification can show that open slots were closed.
+                // Keep a `SlotsOpen` cause, because only the next verification can show that the slots were closed.
                 (None, Some(reported)) if reported.code != CauseCode::SlotsOpen => Some(Step::SetCause(None)),
                 (None, _) => None,
             },
@@ -49,7 +52,8 @@ impl Scheduler<'_> {
         }
     }
 
-    /// Reports the oldest action in flight once it exceeds [`SLOW_MOVER_MS`]. A crashed mover leaves no other sign.
+    /// Reports the oldest action in flight once it has run for [`SLOW_MOVER_MS`]. This is the only sign that an
+    /// external mover has crashed.
     pub(super) fn report_slow_mover(
         &self,
         local: &mut LocalProgress,
@@ -90,9 +94,10 @@ impl Scheduler<'_> {
     }
 }
 
-/// An action's wait is reported once. Other causes are reported whenever their message changes.
+/// Returns whether `current` already reports `cause`. Causes for the same action always match, so each waiting action
+/// is reported once. Causes without an action match only if their messages do.
 fn is_reported(cause: &Cause, current: &Cause) -> bool {
-    // The state machine truncates long messages.
+    // Compare by prefix, because the state machine truncates long messages.
     cause.action == current.action && (cause.action.is_some() || cause.message.starts_with(&current.message))
 }
 

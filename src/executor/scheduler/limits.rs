@@ -8,7 +8,8 @@ use crate::domain::{Action, ActionKind, ActionState, Limits, NodeRepair, ShardId
 
 /// Maximum concurrent actions that query every primary.
 pub(super) const SURVEYS_MAX: usize = 64;
-/// Approximate memory budget of those actions, in `CLUSTER NODES` lines. Each primary returns one line per node.
+/// Approximate memory budget for all actions that query every primary, in lines of `CLUSTER NODES` output. Each primary
+/// returns one line per node.
 const LINES_MAX: usize = 2_000_000;
 
 /// Returns how many actions that query every primary may be in flight in a cluster of this size.
@@ -37,7 +38,7 @@ pub(super) struct ConcurrencyLimits<'a> {
     surveys_max: usize,
     /// Shards whose moves must wait for a promotion.
     promoting: BTreeSet<&'a ShardId>,
-    /// Shards whose moves must be reverted before their promotion is.
+    /// Shards with slot moves that a rollback must revert before it reverts the shard's promotion.
     moved: BTreeSet<&'a ShardId>,
     roles: RoleOrder<'a>,
     /// Whether the nodes are still being introduced to each other. Other repairs need a working cluster bus.

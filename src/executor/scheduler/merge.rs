@@ -1,4 +1,5 @@
-//! Chooses the moves to merge into one atomic transfer, because each transfer forks the source. See decision 0038.
+//! Chooses the moves to merge into one atomic transfer. Merging saves work, because the source server forks once per
+//! transfer. See decision record 0038.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,12 +10,14 @@ use crate::driver::Transfer;
 
 /// The intended duration of a transfer. A pause or an abort waits for the transfers in flight.
 const TARGET_DURATION: Duration = Duration::from_secs(5);
-/// Fixed costs dominate the duration of smaller transfers, so measured throughput never lowers the size below this.
+/// Minimum byte budget of a transfer, however low the measured throughput is. The duration of a smaller transfer
+/// consists mostly of fixed costs.
 const BYTES_MIN: u64 = 16 << 20;
-/// The size of the largest action that a plan may have, and therefore of the largest job for a driver.
+/// Maximum slots in a merged transfer. This equals the largest action that a plan may have, so merging never gives a
+/// driver a larger job than a plan could.
 const SLOTS_MAX: u64 = 1024;
 
-/// Moves on one route that may run as one transfer, in the order of execution.
+/// Moves with the same source and target shard that may run as one transfer, in the order of execution.
 #[derive(Debug)]
 pub struct MergeCandidates<'a> {
     actions: Vec<&'a Action>,
@@ -24,8 +27,8 @@ pub struct MergeCandidates<'a> {
 impl<'a> MergeCandidates<'a> {
     /// Finds the moves that can join `first`, which is about to begin.
     ///
-    /// This consumes the route's last transfer, so a route starts again with a single action unless its previous job
-    /// was atomic and passed the loss check.
+    /// Moves are merged only if the previous job between the same shards was atomic and passed the key loss check. This
+    /// call removes the record of that job from `local`, so each success allows one merge.
     pub fn find(plan: &'a Plan, rollout: &Rollout, local: &mut LocalProgress, first: ActionId) -> Option<Self> {
         let reverting = rollout.state == RolloutState::RollingBack;
         let route = route_of(plan.body.action(first)?, reverting)?;
@@ -45,7 +48,7 @@ impl<'a> MergeCandidates<'a> {
                 slots_left -= slots;
                 actions.push(action);
             } else if other == route || other.0 == route.1 {
-                // Do not overtake a move that frees memory on the target.
+                // Stop merging, so that later moves do not run ahead of this one, which may free memory on the target.
                 break;
             }
         }
@@ -58,7 +61,8 @@ impl<'a> MergeCandidates<'a> {
         self.actions.iter().flat_map(|action| action.kind.ranges()).flat_map(|range| range.slots()).collect()
     }
 
-    /// Returns the leading moves whose sizes are known and fit both the budget and `max_bytes`.
+    /// Returns the longest prefix of the moves whose total size is known and exceeds neither `budget_bytes` nor
+    /// `max_bytes`.
     pub fn select(&self, slot_bytes: &BTreeMap<u16, u64>, max_bytes: u64) -> Vec<ActionId> {
         let mut bytes_left = self.budget_bytes.min(max_bytes);
         let fit = |action: &&Action| {

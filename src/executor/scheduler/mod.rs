@@ -64,11 +64,13 @@ pub fn next_step(
     now_ms: u64,
     now: Instant,
 ) -> Step {
-    // A restored record may be days old. Leaving its actions in flight is safe, since an open slot serves every key.
+    // Do nothing after a restore, because the recorded progress may be days old. Leaving actions in flight is safe: all
+    // keys of a partly migrated slot remain accessible.
     let Some(rollout) = record.rollout.as_ref().filter(|rollout| !rollout.state.is_final() && !rollout.restored) else {
         return Step::Wait(None);
     };
-    // Reports come first. No leader runs an action again after its outcome is committed, so they could be lost.
+    // Commit data loss reports and warnings before action outcomes. An action with a committed outcome never runs
+    // again, so a leader change would lose its uncommitted reports.
     if let Some(report) = &local.data_loss {
         return Step::ReportDataLoss(report.clone());
     }
@@ -205,7 +207,7 @@ impl Scheduler<'_> {
             }
             let reverting = eligible_state.is_some();
             let deferred = local.deferred.get(id).map(|(deferred, _)| deferred);
-            // The previous owner of assigned slots is gone, so retrying this revert can never succeed.
+            // Reverting an assignment would return the slots to an owner that is gone, so a retry can never succeed.
             if reverting
                 && self.has_live_nodes
                 && deferred.is_some()
@@ -214,7 +216,8 @@ impl Scheduler<'_> {
                 continue;
             }
             if let Some(deferred) = deferred.filter(|deferred| deferred.not_before_ms > now_ms) {
-                // A rollback retries forever. Otherwise the rollout blocks once no other timer is pending.
+                // A rollback retries a deferred action forever. A forward rollout sets no retry timer after
+                // `ATTEMPTS_MAX` attempts, and blocks once no other timer is pending.
                 if reverting || deferred.attempts < ATTEMPTS_MAX {
                     wakeup.at(deferred.not_before_ms);
                 }

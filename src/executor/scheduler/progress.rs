@@ -15,7 +15,8 @@ const RETRY_MS: u64 = 250;
 /// Base and maximum of the exponential backoff for deferred actions.
 const DEFER_MS: u64 = 1_000;
 const DEFER_MS_MAX: u64 = 30_000;
-/// Maximum backoff for incomplete actions. It is short because open slots affect clients, and retries are not audited.
+/// Maximum retry delay for partly applied actions. It is short because partly migrated slots affect clients, and these
+/// retries add no audit records.
 const INCOMPLETE_MS_MAX: u64 = 5_000;
 /// Average time between retries across all actions that keep failing to revert. Each retry adds two records to the
 /// audit log, which has a limited size.
@@ -53,7 +54,8 @@ pub struct LocalProgress {
     pub data_loss: Option<DataLossReport>,
     /// The limit on concurrent actions that query every primary.
     pub surveys_max: usize,
-    /// The last successful atomic transfer of each route on which no move has begun since.
+    /// The last successful atomic transfer between each source and target shard. An entry is removed when the next move
+    /// between those shards begins.
     pub transfers: BTreeMap<Route, Transfer>,
     /// Set while a node exceeds a back-off limit.
     pub recovery_wait: Option<RecoveryWait>,
@@ -121,7 +123,7 @@ impl LocalProgress {
             // A state change clears the cause, so it must be reported again if it still applies.
             self.reported = None;
             self.recovery_wait = None;
-            // The servers may have changed during a pause, so each route starts with a single action again.
+            // The servers may have changed during a pause, so do not merge moves on the basis of earlier transfers.
             self.transfers.clear();
         }
         // The driver's request to abort must not interrupt a rollback.

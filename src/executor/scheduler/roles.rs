@@ -1,7 +1,8 @@
 //! Orders promotions and replica moves.
 //!
-//! A node must join a shard before it is promoted, and must be demoted before it leaves. Replica moves run wave by
-//! wave, because the planner uses waves to keep a synchronized replica in each shard. A rollback reverses the order.
+//! A node must join a shard before it is promoted, and must be demoted before it leaves. Replica moves run one wave
+//! (group of concurrent actions) at a time, because the planner orders the waves so that each shard keeps a
+//! synchronized replica. A rollback reverses the order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -177,7 +178,8 @@ mod tests {
     #[test]
     fn replica_moves_run_and_revert_wave_by_wave() {
         use ActionState as S;
-        // n joins s, then the only previous replica of s moves to t. m is unrelated and shares the wave of n.
+        // Node `n` joins shard `s`. Then `old`, the only previous replica of `s`, moves to shard `t`. Node `m` is
+        // unrelated and moves in the same wave as `n`.
         let waves: [&[u32]; 2] = [&[1, 2], &[3]];
         let kinds = [join("n", "s"), join("m", "u"), join("old", "t")];
         let allowed = |states: [Option<S>; 3]| allowed_in_waves(&waves, &kinds, &states);

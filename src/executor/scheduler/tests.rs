@@ -429,7 +429,7 @@ fn repairs_respect_the_rate_limit() {
     assert_eq!(step(&mut local, 500), Step::Begin(ids(1..=4)));
 }
 
-/// A retry cannot succeed and would add two audit records.
+/// Retrying the revert cannot succeed, and each attempt would add two audit records.
 #[test]
 fn failed_revert_of_an_assignment_is_not_retried() {
     let assign = ActionKind::AssignSlots { from: None, to: id("a"), ranges: vec![id("0-3")] };
@@ -447,7 +447,7 @@ fn failed_revert_of_an_assignment_is_not_retried() {
     assert_eq!(step(&mut local, day_ms), Step::Begin(ids([2])), "only the move is retried");
 }
 
-/// The report arrives while the intent for action 2 is being committed.
+/// The data loss report arrives while the `Begin` of action 2 is being committed.
 #[test]
 fn data_loss_cancels_begun_actions_that_were_not_dispatched() {
     let mut record = record(vec![move_slots("a", "c", "0-3"), move_slots("b", "c", "9000-9003")], |_| {});
@@ -531,7 +531,8 @@ fn successful_revert_resets_the_backoff_of_the_others() {
     assert!(!tried.is_empty() && !tried.contains(&ActionId(7)), "{tried:?}");
 }
 
-/// The driver may revert an incomplete action once the rollout is ending, so waiting out the backoff is pointless.
+/// During an abort or a rollback, the driver may revert a partly applied action, so it is retried without waiting for
+/// the backoff.
 #[test]
 fn abort_or_rollback_retries_incomplete_actions_immediately() {
     for state in [RolloutState::Aborting, RolloutState::RollingBack] {
@@ -636,7 +637,7 @@ fn slow_mover_is_reported_in_every_waiting_state() {
 fn merged_moves_fit_the_duration_and_every_limit() {
     const MIB: u64 = 1 << 20;
     let moves = || (0..20).map(|n| move_slots("a", "c", &format!("{}-{}", n * 64, n * 64 + 63))).collect::<Vec<_>>();
-    // Each action has 64 MiB, and so had the previous transfer, which took `ms`.
+    // Each action moves 64 MiB. The previous transfer also moved 64 MiB and took `ms` milliseconds.
     let merged = |record: &PlanRecord, ms: u64, known_slots: u16, max_bytes: u64| {
         let (rollout, mut local) = (record.rollout.as_ref().unwrap(), LocalProgress::new(0));
         local.rate_limiter.fill(1000, rollout.slots_per_second, 64);

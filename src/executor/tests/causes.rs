@@ -48,8 +48,8 @@ async fn abort_resets_the_verification_retry_count() {
     assert!(!reported, "retries were not exhausted");
 }
 
-/// Steers a rollout that has actions in flight, with the reason "lunch", and then changes the leader. The new leader's
-/// fencing fails until the returned flag is set.
+/// Applies `verb` with the reason "lunch" to a rollout that has actions in flight, and then changes the leader. The new
+/// leader's fencing fails until the returned flag is set.
 async fn steer_then_change_leader(verb: SteerVerb) -> (Fixture, Arc<AtomicBool>) {
     let (inner, _gate) = gated();
     let can_fence = Arc::new(AtomicBool::new(false));

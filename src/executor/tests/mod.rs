@@ -186,7 +186,7 @@ async fn flip_completes_in_batches() {
     assert_eq!(cluster.plans[&id::<PlanId>("p-1")].state, PlanState::Succeeded);
     assert_eq!((cluster.active.clone(), cluster.moving.len()), (None, 0));
     let begun = fixture.committed(true);
-    // An entry holds at most 64 of the 160 slots, which is four actions.
+    // A Raft entry holds at most 64 of the 160 slots, which is four actions.
     assert_eq!(begun.iter().map(|(_, actions)| actions.len()).collect::<Vec<_>>(), [4, 4, 2]);
     assert_eq!(fixture.committed(false), []);
 }
@@ -237,7 +237,7 @@ async fn limits_hold_per_source_and_target() {
     })
     .await;
     for left in (0..10).rev() {
-        // Two from a and one from b (or the other way round) until fewer are left.
+        // Three actions are in flight until fewer remain: two from shard `a` and one from `b`, or the reverse.
         let max = (left + 1).min(3);
         let in_flight =
             |cluster: &Cluster| cluster.active_plan().unwrap().rollout.as_ref().unwrap().in_flight().count();

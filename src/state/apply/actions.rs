@@ -45,13 +45,14 @@ pub(super) fn begin(
 ) -> Result<Outcome, Rejection> {
     use ActionState as S;
     let (actions, rollout) = resolve(cluster, context, id, ids, "begin")?;
-    // This includes actions recorded as started: they may have finished after the backup was taken.
+    // After a restore, reject even actions that are recorded as started: they may have finished after the backup was
+    // taken.
     if rollout.restored {
         return Err(reject(actions[0].id, "the rollout was restored and not resumed".to_owned()));
     }
     let rolling_back = rollout.state == RolloutState::RollingBack;
-    // The executor may repeat a start after a leader change. For an external mover, starting a completed action must
-    // fail, or it would move the data again.
+    // The executor may repeat a start after a leader change. An external mover (`manual` driver) must not be allowed to
+    // start a completed action, because it would move the data again.
     let already_started: &[S] = match (rolling_back, cluster.driver.capabilities().external_movers) {
         (false, false) => &[S::Begun, S::Done],
         (false, true) => &[S::Begun],
@@ -129,7 +130,7 @@ pub(super) fn finish(
 ) -> Result<Outcome, Rejection> {
     use ActionState as S;
     let (actions, rollout) = resolve(cluster, context, id, &with_merged(cluster, id, ids), "finish")?;
-    // A delayed report for one direction must not finish the action in the other direction.
+    // A delayed report that an action completed must not finish its revert, and vice versa.
     for action in &actions {
         let reason = match (undone, rollout.state_of(action.id)) {
             (Some(false), Some(S::Reverting)) => "reported as completed, but it is already being reverted",
@@ -206,8 +207,9 @@ fn with_merged(cluster: &Cluster, id: &PlanId, ids: &[ActionId]) -> Vec<ActionId
     rollout.map_or_else(|| ids.to_vec(), |rollout| rollout.with_merged(ids))
 }
 
-/// Completes the actions of a new cache rollout that give a server to slots without one: assignments, and promotions
-/// that replace a lost primary. They ignore limits and time windows, because a delay would only prolong the outage.
+/// When a cache rollout starts, immediately completes the actions for slots that no node serves: assignments, and
+/// promotions that replace a lost primary. They ignore limits and time windows, because a delay would only prolong the
+/// outage.
 pub(super) fn restore_service(
     cluster: &mut Cluster,
     context: &Context<'_>,

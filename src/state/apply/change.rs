@@ -23,7 +23,8 @@ impl Cluster {
         Ok(after)
     }
 
-    /// Whether `changes` aborts the running rollout. Only the loss of cache nodes does, because a flip can stop at once.
+    /// Whether `changes` aborts the running rollout. Only marking cache nodes as lost does so, because a cache rollout
+    /// moves no data and can stop at once.
     #[must_use]
     pub fn is_interrupted_by(&self, changes: &[Change]) -> bool {
         let loses_node = |change: &Change| match change {
@@ -76,7 +77,7 @@ pub(super) fn change(
     Ok(outcome)
 }
 
-/// Applies changes after which no plan is needed, and makes all pending changes final.
+/// Applies changes for which the planner found no actions necessary, and makes all pending changes final.
 pub(super) fn settle(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -114,8 +115,8 @@ fn needs_review(cluster: &Cluster, change: &Change) -> bool {
     }
 }
 
-/// Prevents an operator from redirecting clients without a review. The address of a node that is being added is part
-/// of the plan, so changing it requires new approvals instead.
+/// Rejects address changes with which an operator could redirect clients without a review. A node that is still being
+/// added is exempt: its address is part of the plan, so changing it requires new approvals.
 fn authorize_addresses(cluster: &Cluster, context: &Context<'_>, changes: &[Change]) -> Result<(), Rejection> {
     if context.by.role.may(Permission::Administer) {
         return Ok(());
@@ -152,7 +153,8 @@ fn apply_changes(cluster: &mut Cluster, changes: &[Change]) -> Result<ChangeLog,
     if changes.is_empty() {
         return Ok(log);
     }
-    // Plans name nodes by id, and a driver that observes its nodes checks the id at each address.
+    // Address changes are allowed during a rollout if the driver queries its nodes. Plans refer to nodes by id, and
+    // such a driver checks the id at each address.
     let sets_addresses = changes.iter().all(|change| matches!(change, Change::SetNode { zone: None, .. }));
     if !sets_addresses || !cluster.driver.capabilities().observes_nodes {
         cluster.ensure_no_rollout()?;
@@ -162,7 +164,7 @@ fn apply_changes(cluster: &mut Cluster, changes: &[Change]) -> Result<ChangeLog,
         match change {
             Change::Import { nodes, shards, table, replaces } => {
                 import::import(cluster, nodes, shards, table, *replaces, &mut log)?;
-                // An import is the new starting point.
+                // An import is final and replaces all pending changes, so there is nothing left to undo.
                 cluster.undo = UndoLog::default();
                 before.clone_from(cluster);
             }

@@ -1,4 +1,4 @@
-//! Resolves the pending changes when their plan ends. This never fails, so a plan can always be closed.
+//! Finalizes or discards the pending changes when their plan ends. This never fails, so a plan can always be closed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,10 +29,10 @@ pub(super) fn record_discarded(cluster: &mut Cluster, id: &PlanId, changes: Vec<
     audit
 }
 
-/// Returns the `max_slots` that keeps each shard that an aborted plan was filling at its current size. Without it,
-/// any later plan would include the remaining moves.
+/// For each shard that an aborted plan was filling, returns a `max_slots` that holds the shard at its current size.
+/// Without this cap, any later plan would include the aborted plan's remaining moves.
 fn slot_caps(cluster: &Cluster, id: &PlanId, changes: &[PendingChange]) -> Vec<(ShardId, Option<u16>)> {
-    // Any later plan must be able to assign the unassigned slots.
+    // Set no caps while slots are unassigned, because a later plan must be able to assign them.
     if cluster.table.unassigned_count() > 0 {
         return Vec::new();
     }
@@ -51,7 +51,8 @@ fn slot_caps(cluster: &Cluster, id: &PlanId, changes: &[PendingChange]) -> Vec<(
     changes.iter().filter_map(cap).collect()
 }
 
-/// Makes `cap` the `max_slots` to which discarding `changes` returns a shard. Refreshing the plan then lifts it.
+/// Edits `changes` so that discarding them sets the shard's `max_slots` to `cap`. Refreshing the aborted plan applies
+/// the changes again, which removes the cap.
 fn discard_growth(cluster: &Cluster, changes: &mut Vec<PendingChange>, shard: ShardId, cap: Option<u16>) {
     let to = ShardSettings::from(&cluster.shards[&shard].value);
     let mut from = to.clone();
@@ -82,7 +83,7 @@ pub(super) fn discard_pending(
     for (shard, cap) in caps {
         discard_growth(cluster, &mut changes, shard, cap);
     }
-    // In reverse, so that an added node ends as draining whatever happened to it later.
+    // Undo in reverse order, so that a node's addition is undone last and always leaves the node draining.
     for change in changes.iter().rev() {
         undo(cluster, change);
     }
@@ -132,7 +133,8 @@ fn undo(cluster: &mut Cluster, change: &PendingChange) {
     }
 }
 
-/// Removes the added nodes, replicas first. One that has become the primary of an older node stays as draining.
+/// Removes the added nodes, replicas first. An added node that is now the primary of a pre-existing replica is kept in
+/// the draining state.
 fn remove_added_nodes(cluster: &mut Cluster, changes: &[PendingChange]) {
     let added = changes.iter().filter_map(|change| match change {
         PendingChange::AddNode { node, shard, .. } => Some((cluster.shards[shard].value.primary == *node, node)),
@@ -157,7 +159,8 @@ fn mark_leaving(cluster: &mut Cluster, node: Node) -> bool {
     true
 }
 
-/// Schedules the servers of a failed request to leave, except those that another request has added.
+/// Schedules the servers that a failed request joined to the Redis cluster to leave it again. Skips those that another
+/// request has added to the topology.
 pub(super) fn cancel_join(cluster: &mut Cluster, nodes: &[Node]) -> Outcome {
     let leaving = nodes.iter().filter(|&node| mark_leaving(cluster, node.clone()));
     let audit = leaving.map(|node| AuditEvent::JoinCancelled { node: node.id.clone(), address: node.into() });

@@ -1,7 +1,7 @@
 //! The effect of an action on slot owners, node roles and moving ranges.
 //!
 //! If the driver moves data, the source serves a moving range and ownership changes when the action finishes. Otherwise
-//! ownership changes when the action starts and the target serves the range during the overlap.
+//! ownership changes when the action starts, and the target serves the range while it is still listed as moving.
 
 use super::nodes::sync_shard_state;
 use crate::domain::{Action, ActionKind, Instant, Moving, NodeId, Serving, Shard, ShardId, SlotRange};
@@ -30,7 +30,7 @@ impl Direction {
 pub(super) fn apply_start(cluster: &mut Cluster, action: &Action, direction: Direction, overlap_ms: u64) -> bool {
     let assign_at_start = !cluster.driver.capabilities().moves_data;
     let (from, to) = direction.endpoints(&action.kind);
-    // Assigned slots have no source that clients could read from, so only moves are published.
+    // Only `MoveSlots` publishes moving ranges. Assigned slots have no source that clients could read from.
     let is_move = matches!(action.kind, ActionKind::MoveSlots { .. });
     if assign_at_start {
         assign(cluster, action.kind.ranges(), to);
@@ -126,7 +126,7 @@ fn move_replica(cluster: &mut Cluster, node: &NodeId, to: &ShardId) -> ShardId {
     let from = cluster.shard_of(node).expect("every node is in a shard").value.id.clone();
     edit_shard(cluster, &from, |value| value.replicas.retain(|replica| replica != node));
     edit_shard(cluster, to, |value| value.replicas.push(node.clone()));
-    // External movers choose their own order, so a shard may temporarily have no active node.
+    // With the `manual` driver, actions may run in any order, so a shard may temporarily have no active node.
     for shard in [&from, to] {
         let primary = cluster.shards[shard].value.primary.clone();
         sync_shard_state(cluster, &primary);

@@ -32,7 +32,8 @@ impl State {
             });
             let ended = ended.expect("the cluster and the plan exist");
             outcome.events.extend(ended.events);
-            // A record for several clusters only names the plans, which list what they discarded.
+            // If several plans expire at once, audit only their `PlanExpired` events. Each plan's own record still
+            // lists its discarded changes.
             outcome.audit.extend(ended.audit.into_iter().take(if expired.len() == 1 { usize::MAX } else { 1 }));
         }
         if let [(cluster, plan)] = expired.as_slice() {

@@ -20,8 +20,8 @@ impl Cluster {
         self.health.get(node).map_or(HealthStatus::Unknown, |health| health.status)
     }
 
-    /// Whether too many nodes are lost, unhealthy or `is_failing` to eject one. Drained nodes and changes under review
-    /// do not count.
+    /// Whether so many nodes are down that failover must be suspended. A node is down if it is lost or unhealthy, or if
+    /// `is_failing` returns true for it. Drained nodes and changes under review are ignored.
     #[must_use]
     pub fn exceeds_ejection_limit(&self, is_failing: impl Fn(&NodeId) -> bool) -> bool {
         let (mut total, mut down) = (0_usize, 0_usize);
@@ -53,7 +53,8 @@ impl Cluster {
         self.active.is_none() && self.open_plan().is_none() && self.undo.is_empty()
     }
 
-    /// Returns the idle cluster from which a failover is planned.
+    /// Returns a copy of the cluster on which to plan a failover, with its unfinished plan ended and its pending
+    /// changes discarded.
     ///
     /// # Errors
     /// Returns the rejection that the failover would produce.
@@ -61,7 +62,7 @@ impl Cluster {
         self.preview(|cluster, context| make_idle(cluster, context).map(drop))
     }
 
-    /// Forgets health that no longer describes a node.
+    /// Removes health records that no longer apply, for example because the kind of probe has changed.
     pub(super) fn prune_health(&mut self, before: &Self) {
         if self.policy.health.probe != before.policy.health.probe {
             self.health = SharedMap::new();
@@ -114,7 +115,8 @@ pub(super) fn eject(
     if cluster.is_failover_suspended() {
         return Err(Rejection::conflict("failover is suspended: too many nodes are unhealthy or lost".to_owned()));
     }
-    // A node that an operator was draining must not return. A return that this failover cancels is proposed again.
+    // Choose the nodes that return to service when they recover. Exclude nodes that an operator was draining, and
+    // include those whose return this failover cancels.
     let unfinished = cluster.active_plan().or_else(|| cluster.open_plan());
     let mut ejected = nodes.to_vec();
     if unfinished.is_some_and(|record| record.plan.author.role == Role::System && cluster.undo.authors.len() == 1) {
@@ -132,7 +134,8 @@ pub(super) fn eject(
     }
     if let Some(plan) = plan.filter(|_| cluster.policy.health.failover == FailoverMode::Automatic) {
         outcome.append(approve_and_start(cluster, context, &plan.id)?);
-        // Any action that the start left pending continues an earlier drain, which a failover may not approve.
+        // Starting the rollout completed all failover actions. Any remaining action continues an earlier drain, which
+        // the failover policy is not allowed to approve.
         let done = rollout::active_rollout(cluster, &plan.id, "complete")?.in_state(&[ActionState::Done]).count();
         outcome.append(if done == plan.body.actions.len() {
             rollout::complete(cluster, context, &plan.id)?
@@ -200,7 +203,8 @@ fn make_idle(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Re
     Ok(outcome)
 }
 
-/// The failover policy replaces the reviewers. The plan must have been proposed on an idle cluster.
+/// Approves a plan on behalf of the failover policy and starts it. The cluster must have had no other plan or pending
+/// changes when the plan was proposed.
 fn approve_and_start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -> Result<Outcome, Rejection> {
     let record = cluster.record_mut(id)?;
     review::check_acks(&record.plan, &record.acks)?;

@@ -28,7 +28,7 @@ pub(super) fn import(
         if !addresses.insert((&node.host, node.port)) {
             return Err(Rejection::Exists { what: "address".to_owned(), id: node.to_string() });
         }
-        // Clients keep the announced address until the leader has read it again.
+        // Keep publishing the node's previously announced address until the leader reads it from the server again.
         let old = before.0.at(&node.host, node.port).filter(|id| **id == node.id);
         let announced = old.and_then(|id| before.0[id].value.announced.clone());
         if cluster.nodes.insert(Versioned::above(cluster.revision_high, Node { announced, ..node.clone() })) {
@@ -87,8 +87,8 @@ fn clear(cluster: &mut Cluster, replaces: Option<Version>) -> Result<(Nodes, Sha
     Ok((take(&mut cluster.nodes), take(&mut cluster.shards)))
 }
 
-/// Continues the revisions of nodes and shards that existed before the import, so that a revision stays valid only if
-/// its value is unchanged.
+/// Carries over the revisions of nodes and shards that existed before the import, so that an old `ETag` matches only if
+/// the import left the resource unchanged.
 fn carry_over_revisions(cluster: &mut Cluster, (nodes, shards): &(Nodes, Shards)) {
     for old in nodes.values() {
         if let Some(current) = cluster.nodes.get(&old.value.id).map(|current| current.value.clone()) {

@@ -42,7 +42,7 @@ impl State {
         if let Some((id, _)) =
             self.members.invited.iter().find(|(_, invited)| invited.address.eq_ignore_ascii_case(address))
         {
-            return Err(Rejection::conflict(format!("member {id} was added with the address {address}")));
+            return Err(Rejection::conflict(format!("member {id} was already added with the address {address}")));
         }
         let member = self.members.highest.max(*above) + 1;
         if member > MEMBERS_EVER_MAX {

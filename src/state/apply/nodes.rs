@@ -75,7 +75,7 @@ pub(super) fn set(
     }
     check_address(cluster, id, &value.host, value.port)?;
     if (&value.host, value.port) != (&current.value.host, current.value.port) {
-        // The leader reads it again from the server at the new address.
+        // Clear the announced address. The leader reads it again from the server at the new address.
         value.announced = None;
     }
     log.audit.push(AuditEvent::NodeUpdated { node: id.clone(), address: (&value).into(), zone: value.zone.clone() });
@@ -100,7 +100,8 @@ pub(super) fn drain(cluster: &mut Cluster, id: &NodeId, lost: bool, log: &mut Ch
 }
 
 pub(super) fn undrain(cluster: &mut Cluster, id: &NodeId, log: &mut ChangeLog) -> Result<(), Rejection> {
-    // A replica returns without a plan, so no `stale-cache` check would precede its next promotion.
+    // Refuse to undrain a replica that a failover marked as lost. That would need no plan, so the replica could later
+    // be promoted without a `stale-cache` warning about its outdated values.
     if cluster.health.get(id).is_some_and(|health| health.ejected)
         && let Some(shard) = cluster.shard_of(id).map(|shard| &shard.value)
         && cluster.nodes[&shard.primary].value.state != NodeState::Lost

@@ -79,7 +79,8 @@ pub(super) fn addresses(
     Ok(Outcome { subject, audit, events: retry.events, ..Outcome::default() })
 }
 
-/// Retries what may have failed because a node was unreachable. A pause, a restore and data loss still need an operator.
+/// Retries failed actions and resumes a blocked rollout, because the cause may have been an unreachable node. Only an
+/// operator can resume a rollout after a pause, a restore or data loss.
 fn retry_rollout(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
     use CauseCode::{ActionFailed, ActionIncomplete, FencingFailed, VerificationFailed};
     let active = cluster.active_plan().and_then(|record| record.rollout.as_ref());

@@ -21,7 +21,7 @@ pub(super) fn propose(
         return Err(Rejection::Exists { what: "plan".to_owned(), id: plan.id.to_string() });
     }
     if plan.base.version.epoch > cluster.epoch && plan.base.version.generation == cluster.generation {
-        let reason = format!("epoch {} is ahead of epoch {}", plan.base.version.epoch, cluster.epoch);
+        let reason = format!("epoch {} is ahead of the current epoch {}", plan.base.version.epoch, cluster.epoch);
         return Err(Rejection::invalid("plan.base", &reason));
     }
     check_actions(plan)?;
@@ -122,7 +122,7 @@ fn check_actions(plan: &Plan) -> Result<(), Rejection> {
     plan.body.waves.iter().flatten().for_each(|id| *wave_counts.entry(id.0).or_default() += 1);
     let each_once = wave_counts.len() == actions.len() && wave_counts.values().all(|&times| times == 1);
     if !each_once || wave_counts.keys().ne(actions.iter().map(|action| &action.id.0)) {
-        return invalid("waves", "each action must be in exactly one wave".to_owned());
+        return invalid("waves", "the waves do not list each action exactly once".to_owned());
     }
     Ok(())
 }

@@ -13,7 +13,8 @@ use crate::domain::{
 };
 use crate::state::{AuditEvent, Cluster, Event, PlanRecord, SteerVerb};
 
-/// The acknowledgement required to roll back a flip, because the source may still have outdated cached values.
+/// The acknowledgement required for a rollback with the `flip` driver, because the previous owners may still have
+/// outdated cached values.
 const STALE_CACHE: &str = "stale-cache";
 /// Maximum number of warnings stored on a rollout. The audit log has all of them.
 const WARNINGS_MAX: usize = 16;
@@ -41,13 +42,14 @@ pub(super) fn start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
     Ok(outcome)
 }
 
-/// Aborts the running cache rollout, if any, without waiting for its overlaps to end.
+/// Aborts the running cache rollout, if any, without waiting for `overlap_ms` to elapse for its actions in flight.
 pub(super) fn interrupt(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
     let Some(id) = cluster.active.clone() else { return Ok(Outcome::default()) };
     let rollout = active_rollout_mut(cluster, &id)?;
     (rollout.state, rollout.reason) = (RolloutState::Aborting, context.reason.map(str::to_owned));
     let in_flight: Vec<_> = rollout.in_flight().collect();
-    // An ordinary abort caps partly filled shards. Here they must be able to take the slots of the lost node.
+    // Set the pending changes aside, so that the abort does not set `max_slots` on partly filled shards as it normally
+    // does. Those shards must be able to take the slots of the lost node.
     let undo = std::mem::take(&mut cluster.undo);
     let mut outcome = if in_flight.is_empty() {
         end_when_idle(cluster, context, &id, Vec::new())
@@ -76,7 +78,8 @@ pub(super) fn steer(
     };
     let rollout = active_rollout(cluster, id, name)?;
     let lost = lost_nodes(cluster, acks)?;
-    // An abort or a rollback can also be waiting for a lost node, although it is not blocked.
+    // Accept a resume that acknowledges lost nodes even if the rollout is not blocked, because an abort or a rollback
+    // can also be waiting for such a node.
     let unchanged = (verb == RolloutVerb::Resume && !lost.is_empty()).then_some(rollout.state);
     let state = next_state(rollout, verb).or(unchanged).ok_or_else(|| invalid_rollout_state(rollout, name))?;
     let has_progress =
@@ -128,8 +131,8 @@ fn lost_nodes(cluster: &Cluster, acks: &BTreeSet<String>) -> Result<Vec<NodeId>,
     acks.iter().filter_map(|ack| ack.strip_prefix(LOST_NODE_ACK)).map(resolve).collect()
 }
 
-/// Returns the state after an operator command. A rollout restored during an abort or rollback continues it on resume
-/// or when the same command is repeated.
+/// Returns the state after an operator command. If a restore suspended an abort or a rollback, either a resume or a
+/// repeat of the original command continues it.
 fn next_state(rollout: &Rollout, verb: RolloutVerb) -> Option<RolloutState> {
     if rollout.rollback_interrupted && verb == RolloutVerb::Resume {
         return Some(RolloutState::RollingBack);

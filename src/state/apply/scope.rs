@@ -1,7 +1,7 @@
 //! Enforces the cluster scope of a token.
 //!
-//! The Redis driver uses the same credentials for all clusters. A scoped token may therefore give it only servers whose
-//! identity the driver has verified, and none that another cluster lists.
+//! The Redis driver uses the same credentials for all clusters. A token that is limited to some clusters may therefore
+//! add only servers whose identity the driver has verified and that belong to no other cluster.
 
 use std::slice;
 use std::sync::Arc;
@@ -58,7 +58,8 @@ impl State {
         }
         let cluster = cluster.filter(|cluster| cluster.driver.capabilities().observes_nodes);
         match (op, cluster) {
-            // Other drivers accept any node without verifying it.
+            // Other drivers accept any node without verifying it, so a switch to `redis` could bring in unverified
+            // servers.
             (Op::CreateCluster { driver, .. } | Op::ConfigureCluster { driver: Some(driver), .. }, None) => {
                 driver.capabilities().observes_nodes.then_some("select the redis driver")
             }

@@ -32,7 +32,7 @@ impl Cluster {
     pub(super) fn base_changes(&self, plan: &Plan) -> Vec<String> {
         if plan.base.cluster_id != self.id || plan.base.version.generation != self.generation {
             return vec![format!(
-                "the plan is for cluster {} of generation {}, and this is {} of generation {}",
+                "the plan is for cluster {} of generation {}, but the current cluster is {} of generation {}",
                 plan.base.cluster_id, plan.base.version.generation, self.id, self.generation
             )];
         }

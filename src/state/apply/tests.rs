@@ -86,7 +86,7 @@ fn scale_out_completes_with_flip_and_manual_drivers() {
         fixture.accept(Op::Begin { cluster: id("main"), plan: id("p-1"), actions: actions.clone() });
         assert_eq!(fixture.epoch(), Epoch(4));
         fixture.accept(Op::Finish { cluster: id("main"), plan: id("p-1"), actions, undone: None });
-        // A flip without overlap finishes as soon as it starts.
+        // With the `flip` driver and an `overlap_ms` of 0, an action finishes as soon as it starts.
         assert_eq!(fixture.epoch(), if driver == DriverKind::Flip { Epoch(4) } else { Epoch(5) });
         fixture.accept(Op::Complete { cluster: id("main"), plan: id("p-1") });
 

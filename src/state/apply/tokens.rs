@@ -62,7 +62,7 @@ impl State {
 
     pub(super) fn revoke_token(&mut self, id: &TokenId, may_be_last: bool) -> Result<Outcome, Rejection> {
         let token = self.tokens.get(id).cloned().ok_or_else(|| Rejection::not_found("token", id))?;
-        // A scoped admin cannot create tokens, so it does not count.
+        // An admin token that is limited to some clusters cannot create tokens, so it does not prevent a lockout.
         let is_valid_admin = |token: &Token| {
             token.role == Role::Admin && token.clusters.is_all() && token.expires_at.is_none_or(|end| self.now < end)
         };

@@ -116,7 +116,7 @@ fn assert_plan_changes(before: &Cluster, after: &Cluster) {
     }
 }
 
-/// One rollout before and after.
+/// A rollout before and after one command.
 struct RolloutDiff<'a> {
     record: &'a PlanRecord,
     before: &'a Rollout,

@@ -183,7 +183,7 @@ fn tamper(c: &mut Cluster, [mutation, x, y]: [usize; 3]) {
         18 => c.moving.iter_mut().for_each(|moving| moving.serving = [Serving::From, Serving::To][y % 2]),
         19 => c.moving.extend(c.moving.clone()),
         20 => {
-            // A new node, with a shard of its own or without.
+            // Add a node, either in a new shard or in no shard.
             let (node, shard): (NodeId, ShardId) = (id("new"), id("new"));
             let host = Host::new("new").unwrap();
             let value = Node { id: node.clone(), host, port: 1, zone: None, state: NodeState::Active, announced: None };
