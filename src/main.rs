@@ -10,7 +10,7 @@ use slotkeeper::raft::{OpenError, RestoreReport};
 use slotkeeper::wire::SnapshotSummary;
 use slotkeeper::{app, cli};
 
-// Requests allocate and free many small objects across two threads.
+// Use mimalloc because requests allocate and free many small objects across threads.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -54,7 +54,8 @@ enum Snapshot {
 /// Returns the command line interface, without the client options in the help of `serve` and `dev`.
 fn program() -> clap::Command {
     let program = Arguments::command();
-    // clap does not propagate a global option to a subcommand that has one with the same ID.
+    // Hide the global options by giving these subcommands hidden copies. clap does not propagate a global option to a
+    // subcommand that already has an option with the same ID.
     let hide = |arg: &Arg| arg.clone().hide(true).help_heading(None).env(None);
     let hidden: Vec<Arg> = program.get_arguments().map(hide).collect();
     program.mut_subcommands(|command| match command.get_name() {

@@ -14,7 +14,7 @@ use crate::client::{Client, ClientError, Cluster};
 use crate::domain::{Address, ClusterName, NodeId, ShardId};
 use crate::wire::Problem;
 
-/// A longer problem detail is replaced by the title if the changes are listed separately.
+/// If an API error lists `changes` and its `detail` is longer than this, the CLI prints its `title` instead.
 const DETAIL_MAX: usize = 200;
 /// Maximum number of changes listed below an error.
 const CHANGES_MAX: usize = 5;

@@ -89,7 +89,7 @@ pub enum Command {
 /// Runs a command and returns its exit code. `program` is the root command, used for completions and man pages.
 #[must_use]
 pub fn run(global: &GlobalArgs, command: Command, program: clap::Command) -> ExitCode {
-    // The client configuration may name a CA file that `cert` has yet to create.
+    // Do not load TLS files for `cert`: the client configuration may name a CA file that this command will create.
     let resolve = if matches!(command, Command::Cert(_)) { Settings::resolve_offline } else { Settings::resolve };
     let outcome = resolve(global).and_then(|settings| dispatch(command, &settings, program));
     outcome.map_or_else(report_error, |()| ExitCode::SUCCESS)

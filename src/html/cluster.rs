@@ -57,7 +57,8 @@ pub struct ClusterSummary {
     /// Newest first.
     pub plans: Vec<PlanItem>,
     pub health: Health,
-    /// The first failed action of the active rollout, which keeps running until its other actions are done.
+    /// The first failed action of the active rollout. The rollout's state does not show the failure at first, because
+    /// it stays `running` until the other actions are done.
     pub failed_action: Option<RolloutAction>,
 }
 
@@ -101,7 +102,7 @@ pub struct Overview {
 }
 
 impl Overview {
-    /// Lists what waits for a user, most urgent first.
+    /// Lists the plans and problems that need a user's attention, most urgent first.
     fn attention(&self) -> Vec<Item> {
         let mut items = Vec::new();
         for summary in &self.clusters {

@@ -37,7 +37,8 @@ struct Bar {
 }
 
 impl Bar {
-    /// Shortens a long address to the end of its first DNS label and its port, where the nodes of a cluster differ.
+    /// Shortens a long address to its first DNS label and its port, then cuts from the left if it is still too long.
+    /// This keeps the parts that usually differ between the nodes of a cluster.
     fn short_label(&self) -> String {
         let label = match (self.label.split_once('.'), self.label.rsplit_once(':')) {
             (Some((host, _)), Some((_, port))) if self.label.len() > LABEL_MAX => format!("{host}:{port}"),

@@ -10,7 +10,8 @@ use crate::wire::{Problem, WhoAmI};
 /// The number of table rows that a page shows by default.
 pub const ROWS_SHOWN: usize = 16;
 
-/// The parameters of a request, and the error that they caused. A page renders both back into its fields.
+/// The submitted values of a form, and the error that they caused, if any. A page uses them to refill its fields and to
+/// show the error.
 #[derive(Default)]
 pub struct Form {
     pub values: Vec<(String, String)>,
@@ -83,7 +84,8 @@ impl Field<'_> {
     }
 }
 
-/// A button that submits its form with `op`, or opens another page. Disabling it is only advice: the API decides.
+/// A button that submits its form with the operation name `op`, or opens another page. A disabled button only informs
+/// the user; the API enforces the rules.
 pub(super) struct Button {
     op: &'static str,
     label: &'static str,
@@ -108,7 +110,7 @@ impl Button {
         Self { forwards_input: true, ..self }
     }
 
-    /// Disables the button if `condition` holds. The first reason is kept.
+    /// Disables the button if `condition` holds. A button that is already disabled keeps its earlier reason.
     pub fn disable_if(self, condition: bool, reason: &str) -> Self {
         Self { disabled: self.disabled.or_else(|| condition.then(|| reason.to_owned())), ..self }
     }

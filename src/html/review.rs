@@ -53,8 +53,8 @@ struct Row<'a> {
 }
 
 impl<'a> Review<'a> {
-    /// A plan records only the slots that it moves, so `table` supplies the others. It is ignored if it does not match
-    /// the plan's slot counts, which happens once a later plan has run.
+    /// Creates the page. A plan records only the slots that it moves, so `table` supplies the owners of the other
+    /// slots. `table` is ignored if it does not match the plan's slot counts, which happens once a later plan has run.
     pub fn new(plan: &'a PlanView, table: Option<&'a SlotTable>, mode: Mode<'a>) -> Self {
         let (selected, limit) = match mode {
             Mode::Interactive(Reviewer { form, .. }) => (Some(form.get("shard")), form.row_limit()),
@@ -105,7 +105,8 @@ impl<'a> Review<'a> {
         }
     }
 
-    /// Returns each slot's owner, given which of the planned slots have moved. `dim` dims all other slots.
+    /// Returns each slot's owner for the slot map. A planned slot belongs to its target if `has_moved` returns true,
+    /// and otherwise to its source. With `dim`, every slot that has not moved is dimmed.
     pub(super) fn cells(&self, dim: bool, has_moved: impl Fn(Slot) -> bool) -> Vec<Cell<'a>> {
         let mut cells: Vec<_> = Slot::all().map(|slot| Some((self.table?.owner(slot)?, dim))).collect();
         for entry in &self.plan.moves {
@@ -229,7 +230,9 @@ impl<'a> Review<'a> {
         let goal = match self.plan.intent.goal {
             GoalView::Balance { tolerance_ppm: 0 } => "Balance slots exactly".to_owned(),
             GoalView::Balance { tolerance_ppm } => format!("Balance slots within {}", percent(tolerance_ppm)),
-            GoalView::BalanceAbove { trigger_ppm } => format!("Balance slots if over {} off", percent(trigger_ppm)),
+            GoalView::BalanceAbove { trigger_ppm } => {
+                format!("Balance slots if a shard deviates by more than {}", percent(trigger_ppm))
+            }
             GoalView::DrainOnly {} => "Only empty the draining shards".to_owned(),
             GoalView::Budget { max_moves } => format!("Best balance with {}", max_moves.counted("move")),
             GoalView::BalanceLoad { metric, tolerance_ppm } => {

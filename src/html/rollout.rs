@@ -82,7 +82,8 @@ impl RolloutPage<'_> {
             if allows(RolloutVerb::Pause) {
                 Some(Button::new("pause", "Pause", "primary"))
             } else if self.rollout.cause.is_some() {
-                // The cause may require an acknowledgement, even during an abort or a rollback.
+                // Link to the confirmation page instead of resuming directly. The user may have to acknowledge what
+                // stopped the rollout, even during an abort or a rollback.
                 Some(resume.page_of(&path))
             } else {
                 allows(RolloutVerb::Resume).then_some(resume)

@@ -7,7 +7,8 @@ use crate::domain::{ShardId, ShardState, Topology};
 use crate::wire::PlanView;
 use crate::wire::plan::{ActionKindView, ActionView};
 
-/// CSS classes of the palette. A page with more shards colours them by role.
+/// CSS classes of the shard colours. If a page has more shards than colours, it colours them by role instead, such as
+/// source or target.
 const PALETTE: [&str; 8] = ["s0", "s1", "s2", "s3", "s4", "s5", "s6", "s7"];
 /// The length of a Redis node ID.
 const REDIS_ID_BYTES: usize = 40;
@@ -21,7 +22,8 @@ pub struct Shards<'a> {
     classes: BTreeMap<&'a str, &'static str>,
     /// The legend's label for each role class.
     roles: &'static [(&'static str, &'static str)],
-    /// The highlighted shard, which may be empty. `None` if the page does not support selection.
+    /// The ID of the highlighted shard, or an empty string if there is none. `None` if the page does not support
+    /// selection.
     selected: Option<&'a str>,
 }
 
@@ -141,13 +143,15 @@ impl<'a> Shards<'a> {
         ))
     }
 
-    /// Replaces the Redis IDs in a message with addresses, or abbreviates them if it already has the address.
+    /// Replaces each Redis ID in a message with the node's address. If the message already contains that address, the
+    /// ID is abbreviated instead.
     pub(super) fn describe(&self, message: &str) -> String {
         let is_separator = |c: char| !c.is_ascii_alphanumeric();
         let mut text = String::new();
         for part in message.split_inclusive(is_separator) {
             let word = part.trim_end_matches(is_separator);
-            // After a failover, an ID names both a shard and its replica, so an address would be ambiguous.
+            // A shard is usually named after its first primary. After a failover, that ID refers both to the shard and
+            // to a node that is now a replica. Their addresses differ, so use neither.
             let name = match (self.primaries.get(word), self.nodes.get(word)) {
                 (Some(primary), Some(node)) if primary != node => None,
                 (primary, node) => primary.or(node),

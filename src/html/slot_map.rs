@@ -11,7 +11,7 @@ use crate::domain::ShardId;
 
 const SIDE: usize = 128;
 
-/// A slot's owner, and whether the slot is dimmed. `None` is left blank.
+/// A slot's owner, and whether the slot is dimmed. A cell that is `None` is drawn blank.
 pub type Cell<'a> = Option<(&'a ShardId, bool)>;
 
 #[derive(Template)]
@@ -43,7 +43,8 @@ impl SlotMap {
                 x += run.len();
             }
         }
-        // The stylesheet shades every second path, so slot order sets neighbours with the same role apart.
+        // Sort the paths by first slot. The stylesheet shades every second path, so adjacent shards of the same colour
+        // can then be told apart.
         let mut outlines: Vec<_> = outlines.into_iter().collect();
         outlines.sort_by_key(|(_, (first_slot, _, _))| *first_slot);
         let paths = outlines.into_iter().map(|((shard, dimmed), (_, outline, slots))| ShardPath {

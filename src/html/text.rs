@@ -25,7 +25,7 @@ pub fn escape(text: impl fmt::Display) -> impl fmt::Display {
 }
 
 pub trait Number: Copy + fmt::Display + TryInto<u64> {
-    /// `16,384`
+    /// Formats the number with thousands separators: `16,384`.
     fn grouped(self) -> String {
         let mut digits = self.to_string();
         for position in (1..digits.len().saturating_sub(2)).rev().step_by(3) {
@@ -34,13 +34,13 @@ pub trait Number: Copy + fmt::Display + TryInto<u64> {
         digits
     }
 
-    /// `1 slot`, `4,096 slots`
+    /// Formats the number with a singular or plural noun: `1 slot`, `4,096 slots`.
     fn counted(self, noun: &str) -> String {
         let number = self.grouped();
         format!("{number} {noun}{}", if number == "1" { "" } else { "s" })
     }
 
-    /// `9.7 GiB`
+    /// Formats a byte count in binary units: `9.7 GiB`.
     fn iec(self) -> String {
         iec(self.try_into().unwrap_or(u64::MAX))
     }

@@ -50,7 +50,8 @@ async fn next_transition(controller: &Controller, seq: u64) -> Arc<Transition> {
 }
 
 async fn log_transitions(controller: &Controller, started: Instant) {
-    // Replaying the Raft log after a restart must not repeat old lines.
+    // Wait until this member has caught up, so that replaying the Raft log after a restart does not log old transitions
+    // again.
     while controller.ready().is_err() {
         sleep(POLL_INTERVAL).await;
     }

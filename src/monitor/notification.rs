@@ -44,12 +44,12 @@ impl Notification {
                 "cause": cause.map(CauseView::from), "url": url,
             },
         });
-        // A restored group reuses sequence numbers, so the id includes the time.
+        // A group that was restored from a backup reuses sequence numbers, so the id includes the time to stay unique.
         Some(Self { id: format!("msg_{}_{seq}", at.0), body: body.to_string() })
     }
 }
 
-/// A cause can quote key names, which Slack would otherwise interpret as links and mentions.
+/// Escapes Slack markup. A rollout's error can quote key names, which Slack could interpret as links or mentions.
 fn escape_markup(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }

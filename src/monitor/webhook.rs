@@ -43,11 +43,11 @@ impl SigningKey {
 /// The webhook settings.
 #[derive(Clone, PartialEq, Eq)]
 pub struct WebhookConfig {
-    /// The receiver. Chat tools put a secret in the URL, so it is never logged.
+    /// The receiver's URL. It is never logged, because chat services embed a secret in it.
     pub url: Url,
-    /// Each key adds one signature, which allows rotation.
+    /// Signing keys. A message carries one signature per key, so that old and new keys can overlap during a rotation.
     pub keys: Vec<SigningKey>,
-    /// How long after a transition its delivery is retried.
+    /// How long to keep retrying a failed delivery, measured from the time of the transition.
     pub retry_period: Duration,
 }
 
@@ -81,9 +81,10 @@ impl Webhook {
         Ok(Self { config, public_url, client: builder.build()? })
     }
 
-    /// Delivers notifications as the leader of `term`. A group's first webhook skips the transitions before `started`.
+    /// Delivers notifications as the leader of `term`, starting after the replicated cursor, which marks the last
+    /// handled transition. If the group has no cursor yet, transitions before `started` are skipped.
     pub(super) async fn run(&self, controller: &Controller, term: u64, started: Instant) {
-        // The previous leader's last cursor must be applied first.
+        // Apply all committed entries first, so that the cursor includes the previous leader's last update.
         while controller.linearize().await.is_err() {
             sleep(RETRY_DELAY_MIN).await;
         }
@@ -151,7 +152,7 @@ impl Webhook {
 
 async fn commit_cursor(controller: &Controller, term: u64, seq: u64) {
     while let Err(error) = controller.submit_in(term, &Caller::system("webhook"), Op::AdvanceWebhook { seq }).await {
-        debug!(%error, "could not commit the webhook cursor; retrying");
+        debug!(%error, "could not record webhook delivery progress in the Raft log; retrying");
         sleep(RETRY_DELAY_MIN).await;
     }
 }

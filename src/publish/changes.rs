@@ -84,8 +84,8 @@ impl Changes {
 
     /// Returns the slots and shards that may have changed since `version`, or `None` if it is not in the history.
     ///
-    /// Members may skip versions. Using an earlier base for a skipped version would miss changes that were later
-    /// reverted.
+    /// This member may have skipped a version that another member published. A delta from an earlier version is no
+    /// substitute: it would miss a change that the skipped version contains and a later version reverted.
     pub fn since(&self, version: Version) -> Option<(SlotSet, BTreeSet<ShardId>)> {
         let first = self.history.binary_search_by_key(&version, |change| change.base).ok()?;
         let (mut slots, mut shards) = (SlotSet::new(), BTreeSet::new());

@@ -73,7 +73,7 @@ impl Snapshot {
         Self::with_changes(topology, Changes::default())
     }
 
-    /// Renders the next topology, and the delta from this one that pending long polls will request.
+    /// Renders the next topology. Also renders the delta from `self` to it, which pending long polls will request.
     fn render_next(&self, topology: Topology) -> Self {
         let changes = self.changes.with_publication(&self.topology, &topology);
         let next = Self::with_changes(topology, changes);
@@ -160,7 +160,7 @@ type Channels = BTreeMap<ClusterName, watch::Sender<Arc<Snapshot>>>;
 
 struct Inner {
     channels: RwLock<Channels>,
-    /// Signals new channels to requests that wait for an unpublished cluster.
+    /// Notified when a cluster gets its channel. Wakes the requests that wait for a cluster's first publication.
     created: watch::Sender<u64>,
     waiting: AtomicUsize,
 }
@@ -267,7 +267,7 @@ fn swap_if_newer(channel: &watch::Sender<Arc<Snapshot>>, snapshot: &Arc<Snapshot
     });
 }
 
-/// Counts a waiter until it is dropped, which includes cancellation.
+/// Counts one waiting request for as long as the guard lives, so that a cancelled request is also subtracted.
 struct WaiterGuard<'a>(&'a AtomicUsize);
 
 impl<'a> WaiterGuard<'a> {

@@ -149,7 +149,7 @@ async fn concurrent_waiters_miss_no_wakeup() {
     }
 }
 
-/// Knuth's MMIX generator.
+/// A linear congruential random number generator with Knuth's MMIX constants.
 struct Rng(u64);
 
 impl Rng {
@@ -206,7 +206,8 @@ fn mutate(before: &Topology, rng: &mut Rng) -> Topology {
     next
 }
 
-/// A version that this member skipped must get no delta, because it may contain changes that were later reverted.
+/// A client whose version this member never published must get no delta. That version may contain changes that were
+/// later reverted, which this member's history does not record.
 #[test]
 fn deltas_from_published_versions_yield_the_newest() {
     let mut rng = Rng(7);

@@ -36,7 +36,7 @@ use crate::tls::Tls;
 /// Server settings.
 #[derive(Clone, Debug)]
 pub struct ServerConfig {
-    /// Treat requests without a token as the admin `dev`. The caller must bind only to loopback.
+    /// Treat requests without a token as coming from an admin named `dev`. If set, listen only on loopback.
     pub insecure_dev: bool,
     /// The origin at which users open the console, such as `https://slots.example.org`.
     pub public_url: Option<String>,
@@ -54,7 +54,8 @@ impl Default for ServerConfig {
     }
 }
 
-/// Maximum concurrent reads that query data nodes. They share connections with drift monitoring and preflight checks.
+/// Maximum concurrent API reads that query data nodes. The limit is low because these reads share node connections with
+/// drift monitoring and preflight checks.
 const NODE_QUERIES_MAX: usize = 2;
 
 /// State shared by all handlers.

@@ -43,7 +43,8 @@ impl Route {
         match segments.find(|(template, _)| *template == "{cluster}") {
             // No valid name needs percent-encoding, so an encoded name is denied.
             Some((_, name)) => ClusterName::new(name).is_ok_and(|name| scope.allows(&name)),
-            // The name of a new cluster is in the body. The state machine checks it.
+            // Allow `/v1/clusters` here: a new cluster's name is in the body, so the state machine checks it against
+            // the token's scope.
             None => matches!(self.access, Access::Needs(Read | ReadTopology)) || self.path == "/v1/clusters",
         }
     }

@@ -58,7 +58,7 @@ impl RouteService {
         }
     }
 
-    /// Catches up with recently created tokens, then retries authorization.
+    /// Catches up with the leader, in case the token was just created, and then retries authorization.
     async fn admit_after_catch_up(mut self, mut request: Request) -> Result<Response, Infallible> {
         if let Err(error) = self.app.controller.sync_tokens().await {
             return Ok(ApiError::from(error).into_response());

@@ -200,8 +200,8 @@ pub fn plan_summary(config: &super::ServerConfig, cluster: &Cluster, record: &Pl
     }
 }
 
-/// Estimates the remaining milliseconds from the slot rate and from the plan's total duration, and returns the larger
-/// estimate.
+/// Estimates the remaining milliseconds in two ways and returns the larger result: from `rate` in slots per second, and
+/// as the remaining fraction of the plan's estimated duration.
 fn eta_ms(remaining: u32, total: u32, rate: Option<u32>, plan_seconds: Option<u64>) -> Option<u64> {
     let remaining_ms = 1000 * u64::from(remaining);
     let by_slots = rate.map(|rate| remaining_ms / u64::from(rate.max(1)));

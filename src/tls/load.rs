@@ -72,7 +72,7 @@ impl Credentials {
         let TlsConfig { cert_file, key_file, .. } = config;
         let chain = parse_certificates(cert_file, &files.cert)?;
         let expires_at = check_validity(&chain).map_err(|reason| invalid(cert_file, reason))?;
-        // The parser's error can quote the key.
+        // Discard the parser's error, because it can contain part of the private key.
         let key = PrivateKeyDer::from_pem_slice(&files.key)
             .map_err(|_| invalid(key_file, "expected an unencrypted private key in PEM format"))?;
         let key = CertifiedKey::from_der(chain.clone(), key, &default_provider()).map_err(|error| match error {
@@ -91,7 +91,8 @@ impl Credentials {
             ca_expires_at = Some(add_authorities(&mut roots, ca_file, &files.peer_ca)?);
             let builder = WebPkiClientVerifier::builder(Arc::new(roots.clone()));
             verifier = builder.build().map_err(|error| invalid(ca_file, error))?;
-            // A certificate that the other members reject would cut this member off from its group.
+            // Verify this member's certificate as its peers will. If they rejected it, the member would be cut off from
+            // its group.
             check_peer_certificate(&chain[0], &config.allowed_names).map_err(|reason| invalid(cert_file, reason))?;
             verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()).map_err(|error| {
                 invalid(cert_file, format!("verification against the CAs in {} failed: {error}", ca_file.display()))
@@ -102,7 +103,8 @@ impl Credentials {
         let mut server = ServerConfig::builder().with_client_cert_verifier(verifier).with_cert_resolver(key.clone());
         let mut client = ClientConfig::builder().with_root_certificates(roots).with_client_cert_resolver(key);
         if config.peer_ca_file.is_some() {
-            // A resumed session skips verification, so it would outlive the peer's certificate.
+            // Disable session resumption. It skips certificate verification, so a peer could reconnect after its
+            // certificate has expired.
             server.session_storage = Arc::new(NoServerSessionStorage {});
             server.send_tls13_tickets = 0;
             client.resumption = Resumption::disabled();
@@ -111,7 +113,8 @@ impl Credentials {
         Ok(Self { files, server: Arc::new(server), client: Arc::new(client), leaf, expires_at, ca_expires_at, reloads })
     }
 
-    /// Checks that peers that connect to `address` (`HOST:PORT`) accept the certificate's names.
+    /// Checks that the certificate is valid for the host in `address` (`HOST:PORT`), which peers use to reach this
+    /// member.
     pub fn check_address(&self, cert_file: &Path, address: &str) -> Result<(), TlsError> {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
         let leaf = ParsedCertificate::try_from(&self.leaf).map_err(|error| invalid(cert_file, error))?;
@@ -136,7 +139,8 @@ fn add_authorities(roots: &mut RootCertStore, path: &Path, pem: &[u8]) -> Result
     expiry_times.into_iter().min().ok_or_else(|| invalid(path, "every CA certificate has expired; replace the CA"))
 }
 
-/// Clients accept a certificate that has no extended key usage, or one that lists `serverAuth`.
+/// Checks that clients will accept this as a server certificate: its extended key usage must be absent or list
+/// `serverAuth`.
 fn check_server_usage(der: &CertificateDer<'_>) -> Result<(), String> {
     let (_, certificate) = parse_x509_certificate(der).map_err(|error| format!("invalid certificate: {error}"))?;
     let usage = certificate.extended_key_usage().map_err(|error| format!("invalid certificate: {error}"))?;
@@ -146,7 +150,7 @@ fn check_server_usage(der: &CertificateDer<'_>) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns at least one certificate.
+/// Parses the certificates in a PEM file. Fails if there are none.
 fn parse_certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     parsed.ok().filter(|chain| !chain.is_empty()).ok_or_else(|| invalid(path, "expected certificates in PEM format"))
@@ -169,7 +173,8 @@ fn check_validity(chain: &[CertificateDer<'_>]) -> Result<i64, String> {
     })
 }
 
-/// Distinguishes a member's certificate from other certificates of the same CA. It does not verify the signature.
+/// Checks that the key usage and names are those of a group member, because the same CA may also issue other
+/// certificates. Does not verify the signature.
 pub(super) fn check_peer_certificate(der: &CertificateDer<'_>, allowed_names: &[ServerName<'_>]) -> Result<(), String> {
     let (_, certificate) = parse_x509_certificate(der).map_err(|error| format!("invalid certificate: {error}"))?;
     let usage = certificate.extended_key_usage().ok().flatten();

@@ -88,7 +88,8 @@ impl Tls {
         loop {
             tokio::time::sleep(RELOAD_INTERVAL).await;
             let (tls, address) = (Arc::clone(&self), peer_address());
-            // Invalid files are tried again, because a certificate can be installed before its validity period.
+            // Retry invalid files even if they are unchanged, because a certificate that is not valid yet can become
+            // valid.
             let Ok(outcome) = tokio::task::spawn_blocking(move || tls.reload(address.as_deref())).await else {
                 continue;
             };

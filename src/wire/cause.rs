@@ -38,7 +38,7 @@ pub struct DataLossView {
 }
 
 impl CauseView {
-    /// Returns the current cause of a rollout.
+    /// Returns why the rollout is waiting or needs attention, or `None` if there is nothing to report.
     #[must_use]
     pub fn of_rollout(rollout: &Rollout) -> Option<Self> {
         rollout.effective_cause().as_ref().map(Self::from)

@@ -37,10 +37,12 @@ pub struct ClusterView {
     /// ID of the plan being rolled out, if any.
     #[schema(value_type = Option<schema::Name>)]
     pub active_plan: Option<PlanId>,
-    /// Changes that belong to the unfinished plan, or else to the next plan.
+    /// Node and shard changes that are not final yet. They belong to the unfinished plan or, if there is none, to the
+    /// next plan that is proposed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pending_changes: Vec<String>,
-    /// Servers of discarded plans that have not left the Redis cluster yet, as `host:port`.
+    /// Servers, as `host:port`, that were added for a plan whose changes were discarded, and that have not left the
+    /// Redis cluster yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<String>)]
     pub leaving_nodes: Vec<Address>,

@@ -106,7 +106,7 @@ pub struct ComparisonRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 16384)]
     pub slots_per_second: Option<u64>,
-    /// Branching factor of a hot key's read tree. Defaults to 4.
+    /// Branching factor of a read tree, which is a tree of caches that share the reads of one hot key. Defaults to 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 2, maximum = 64)]
     pub arity: Option<u32>,
@@ -179,7 +179,7 @@ pub struct ComparisonView {
     pub chi_per_slot: f64,
     /// Reduced χ² of the key counts per shard, or `null` if there is only one shard.
     pub chi_per_shard: Option<f64>,
-    /// Effect of read trees on the hottest keys.
+    /// Effect of spreading the reads of each hot key over a tree of caches.
     pub hot: HotKeysView,
     /// Conclusions. The last entry recommends a family.
     pub hints: Vec<String>,
@@ -205,7 +205,7 @@ pub struct FamilyMetricsView {
     pub keys_moved: u64,
     /// `keys_moved` divided by the minimum, or `null` if the minimum is 0.
     pub moved_to_least: Option<f64>,
-    /// Keys moved between two unchanged nodes. 0 means the family is monotone.
+    /// Number of keys that move between two nodes that the event did not change. 0 for a monotone hash family.
     pub stray_moves: u64,
     /// Key count of the most loaded node, relative to its share.
     pub heaviest: f64,
@@ -215,16 +215,18 @@ pub struct FamilyMetricsView {
     pub variation: f64,
     /// Request count of the most loaded node, relative to its share.
     pub heaviest_requests: f64,
-    /// Maximum number of distinct owners of a key across stale views.
+    /// Maximum number of different nodes that clients with stale node lists choose for the same key.
     pub spread_max: u32,
-    /// Mean number of distinct owners of a key across stale views.
+    /// Mean number of different nodes that clients with stale node lists choose for the same key.
     pub spread_mean: f64,
-    /// Maximum number of keys that stale views map to one node, relative to its share.
+    /// Largest number of keys that clients with stale node lists together map to one node, relative to that node's
+    /// share.
     pub view_load_max: f64,
     /// Number of nodes that receive keys when one node leaves, in the worst case tested. `null` if no node can leave or
     /// the computation would take too long.
     pub receivers: Option<u32>,
-    /// Largest growth factor of a receiver's key count, or `null` if the receivers had no keys.
+    /// Largest factor by which a node's key count grows when another node leaves, or `null` if the receiving nodes had
+    /// no keys.
     pub receiver_growth: Option<f64>,
     /// Replication metrics.
     pub copies: CopiesView,
@@ -260,13 +262,13 @@ pub struct MissesView {
     pub per_step: Vec<u64>,
     /// Peak miss rate.
     pub peak_per_second: u64,
-    /// Total expected misses. Each key is observed for the length of the curve after it moves, so the total can exceed
-    /// the sum of `per_step`.
+    /// Total expected misses. It can exceed the sum of `per_step`: both cover a period of the same length, but this
+    /// total starts each key's period when that key moves.
     pub total: u64,
 }
 
-/// Results of serving hot keys through random read trees. Each load is that of the busiest node, relative to an even
-/// share of the requests.
+/// Results of spreading the reads of each hot key over a random tree of caches (a read tree). Each load is that of the
+/// busiest node, relative to an even share of the requests.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct HotKeysView {
     /// Fraction of all requests that go to the hottest key.

@@ -26,17 +26,19 @@ pub struct HealthPolicyBody {
     /// Consecutive failed probes that make a node unhealthy.
     #[schema(minimum = 1, maximum = 99)]
     pub failures: u8,
-    /// How long an unhealthy node must pass every probe, from `100ms` to `10m`. Doubles with each repeated outage.
+    /// How long an unhealthy node must pass every probe to become healthy again, from `100ms` to `10m`. Doubles with
+    /// each repeated outage.
     #[serde(rename = "recovery", with = "crate::wire::duration")]
     #[schema(value_type = schema::DurationText)]
     pub recovery_ms: u64,
     /// What the leader does when a primary is unhealthy.
     #[schema(value_type = schema::Failover)]
     pub failover: FailoverMode,
-    /// Failover is suspended while more than this share of the nodes, and more than one, is failing or lost.
+    /// Failover is suspended while more than this percentage of the nodes is failing or lost. A single such node never
+    /// suspends it.
     #[schema(minimum = 1, maximum = 99)]
     pub max_ejected_percent: u8,
-    /// Whether the leader deletes all values on an ejected node that has recovered.
+    /// Whether the leader deletes all cached values on a node that recovers after a failover took it out of service.
     pub flush_on_return: bool,
 }
 
@@ -66,7 +68,8 @@ pub struct HealthPolicyPatch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 99)]
     pub failures: Option<u8>,
-    /// How long an unhealthy node must pass every probe, from `100ms` to `10m`. Doubles with each repeated outage.
+    /// How long an unhealthy node must pass every probe to become healthy again, from `100ms` to `10m`. Doubles with
+    /// each repeated outage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "recovery", with = "crate::wire::duration::option")]
     #[schema(value_type = Option<schema::DurationText>)]
@@ -75,11 +78,12 @@ pub struct HealthPolicyPatch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::Failover>)]
     pub failover: Option<FailoverMode>,
-    /// Failover is suspended while more than this share of the nodes, and more than one, is failing or lost.
+    /// Failover is suspended while more than this percentage of the nodes is failing or lost. A single such node never
+    /// suspends it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 99)]
     pub max_ejected_percent: Option<u8>,
-    /// Whether the leader deletes all values on an ejected node that has recovered.
+    /// Whether the leader deletes all cached values on a node that recovers after a failover took it out of service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub flush_on_return: Option<bool>,
 }

@@ -37,7 +37,7 @@ pub struct ImportRequest {
     #[schema(value_type = Option<schema::ZonePatternText>)]
     pub zone_pattern: Option<ZonePattern>,
     /// Replace the existing slot table in one epoch. The cluster ID does not change, so clients keep working. Zones,
-    /// weights and drains are kept; bounds and pins are cleared.
+    /// weights and draining states are kept; `min_slots`, `max_slots` and pinned slots are cleared.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replace: bool,
     /// Reason to record in the audit log.

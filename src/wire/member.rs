@@ -148,8 +148,8 @@ pub struct StatusView {
     pub clusters: u32,
     /// All members of the group.
     pub members: Vec<MemberView>,
-    /// Clusters with drift in two consecutive polls, sorted by name. Empty on followers and until a new leader has
-    /// polled twice.
+    /// Clusters in which the leader found topology drift in two consecutive polls of the nodes, sorted by name. Empty
+    /// on followers, and on a new leader until it has polled twice.
     #[serde(default)]
     pub nodes: Vec<DriftSummary>,
 }
@@ -160,7 +160,8 @@ pub struct DriftSummary {
     /// The cluster.
     #[schema(value_type = schema::Name)]
     pub cluster: ClusterName,
-    /// Number of unavailable nodes (unreachable, loading or rejecting authentication) and other kinds of drift.
+    /// States how many nodes are unavailable (unreachable, loading or rejecting authentication), and lists any other
+    /// kinds of drift.
     pub message: String,
     /// Suggested next step for the operator.
     pub hint: String,

@@ -24,7 +24,7 @@ pub struct NodeView {
     /// Node ID.
     #[schema(value_type = schema::Name)]
     pub id: NodeId,
-    /// Host name or IP address that the controller connects to. So do clients, unless `announced` is present.
+    /// Host name or IP address that the controller connects to. Clients also use it, unless `announced` is present.
     #[schema(value_type = schema::HostText)]
     pub host: Host,
     /// Client port.
@@ -73,7 +73,7 @@ pub struct NodeSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::WeightNumber>)]
     pub weight: Option<Weight>,
-    /// ID of the new shard. Defaults to the node ID, or is generated along with it.
+    /// ID of the new shard. Defaults to `name`. If `name` is also omitted, both IDs are generated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::Name>)]
     pub shard: Option<ShardId>,
@@ -106,7 +106,7 @@ pub struct NodeAdd {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::WeightNumber>)]
     pub weight: Option<Weight>,
-    /// ID of the new shard. Defaults to the node ID, or is generated along with it.
+    /// ID of the new shard. Defaults to `name`. If `name` is also omitted, both IDs are generated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::Name>)]
     pub shard: Option<ShardId>,

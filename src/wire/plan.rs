@@ -81,8 +81,8 @@ pub struct PlanView {
     /// Groups of action IDs that may run concurrently, in execution order.
     #[schema(value_type = Vec<Vec<String>>)]
     pub waves: Vec<Vec<ActionName>>,
-    /// Costs under both objectives, if slot sizes are known. The digest does not cover `costs`, `curve` or `load`;
-    /// `plan check` recomputes them.
+    /// Compares selecting slots for the fewest ranges with selecting them for the fewest bytes, if slot sizes are
+    /// known. The digest does not cover `costs`, `curve` or `load`; `plan check` recomputes them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub costs: Option<CostsView>,
     /// Minimum number of moves at increasing tolerances, starting at 0.
@@ -132,7 +132,7 @@ pub struct PlanView {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<String>)]
     pub authors: Vec<PrincipalName>,
-    /// Changes to nodes and shards that the plan includes, also from the plans that it superseded.
+    /// Changes to nodes and shards that the plan includes, among them those inherited from plans that it superseded.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<String>,
     /// Changes that were undone when the plan ended.

@@ -20,23 +20,24 @@ pub struct PolicyBody {
     #[serde(rename = "ttl", with = "crate::wire::duration")]
     #[schema(value_type = schema::DurationText)]
     pub ttl_ms: u64,
-    /// Plans that move or repair at most this many slots are approved automatically. A promotion counts as zero slots
-    /// with the `redis` driver, and needs a review with the others. `null` disables automatic approval.
+    /// Plans that move or repair at most this many slots are approved automatically. With the `redis` driver, promoting
+    /// a replica counts as zero slots; with other drivers, it always needs a review. `null` disables automatic
+    /// approval.
     pub auto_approve_max_slots: Option<u32>,
     /// Rollout limits.
     pub limits: LimitsView,
     /// Maximum estimated size of the moves that the `redis` driver merges into one atomic transfer. 0 disables merging.
     pub max_transfer_bytes: u64,
-    /// Moves wait while their source or target primary replies more slowly than this, at most `2s`. `null` disables
-    /// the limit.
+    /// Moves wait while their source or target primary takes longer than this to reply. The value can be at most `2s`.
+    /// `null` disables the limit.
     #[serde(rename = "max_node_latency", with = "crate::wire::duration::option")]
     #[schema(value_type = Option<schema::DurationText>)]
     pub max_node_latency_ms: Option<u64>,
-    /// Moves wait while their target uses a larger share of its `maxmemory`, or of its host's memory if that is unset.
-    /// `null` disables the limit.
+    /// Moves wait while their target uses more than this percentage of its `maxmemory`, or of its host's memory if
+    /// `maxmemory` is unset. `null` disables the limit.
     pub max_target_memory_percent: Option<u32>,
-    /// Moves wait while a replica of their source or target is further behind, or disconnected. `null` disables the
-    /// limit.
+    /// Moves wait while a replica of their source or target is disconnected or lags its primary by more than this many
+    /// bytes. `null` disables the limit.
     pub max_replica_lag_bytes: Option<u64>,
     /// Health checks and failover.
     pub health: HealthPolicyBody,
@@ -93,8 +94,9 @@ pub struct PolicyPatch {
     #[serde(rename = "ttl", with = "crate::wire::duration::option")]
     #[schema(value_type = Option<schema::DurationText>)]
     pub ttl_ms: Option<u64>,
-    /// Plans that move or repair at most this many slots are approved automatically. A promotion counts as zero slots
-    /// with the `redis` driver, and needs a review with the others. `null` disables automatic approval.
+    /// Plans that move or repair at most this many slots are approved automatically. With the `redis` driver, promoting
+    /// a replica counts as zero slots; with other drivers, it always needs a review. `null` disables automatic
+    /// approval.
     #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u32>)]
     pub auto_approve_max_slots: Option<Option<u32>>,
@@ -104,19 +106,19 @@ pub struct PolicyPatch {
     /// Maximum estimated size of the moves that the `redis` driver merges into one atomic transfer. 0 disables merging.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_transfer_bytes: Option<u64>,
-    /// Moves wait while their source or target primary replies more slowly than this, at most `2s`. `null` disables
-    /// the limit.
+    /// Moves wait while their source or target primary takes longer than this to reply. The value can be at most `2s`.
+    /// `null` disables the limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "max_node_latency", with = "crate::wire::duration::clearable")]
     #[schema(value_type = Option<schema::DurationText>)]
     pub max_node_latency_ms: Option<Option<u64>>,
-    /// Moves wait while their target uses a larger share of its `maxmemory`, or of its host's memory if that is unset.
-    /// `null` disables the limit.
+    /// Moves wait while their target uses more than this percentage of its `maxmemory`, or of its host's memory if
+    /// `maxmemory` is unset. `null` disables the limit.
     #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u32>, minimum = 1, maximum = 100)]
     pub max_target_memory_percent: Option<Option<u32>>,
-    /// Moves wait while a replica of their source or target is further behind, or disconnected. `null` disables the
-    /// limit.
+    /// Moves wait while a replica of their source or target is disconnected or lags its primary by more than this many
+    /// bytes. `null` disables the limit.
     #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u64>)]
     pub max_replica_lag_bytes: Option<Option<u64>>,

@@ -39,7 +39,8 @@ pub struct PlanRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub goal: Option<GoalView>,
     /// What to minimize when selecting the slots to move: `ranges` (default), `bytes` or `moves`. `bytes` requires
-    /// `statistics`. `moves` affects only the goal `balance_load`, where `ranges` may move up to 10% more data.
+    /// `statistics`. `moves` affects only the goal `balance_load`. With that goal, `ranges` may move up to 10% more
+    /// data than `moves` to keep slots contiguous.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(schema_with = schema::objective, required = false)]
     pub objective: Option<Objective>,

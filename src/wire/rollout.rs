@@ -38,7 +38,7 @@ pub struct RolloutAction {
     pub since: Option<Timestamp>,
     /// Number of attempts started.
     pub attempts: u32,
-    /// Principal that started the latest attempt. Other movers cannot claim the action while it is in flight.
+    /// Principal that started the latest attempt. No other principal can claim the action while it is in flight.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::Name>)]
     pub by: Option<PrincipalName>,
@@ -103,7 +103,7 @@ pub struct RolloutView {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Vec<u64>>)]
     pub eta_seconds: Option<(u64, u64)>,
-    /// Start of the next time window. Present only while the rollout is waiting for it.
+    /// Start of the next maintenance window. Present only while the rollout is waiting for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_window_at: Option<Timestamp>,
     /// Progress counters.
@@ -157,13 +157,13 @@ pub struct ThrottleRequest {
     pub reason: Option<Text>,
 }
 
-/// Reports that a mover completed an action.
+/// Reports a completed action. Sent by the mover, the external program that executes actions for the `manual` driver.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DoneRequest {
-    /// `true` if the mover rolled the action back (`begin` returned `reverting`), `false` if it executed it (`begun`).
-    /// A mismatch is rejected, so a delayed request cannot complete a later rollback. If omitted, the direction is not
-    /// checked.
+    /// `true` if the caller rolled the action back, `false` if it executed the action. The value must match the state
+    /// that the `begin` endpoint returned (`reverting` or `begun`), so that a delayed request cannot complete a later
+    /// rollback. If omitted, this check is skipped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub undone: Option<bool>,
     /// Reason to record in the audit log.
@@ -171,7 +171,7 @@ pub struct DoneRequest {
     pub reason: Option<Text>,
 }
 
-/// Reports that a mover could not complete an action.
+/// Reports a failed action. Sent by the mover, the external program that executes actions for the `manual` driver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct FailedRequest {

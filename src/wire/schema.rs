@@ -146,7 +146,7 @@ pub struct WeightNumber(#[expect(dead_code, reason = "only used to generate the 
 pub enum Driver {
     /// Changes ownership without moving data. Intended for caches.
     Flip,
-    /// An external mover claims and completes actions through the HTTP API.
+    /// An external program (the mover) claims actions through the HTTP API, executes them and reports the results.
     Manual,
     /// Migrates slots between Redis or Valkey servers.
     Redis,

@@ -94,7 +94,7 @@ fn rows<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<SlotStatistics
             let mut rows: Vec<SlotStatistics> = Vec::new();
             let mut listed = SlotSet::new();
             while let Some(row) = list.next_element::<SlotStatistics>()? {
-                // Include the index because serde may report the line after the row.
+                // Include the array index in the error, because serde's line number may point past the invalid entry.
                 let parse_error =
                     |reason: &str| Err(A::Error::custom(format!("slots[{}]: slot {} {reason}", rows.len(), row.slot)));
                 if !listed.insert(row.slot) {

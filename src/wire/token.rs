@@ -38,8 +38,8 @@ pub struct TokenCreate {
     /// Role to grant. `system` and `joiner` are not allowed.
     #[schema(schema_with = schema::role)]
     pub role: Role,
-    /// Limits the token to 1 to 256 clusters, which need not exist yet. A limited token cannot manage tokens, members
-    /// or snapshots. If omitted, the token may access all clusters.
+    /// Names of the clusters that the token may access (1 to 256). They need not exist yet. Such a token cannot manage
+    /// tokens, members or snapshots. If omitted, the token may access all clusters.
     #[serde(default, skip_serializing_if = "ClusterScope::is_all")]
     #[schema(value_type = Option<Vec<schema::Name>>)]
     pub clusters: ClusterScope,

@@ -28,7 +28,8 @@ pub const HASH_TAG: &str = "{}";
 pub struct TopologyBody {
     /// Always `full`.
     pub kind: TopologyKind,
-    /// Cluster ID. Clients must reject a different ID, which means another or a recreated cluster.
+    /// Cluster ID. Clients must reject a topology whose ID differs from the cached one, because it describes another
+    /// cluster or a recreated one.
     pub cluster_id: String,
     /// Increases when the cluster is restored from a backup. Clients must then replace their entire topology.
     pub generation: u64,
@@ -54,7 +55,7 @@ pub struct TopologyBody {
     pub unassigned: Vec<[u16; 2]>,
     /// Slot ranges being migrated.
     pub moving: Vec<MovingBody>,
-    /// Reserved for hot keys and their read trees. Currently always empty.
+    /// Reserved for routing the reads of hot keys to several nodes. Currently always empty.
     #[serde(default)]
     #[schema(value_type = Vec<Object>)]
     pub hot: Vec<serde_json::Value>,

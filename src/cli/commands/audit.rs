@@ -41,7 +41,8 @@ pub struct ListArgs {
 }
 
 impl ListArgs {
-    /// JSON output includes system records so that scripts can verify the hash chain.
+    /// Returns whether to print `record`. JSON output includes system records so that scripts can verify the hash
+    /// chain.
     fn matches(&self, record: &AuditView, is_human_readable: bool) -> bool {
         match &self.action {
             Some(action) => *action == record.action,

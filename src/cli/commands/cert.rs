@@ -1,4 +1,4 @@
-//! `cert generate`: creates a CA and certificates for a trial group.
+//! `cert generate`: creates a CA and certificates for trying out TLS with a group of controllers.
 
 use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;

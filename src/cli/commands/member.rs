@@ -222,12 +222,13 @@ fn join_instructions(added: &MemberAdded, args: &AddArgs, endpoint: &str) -> Str
     )
 }
 
-/// Opens a file with mode 0600, or a pipe. Does not truncate, because the request for a new token may still fail.
+/// Opens the destination of the join token: a regular file, which is given mode 0600, or a pipe. The file is not
+/// truncated yet, so that its contents survive if the request for a new token fails.
 fn open_secret(path: &Path) -> std::io::Result<std::fs::File> {
     use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
     let file = std::fs::OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path)?;
     if file.metadata()?.is_file() {
-        // `mode` applies only to newly created files.
+        // `OpenOptions::mode` applies only to a newly created file, so restrict an existing file explicitly.
         file.set_permissions(std::fs::Permissions::from_mode(0o600))?;
     }
     Ok(file)

@@ -74,7 +74,7 @@ pub fn run(command: &SlotCommand, settings: &Settings) -> Result<(), CliError> {
     }
 }
 
-/// Prints only the slot for a single key argument, and otherwise one line with slot and key each.
+/// Prints one line per key, with the slot and the key. For a single key argument, prints only the slot.
 fn hash_keys(args: &KeyArgs, output: Output) -> Result<(), CliError> {
     let from_stdin = args.keys.len() == 1 && args.keys[0] == "-";
     let keys: Vec<Vec<u8>> = if from_stdin {

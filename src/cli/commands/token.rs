@@ -54,7 +54,7 @@ pub fn run(command: TokenCommand, settings: &Settings) -> Result<(), CliError> {
     let output = settings.output;
     match command {
         TokenCommand::Create(args) => {
-            // Ignoring the flag would grant more access than the user expects.
+            // The user probably meant `--clusters`. Ignoring `--cluster` would create a token for all clusters.
             if let (Some(name), None) = (&settings.cluster_flag, &args.clusters) {
                 return Err(CliError::invalid(format!("--cluster does not limit a token; use --clusters {name}")));
             }

@@ -42,7 +42,8 @@ pub struct WatchArgs {
 }
 
 impl WatchArgs {
-    /// Returns whether an earlier run wrote a newer version, which happens if the responding member lags.
+    /// Returns whether the output file already holds a newer version than `topology`. This can happen if the command is
+    /// restarted and connects to a lagging member.
     fn has_newer_file(&self, topology: &Topology) -> bool {
         let saved = self.output_file.as_deref().and_then(|path| read_topology_file(path).ok());
         saved.is_some_and(|saved| saved.cluster_id == topology.cluster_id && saved.version > topology.version)
@@ -63,7 +64,7 @@ impl WatchArgs {
             .env("SLOTKEEPER_TOPOLOGY_FILE", path)
             .env("SLOTKEEPER_TOPOLOGY_VERSION", topology.version.to_string())
             .stdin(Stdio::null())
-            // Stdout may be a JSON stream.
+            // Send the command's output to stderr, so that it cannot corrupt the JSON on this process's stdout.
             .stdout(std::io::stderr())
             .status()
             .await;
@@ -102,7 +103,8 @@ fn watch(api: &Api, args: &WatchArgs, settings: &Settings) -> Result<(), CliErro
         cache.ready(settings.timeout).await.map_err(cache_error)?;
         let mut is_healthy = true;
         loop {
-            // Mark before reading, so that a version that arrives in between still wakes the loop below.
+            // Mark the current version as seen before reading the routes, so that a version that arrives in between
+            // still wakes the loop below.
             versions.mark_unchanged();
             let routes = cache.routes().ok_or_else(|| CliError::error("the topology cache is empty"))?;
             let topology = routes.topology();

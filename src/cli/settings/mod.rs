@@ -195,7 +195,8 @@ impl Settings {
         };
         let output = Output { format, color: color.on_stdout(), quiet: args.quiet };
         let cluster = args.cluster.clone().or(file.cluster.clone()).unwrap_or_else(|| DEFAULT_CLUSTER.to_owned());
-        // A suggested command does not inherit `--client-config`.
+        // The follow-up commands that the CLI suggests omit `--client-config`. They can rely on this file's settings
+        // only if the file would also be loaded without that flag.
         let explicit = args.client_config.as_ref().map(|path| path.as_os_str().to_owned());
         let is_read = explicit.is_none() || explicit == std::env::var_os("SLOTKEEPER_CLIENT_CONFIG");
         let from_env = std::env::var("SLOTKEEPER_CLUSTER").ok();

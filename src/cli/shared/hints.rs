@@ -19,7 +19,8 @@ static COMMANDS: LazyLock<BTreeSet<(String, String)>> = LazyLock::new(|| {
     pairs.map(|(group, verb)| (group.to_owned(), verb.to_owned())).collect()
 });
 
-/// Joins the operator's reason and the cause of a rollout into one escaped line, if either is set.
+/// Joins a rollout's `reason` (given by the operator) and its `cause` (what blocks or delays it) into one escaped line.
+/// Returns `None` if neither is set.
 #[must_use]
 pub fn reason_and_cause(reason: Option<&str>, cause: Option<&CauseView>) -> Option<String> {
     let parts: Vec<String> = reason.map(str::to_owned).into_iter().chain(cause.map(ToString::to_string)).collect();
@@ -34,7 +35,8 @@ pub fn line(hint: Option<&str>, settings: &Settings) -> String {
     })
 }
 
-/// Text interleaved with hints. Operators paste hints, so only the other text is abbreviated or wrapped.
+/// Text interleaved with hints. Hints contain commands that operators paste into a shell, so they are never abbreviated
+/// or wrapped.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Report(Vec<Part>);
 

@@ -64,7 +64,7 @@ pub fn ensure_private(path: &Path) -> Result<(), CliError> {
             let name = path.display();
             Err(CliError::invalid(format!("{name}: secret file is world-readable; run chmod 600 on it")))
         }
-        // The subsequent read reports a missing file.
+        // Ignore errors here. If the file is missing, the caller reports that when it reads the file.
         _ => Ok(()),
     }
 }

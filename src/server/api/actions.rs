@@ -1,4 +1,5 @@
-//! Handlers that list actions, and that let an external mover claim and complete them.
+//! Handlers that list, claim and complete actions. With the `manual` driver, an external program (the *mover*) claims
+//! each action, migrates the data and reports the result.
 
 use axum::Json;
 use axum::extract::State;
@@ -38,12 +39,14 @@ fn action_id<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ActionId, D::
 }
 
 impl App {
-    /// Commits a mover's report and returns the rollout with only that action.
+    /// Commits `op`, in which an external mover claims an action or reports its result. Returns the rollout, with only
+    /// that action in its action list.
     async fn acknowledge(&self, caller: &Caller, path: ActionPath, op: Op) -> Result<Json<RolloutResponse>, ApiError> {
         let driver = self.controller.cluster(&path.cluster)?.driver;
         if !driver.capabilities().external_movers {
             let reason = format!(
-                "cluster {} uses the {} driver; movers require the manual driver",
+                "cannot claim or report an action: cluster {} uses the {} driver, which executes actions itself; \
+                 these requests require the manual driver",
                 path.cluster,
                 driver.as_str()
             );
@@ -103,7 +106,8 @@ pub async fn list_actions(
 
 /// Claim an action.
 ///
-/// The mover then executes the action or, during a rollback, reverts it.
+/// For clusters with the `manual` driver. The caller (the *mover*) then executes the action itself or, during a
+/// rollback, reverts it.
 ///
 /// The claim is idempotent for the same principal and rejected for all others, so each mover process needs a token with
 /// a unique name. An admin can release an abandoned action with the `failed` endpoint.
@@ -122,7 +126,8 @@ pub async fn begin_action(
 
 /// Complete an action.
 ///
-/// Set `undone` so that a delayed request cannot be mistaken for the completion of a later rollback.
+/// Set `undone` to `false` after executing the action, or to `true` after reverting it. A delayed request then cannot
+/// be mistaken for the completion of a later rollback.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/actions/{action}/done", tag = "rollouts",
     params(ActionPath, ConditionalHeaders), request_body = Option<DoneRequest>,
     responses((status = 200, description = "The rollout and the completed action.", body = RolloutResponse)))]

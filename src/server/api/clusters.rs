@@ -89,8 +89,8 @@ pub async fn configure_cluster(
 ) -> Result<Response, ApiError> {
     let Body(patch) = &input.body;
     let (required_revision, caller) = (input.if_match, input.caller(patch.reason.as_ref()));
-    // The patch is merged into the local state, so the command always checks the revision. Without `If-Match`, a
-    // concurrent change causes another merge instead of an error.
+    // This is a read-modify-write of the policy, so the command always requires an unchanged revision. If the client
+    // sent no `If-Match`, a concurrent change makes the loop try again instead of returning an error.
     let receipt = loop {
         app.controller.linearize().await?;
         let current = app.controller.cluster(&name)?;

@@ -43,7 +43,7 @@ pub async fn compare_families(
     });
     let comparison = task.await.map_err(|_| ApiError::internal("the comparison task failed"))??;
     let view = ComparisonView::from(&comparison);
-    // The console draws its charts from the exact values.
+    // Attach the original `Comparison` to the response, because the web console draws its charts from it.
     Ok((Extension(Arc::new(comparison)), Json(view)))
 }
 

@@ -194,7 +194,8 @@ fn frame(name: &str, data: &Value) -> Frame {
     vec![format!("event: {name}\ndata: {data}\n\n").into()]
 }
 
-/// Streams `frames` with heartbeats until the first error, an interrupt or the timeout.
+/// Streams `frames` with heartbeats. The stream ends at the first error, at the timeout, at shutdown, or when the token
+/// becomes invalid or this member becomes too stale.
 fn respond(
     app: Shared,
     context: Context,
@@ -213,7 +214,8 @@ fn respond(
         let next = tokio::select! {
             biased;
             interrupt = app.wait_for_interrupt(&context, max_stale) => Err(interrupt.err()?),
-            // The notification of a revocation can arrive after a later event.
+            // Check the token before sending each event. Otherwise, an event that follows the token's revocation could
+            // be sent before this task is notified of the revocation.
             frame = frames.next() => auth::recheck_token(&app, Some(&context)).and(frame?),
             Some(()) = OptionFuture::from(deadline.map(sleep_until)) => return None,
             () = sleep(HEARTBEAT_INTERVAL) => Ok(vec![HEARTBEAT.into()]),
@@ -226,7 +228,7 @@ fn respond(
             }
         })
     });
-    // Some proxies and clients hold back the response headers until the body starts.
+    // Start with a heartbeat, because some proxies and clients hold back the response headers until the body starts.
     let body = stream::iter([Bytes::from(HEARTBEAT)]).chain(body.flat_map(stream::iter));
     let headers = [("content-type", EVENT_STREAM), ("cache-control", "no-store"), ("x-accel-buffering", "no")];
     Ok((headers, Body::from_stream(body.map(Ok::<_, Infallible>))).into_response())

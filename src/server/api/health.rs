@@ -116,7 +116,10 @@ pub async fn readyz(State(app): State<Shared>, Query(query): Query<ReadyQuery>) 
         HealthCheck {
             name: "applied",
             ok: true,
-            detail: format!("{} of {} committed, term {}", status.applied, status.committed, status.term),
+            detail: format!(
+                "applied {} of {} committed entries, term {}",
+                status.applied, status.committed, status.term
+            ),
         },
     ];
     if checks.iter().all(|check| check.ok) {

@@ -103,7 +103,8 @@ pub fn routes() -> OpenApiRouter<Shared> {
         .routes(routes!(slots::key_slot))
 }
 
-/// Serves an authorized plain topology read, the most common request, without calling its handler.
+/// Serves the most common request, a topology `GET` without a query, without calling its handler. The request must
+/// already be authorized. Returns `None` if the handler is needed.
 pub fn fast_path(app: &App, route: &Route, request: &Request) -> Option<Response> {
     if route.path == topology::PATH { app.topology_fast_path(request) } else { None }
 }
@@ -168,7 +169,8 @@ pub struct WriteHeaders {
 #[into_params(parameter_in = Header)]
 #[expect(dead_code, reason = "only used for OpenAPI; the extractor parses the headers")]
 pub struct ConditionalHeaders {
-    /// Applies the request only if the last cluster, node, shard or plan in the path has this `ETag`. `*` matches any.
+    /// Applies the request only if the resource has this `ETag`. The resource is the cluster, node, shard or plan that
+    /// the URL path names last. `*` matches any `ETag`.
     #[param(rename = "If-Match", pattern = "^([*]|\"r(0|[1-9][0-9]{0,18})\")$", example = "\"r1\"")]
     if_match: Option<String>,
     /// Makes retries safe. A repeated request with the same key returns the result without being applied again.
@@ -192,7 +194,7 @@ fn missing_resource(receipt: Option<&Receipt>, resource: &str, id: &dyn Display)
     Rejection::not_found(resource, id).into()
 }
 
-/// Returns the ID of a node. An unknown ID is passed on, because the same request may add that node.
+/// Resolves a node ID or address to an ID. An unknown ID is not an error, because the same request may add that node.
 fn node_id(cluster: &Cluster, node: &NodeRef) -> Result<NodeId, Rejection> {
     match node {
         NodeRef::Id(id) => Ok(id.clone()),

@@ -138,8 +138,8 @@ pub async fn show_node(
 
 /// Change a node's address or zone.
 ///
-/// If the node's shard serves slots, a new address requires the admin role, unless the driver verifies that it is the
-/// same server.
+/// Changing the address of a node whose shard serves slots requires the admin role, unless the driver can verify that
+/// the new address leads to the same server.
 #[utoipa::path(patch, path = "/v1/clusters/{cluster}/nodes/{node}", tag = "nodes",
     params(NodePath, ConditionalHeaders), request_body = NodePatch,
     responses(
@@ -185,7 +185,8 @@ pub async fn remove_node(
     let (changed, mut notes) = removed.map_err(|error| app.cluster_error(&cluster, error))?;
     let after = &changed.cluster;
     if let Some(open) = after.open_plan().filter(|open| open.changes_node(&node) && !after.nodes.contains_key(&node)) {
-        // This is a second commit, because the server has left and a planning error must not undo its removal.
+        // Update the open plan in a separate commit. The node has already left the cluster, so a planning error must
+        // not undo its removal.
         let (old, caller) = (&open.plan.id, Caller { idempotency: None, ..caller });
         let result = if after.undo.is_empty() {
             let op = Op::Withdraw { cluster: cluster.clone(), plan: old.clone() };
@@ -195,7 +196,7 @@ pub async fn remove_node(
             app.controller.change(&caller, &cluster, Vec::new(), propose, false).await.map(|new| new.plan)
         };
         notes.push(match result {
-            Ok(Some(new)) => format!("plan {} supersedes {old} and has its other changes", new.plan.id),
+            Ok(Some(new)) => format!("plan {} supersedes {old} and includes its remaining changes", new.plan.id),
             Ok(None) => format!("plan {old} is no longer needed"),
             Err(error) => format!("could not update plan {old}: {error}; run `plan refresh` or `plan withdraw`"),
         });

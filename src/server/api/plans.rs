@@ -145,7 +145,7 @@ fn plan_response(app: &App, changed: &ChangeResult, dry_run: bool) -> PlanRespon
     let version = changed.version;
     let mut document = changed.plan.as_ref().filter(|_| dry_run).map(|record| views::plan(cluster, record));
     if let Some(plan) = &mut document {
-        // A dry run uses a modified copy of the cluster, whose epoch was never committed.
+        // Report the real epoch. A dry run plans on a modified copy of the cluster, whose epoch was never committed.
         plan.freshness.epoch = version.epoch.0;
     }
     PlanResponse {

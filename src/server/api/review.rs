@@ -116,7 +116,8 @@ pub async fn refresh_plan(
 
 /// Returns the proposal that replaces `plan` and keeps its options.
 pub fn refresh_proposal(cluster: &Cluster, plan: &Plan) -> Propose {
-    // Statistics are not stored. If the plan needs them, planning fails and the operator must propose it again.
+    // The original plan's per-slot statistics were not stored. If planning fails without them, the operator must
+    // propose a new plan and supply them again.
     let objective = plan.body.figures.objective();
     let choice = Choice { objective, statistics: None };
     Propose {

@@ -146,7 +146,7 @@ pub async fn show_rollout(
 ) -> Result<Json<RolloutView>, ApiError> {
     if let Some(wait) = query.wait {
         let _permit = app.admit_waiter()?;
-        // A member without a leader would otherwise report an outdated state as unchanged.
+        // End the wait if this member becomes stale. Without a leader, it would report an outdated state as unchanged.
         let max_stale = (query.consistency != Consistency::Local).then_some(STALE_MAX);
         tokio::select! {
             changed = app.wait_for_state_change(&path, query.known_state) => changed?,
@@ -190,7 +190,8 @@ pub async fn pause_rollout(
 
 /// Resume a rollout.
 ///
-/// Failed actions are retried. After a restore, an interrupted abort or rollback continues.
+/// Failed actions are retried. If the controller was restored from a backup during an abort or rollback, that abort or
+/// rollback continues.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/resume", tag = "rollouts",
     params(PlanPath, ConditionalHeaders), request_body = Option<SteerRequest>,
     responses((status = 200, description = "Resumed.", body = RolloutResponse)))]

@@ -14,7 +14,8 @@ use crate::server::middleware::auth;
 
 /// Maximum duration of a long poll. Many proxies close a connection after 60 s without data.
 pub const WAIT_MAX: Duration = Duration::from_secs(55);
-/// The staleness at which a member stops serving rollout long polls and, by default, `/v1/events`.
+/// A member that has not been up to date with the leader for this long stops serving rollout long polls and, by
+/// default, `/v1/events`.
 pub const STALE_MAX: Duration = Duration::from_secs(10);
 /// Minimum interval between staleness checks.
 const STALENESS_CHECK_INTERVAL: Duration = Duration::from_millis(100);

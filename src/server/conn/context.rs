@@ -1,4 +1,5 @@
-//! Per-request and per-connection state. It is stored as one request extension to avoid extra map entries.
+//! Per-request and per-connection state. All of it is stored in a single request extension, so that each request needs
+//! only one insertion into the extension map.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -17,7 +17,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::server::error::ApiError;
 use crate::server::request_id::{self, REQUEST_ID};
 
-/// Lines are truncated to this size. Valid length headers are much shorter.
+/// The parser keeps only this many bytes of each line. Valid `Content-Length` and `Transfer-Encoding` headers are much
+/// shorter.
 const LINE_MAX_BYTES: usize = 256;
 
 /// A shared handle to a connection's framing parser.

@@ -14,7 +14,7 @@ use crate::server::error::ApiError;
 use crate::tls::Tls;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Minimum interval between warnings, because any client can cause them.
+/// Minimum interval between warnings about failed handshakes. Without it, any client could flood the log.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// The first byte of a TLS connection (RFC 8446, section 5.1).
 const HANDSHAKE_RECORD: u8 = 22;
@@ -51,13 +51,14 @@ impl Handshaker {
     async fn handshake(&self, mut stream: TcpStream) -> io::Result<Option<TlsStream<TcpStream>>> {
         let mut first = [0];
         if stream.peek(&mut first).await.unwrap_or(0) == 0 {
-            // TCP health checks disconnect without sending data.
+            // This is not a failed handshake: TCP health checks disconnect without sending data.
             return Ok(None);
         }
         if first[0] == HANDSHAKE_RECORD {
             return self.tls.accept(stream).await.map(Some);
         }
-        // Closing a socket with unread data resets it, which can discard the response.
+        // Read the plaintext request first. Closing a socket with unread data resets the connection, and the client
+        // could then miss the error response.
         let _length = stream.read(&mut vec![0; 16 << 10]).await?;
         let error = ApiError::malformed("this port requires TLS; use an https:// URL");
         stream.write_all(&framing::with_problem(b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\n", error)).await?;

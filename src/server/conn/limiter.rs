@@ -10,7 +10,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 
-/// Minimum time that a connection has to authenticate. Without it, the clients of a burst would evict each other.
+/// A new connection cannot be evicted for this long, which gives it time to authenticate. Otherwise, clients that
+/// connect at the same time would evict each other.
 const GRACE_PERIOD: Duration = Duration::from_millis(100);
 
 /// A connection that may have to be evicted.
@@ -52,7 +53,7 @@ impl ConnectionLimiter {
                 if is_open && oldest.is_evictable() {
                     tracing::debug!("connection limit reached; closing the oldest unauthenticated connection");
                     oldest.task.abort();
-                    // The task holds the permit and the file descriptor until it ends.
+                    // Wait for the evicted task to end. Only then are its permit and file descriptor released.
                     _ = (&mut oldest.task).await;
                 }
             }
@@ -68,7 +69,8 @@ impl ConnectionLimiter {
         authenticated: Arc<AtomicBool>,
         connection: impl Future<Output = ()> + Send + 'static,
     ) {
-        // A queued handle keeps its task allocated. The box is freed when the connection ends.
+        // Box the future so that its memory is freed when the connection ends. The task's own allocation lives for as
+        // long as its handle stays in `candidates`.
         let connection = Box::pin(connection);
         let task = tokio::spawn(async move {
             connection.await;

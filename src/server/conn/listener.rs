@@ -32,8 +32,8 @@ use crate::tls::Tls;
 /// Limits and timeouts of a listener.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Maximum concurrent connections. A further connection replaces the oldest unauthenticated one. If there is none,
-    /// the new connection is closed, on a plaintext port with a 503.
+    /// Maximum concurrent connections. At the limit, a new connection replaces the oldest unauthenticated one. If all
+    /// are authenticated, the new connection is closed; a plaintext port sends a 503 first.
     pub connections_max: usize,
     /// An unauthenticated connection is closed once this many newer connections have arrived.
     pub unauthenticated_max: usize,
@@ -96,8 +96,8 @@ pub async fn serve_with_tls(
                     limiter.spawn(permit, Arc::clone(&task.authenticated), task.run(stream, handshaker.clone()));
                 }
                 None if handshaker.is_none() => drop(tokio::spawn(reject_connection(stream))),
-                // A handshake would hold a file descriptor beyond the limit.
-                None => tracing::debug!(%remote, "closed a TLS connection over the limit"),
+                // Close without a 503. Sending one needs a TLS handshake, which would keep the excess connection open.
+                None => tracing::debug!(%remote, "connection limit reached; closed a new TLS connection"),
             },
             Err(error) => {
                 // The usual cause is file descriptor exhaustion, so wait for connections to close.
@@ -147,7 +147,8 @@ impl ConnectionTask {
         // TLS state is large. Boxing it keeps the tasks of plaintext connections small.
         let Some(stream) = Box::pin(handshaker.accept(stream, self.remote)).await.map(Box::new) else { return };
         self.authenticated.store(tls.is_mutual(), Ordering::Relaxed);
-        // Peer connections are never idle. They must reconnect after a reload, or removing a CA would have no effect.
+        // Close a peer connection after the TLS files are reloaded, so that the peer is verified again. Peer
+        // connections never reach the idle timeout, so removing a CA would otherwise not affect them.
         self.serve_http(stream, move || tls.is_mutual() && tls.reloads() != reloads).await;
     }
 

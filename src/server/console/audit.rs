@@ -7,7 +7,7 @@ use crate::wire::{self, AuditView};
 
 const RECORDS_SHOWN: usize = 50;
 const BATCH: u64 = 1000;
-/// Bounds the work of one request if few records match.
+/// Maximum number of batches to read for one page. This bounds the work if few records match the filter.
 const BATCHES_MAX: usize = 10;
 
 pub async fn show(request: &PageRequest<'_>) -> Result<Reply> {
@@ -33,7 +33,8 @@ pub async fn show(request: &PageRequest<'_>) -> Result<Reply> {
 
 fn matches(form: &Form, record: &AuditView) -> bool {
     let passes = |filter, value| form.text(filter).is_none_or(|wanted| Some(wanted) == value);
-    // The subject of a node change is the node, and only its events name the plan.
+    // The plan filter also searches `events`. In the record of a node change, `subject` is the node, and the plan ID
+    // appears only in `events`.
     let in_events = || record.events.to_string().contains(&format!("{:?}", form.get("plan").trim()));
     passes("cluster", record.cluster.as_ref().map(ClusterName::as_str))
         && passes("actor", Some(record.by.name.as_str()))

@@ -29,6 +29,7 @@ async fn compare(request: &PageRequest<'_>) -> Result<(ComparisonView, String)> 
     let response = request.rest.send(Method::POST, "/v1/comparisons", Some(body)).await?;
     let comparison = response.extensions().get::<Arc<Comparison>>();
     let comparison: &Comparison = comparison.ok_or_else(|| ApiError::internal("the response has no comparison"))?;
-    // The Content Security Policy forbids inline styles, so the stylesheet includes them instead.
+    // Remove the chart's inline styles, which the Content Security Policy forbids. The console's stylesheet has the
+    // same rules.
     Ok((comparison.into(), chart(comparison).replace(&format!("<style>{CHART_STYLE}</style>"), "")))
 }

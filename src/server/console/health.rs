@@ -11,11 +11,11 @@ use crate::domain::ClusterId;
 use crate::html::Health;
 use crate::wire::{ClusterView, DriftView};
 
-/// A result of this age starts a new check, and is shown until that check ends.
+/// A request starts a new check if the cached result is older than this. The old result is shown in the meantime.
 const REFRESH_AGE: Duration = Duration::from_secs(5);
-/// A result of this age is no longer shown.
+/// A cached result that is older than this is no longer shown.
 const MAX_AGE: Duration = Duration::from_secs(30);
-/// How long a page waits if there is no result.
+/// How long a page request waits for the running check if there is no cached result to show.
 const WAIT: Duration = Duration::from_secs(1);
 
 /// The latest result and its time. The channel is open while a check is running.
@@ -24,12 +24,13 @@ type Entry = watch::Receiver<Option<(Instant, Health)>>;
 #[derive(Default)]
 pub struct HealthCache {
     entries: Mutex<HashMap<ClusterId, Entry>>,
-    /// Runs one check at a time, so that API clients can still query nodes.
+    /// Limits the console to one check at a time, so that it leaves a node query permit free for API clients.
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl HealthCache {
-    /// The caller must have read `cluster` through `rest`, which proves that the user may see its drift.
+    /// Returns the cluster's node health. All users share the cache, so the caller must have read `cluster` through
+    /// `rest`, which proves that this user may see it.
     pub async fn get(&self, rest: &Rest, cluster: &ClusterView) -> Health {
         if let Some(health) = &cluster.health {
             return Health::Probed(health.clone());

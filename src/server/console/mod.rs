@@ -45,7 +45,7 @@ const HEADERS: [(&str, &str); 4] = [
          form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
     ),
     ("cache-control", "no-store"),
-    // With `no-referrer`, browsers would send `Origin: null` with forms.
+    // Do not use `no-referrer`: browsers would then submit forms with `Origin: null`, which fails the origin check.
     ("referrer-policy", "same-origin"),
     ("x-content-type-options", "nosniff"),
 ];
@@ -84,7 +84,8 @@ impl PageRequest<'_> {
         result.map_err(|problem| self.form.error = Some(problem)).ok()
     }
 
-    /// Maps the field of an API error, such as `add[0].zone`, to its most specific part that the user filled in.
+    /// Attaches an API error to a form field. For an API field such as `add[0].zone`, it chooses the last component
+    /// (`zone`, then `add`) that names a non-empty form field.
     fn locate_error(&self, mut problem: Box<Problem>) -> Box<Problem> {
         let path = problem.field.as_deref().unwrap_or_default();
         if let Some(field) = path.rsplit(['.', '[']).find(|part| self.form.text(part).is_some()) {
@@ -130,7 +131,7 @@ async fn handle(State(console): State<Arc<Console>>, request: Request) -> Respon
     let checked = validate::check_request(&console.app, &request);
     let (parts, body) = request.into_parts();
     let mut response = match checked {
-        // The framing may be ambiguous, so the connection must not be reused.
+        // The rejected request's body length may be ambiguous, so the connection must not be reused.
         Err(error) => {
             ([("connection", "close")], console.error_page(&parts, None, &error.into_pending().0)).into_response()
         }
@@ -151,7 +152,8 @@ impl Console {
             session::check_origin(&parts.headers, self.app.config.public_url.as_deref())?;
             form.values = decode(&bytes)?;
         }
-        // Anyone can send the user a link, so its query must not acknowledge a risk or add hidden values to a write.
+        // Filter the query, because an attacker can send the user a crafted link. Such a link must not tick
+        // acknowledgement boxes or add hidden values to a form submission.
         let is_allowed = |name: &str| if is_post { name == "next" } else { !matches!(name, "ack" | "acks") };
         let query = decode(parts.uri.query().unwrap_or_default().as_bytes())?;
         form.values.extend(query.into_iter().filter(|(name, _)| is_allowed(name)));
@@ -176,7 +178,7 @@ impl Console {
             Err(problem) if problem.status == 401 => return Ok(session::require_sign_in(parts)),
             user => user?,
         };
-        // Catch up once and then read locally, so that a member without a leader can still show its state.
+        // Try once to catch up with the leader. The page then reads local state, so it also works without a leader.
         let controller = &self.app.controller;
         let has_leader = controller.standing().leader.is_some() && controller.linearize().await.is_ok();
         let mut request = PageRequest { console: self, rest, user, form, is_post: parts.method == Method::POST };
@@ -202,7 +204,8 @@ impl Console {
     }
 }
 
-/// Path segments are still percent-encoded, so they cannot change the structure of an API path.
+/// Dispatches a request to its page. The segments of `path` are still percent-encoded, so pages can insert them into
+/// API paths without introducing a `/` or `?`.
 async fn route(request: &mut PageRequest<'_>, path: &[&str]) -> Result<Reply> {
     match *path {
         [] | [""] => clusters::overview(request).await,
@@ -237,7 +240,7 @@ fn status(problem: &Problem) -> StatusCode {
 fn render(parts: &Parts, layout: &Layout<'_>) -> Response {
     let status = layout.form.error.as_deref().map_or(StatusCode::OK, status);
     let page = layout.to_string();
-    // The response to a POST can contain a new token, which compression could leak through its length.
+    // Never compress the response to a POST. It can contain a new token, which the compressed length could leak.
     if parts.method == Method::POST || !header(&parts.headers, "accept-encoding").contains("gzip") {
         return (status, Html(page)).into_response();
     }

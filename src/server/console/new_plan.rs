@@ -35,7 +35,7 @@ pub async fn show(request: &mut PageRequest<'_>, cluster: &str) -> Result<Reply>
 async fn propose(request: &PageRequest<'_>, cluster: &str, topology: &Topology, dry_run: bool) -> Result<PlanResponse> {
     let path = format!("/v1/clusters/{cluster}/plans?dry_run={dry_run}");
     request.rest.post(&path, body(request, topology)?).await.map_err(|mut problem| {
-        // These errors have no field, but only one field of this form can cause each.
+        // The API sets no `field` for these errors. Each can come from only one form field, so show it there.
         match problem.code.as_str() {
             "already-exists" => problem.field = Some("add".to_owned()),
             "not-found" => problem.field = Some("drain".to_owned()),

@@ -94,7 +94,8 @@ async fn submit(request: &PageRequest<'_>, cluster: &str, id: &str, op: &str) ->
     if endpoint != "refresh" {
         return Ok(if endpoint.starts_with("rollout") { format!("{id}/rollout") } else { id.to_owned() });
     }
-    // The diff to an aborted plan would list only the moves that are already done.
+    // After a refresh, show the diff from the old plan. When continuing an aborted plan, show the new plan instead,
+    // because the diff would list only the moves that are already done.
     let page = |new: &str| if op == "continue" { new.to_owned() } else { format!("{id}/diff/{new}") };
     response["plan"]["id"].as_str().map(page).ok_or_else(|| {
         let detail = response["no_plan_reason"].as_str().unwrap_or_default().to_owned();

@@ -1,6 +1,7 @@
 //! Sign-in and cross-site request protection.
 //!
-//! The cookie holds the bearer token itself. It therefore works on every member and stops working with the token.
+//! The session cookie holds the bearer token itself. A session is therefore valid on every member, and ends when the
+//! token is revoked or expires.
 
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode};
@@ -24,7 +25,8 @@ pub fn token(headers: &HeaderMap) -> Option<String> {
 pub fn check_origin(headers: &HeaderMap, public_url: Option<&str>) -> Result<()> {
     let origin = header(headers, "origin");
     let matches_host = origin.split_once("://").is_some_and(|(_, host)| host == header(headers, "host"));
-    // `Host` has no scheme, so only this header reveals a request from http:// to https://.
+    // `Host` has no scheme, so comparing it with `Origin` would accept a form sent from http:// to https:// on the same
+    // host. `Sec-Fetch-Site` detects that case.
     let is_foreign = matches!(header(headers, "sec-fetch-site"), "cross-site" | "same-site");
     if (matches_host || Some(origin) == public_url) && !is_foreign {
         return Ok(());
@@ -45,7 +47,8 @@ fn redirect(path: &str, cookie: &CookieBuilder<'_>) -> Response {
 pub fn require_sign_in(parts: &Parts) -> Response {
     let next = parts.uri.path_and_query().map_or("/ui", |path| path.as_str());
     let path = format!("/ui/sign-in?{}", encode("next", next));
-    // A request from another site has no cookie, and must not end the session.
+    // Clear the cookie only if the request sent one. Browsers omit it from cross-site requests, and another site must
+    // not be able to sign the user out.
     if token(&parts.headers).is_some() {
         redirect(&path, &cookie("").removal())
     } else {
@@ -56,14 +59,14 @@ pub fn require_sign_in(parts: &Parts) -> Response {
 pub async fn sign_in(console: &Console, parts: &Parts, submitted: Form) -> Response {
     let is_local = |path: &&str| path.starts_with("/ui/") && path.bytes().all(|byte| byte.is_ascii_graphic());
     let next = submitted.text("next").filter(is_local).unwrap_or("/ui");
-    // The page never repeats the token.
+    // Start with an empty form, so that the response never contains the submitted token.
     let mut form = Form::default();
     if parts.method == Method::POST {
         let token = submitted.get("token").trim();
         let rest = Rest::new(console.api.clone(), parts, Some(token.to_owned()));
-        // Unlike `whoami`, this request also rejects roles that could not read any page.
+        // Test the token by listing clusters. `/v1/whoami` would also accept roles that cannot read any page.
         let Err(mut problem) = rest.send(Method::GET, "/v1/clusters?limit=1&consistency=local", None).await else {
-            // The origin has the browser's scheme, even if a proxy terminates TLS.
+            // Derive the cookie's `Secure` flag from `Origin`, which shows HTTPS even if a proxy terminates TLS.
             return redirect(next, &cookie(token).secure(header(&parts.headers, "origin").starts_with("https:")));
         };
         problem.field = Some("token".to_owned());
@@ -73,7 +76,8 @@ pub async fn sign_in(console: &Console, parts: &Parts, submitted: Form) -> Respo
     }
     let response = render(parts, &console.layout(parts, Page::new("Sign in", &SignIn { form: &form }), None, &form));
     if header(&parts.headers, "sec-fetch-site") == "cross-site" {
-        // Browsers withhold the cookie when a link on another site is followed, but send it after a refresh.
+        // The user may already be signed in: browsers omit the cookie when following a link from another site. Make the
+        // browser request the page again from this site, which sends the cookie.
         return ([("refresh", format!("0; url={next}"))], response).into_response();
     }
     response

@@ -8,8 +8,8 @@ pub const TEXT: &str = "text/plain";
 pub const MARKDOWN: &str = "text/markdown";
 pub const EVENT_STREAM: &str = "text/event-stream";
 
-/// Returns the acceptable media type with the highest quality. A type that the client names wins a tie with one that
-/// matches a wildcard; otherwise the earlier offer wins.
+/// Returns the entry of `offers` with the highest quality (`q` value) in `Accept`. On a tie, a type that the client
+/// names explicitly is preferred to a wildcard match, and then the earlier entry is preferred.
 pub fn negotiate(headers: &HeaderMap, offers: &[&'static str]) -> Option<&'static str> {
     if headers.get_all(ACCEPT).iter().all(|value| value.as_bytes().trim_ascii().is_empty()) {
         return offers.first().copied();

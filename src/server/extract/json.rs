@@ -29,7 +29,7 @@ pub fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
             "trailing characters" | "trailing comma" => "has too many elements",
             reason => reason,
         };
-        // A value's own error can start with the name of the field.
+        // If the message already starts with the field name, strip it so that the name does not appear twice.
         let prefix = format!("{}: ", path.rsplit('.').next().unwrap_or_default());
         let reason = reason.strip_prefix(&prefix).unwrap_or(reason);
         ApiError::invalid(field(&path, &message), &describe_integer_type(reason))
@@ -51,7 +51,7 @@ fn field(path: &str, message: &str) -> String {
     }
 }
 
-/// Replaces the Rust integer type at the end of a serde message, which means nothing to an API user.
+/// Replaces a Rust integer type such as `u16` at the end of a serde message with a description for API users.
 fn describe_integer_type(message: &str) -> String {
     match message.rsplit_once(", expected ") {
         Some((start, "a nonzero u16")) => format!("{start}, expected an integer from 1 to 65535"),

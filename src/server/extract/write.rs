@@ -44,7 +44,8 @@ pub struct MaybeJson<T>(pub T);
 #[derive(Debug)]
 pub struct NoBody;
 
-/// A parsed write request. Unconditional writes reject a revision in `If-Match` instead of ignoring it.
+/// A parsed write request. If the endpoint does not support `If-Match`, a revision in that header is rejected instead
+/// of ignored.
 #[derive(Debug)]
 pub struct WriteRequest<P, Q = NoQuery, const CONDITIONAL: bool = false> {
     pub body: P,

@@ -20,7 +20,8 @@ pub enum Admission {
     Unlisted(MatchedPath),
 }
 
-/// Checks the route's permission and the token's scope, and stores the principal and the scope in the request's [`Context`].
+/// Checks the route's permission and the token's cluster scope. Stores the principal and the scope in the request's
+/// [`Context`].
 pub fn authorize(app: &App, request: &mut Request) -> Result<Admission, ApiError> {
     // No route matched, so the fallback responds with 404.
     let Some(path) = request.extensions().get::<MatchedPath>() else { return Ok(Admission::Granted(None)) };
@@ -43,8 +44,8 @@ pub fn authorize(app: &App, request: &mut Request) -> Result<Admission, ApiError
     Ok(Admission::Granted(Some(route)))
 }
 
-/// Passes on the router's 405. Any other response came from a handler that is missing from the route table and is
-/// replaced with 403.
+/// Filters the response to a method that the route table does not list. The router's 405 is returned as is. Any other
+/// response came from a handler without an access rule, so it is replaced with 403.
 pub fn reject_unlisted(response: Response, path: &str) -> Response {
     if response.status() == StatusCode::METHOD_NOT_ALLOWED {
         response
@@ -82,8 +83,8 @@ fn authenticate(app: &App, request: &Request) -> Result<Principal, ApiError> {
             if let Some(principal) = bearer.as_ref().and_then(|bearer| app.controller.principal(bearer)) {
                 return Ok(principal);
             }
-            // A member that is still catching up may not have the token yet. Return 503 so that the client tries
-            // another.
+            // A member that is still catching up may not have the token yet. Return 503 instead of 401, so that the
+            // client tries another member.
             if bearer.is_some() {
                 app.controller.ready()?;
             }
@@ -92,7 +93,7 @@ fn authenticate(app: &App, request: &Request) -> Result<Principal, ApiError> {
     }
 }
 
-/// Logs a request that failed authentication. The subscriber limits the rate of this target.
+/// Logs a request that failed authentication. The `tracing` subscriber rate-limits these log lines.
 pub fn log_failure(request: &Request) {
     let route = request.extensions().get::<MatchedPath>().map(MatchedPath::as_str);
     let connection = request.extensions().get::<Context>().and_then(|context| context.connection.as_ref());

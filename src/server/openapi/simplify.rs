@@ -11,12 +11,13 @@ pub fn simplify(document: &mut Value) {
     let derived = schemas.clone();
     for (name, schema) in schemas.as_object_mut().expect("the document has schemas") {
         *schema = flatten(schema, &derived);
-        // utoipa inlines type parameters, which would give list items their own generated type.
+        // Refer to the item schema by name. utoipa inlines the `T` of `Page<T>`, so client generators would create a
+        // duplicate type for the items.
         if let Some(item) = name.strip_prefix("Page_") {
             schema["properties"]["items"]["items"] = json!({"$ref": format!("{SCHEMAS}{item}")});
         }
     }
-    // `ActionView` now contains these fields.
+    // `ActionKindView` is unused now that its fields have been flattened into `ActionView`.
     remove(schemas, "ActionKindView");
     let mapping = json!({"full": format!("{SCHEMAS}TopologyBody"), "delta": format!("{SCHEMAS}TopologyDelta")});
     schemas["TopologyResponse"]["discriminator"] = json!({"propertyName": "kind", "mapping": mapping});
@@ -34,7 +35,8 @@ fn simplify_unions(value: &mut Value) {
                     *schema = schema["oneOf"][0].take();
                 }
             }
-            // Generators treat a variant with both `$ref` and `description` as a new type.
+            // Move descriptions out of `oneOf` variants. Client generators create a new type for a variant that has
+            // both `$ref` and `description`.
             let variants = object.get_mut("oneOf").and_then(Value::as_array_mut).into_iter().flatten();
             let references = variants.filter(|variant| variant["$ref"].is_string());
             let descriptions: Vec<_> = references.filter_map(|variant| remove(variant, "description")).collect();

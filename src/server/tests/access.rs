@@ -33,7 +33,7 @@ async fn every_route_admits_exactly_the_permitted_roles() {
     let server = Server::start().await;
     for route in ROUTES {
         for role in Role::OF_TOKENS {
-            // The invalid `If-Match` stops writes at validation.
+            // The invalid `If-Match` makes authorized writes fail validation, so that they change nothing.
             let response = server.send(role, route.method, &fill_path(route.path), &["if-match: x"], b"").await;
             let admitted = response.status != 403 && response.status != 401;
             let expected = match route.access {
@@ -73,7 +73,8 @@ async fn only_health_and_docs_are_served_without_a_token() {
     }
 }
 
-/// A joining member has no tokens yet, and clients do not try another member after a 401.
+/// A joining member has not replicated any tokens yet. It must respond with 503, because clients do not try another
+/// member after a 401.
 #[tokio::test]
 async fn unknown_token_returns_503_while_catching_up() {
     let server = Server::start().await;

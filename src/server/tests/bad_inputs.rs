@@ -208,7 +208,7 @@ async fn oversized_requests_are_rejected() {
         " ".repeat(0x60000)
     );
     assert_eq!("too-large", server.raw(chunked.as_bytes()).await.problem(413));
-    // A plan may be larger than other bodies.
+    // Plan requests have a higher size limit, so this body is parsed instead of being rejected as too large.
     let plan = server.send(Role::Admin, "POST", "/v1/clusters/default/plans", &[JSON], &large).await;
     assert_eq!("malformed", plan.problem(400));
     assert_eq!("uri-too-long", server.get(&format!("/v1/clusters?x={}", "y".repeat(9000))).await.problem(414));

@@ -9,7 +9,8 @@ use crate::domain::{
 };
 use crate::wire::schema;
 
-/// The cost of the plan compared with the alternative objective.
+/// The plan's cost under both slot selection objectives: fewest slot ranges (`ranges`) and fewest bytes moved
+/// (`bytes`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CostsView {
     /// Objective used to select the slots.
@@ -43,7 +44,8 @@ pub struct LoadCostView {
     pub bytes: Option<u64>,
 }
 
-/// The costs of a load plan under both objectives. They are equal if the planner found no worthwhile trade-off.
+/// The costs of a load-balancing plan under the `ranges` and `moves` objectives. They are equal if the planner found no
+/// worthwhile way to reduce the number of ranges by moving more data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LoadCostsView {
     /// The objective that the plan uses: `ranges` or `moves`.
@@ -86,24 +88,25 @@ pub struct LoadView {
     pub before_ppm: u32,
     /// Largest deviation after the plan.
     pub reached_ppm: u32,
-    /// Lower bound on the largest deviation, over all slot assignments.
+    /// No assignment of slots to shards can bring the largest deviation below this value.
     pub floor_ppm: u32,
     /// Explains why `reached_ppm` exceeds `requested_ppm` and suggests a remedy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unreached: Option<String>,
-    /// Slots whose load exceeds the maximum of every shard, hottest first.
+    /// Slots whose load alone is more than any shard is allowed to carry, highest load first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hot: Vec<HotSlotView>,
     /// Number of branch-and-bound cases used to prove the lower bound. 0 if the bound follows directly from `shards`.
     #[serde(default)]
     pub cases: u32,
-    /// Costs under both objectives.
+    /// Costs under the `ranges` and `moves` objectives.
     pub costs: LoadCostsView,
-    /// Loads sorted by shard ID. The lower bound is `max(Σ shed, Σ fill - unassigned)`, or higher if `cases` is not 0.
+    /// Load of each shard, sorted by shard ID. The lower bound on the number of moves is
+    /// `max(Σ shed, Σ fill - unassigned)`, or higher if `cases` is not 0.
     pub shards: Vec<ShardLoadView>,
 }
 
-/// A slot whose load exceeds the maximum of every shard.
+/// A slot whose load alone is more than any shard is allowed to carry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct HotSlotView {
     /// Slot number.

@@ -122,12 +122,12 @@ pub struct SummaryView {
     pub ranges_before: u32,
     /// Number of contiguous slot ranges after the plan.
     pub ranges_after: u32,
-    /// Lower bound on the number of moves for this goal. If there are hot slots, the bound applies only to plans that
-    /// place them on the same shards.
+    /// Lower bound on the number of moves for this goal. If `load.hot` lists slots, the bound applies only to plans
+    /// that place those slots on the same shards as this plan.
     pub lower_bound: u32,
     /// Whether the plan reaches its goal and `slots` equals `lower_bound`.
     pub minimal: bool,
-    /// Number of waves.
+    /// Number of waves. A wave is a group of actions that may run concurrently.
     pub waves: u32,
     /// Lower bound on the number of waves for these actions and limits.
     pub waves_lower_bound: u32,
@@ -303,7 +303,7 @@ pub enum ActionKindView {
         #[schema(value_type = String)]
         owner: ShardId,
     },
-    /// Restore the recorded membership or role of a node on the servers.
+    /// Change the servers so that a node's cluster membership or role matches the controller's record again.
     RepairNode {
         /// Node ID.
         #[schema(value_type = String)]

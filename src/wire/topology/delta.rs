@@ -12,7 +12,8 @@ use crate::domain::{
     ClusterId, Epoch, Generation, Invalid, SLOT_COUNT, ShardId, SlotSet, Topology, TopologyShard, Version,
 };
 
-/// A full topology or, if `delta=true` was requested and a smaller one is available, a delta.
+/// A full topology or a delta. A delta is sent only if `delta=true` was requested and the delta is available and
+/// smaller than the full topology.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(untagged)]
 pub enum TopologyResponse {
@@ -27,7 +28,7 @@ pub enum TopologyResponse {
 pub struct TopologyDelta {
     /// Always `delta`.
     pub kind: DeltaKind,
-    /// Cluster ID. Clients must reject a different ID.
+    /// Cluster ID. Clients must reject the delta if their cached topology has a different ID.
     pub cluster_id: String,
     /// Generation of both epochs.
     pub generation: u64,
@@ -44,7 +45,7 @@ pub struct TopologyDelta {
     pub ranges: Vec<OwnedRange>,
     /// All slot ranges being migrated. Replaces the previous list.
     pub moving: Vec<MovingBody>,
-    /// Reserved for hot keys and their read trees. Currently always empty.
+    /// Reserved for routing the reads of hot keys to several nodes. Currently always empty.
     #[serde(default)]
     #[schema(value_type = Vec<Object>)]
     pub hot: Vec<serde_json::Value>,

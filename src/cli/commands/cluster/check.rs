@@ -64,7 +64,8 @@ fn heading(topology: &Topology, drift: Option<&DriftView>, cluster: &str) -> Str
     text
 }
 
-/// Formats drift items with their hints. Long runs of one kind are truncated, or grouped by zone for unreachable nodes.
+/// Formats drift items with their hints. Without `-o wide`, a kind with more than `MAX_ITEMS` items is shortened:
+/// unreachable nodes are summarized by zone, and other lists are truncated.
 pub(super) fn format_drift(topology: &Topology, items: &[DriftItem], settings: &Settings) -> Report {
     let format_item = |message: &str, item: &DriftItem| {
         Report::entry(&format!("FAIL  {}: {}", escape(&item.kind), escape(message)), Some(&item.hint), settings)

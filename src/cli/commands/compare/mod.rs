@@ -306,7 +306,7 @@ fn current(settings: &Settings) -> Result<Baseline, CliError> {
     let mut table = topology.table;
     let mut baseline: Baseline = (Vec::new(), Vec::new(), None);
     for shard in topology.shards {
-        // A fully drained shard takes no part in the event.
+        // Leave a fully drained shard out of the comparison, because it has no slots to move.
         if shard.state == ShardState::Draining && table.count_of(&shard.id) == 0 {
             table.remove_shard(&shard.id)?;
             continue;

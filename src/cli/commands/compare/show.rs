@@ -43,7 +43,8 @@ fn push_wrapped(text: &mut String, line: &str) {
     }
 }
 
-/// For skewed requests, the `BUSY` column replaces `CV`.
+/// Renders the cost of the scaling event for each family. If some keys are requested more often than others, the `BUSY`
+/// column (load on the busiest node) replaces `CV` (variation of the key counts).
 fn event_table(comparison: &Comparison) -> String {
     let uneven = comparison.requests_are_uneven();
     let columns = [

@@ -6,7 +6,7 @@ use crate::cli::shared::args::{Driver, LimitArgs};
 use crate::cli::shared::zones::ZoneArgs;
 use crate::domain::{LoadMetric, Objective, PlacementGoal, Spread};
 
-/// Flags that describe a new goal, which `--revert` and `--repair` exclude.
+/// Flags that describe a new goal. They cannot be combined with `--revert` or `--repair`.
 const GOAL_FLAGS: [&str; 14] = [
     "offline",
     "add",

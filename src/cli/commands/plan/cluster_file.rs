@@ -26,14 +26,14 @@ pub struct ClusterFile {
     pub table: SlotTable,
     /// [`OFFLINE`] if the file has no cluster id.
     pub cluster_id: ClusterId,
-    /// 0.0 if the file has no version.
+    /// Generation and epoch. Both are 0 if the file has no version.
     pub version: Version,
     /// Notes for the operator.
     pub notes: Vec<String>,
 }
 
 impl ClusterFile {
-    /// Reads a file, or stdin for `-`, and assigns zones. An open slot is a conflict.
+    /// Reads a file, or stdin for `-`, and assigns zones. Fails with a conflict if any slot is migrating or importing.
     pub fn read(path: &str, zones: &ZoneArgs) -> Result<Self, CliError> {
         let zones = zones.read()?;
         let bytes = input::read_text(path)?;
@@ -53,7 +53,8 @@ impl ClusterFile {
     }
 
     pub fn from_nodes_text(text: &[u8]) -> Result<Self, CliError> {
-        // A node that does not know its own address prints none. Any host works for planning.
+        // `CLUSTER NODES` shows an empty host for a node that does not know its own address. Offline planning never
+        // connects to the node, so a placeholder is enough.
         let default_host = Host::new("localhost")?;
         let imported = cluster_nodes::adopt(text, Some(&default_host)).map_err(|error| match &error {
             ParseError::Malformed { .. } => CliError::invalid(error.to_string()),

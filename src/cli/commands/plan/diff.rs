@@ -17,7 +17,7 @@ use crate::render::short_ids::ShortIds;
 use crate::wire::plan::MoveView;
 use crate::wire::{PlanDiff, PlanView, ShardCount};
 
-/// Opaque base fields that the diff omits.
+/// Fields of a plan's `base` that the diff omits, because their values mean nothing to a reader.
 const OMITTED_FIELDS: [&str; 2] = ["cluster_id", "fingerprint"];
 
 pub fn run(args: &DiffArgs, settings: &Settings) -> Result<(), CliError> {
@@ -36,7 +36,7 @@ pub fn run(args: &DiffArgs, settings: &Settings) -> Result<(), CliError> {
     if !settings.output.is_human_readable() {
         return settings.output.json(&diff);
     }
-    // Plans made offline have the same id.
+    // All offline plans have the same id, so add the file name to tell them apart.
     let name =
         |id: &PlanId, argument: &str| if is_file(argument) { format!("{id} ({argument})") } else { id.to_string() };
     let (one, other) = (name(&diff.first, &args.plan), name(&diff.second, &args.other));

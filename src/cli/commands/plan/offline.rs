@@ -160,7 +160,8 @@ impl DesiredCluster {
         let Err(position) = shards.binary_search_by(|shard| shard.id.cmp(&id)) else {
             return Err(CliError::invalid(format!("--add: shard {id} already exists")));
         };
-        // Redis ids are displayed as 8-character prefixes, so such a name would be indistinguishable.
+        // Redis ids are displayed as 8-character prefixes. Reject a name that equals such a prefix, because the two
+        // shards would look the same in the output.
         let is_short_for = |shard: &&Shard| id.as_str().len() == 8 && shard.id.as_str().len() == 40;
         if let Some(existing) =
             shards.iter().filter(is_short_for).find(|shard| shard.id.as_str().starts_with(id.as_str()))
@@ -179,7 +180,8 @@ impl DesiredCluster {
         Ok(())
     }
 
-    /// Drains shards that lose all their active nodes, and promotes a replica in those that lose only their primary.
+    /// Applies the drain flags. A shard is drained if all its active nodes are. If its primary is drained but an active
+    /// replica remains, a replica is promoted instead.
     fn drain(&mut self, args: &CreateArgs) -> Result<(), CliError> {
         let mut nodes: BTreeSet<NodeId> = BTreeSet::new();
         for text in &args.drain {

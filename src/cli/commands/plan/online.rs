@@ -66,7 +66,7 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
     };
     let api = Api::open(settings)?;
     for node in &mut body.add {
-        // An unknown shard may be one that this plan adds.
+        // Ignore a failed lookup: `replica-of` may name a shard that this same plan adds.
         if let Some(ShardRef::Id(shard)) = &mut node.replica_of
             && let Ok(known) = api.shard(shard.as_str())
         {
@@ -81,7 +81,7 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
     let link = response.plan.as_ref().filter(|_| !args.dry_run).map(|plan| review_url(plan, settings));
     let response = PlanOutput::fetch(&api, response)?;
     let not_empty = response.plan.as_ref().is_some_and(|plan| !plan.actions.is_empty());
-    // Show the plan even with `--curve`: it is now stored and needs review.
+    // Print the plan even if `--curve` asks for the plot, because the new plan needs a review.
     show_response(&response, args.full, !args.dry_run, settings)?;
     if let Some(link) = link.filter(|_| settings.output.is_human_readable()) {
         settings.output.text(&format!("Review: {link}"))?;
@@ -222,7 +222,7 @@ fn review_error(error: ClientError, plan: &PlanHandle, settings: &Settings) -> C
         )),
         // `plan show` prints the approval command with the digest and required acknowledgements.
         ("invalid-plan-state", Some("proposed")) => Some(format!("plan show {}", plan.id())),
-        // A plan keeps the policy that it was created under, so it must be refreshed.
+        // A plan keeps the policy that it was created under, so a policy change takes effect only after a refresh.
         ("self-approval", _) => Some(format!(
             "cluster configure --author-may-approve true && slotkeeper{} plan refresh {}    # only if no other \
              approver is available: requires an admin and applies to all later plans",
@@ -269,7 +269,8 @@ pub fn refresh(args: &PlanArgs, settings: &Settings) -> Result<(), CliError> {
     if response.plan.is_some() || !settings.output.is_human_readable() {
         return Ok(());
     }
-    // No new plan superseded this one, so it stays open and would block an import or a driver change.
+    // The refresh created no replacement, so the old plan may still be open. Suggest withdrawing it, because an open
+    // plan blocks imports and driver changes.
     if matches!(api.call(plan.show())?.state, PlanState::Proposed | PlanState::Approved) {
         settings.output.text(&format!("Next: slotkeeper{} plan withdraw {}", settings.global_flags(), plan.id()))?;
     }

@@ -163,7 +163,7 @@ fn steer(api: &Api, args: SteerArgs, verb: Steer, settings: &Settings) -> Result
     show_response(&response, settings)?;
     if matches!(verb, Steer::Abort) && settings.output.is_human_readable() {
         let flags = settings.global_flags();
-        settings.output.text("A partly filled new shard is limited to its current size with max_slots.")?;
+        settings.output.text("If a new shard received only some of its slots, `max_slots` caps it at that count.")?;
         settings.output.text(&format!("To continue later: slotkeeper{flags} plan refresh {plan}"))?;
     }
     Ok(())
@@ -269,7 +269,8 @@ fn format_warnings(rollout: &RolloutView, settings: &Settings) -> Vec<Report> {
         .collect()
 }
 
-/// Returns the unit of progress and the counts done, in flight and in total. Promotions move no slots.
+/// Returns the unit of progress and the counts `[done, in flight, total]`. The unit is slots, or actions if the plan
+/// moves no slots, such as a plan that only promotes replicas.
 const fn progress_counts(rollout: &RolloutView) -> (&'static str, [u32; 3]) {
     let progress = &rollout.progress;
     if progress.slots_total == 0 {
@@ -304,7 +305,7 @@ fn line(rollout: &RolloutView) -> String {
     text
 }
 
-/// Returns the result of `rollout watch` if this state ends it.
+/// Returns the result that `rollout watch` exits with in this state, or `None` if it should keep watching.
 fn outcome(state: RolloutState) -> Option<Result<(), CliError>> {
     match state {
         RolloutState::Succeeded => Some(Ok(())),

@@ -45,7 +45,7 @@ pub fn already_applied(
     if !is_in_state {
         return Ok(None);
     }
-    // A resume must also retry failed actions, so it is not a no-op while there are any.
+    // `resume` also retries failed actions, so it does not count as already applied while any action is failed.
     let is_done = |response: &RolloutResponse| verb != Steer::Resume || response.rollout.progress.actions_failed == 0;
     Ok(Some(fetch(api, plan)?).filter(is_done).inspect(|response| note_unchanged(response, settings)))
 }

@@ -18,7 +18,8 @@ use crate::wire::plan::ActionKindView;
 use crate::wire::{RolloutAction, RolloutView};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Poll interval for the first [`FAST_POLL_PERIOD`] after the last actions start, to detect completion promptly.
+/// Poll interval once all remaining slots are in flight. It is short so that completion is noticed promptly, and
+/// applies for at most [`FAST_POLL_PERIOD`].
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(15);
 const FAST_POLL_PERIOD: Duration = Duration::from_secs(1);
 /// How long to retry while no controller responds. The rollout is not affected.
@@ -197,12 +198,14 @@ impl<'a> View<'a> {
 struct EtaEstimator(Option<(RolloutState, Instant, u32)>);
 
 impl EtaEstimator {
-    /// Extrapolates the observed throughput. Used when there is no rate limit, so the controller gives no ETA.
+    /// Estimates the remaining time from the observed throughput. The controller gives no ETA of its own for a rollout
+    /// without a rate limit.
     fn eta_ms(&mut self, rollout: &RolloutView, now: Instant) -> Option<u64> {
         let progress = &rollout.progress;
         let left = match rollout.state {
             _ if rollout.eta_seconds.is_some() || rollout.next_window_at.is_some() => 0,
-            // A cause means that a running rollout is stalled. A rollback always has a cause.
+            // A running rollout with a `cause` is stalled, so it gets no ETA. A rollback can have a `cause` while it
+            // makes progress.
             RolloutState::Running if rollout.cause.is_some() => 0,
             RolloutState::Running => progress.slots_total.saturating_sub(progress.slots_done),
             RolloutState::RollingBack => progress.slots_done.saturating_add(progress.slots_in_flight),

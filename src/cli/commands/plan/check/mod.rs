@@ -68,7 +68,8 @@ pub fn run(args: &CheckArgs, output: Output) -> Result<(), CliError> {
     let (body, mut unchecked) = without_estimates(&plan.body);
     unchecked.extend(found);
     let mut violations = check_move_list(&plan, &view);
-    // Offline planning never marks a shard as lost, so such a plan must not discard keys.
+    // Reassigning slots without their keys is valid only for a lost shard. An offline plan never has one, so there it
+    // is a violation. For a controller's plan, the input files cannot show whether the shard was lost.
     if plan.base.cluster_id.as_str() == OFFLINE { &mut violations } else { &mut unchecked }
         .extend(data_loss_notes(&plan));
     let roles = check_roles(&plan, &source, &shards);
@@ -148,8 +149,8 @@ fn original(plan: &Plan, args: &CheckArgs) -> Result<Option<PlanBody>, CliError>
     }
 }
 
-/// Reads a plan file for display. Verifies the digest, and the move list that the digest does not cover, so that a
-/// reviewer cannot be tricked into approving a different plan.
+/// Reads a plan file for display and verifies its digest. The digest does not cover `moves`, so that list is compared
+/// with the actions. Otherwise, an edited file could trick a reviewer into approving a different plan.
 pub fn read_verified(file: &str) -> Result<(PlanView, Plan), CliError> {
     let (view, plan) = read(file)?;
     check_digest(&plan, view.digest).map_err(|error| error.context(file))?;
@@ -210,7 +211,7 @@ fn desired_shards(plan: &Plan, source: &ClusterFile) -> Result<Vec<Shard>, CliEr
     if shards.len() > SLOT_COUNT {
         return Err(CliError::invalid(format!("too many shards: {} (limit {SLOT_COUNT})", shards.len())));
     }
-    // `CLUSTER NODES` has no weights, so those in a controller's plan cannot be verified against it.
+    // `CLUSTER NODES` output has no shard weights, so it cannot confirm the weights in a plan from a controller.
     let knows_weights = source.is_topology() || plan.base.cluster_id.as_str() == OFFLINE;
     for shard in &mut shards {
         let Some(change) = plan.body.shards.iter().find(|change| change.id == shard.id) else {
@@ -240,8 +241,8 @@ fn apply_bounds(shard: &mut Shard, change: &ShardChange) {
     change.bounds.pinned.iter().for_each(|range| shard.pinned.insert_range(*range));
 }
 
-/// Restores the primaries from planning time, which the fingerprint covers. A later failover in `CLUSTER NODES` does
-/// not invalidate moves between shards.
+/// Returns `shards` with the primaries that the plan lists, because the base fingerprint includes the primaries. The
+/// `CLUSTER NODES` output may show a later failover, but that does not invalidate moves between shards.
 fn with_planned_primaries(view: &PlanView, source: &ClusterFile, shards: &[Shard]) -> Vec<Shard> {
     let mut shards = shards.to_vec();
     for shard in shards.iter_mut().filter(|_| !source.is_topology()) {
@@ -253,7 +254,8 @@ fn with_planned_primaries(view: &PlanView, source: &ClusterFile, shards: &[Shard
     shards
 }
 
-/// Compares cluster id, generation and fingerprint if the file has them, and slot owners otherwise.
+/// Checks that `source` is the topology that the plan was computed from. Compares the cluster id, generation and
+/// fingerprint if the file has them, and otherwise the owners of the moved slots.
 fn check_base(plan: &Plan, source: &ClusterFile, shards: &[Shard]) -> Result<String, CliError> {
     let base = &plan.base;
     let offline = base.cluster_id.as_str() == OFFLINE;
@@ -315,11 +317,11 @@ fn check_roles(plan: &Plan, source: &ClusterFile, shards: &[Shard]) -> Vec<Strin
         let is_inconsistent = plan.intent.placement.is_some() != plan.body.placement.is_some();
         let mut violations = check_promotions(plan, source, shards);
         violations
-            .extend(is_inconsistent.then(|| "placement must be present in both the intent and the body".to_owned()));
+            .extend(is_inconsistent.then(|| "the plan has only one of `intent.placement` and `placement`".to_owned()));
         return violations;
     };
     let mut nodes = source.nodes.clone();
-    // The file does not record which nodes are draining.
+    // The topology file does not record which nodes are draining, so take that from the plan's `left_out` list.
     for node in nodes.iter_mut().filter(|node| placement.left_out.contains(&node.id)) {
         node.state = NodeState::Draining;
     }
@@ -375,7 +377,7 @@ fn claims(plan: &Plan, are_roles_sound: bool) -> Vec<String> {
             "certificate: surplus {}, deficit {}, unassigned {}: no plan moves fewer than {bound}; this one moves {slots}: {verdict}",
             certificate.surplus, certificate.deficit, certificate.unassigned
         ),
-        // The bound is conditional on where the plan places the hot slots.
+        // The lower bound holds only for plans that put the hot slots on the same shards as this plan.
         Some(load) if !load.hot.is_empty() => format!(
             "certificate: given this placement of hot slots, no plan that balances the remaining {} moves fewer \
              than {bound}; this one moves {slots}: {verdict}",

@@ -11,7 +11,8 @@ use crate::wire::plan::PlanView;
 
 const NAMES_MAX: usize = 5;
 
-/// Renames the file's shards to the plan's ids. Also returns a note on shards whose id differs from their primary's.
+/// Gives the file's shards the ids that the plan uses. Also returns a note that lists the shards whose id is not the
+/// node id of their primary.
 ///
 /// # Errors
 /// A conflict if a primary matches no shard, or if two primaries of one shard own slots.
@@ -30,7 +31,7 @@ pub fn match_shards(plan: &PlanView, source: ClusterFile) -> Result<(ClusterFile
             table.assign(range, Some(id))?;
         }
         let mut shard = Shard { id: id.clone(), ..first.clone() };
-        // A former primary may not have learned of the failover yet.
+        // Treat the shard's other primaries as replicas: a former primary may not have learned of the failover yet.
         let others = primaries.iter().filter(|primary| primary.id != first.id);
         shard.replicas.extend(others.flat_map(|primary| primary.nodes().cloned()));
         shard.replicas.sort();
@@ -66,7 +67,7 @@ fn primaries_by_shard<'a>(
     }
     let mut unmatched = Vec::new();
     for primary in unknown {
-        // A node that joined after planning and was promoted is identified by its replicas.
+        // The plan does not list a primary that joined after planning. Find its shard through its replicas instead.
         let candidates: BTreeSet<&ShardId> =
             primary.replicas.iter().filter_map(|node| shard_of.get(node.as_str()).copied()).collect();
         match candidates.first() {
