@@ -111,7 +111,7 @@ pub struct ServeArgs {
 /// Lets the environment variable `SLOTKEEPER_FOO_BAR` set the flag `--foo-bar`. A boolean flag also accepts a value, so
 /// that `--foo-bar=false` can override the environment or the configuration file.
 fn add_variable(arg: Arg) -> Arg {
-    // clap needs a static name.
+    // clap takes the variable name as a `&'static str`, so leak the string.
     let name: &'static str = format!("SLOTKEEPER_{}", arg.get_id().as_str().to_uppercase()).leak();
     let arg = arg.env(name).hide_env_values(true);
     if !matches!(arg.get_action(), ArgAction::SetTrue) {

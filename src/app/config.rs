@@ -71,8 +71,8 @@ pub enum InitialToken {
     Generated,
     /// The operator supplied the token.
     Supplied(Bearer),
-    /// The token file does not exist. Startup continues because the member already has a store, so its group may not
-    /// need the token any more.
+    /// The file named by `--initial-admin-token-file` does not exist. Startup continues because this member already has
+    /// a Raft store, so its group may already have an admin token.
     Missing(PathBuf),
 }
 
@@ -81,7 +81,7 @@ pub enum InitialToken {
 pub struct JoinConfig {
     /// API endpoints of existing members.
     pub endpoints: Vec<String>,
-    /// File with the token.
+    /// File with the join token created by `member add`.
     pub token_file: PathBuf,
     /// CA certificates for the endpoints. `None` uses the system roots.
     pub ca_file: Option<PathBuf>,
@@ -227,7 +227,8 @@ fn check_exposure(args: &ServeArgs, listen: SocketAddr, peer_listen: Option<Sock
             )));
         }
     }
-    // Peers submit commands that are already authorized, so an open peer port grants admin rights.
+    // Members do not check permissions on commands forwarded by a peer, so anyone who can reach an unauthenticated peer
+    // port has admin rights.
     if plaintext_peer.is_some() && args.peer_secret_file.is_none() && !args.insecure_dev {
         return Err(ConfigError::MissingPeerSecret);
     }

@@ -31,7 +31,7 @@ pub fn unauthenticated_peer_connections(client_connections: usize) -> usize {
     (limit.unwrap_or(usize::MAX).saturating_sub(client_connections) / 4).clamp(8, 4096)
 }
 
-/// A `limit` of `None` means unlimited.
+/// Returns how many client connections fit in the open file limit `limit` (`None` means unlimited), at most `wanted`.
 fn client_limit(limit: Option<u64>, wanted: usize) -> usize {
     let available = limit.map_or(u64::MAX, |limit| limit.saturating_sub(RESERVED).max(CONNECTIONS_MIN));
     usize::try_from(available).map_or(wanted, |available| available.min(wanted))

@@ -7,8 +7,8 @@ use super::redis_servers::free_ports;
 use crate::controller::Controller;
 use crate::domain::{Address, ClusterName};
 
-/// Prints the banner. `started` lists the ports of the servers that `dev` launched; nodes may have been added or
-/// removed since the cluster was formed.
+/// Prints the startup banner. `started` lists the ports of the Redis servers that `dev` launched. These can differ from
+/// the cluster's current nodes, because the user can add and remove nodes.
 pub fn print_banner(address: SocketAddr, data_dir: &str, started: &[u16], controller: &Controller) {
     let nodes = if started.is_empty() { Vec::new() } else { nodes(controller) };
     let ports = nodes.iter().map(|node| node.port).chain(started.iter().copied());
@@ -30,7 +30,7 @@ fn open_plan(controller: &Controller) -> Option<String> {
 
 /// Sorted node addresses of the `default` cluster.
 fn nodes(controller: &Controller) -> Vec<Address> {
-    let name = ClusterName::new("default").expect("a valid name");
+    let name = ClusterName::new("default").expect("`default` is a valid cluster name");
     let Ok(cluster) = controller.cluster(&name) else { return Vec::new() };
     let mut nodes: Vec<Address> = cluster.nodes.values().map(|node| Address::from(&node.value)).collect();
     nodes.sort();
@@ -46,7 +46,7 @@ fn text(
     plan: Option<String>,
 ) -> String {
     let endpoint = if address.port() == 7373 { String::new() } else { format!(" --endpoint http://{address}") };
-    // Prefer a server that this process started, since it is known to be running.
+    // For the suggested `redis-cli` command, prefer a server that `dev` started, because it is known to be running.
     let is_managed = |node: &&Address| node.host.as_str() == "127.0.0.1" && started.contains(&node.port);
     let mut next = Vec::new();
     if let Some(node) = nodes.iter().find(is_managed).or(nodes.first()) {

@@ -46,7 +46,7 @@ impl Listener {
         Ok(Self { address: socket.local_addr()?, socket, limits, tls })
     }
 
-    /// Serves `router` and reloads the certificate until `stopping` becomes true.
+    /// Serves `router` until `stopping` becomes true. Meanwhile, reloads the TLS certificate whenever it changes.
     pub async fn serve(self, router: Router, controller: Controller, stopping: watch::Receiver<bool>) {
         let reloading = self.tls.clone().map(|tls| {
             let is_peer = tls.is_mutual();

@@ -60,8 +60,8 @@ impl RedisTable {
         duration_between("observe_interval", self.observe_interval.as_deref().unwrap_or("1s"), "100ms", "1m")
     }
 
-    /// Whether the Redis password is sent to any address. A user could then obtain it by adding their own server as a
-    /// node.
+    /// Whether the controller would send the Redis password to every node address, with no TLS or network allowlist to
+    /// restrict it. A user could then steal the password by adding their own server as a node.
     fn trusts_every_address(&self) -> bool {
         self.password_file.is_some() && self.tls.is_none() && self.allow_networks.is_empty()
     }
@@ -176,8 +176,9 @@ fn secret(section: &str, key: &str, path: &Path) -> Result<String, ConfigError> 
     String::from_utf8(file(section, key, path)?).map_err(|_| invalid("is not valid UTF-8"))
 }
 
-/// Reads the crash test failpoint from `SLOTKEEPER_FAILPOINT`. The N-th time that `PLACE` is reached, `PLACE[:N]:die`
-/// kills the process, and `PLACE[:N]:hold=FILE` creates a file and waits for its removal.
+/// Reads the failpoint for crash tests from `SLOTKEEPER_FAILPOINT`. The value is `PLACE[:N]:die` or
+/// `PLACE[:N]:hold=FILE`, and takes effect the N-th time that the driver reaches the failpoint named `PLACE`. `die`
+/// kills the process. `hold` creates `FILE` and waits until the test removes it.
 #[cfg(feature = "test-util")]
 fn failpoints() -> Failpoints {
     use std::sync::atomic::{AtomicU32, Ordering};

@@ -61,7 +61,7 @@ impl RedisServers {
             // Choose new ports, unless an interrupted earlier start already chose one for each server.
             ports = free_ports(count, base)?;
         }
-        // Create the data directory first so that it gets mode 0700.
+        // Create `data_dir` with mode 0700 first. `create_dir_all` alone would give it the default permissions.
         let created = raft::make_directory(data_dir).and_then(|()| std::fs::create_dir_all(dir));
         created.with_context(|| dir.display().to_string())?;
         ensure!(
@@ -100,7 +100,7 @@ impl RedisServers {
 
     /// Address of the first server.
     pub fn seed(&self) -> Address {
-        let host = Host::new("127.0.0.1").expect("an address");
+        let host = Host::new("127.0.0.1").expect("127.0.0.1 is a valid host");
         Address { host, port: self.servers[0].port }
     }
 }
@@ -259,8 +259,8 @@ fn wait_until_healthy(
     Ok(())
 }
 
-/// Checks `CLUSTER INFO` for a healthy cluster of `count` nodes. Without `count`, a node that was removed from its
-/// cluster also passes.
+/// Whether the `CLUSTER INFO` reply `info` shows a healthy cluster of `count` nodes. If `count` is `None`, accepts a
+/// healthy cluster of any size, and also a lone node without slots, such as one that was removed from its cluster.
 fn is_healthy(info: &str, count: Option<usize>) -> bool {
     let has_line = |line: &str| info.lines().any(|info| info == line);
     match count {
@@ -275,7 +275,8 @@ fn is_healthy(info: &str, count: Option<usize>) -> bool {
 #[error("timed out waiting for the Redis cluster to form: {0}")]
 struct ClusterTimeout(String);
 
-/// Executes a program that receives SIGTERM when the parent process exits. The parent-death signal survives `exec`.
+/// Replaces this process with `args.command`, and has the kernel send it SIGTERM when the parent process exits. This
+/// works because Linux keeps the parent-death signal setting across `exec`.
 #[must_use]
 pub fn tether(args: &TetherArgs) -> ExitCode {
     let error = match set_parent_process_death_signal(Some(Signal::TERM)) {

@@ -162,7 +162,8 @@ async fn run_controller(
 
     let end = tokio::select! {
         () = signals.recv() => ExitReason::Signal,
-        // These tasks exit early only on a bug. A member without one of them would appear healthy but not work.
+        // A background task exits before shutdown only because of a bug. Stop the member then: without the task, it
+        // would appear healthy but not work.
         _ = select_all(&mut tasks) => ExitReason::TaskFailed,
         _ = &mut peers => ExitReason::TaskFailed,
         Ok(reason) = removed.wait_for(Option::is_some) => ExitReason::Removed(reason.clone().unwrap_or_default()),
@@ -205,7 +206,7 @@ struct Signals {
 }
 
 impl Signals {
-    /// Replaces the default handlers, which terminate the process.
+    /// Installs handlers for SIGTERM and SIGINT, so that they no longer terminate the process immediately.
     fn listen() -> std::io::Result<Self> {
         Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
     }
@@ -280,8 +281,9 @@ async fn join(config: &Config) -> anyhow::Result<Option<raft::Join>> {
 /// Creates the default cluster and first admin token of a new group.
 async fn bootstrap(controller: &Controller, config: &Config, address: SocketAddr) {
     if let InitialToken::Missing(path) = &config.initial_admin_token {
-        // The token file is missing. Having a store does not prove that the group was bootstrapped, so catch up with
-        // the leader and check. Bootstrapping without the file would generate a different token and log it.
+        // The initial admin token file is missing. Do not bootstrap, because that would generate and log a token that
+        // the operator did not choose. Instead, catch up with the leader and log an error if the group still needs to
+        // be bootstrapped.
         while controller.linearize().await.is_err() {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
@@ -313,7 +315,7 @@ async fn bootstrap(controller: &Controller, config: &Config, address: SocketAddr
 
 /// Imports the servers of `dev` into the `default` cluster, unless it already has nodes.
 async fn import_dev_cluster(controller: &Controller, seed: &Address) {
-    let name = ClusterName::new("default").expect("a valid name");
+    let name = ClusterName::new("default").expect("`default` is a valid cluster name");
     let mut tries = 0;
     loop {
         match controller.cluster(&name) {
@@ -367,7 +369,7 @@ fn write_secret(path: &Path, secret: &str) -> std::io::Result<Option<PathBuf>> {
     }
     // Write and rename so that readers never see a partial token.
     let temp_path = path.with_extension("new");
-    // A leftover temporary file would keep its old permissions.
+    // Remove any leftover temporary file instead of reusing it, because its mode may not be 0600.
     match std::fs::remove_file(&temp_path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -410,7 +412,7 @@ fn backup_path(path: &Path) -> PathBuf {
         name.push(format!(".{number}"));
         PathBuf::from(name)
     });
-    numbered.find(|name| !name.exists()).expect("an unused suffix exists")
+    numbered.find(|name| !name.exists()).expect("some numbered backup file name is unused")
 }
 
 #[cfg(test)]

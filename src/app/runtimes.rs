@@ -13,7 +13,7 @@ use tokio::runtime::{Builder, Runtime};
 /// Gives executor threads about a third of the normal CPU weight.
 const EXECUTOR_NICE: i32 = 5;
 
-/// Dropping this cancels all tasks.
+/// The controller's tokio runtimes. Dropping them cancels all of their tasks.
 pub(super) struct Runtimes {
     /// The HTTP API and background tasks.
     pub serving: Runtime,
@@ -32,7 +32,7 @@ impl Runtimes {
             builder
         };
         let lower_priority = || {
-            // On Linux, niceness is per thread. Failure is harmless.
+            // On Linux, `nice` affects only the calling thread. If it fails, the thread keeps its normal priority.
             _ = rustix::process::nice(EXECUTOR_NICE);
         };
         Ok(Self {

@@ -38,7 +38,8 @@ pub fn start(format: LogFormat, default_filter: &str) {
         REPEATING_TARGETS.iter().fold(default_filter.to_owned(), |filter, target| format!("{filter},{target}=error"))
     };
     let filter = env_filter.unwrap_or_else(|| EnvFilter::new(quiet()));
-    // Reporting a failed write to stderr would panic the logging thread, for example on a full disk.
+    // Ignore failed log writes, for example on a full disk. By default, `tracing` reports them with `eprintln!`, which
+    // would also fail and then panic.
     let log = tracing_subscriber::fmt().log_internal_errors(false);
     let log = log.with_env_filter(filter).with_writer(std::io::stderr);
     let started = match format {
@@ -47,7 +48,7 @@ pub fn start(format: LogFormat, default_filter: &str) {
         }
         LogFormat::Json => log.json().finish().with(repeats).try_init(),
     };
-    // Tests initialize logging more than once; the first subscriber stays.
+    // Ignore the error that logging is already initialized, which occurs when tests call this function repeatedly.
     drop(started);
 }
 

@@ -14,9 +14,10 @@ use crate::client::{Client, ClientError, Cluster};
 use crate::domain::{Address, ClusterName, NodeId, ShardId};
 use crate::wire::Problem;
 
-/// If an API error lists `changes` and its `detail` is longer than this, the CLI prints its `title` instead.
+/// Maximum length, in characters, of the `detail` field of an API error that also has a `changes` list. If `detail` is
+/// longer, the CLI prints the error's shorter `title` field instead.
 const DETAIL_MAX: usize = 200;
-/// Maximum number of changes listed below an error.
+/// Maximum number of entries printed from an API error's `changes` list.
 const CHANGES_MAX: usize = 5;
 
 /// A blocking client for the controller and the selected cluster.
@@ -137,7 +138,7 @@ const fn exit_for_status(status: u16) -> Exit {
     }
 }
 
-/// Formats a problem document for the terminal.
+/// Formats an API error response for the terminal.
 fn describe(problem: &Problem) -> String {
     let mut text = String::new();
     if let Some(field) = problem.field.as_ref().filter(|field| !problem.detail.starts_with(field.as_str())) {

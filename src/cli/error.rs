@@ -19,11 +19,11 @@ pub enum Exit {
     NotFound = 5,
     /// A controller or data node is unreachable or timed out.
     Unavailable = 6,
-    /// The rollout was aborted, rolled back or blocked.
+    /// The watched rollout was aborted, rolled back or blocked, or it completed with data loss.
     RolloutStopped = 7,
     /// The user declined a prompt, or stdin is not a terminal.
     Declined = 8,
-    /// The plan has actions. Only used with `--detailed-exitcode`.
+    /// The plan is not empty: it would change the cluster. Only used with `--detailed-exitcode`.
     NotEmpty = 10,
     /// Ctrl-C while watching.
     Interrupted = 130,

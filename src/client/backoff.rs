@@ -17,7 +17,7 @@ impl Backoff {
         Self { step: INITIAL_DELAY }
     }
 
-    /// Starts at the maximum step.
+    /// Creates a backoff whose `step` is already `MAX_DELAY`.
     pub(super) const fn longest() -> Self {
         Self { step: MAX_DELAY }
     }

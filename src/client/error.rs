@@ -23,7 +23,7 @@ pub enum ClientError {
         endpoint: String,
         /// The time limit.
         after: Duration,
-        /// Error response to an earlier attempt, which often explains the timeout.
+        /// The controller's error response to an earlier attempt of the same request, which often explains the timeout.
         last_problem: Option<Box<Problem>>,
     },
     /// The response does not conform to the API.

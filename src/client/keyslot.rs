@@ -1,13 +1,14 @@
 //! A faster equivalent of [`Slot::of_key`] for request routing.
 //!
-//! Computes CRC16/XMODEM in blocks of 16, 8 and 4 bytes (slicing; Kounavis and Berry 2005). Short keys are scanned
-//! for a hash tag one word at a time, because calling `memchr` would cost more than the search.
+//! Computes CRC16/XMODEM in blocks of 16, 8 and 4 bytes, with the "slicing-by-N" table method of Kounavis and Berry
+//! (2005). Short keys are scanned for the `{` of a hash tag 8 bytes at a time, because the overhead of calling `memchr`
+//! would exceed the cost of the scan.
 
 use crate::domain::Slot;
 
 static TABLES: crc::Crc<u16, crc::Table<16>> = crc::Crc::<u16, crc::Table<16>>::new(&crc::CRC_16_XMODEM);
 
-/// Keys up to this length are searched without `memchr`.
+/// Keys of at most this many bytes are scanned for `{` inline instead of with `memchr`.
 const SHORT_BYTES: usize = 32;
 
 /// Returns the Redis Cluster hash slot of `key`.
@@ -28,7 +29,7 @@ pub fn slot_of_key(key: &[u8]) -> Slot {
 /// Returns the hash tag of `key`, or the whole key if it has no valid tag. `key` must contain `{`.
 #[cold]
 fn tag(key: &[u8]) -> &[u8] {
-    let open = memchr::memchr(b'{', key).expect("the caller saw the brace");
+    let open = memchr::memchr(b'{', key).expect("the caller checked that the key contains an opening brace");
     let rest = &key[open + 1..];
     match memchr::memchr(b'}', rest) {
         Some(length) if length > 0 => &rest[..length],
@@ -44,7 +45,8 @@ fn short_has_brace(key: &[u8]) -> bool {
     chunks.iter().fold(word_has_brace(*last), |seen, &chunk| seen | word_has_brace(chunk))
 }
 
-/// Returns whether any byte is `{`. XOR turns each `{` into a zero byte, which Mycroft's test (1987) then detects.
+/// Returns whether any byte is `{`. XOR turns each `{` into a zero byte. The last line is the standard bit trick for
+/// detecting a zero byte in a word (Mycroft, 1987).
 #[inline]
 const fn word_has_brace(bytes: [u8; 8]) -> bool {
     const ONES: u64 = u64::MAX / 255;

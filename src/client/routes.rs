@@ -72,7 +72,7 @@ impl Routes {
     /// Returns the read path that starts at the leaf selected by the random number `draw`.
     fn path_from(&self, key: &[u8], draw: u32) -> Vec<Arc<Node>> {
         let Some(owner) = self.route(key) else { return Vec::new() };
-        let positions = u32::try_from(self.primaries.len()).expect("at most as many shards as slots");
+        let positions = u32::try_from(self.primaries.len()).expect("the shard count is at most 16384");
         let tree = Tree::new(positions, Tree::ARITY).expect("there is at least one shard");
         let mut path: Vec<Arc<Node>> = Vec::new();
         for position in tree.path(tree.leaf(draw % tree.leaves())) {
@@ -80,7 +80,8 @@ impl Routes {
             if !path.iter().any(|visited| Arc::ptr_eq(visited, node)) {
                 path.push(Arc::clone(node));
             }
-            // The owner is authoritative, so the path ends there.
+            // Stop at the key's owner even if it appears below the root of the tree, because its value is
+            // authoritative.
             if Arc::ptr_eq(node, owner) {
                 break;
             }

@@ -29,9 +29,10 @@ pub fn read_topology_file(path: &Path) -> io::Result<Topology> {
 /// Returns the I/O error, for example if the directory does not exist. The previous file is then unchanged.
 pub fn write_topology_file(path: &Path, topology: &Topology) -> io::Result<()> {
     let json = serde_json::to_string(&TopologyBody::from(topology))? + "\n";
-    // The checksum line supplies the opening brace.
+    // Drop the JSON's opening `{`, because the file's first line, `{"sha256":"…",`, already opens the object.
     let rest = &json[1..];
-    // Unlike a default temporary file, this one follows the umask, so that other programs can read it.
+    // Create the temporary file with normal permissions instead of `tempfile`'s default of 0600, so that programs
+    // running as other users can read the topology.
     let mut file = tempfile::Builder::new()
         .make_in(path.parent().unwrap_or(path), |temporary| std::fs::File::create_new(temporary))?;
     write!(file, "{}\n{rest}", checksum_line(rest))?;

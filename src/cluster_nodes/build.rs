@@ -8,10 +8,11 @@ use crate::domain::{
     Host, Node, NodeId, NodeState, Shard, ShardId, Slot, SlotRange, SlotTable, Weight, inflect, plural,
 };
 
-/// The lines and their line numbers, by node ID.
+/// The parsed `CLUSTER NODES` output: maps each node ID to `(line number, parsed line)`.
 pub(super) type Lines = BTreeMap<NodeId, (usize, Line)>;
 
-/// Builds the cluster that `text` describes. For a live cluster, `running` holds the views of the other nodes.
+/// Builds a cluster from the `CLUSTER NODES` output in `text`. When importing a live cluster, `running` holds the
+/// parsed output of the other reachable nodes. It is `None` when importing a file.
 pub(super) fn adopt(
     text: &[u8],
     default_host: Option<&Host>,
@@ -32,14 +33,16 @@ pub(super) fn adopt(
     let (members, mut notes) = members(&lines, running.is_some())?;
     notes.extend(corrections);
     check_addresses(&members)?;
-    // Ignore open slots on replicas, whose flags may be stale.
+    // Reject a migrating or importing slot, but only on a primary. A replica can still show the marker of a finished
+    // migration.
     let primaries = lines.values().filter(|(_, line)| line.role == Role::Master);
     let open = primaries.filter_map(|(number, line)| Some((*number, line.open.first()?)));
     if let Some((line, open)) = open.min_by_key(|(number, _)| *number) {
         return Err(ParseError::OpenSlot { line, slot: open.slot.get(), reason: open.flag.to_string() });
     }
     let mut shards = shards(&members);
-    // A dead primary without slots has usually been replaced by its replica, so it must not count as a new shard.
+    // An unreachable primary without slots is usually a former primary whose replica took over. Set its `max_slots` to
+    // 0, so that the planner does not mistake it for a new shard and move slots to it.
     for shard in &mut shards {
         let (id, line) = (&shard.primary, members[&shard.primary].line);
         let is_reporter = |view: &&View| view.myself().is_some_and(|me| me.id == *id);
@@ -70,7 +73,8 @@ pub(super) fn adopt(
     })
 }
 
-/// Builds a view. Replication chains and unknown primaries are allowed, because both occur briefly after a failover.
+/// Parses one node's `CLUSTER NODES` output into a `View`. Unlike an import, accepts replicas of replicas and replicas
+/// of unknown nodes, because both occur briefly after a failover.
 pub(super) fn view(text: &[u8], default_host: Option<&Host>) -> Result<View, ParseError> {
     let lines = parse_lines(text, default_host)?;
     check_roles(&lines)?;
@@ -128,14 +132,14 @@ fn malformed(line: usize, reason: impl Into<String>) -> ParseError {
 /// Parses all lines and checks that IDs are unique and at most one line is `myself`.
 fn parse_lines(text: &[u8], default_host: Option<&Host>) -> Result<Lines, ParseError> {
     if text.len() > TEXT_MAX_BYTES {
-        return Err(malformed(0, format!("the text is longer than {TEXT_MAX_BYTES} bytes")));
+        return Err(malformed(0, format!("the CLUSTER NODES output is longer than {TEXT_MAX_BYTES} bytes")));
     }
     let text = text.strip_prefix(b"\xef\xbb\xbf").unwrap_or(text);
     let (mut lines, mut myself) = (Lines::new(), None);
     for (number, bytes) in (1..).zip(text.split(|&b| b == b'\n')) {
         let bytes = bytes.strip_suffix(b"\r").unwrap_or(bytes);
         if bytes.contains(&0) {
-            return Err(malformed(number, format!("a NUL byte in {}", quote(bytes))));
+            return Err(malformed(number, format!("unexpected NUL byte in {}", quote(bytes))));
         }
         if bytes.is_empty() {
             continue;
@@ -152,12 +156,13 @@ fn parse_lines(text: &[u8], default_host: Option<&Host>) -> Result<Lines, ParseE
         }
     }
     if lines.is_empty() {
-        return Err(malformed(0, "the text is empty"));
+        return Err(malformed(0, "the CLUSTER NODES output is empty"));
     }
     Ok(lines)
 }
 
-/// Corrects the host of `myself` if all connected peers agree on a different one. Returns a note if it does.
+/// Replaces the host in the `myself` line if all peers connected to that node agree on a different host. A node that
+/// restarted on a new host can still report its old one. Returns a note for the operator if the host was replaced.
 fn relocate(lines: &mut Lines, others: &[&View]) -> Option<String> {
     let (id, (_, me)) = lines.iter_mut().find(|(_, (_, line))| line.myself)?;
     let known = others.iter().filter_map(|view| view.node(id));
@@ -205,7 +210,8 @@ fn check_primaries(lines: &Lines) -> Result<(), ParseError> {
     Ok(())
 }
 
-/// Checks that no ranges overlap. Compares ranges instead of slots, because migrations parse views frequently.
+/// Checks that no slot is listed twice. Compares whole ranges instead of single slots for speed, because a migration
+/// parses `CLUSTER NODES` output frequently.
 fn check_ranges(lines: &Lines) -> Result<(), ParseError> {
     let mut ranges: Vec<(SlotRange, &NodeId)> = Vec::new();
     for (id, (_, line)) in lines {
@@ -340,14 +346,14 @@ fn shards(members: &BTreeMap<&NodeId, Member<'_>>) -> Vec<Shard> {
             let mut shard = Shard::new(shard_id(id), id.clone(), Weight::ONE);
             if member.line.health != Health::Good {
                 let owned: usize = member.line.ranges.iter().map(|range| range.count()).sum();
-                shard.max_slots = Some(u16::try_from(owned).expect("at most 16384 slots, none twice"));
+                shard.max_slots = Some(u16::try_from(owned).expect("a node owns at most 16384 slots"));
             }
             shards.insert(id, shard);
         }
     }
     for (&id, member) in members {
         if let Role::ReplicaOf(primary) = &member.line.role {
-            shards.get_mut(primary).expect("replicas of skipped primaries are skipped").replicas.push(id.clone());
+            shards.get_mut(primary).expect("an imported replica's primary is imported").replicas.push(id.clone());
         }
     }
     shards.into_values().collect()
@@ -362,7 +368,7 @@ fn table(shards: &[Shard], members: &BTreeMap<&NodeId, Member<'_>>) -> Result<Sl
         SlotTable::with_shards(shards.iter().map(|shard| shard.id.clone()).collect()).map_err(|e| e.to_string())?;
     for shard in shards {
         for &range in &members[&shard.primary].line.ranges {
-            table.assign(range, Some(&shard.id)).expect("the shard was listed above");
+            table.assign(range, Some(&shard.id)).expect("the slot table contains every imported shard");
         }
     }
     Ok(table)

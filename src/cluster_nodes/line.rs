@@ -33,7 +33,7 @@ pub(super) struct Line {
 pub struct Open {
     /// The slot.
     pub slot: Slot,
-    /// The direction and the peer.
+    /// Whether the slot is migrating or importing, and the node at the other end of the migration.
     pub flag: Flag,
 }
 
@@ -68,7 +68,8 @@ pub enum Role {
     Unknown,
 }
 
-/// A node's health, from best to worst. The worst flag applies.
+/// A node's health according to its `CLUSTER NODES` flags. The variants are ordered from best to worst. If a node has
+/// several failure flags, the worst one applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Health {
     /// No failure flag is set.
@@ -119,10 +120,10 @@ pub(super) fn parse(line: &[u8], default_host: Option<&Host>) -> Result<Line, St
         return Err(format!("unknown link state {}", quote(fields[7].as_bytes())));
     }
     let (ranges, open) = slot_fields(&slots)?;
-    let config_epoch = fields[6].parse().expect("a number, checked above");
+    let config_epoch = fields[6].parse().expect("`is_number` accepted this field");
     let connected = fields[7] == "connected";
-    let ping_sent_ms = fields[4].parse().expect("a number, checked above");
-    let pong_received_ms = fields[5].parse().expect("a number, checked above");
+    let ping_sent_ms = fields[4].parse().expect("`is_number` accepted this field");
+    let pong_received_ms = fields[5].parse().expect("`is_number` accepted this field");
     Ok(Line {
         id,
         host,
@@ -165,8 +166,8 @@ fn error_text(invalid: Invalid) -> String {
     invalid.to_string()
 }
 
-/// Parses `host:port[@bus][,hostname[,aux=value…]]` into host, host name and port. IPv6 hosts have no brackets. An
-/// empty host falls back to `default_host`, then to the host name.
+/// Parses `host:port[@bus][,hostname[,aux=value…]]` into `(host, hostname, port)`. Redis prints IPv6 hosts without
+/// brackets. If `host` is empty, uses `default_host`, or else `hostname`.
 fn address(
     text: &str,
     health: Health,
@@ -184,7 +185,8 @@ fn address(
     number(bus)?;
     let port = number(port)?;
     let hostname = extras.split(',').next().filter(|name| !name.is_empty() && !name.contains('='));
-    // Ignore an invalid host name. A server can announce one, because it checks only which characters the name uses.
+    // Ignore an invalid host name instead of failing. Redis checks only the characters of an announced name, so it
+    // accepts names such as `a..b`.
     let hostname = hostname.and_then(|name| Host::new(name).ok());
     let host = if host.is_empty() { None } else { Some(Host::new(host).map_err(error_text)?) };
     let host = host.or_else(|| default_host.cloned()).or_else(|| hostname.clone());
@@ -219,7 +221,7 @@ fn flags(text: &str) -> Result<(bool, RoleFlag, Health), String> {
             } else if role == RoleFlag::Unknown || role == new {
                 role = new;
             } else {
-                return Err(format!("the flags {} name two roles", quote(text.as_bytes())));
+                return Err(format!("the flags {} include both master and slave", quote(text.as_bytes())));
             }
             Ok(())
         };
@@ -241,11 +243,13 @@ fn flags(text: &str) -> Result<(bool, RoleFlag, Health), String> {
 fn role(role_flag: RoleFlag, primary: &str) -> Result<Role, String> {
     match (role_flag, primary) {
         (RoleFlag::Handshake, _) => Ok(Role::Handshake),
-        // Gossip does not carry a replica's primary, so nodes that join after the replica fails never learn it. The
-        // field is also empty after the primary is forgotten.
+        // A replica's primary field is `-` after `CLUSTER FORGET` of its primary, or if the reporting node joined after
+        // the replica failed. Gossip from other nodes does not say which primary a replica follows.
         (RoleFlag::Unknown, _) | (RoleFlag::Replica, "-") => Ok(Role::Unknown),
         (RoleFlag::Master, "-") => Ok(Role::Master),
-        (RoleFlag::Master, _) => Err(format!("a primary cannot replicate {}", quote(primary.as_bytes()))),
+        (RoleFlag::Master, _) => {
+            Err(format!("the node is flagged master but replicates {}", quote(primary.as_bytes())))
+        }
         (RoleFlag::Replica, _) => Ok(Role::ReplicaOf(node_id(primary)?)),
     }
 }
@@ -273,7 +277,7 @@ fn slot_fields(fields: &[&str]) -> Result<(Vec<SlotRange>, Vec<Open>), String> {
             ranges.push(field.parse::<SlotRange>().map_err(error_text)?);
         }
     }
-    // `View::flag` uses binary search.
+    // Sort by slot, because `View::flag` looks up a slot by binary search.
     open.sort_by_key(|open| open.slot);
     Ok((ranges, open))
 }

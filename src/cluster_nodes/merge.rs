@@ -1,5 +1,5 @@
-//! Merges the `CLUSTER NODES` views of a running cluster, which may disagree, into the view of the seed (the node from
-//! which the import started).
+//! Merges the `CLUSTER NODES` outputs ("views") of a running cluster's nodes, which may disagree. Starts with the view
+//! of the seed, the node from which the import started, and corrects it with the other views.
 //!
 //! A node that supplied a view is trusted about its own role and slots. For a node that supplied none, the reports of
 //! its peers are used.
@@ -21,10 +21,11 @@ enum Evidence {
     Claimed,
 }
 
-/// Each node that supplied a view, with its `myself` entry.
+/// Maps the ID of each node that answered `CLUSTER NODES` to the `myself` entry in its reply.
 type Reporters<'a> = BTreeMap<&'a NodeId, &'a NodeEntry>;
 
-/// Rewrites `lines` to a consistent topology without open slots, and returns notes for the operator.
+/// Corrects the roles and slot owners in `lines`, the seed node's `CLUSTER NODES` output, using the output of all nodes
+/// in `views`. Clears migrating and importing markers. Returns notes for the operator.
 pub(super) fn merge(lines: &mut Lines, views: &[&View]) -> Result<Vec<String>, ParseError> {
     let reporters: Reporters<'_> = views.iter().filter_map(|view| view.myself()).map(|me| (&me.id, me)).collect();
     let mut owned = resolve_owners(lines, views, &reporters)?;
@@ -35,7 +36,8 @@ pub(super) fn merge(lines: &mut Lines, views: &[&View]) -> Result<Vec<String>, P
         } else if !line.ranges.is_empty() {
             line.role = Role::Master;
         } else if line.role == Role::Unknown {
-            // A node that joined after a replica failed knows the replica but not its primary.
+            // If the seed joined after this replica failed, the seed does not know the replica's primary. Take the role
+            // from another node's view.
             let mut roles = views.iter().filter_map(|view| Some(view.node(id)?.role.clone()));
             line.role = roles.find(|role| *role != Role::Unknown).unwrap_or(Role::Unknown);
         }
@@ -48,7 +50,8 @@ pub(super) fn merge(lines: &mut Lines, views: &[&View]) -> Result<Vec<String>, P
     Ok(keep_dead_primaries(lines, views, &reporters))
 }
 
-/// Gives each slot to the node with the strongest evidence.
+/// Decides which node owns each slot, and returns the slots of each node. If the views disagree, the node with the
+/// strongest `Evidence` wins. Fails if a slot has no clear owner.
 fn resolve_owners<'a>(
     lines: &Lines,
     views: &[&'a View],
@@ -69,8 +72,9 @@ fn resolve_owners<'a>(
     for (evidence, epoch, node, range) in claims.into_iter().rev() {
         for slot in range.slots() {
             let (best, best_epoch, owner) = *owners[slot.index()].get_or_insert((evidence, epoch, node));
-            // Two nodes with equal evidence dispute the slot. So does an unreachable node with a higher config epoch
-            // than the chosen owner, because it takes the slot back when it returns.
+            // Ownership is ambiguous if `node` has the same evidence as the chosen owner. It is also ambiguous if
+            // `node` is unreachable and has a higher config epoch, because Redis gives the slot back to that node when
+            // it returns.
             if node != owner && (evidence == best || evidence == Evidence::Reported && epoch > best_epoch) {
                 disputed.entry([owner, node]).or_default().insert(slot);
             }
@@ -131,7 +135,8 @@ fn keep_dead_primaries(lines: &mut Lines, views: &[&View], reporters: &Reporters
             continue;
         }
         if line.health == Health::Addressless || !addresses.insert((line.host.clone(), line.port)) {
-            // RFC 6761 reserves `.invalid`, so the name never resolves.
+            // The node has no address of its own, so give it a placeholder host. A name under `.invalid` never resolves
+            // (RFC 6761).
             let Ok(host) = Host::new(&format!("{id}.invalid")) else { continue };
             notes.push(format!("primary {id} has no address: recorded with a placeholder that ends in .invalid"));
             (line.host, line.port) = (Some(host), 1);

@@ -43,17 +43,19 @@ pub enum ParseError {
         /// What is wrong.
         reason: String,
     },
-    /// The input is valid, but a slot is migrating or importing and must be closed first.
+    /// The input is valid, but a slot is migrating or importing. Finish or cancel that migration before importing the
+    /// cluster.
     #[error("slot {slot} is open at line {line}: {reason}")]
     OpenSlot {
         /// The 1-based line number.
         line: usize,
         /// The slot.
         slot: u16,
-        /// The direction and the peer.
+        /// The slot's state: `migrating to NODE` or `importing from NODE`.
         reason: String,
     },
-    /// The views of a running cluster do not establish who owns a slot. The message says how to decide it.
+    /// The nodes of a running cluster disagree about a slot's owner. The message tells the operator how to resolve
+    /// this.
     #[error("slot ownership is ambiguous: {0}")]
     Ambiguous(String),
 }
@@ -74,9 +76,10 @@ pub fn adopt(text: &[u8], default_host: Option<&Host>) -> Result<ImportedCluster
     build::adopt(text, default_host, None)
 }
 
-/// Like [`adopt`], for a live cluster. The views in `others` correct the roles, the slot owners and the reporting
-/// node's host. Open slots are accepted. Failing primaries that may hold keys and `fail?` replicas are imported as
-/// active, because drift detection reports them.
+/// Like [`adopt`], for a live cluster. `others` holds the other nodes' `CLUSTER NODES` output, which is used to correct
+/// the roles, the slot owners and the `myself` host in `text`. Migrating and importing slots are accepted. Replicas
+/// marked `fail?` are imported as active, and so are failing primaries that may hold keys; drift detection reports
+/// these nodes later.
 ///
 /// # Errors
 /// Returns [`ParseError::Malformed`] for invalid input and [`ParseError::Ambiguous`] for a disputed slot.
@@ -93,7 +96,7 @@ pub fn adopt_running(
 pub struct View {
     /// All entries, sorted by ID.
     pub nodes: Vec<NodeEntry>,
-    /// The index of the reporting node.
+    /// The index in `nodes` of the reporting node: the one that produced the output and has the `myself` flag.
     myself: Option<usize>,
 }
 
@@ -110,7 +113,7 @@ pub struct NodeEntry {
     pub myself: bool,
     /// The node's role.
     pub role: Role,
-    /// The worst failure flag.
+    /// The node's health, taken from the most severe of its `fail?`, `fail` and `noaddr` flags.
     pub health: Health,
     /// When the pending ping was sent, in Unix milliseconds on the reporting node's clock, or 0 if none is pending.
     pub ping_sent_ms: u64,
@@ -122,7 +125,8 @@ pub struct NodeEntry {
     pub connected: bool,
     /// The owned slots.
     pub ranges: Vec<SlotRange>,
-    /// The open slots in ascending order. Listed only for `myself`.
+    /// The slots that this node is migrating or importing, in ascending order. Redis lists them only on the `myself`
+    /// line.
     pub open: Vec<Open>,
 }
 
@@ -139,7 +143,8 @@ impl View {
         self.nodes.binary_search_by(|node| node.id.cmp(id)).ok().map(|index| &self.nodes[index])
     }
 
-    /// Whether the reporting node replicates `node`, or is a primary with a slot open to or from it.
+    /// Whether the node that produced this view is a replica of `node`, is migrating a slot to `node`, or is importing
+    /// a slot from `node`.
     #[must_use]
     pub fn depends_on(&self, node: &NodeId) -> bool {
         let names_node = |open: &Open| matches!(&open.flag, Flag::Migrating(id) | Flag::Importing(id) if id == node);

@@ -34,9 +34,9 @@ fn parse_valid(text: impl AsRef<[u8]>) -> ImportedCluster {
 fn malformed_input_is_rejected_with_its_line_number() {
     let two = |second: &str| primary(A, 7000, "0-16383") + second;
     for (text, expected) in [
-        (String::new(), "the text is empty"),
-        ("\n\r\n".to_owned(), "the text is empty"),
-        ("\u{feff}".to_owned(), "the text is empty"),
+        (String::new(), "the CLUSTER NODES output is empty"),
+        ("\n\r\n".to_owned(), "the CLUSTER NODES output is empty"),
+        ("\u{feff}".to_owned(), "the CLUSTER NODES output is empty"),
         (two("short line"), "line 2: 2 fields, expected at least 8: \"short line\""),
         (two(&format!("{B} 10.0.0.1:1@2 master - 0 0 3")), "line 2: 7 fields"),
         (two("\n\nvars currentEpoch 3 lastVoteEpoch 0"), "line 4: this is a nodes.conf file"),
@@ -67,9 +67,12 @@ fn malformed_input_is_rejected_with_its_line_number() {
         (two(&line(B, "h\u{202e}t:1@1", "master", "-", "")), "line 2: host: \"h\\u{202e}t\""),
         (two(&line(B, ":1@1", "master", "-", "")), "line 2: the node's host is empty (\":1@1\")"),
         (two(&line(B, "h:1@1", "master,odd", "-", "")), "line 2: unknown flag \"odd\""),
-        (two(&line(B, "h:1@1", "master,slave", "-", "")), "line 2: the flags \"master,slave\" name two roles"),
+        (
+            two(&line(B, "h:1@1", "master,slave", "-", "")),
+            "line 2: the flags \"master,slave\" include both master and slave",
+        ),
         (two(&line(B, "h:1@1", "", "-", "")), "line 2: unknown flag \"\""),
-        (two(&line(B, "h:1@1", "master", A, "")), "line 2: a primary cannot replicate \"aaaa"),
+        (two(&line(B, "h:1@1", "master", A, "")), "line 2: the node is flagged master but replicates \"aaaa"),
         (two(&line(B, "h:1@1", "slave", "-", "")), "line 2: the replica has no primary ID"),
         (
             two(&line(B, "h:1@1", "slave", A, "5")),
@@ -81,7 +84,7 @@ fn malformed_input_is_rejected_with_its_line_number() {
         (two(&format!("{B} h:1@1 master - 0 -1 3 connected")), "line 2: the pong field \"-1\" is not a number"),
         (two(&format!("{B} h:1@1 master - 0 0 99999999999999999999 connected")), "line 2: the epoch field"),
         (two(&format!("{B} h:1@1 master - 0 0 3 up")), "line 2: unknown link state \"up\""),
-        (two("a\0b"), "line 2: a NUL byte in \"a\\x00b\""),
+        (two("a\0b"), "line 2: unexpected NUL byte in \"a\\x00b\""),
         (line(A, "h:1@1", "handshake", "-", ""), "there is no primary"),
         (
             line(A, "h:1@1", "myself,master", "-", "") + &line(B, "h:2@1", "myself,master", "-", ""),
@@ -129,7 +132,7 @@ fn open_slot_has_a_distinct_error() {
     }
     let malformed = primary(A, 7000, &format!("1 [1->-{B}]")) + "short";
     assert!(parse_error(malformed).starts_with("line 2: 1 fields"), "syntax errors take precedence");
-    // Valkey 8 can leave stale flags on replicas.
+    // Valkey 8 can leave stale slot migration markers on replicas.
     let replica = line(B, "10.0.0.1:7001@17001", "myself,slave", A, &format!("[5->-{C}]"));
     assert_eq!(parse_valid(primary(A, 7000, "0-16383") + &replica).nodes.len(), 2);
 }
@@ -140,7 +143,7 @@ fn input_size_is_limited() {
     text.resize(TEXT_MAX_BYTES, b'\n');
     assert_eq!(parse_valid(&text).table.count_of(&ShardId::new(A).unwrap()), 16384);
     text.push(b'\n');
-    assert_eq!(parse_error(&text), "the text is longer than 8388608 bytes");
+    assert_eq!(parse_error(&text), "the CLUSTER NODES output is longer than 8388608 bytes");
 }
 
 #[test]
@@ -330,7 +333,7 @@ fn topologies() -> impl Strategy<Value = Topology> {
     })
 }
 
-/// Fixtures to mutate.
+/// Real `CLUSTER NODES` outputs that the tests corrupt at random before parsing them.
 const FIXTURES: [&[u8]; 4] = [
     include_bytes!("../../tests/fixtures/redis/02-midmigration-source.nodes.txt"),
     include_bytes!("../../tests/fixtures/redis/03b-failed-master-replica-promoted.nodes.txt"),

@@ -1,4 +1,5 @@
-//! Background tasks: topology publishing on every member; bootstrap and expiry on the leader.
+//! Background tasks. Every member publishes new topologies to its clients. The leader also bootstraps a new group and
+//! expires old plans, tokens and idempotency records.
 
 use std::time::Duration;
 
@@ -15,10 +16,10 @@ use crate::domain::{
 use crate::raft::off_thread;
 use crate::state::{IDEMPOTENCY_TTL_MS, State};
 
-/// Minimum time between two publications.
+/// Minimum time between publishing one topology update to clients and publishing the next.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
-/// Added to `PUBLISH_INTERVAL` for each waiting long poll, to limit CPU use. Each response costs about 20 µs, and its
-/// client polls again immediately.
+/// Extra delay between topology updates for each client that is waiting in a long poll, added to `PUBLISH_INTERVAL`.
+/// This limits CPU use, because every update costs about 20 µs per waiting client.
 const DELAY_PER_WAITER: Duration = Duration::from_micros(50);
 const WAITER_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Minimum time until the next check for topology changes, after a check that found none.
@@ -64,7 +65,8 @@ impl Controller {
     /// Waits until the group is bootstrapped. On the leader of a new group, creates the first admin token, passes it
     /// to `announce` unless `config` supplied it, and creates the cluster `default`.
     ///
-    /// All members may call this concurrently. After an interrupted bootstrap, a new token replaces the first one.
+    /// All members may call this concurrently. If an earlier bootstrap was interrupted after it created the admin
+    /// token, that token is revoked and created again.
     ///
     /// # Errors
     /// Returns any [`ControlError`] except `Unavailable` and `Timeout`, which are retried.
@@ -75,7 +77,8 @@ impl Controller {
     ) -> Result<(), ControlError> {
         let (mut applied, mut leading) = (self.applied(), self.leading());
         loop {
-            // Linearize, so that a deposed leader does not mistake its own empty state for the group's.
+            // A leader does a linearizable read before it bootstraps. Otherwise, a deposed leader with stale, empty
+            // state could conclude that the group is new.
             let leader_term = *leading.borrow_and_update();
             applied.borrow_and_update();
             if let Some(term) = leader_term
@@ -117,11 +120,11 @@ impl Controller {
         announce: &mut (impl FnMut(&str) + Send),
     ) -> Result<(), ControlError> {
         let caller = Caller::system("first-start");
-        let id = TokenId::new(FIRST_TOKEN).expect("a valid name");
+        let id = TokenId::new(FIRST_TOKEN).expect("`FIRST_TOKEN` is a valid token ID");
         if self.read(|state| state.tokens.contains_key(&id)) {
             self.submit_in(term, &caller, Op::RevokeToken { id: id.clone(), may_be_last: true }).await?;
         }
-        let name = PrincipalName::new("admin").expect("a valid name");
+        let name = PrincipalName::new("admin").expect("`admin` is a valid principal name");
         if let Some(supplied) = &config.admin_token {
             let (clusters, secret_sha256) = (ClusterScope::ALL, supplied.secret_sha256.clone());
             let token = Op::CreateToken { id, name, role: Role::Admin, clusters, secret_sha256, expires_at: None };
@@ -133,7 +136,7 @@ impl Controller {
             announce(&bearer);
         }
         let cluster = Op::CreateCluster {
-            name: ClusterName::new("default").expect("a valid name"),
+            name: ClusterName::new("default").expect("`default` is a valid cluster name"),
             id: self.fresh_cluster_id(),
             driver: config.driver,
             policy: config.policy.clone(),
@@ -194,7 +197,8 @@ impl Controller {
         true
     }
 
-    /// On the leader, submits `Expire` when something is due and purges expired tokens.
+    /// On the leader, periodically submits `Op::Expire` if a plan or idempotency record has expired, and removes old
+    /// expired tokens.
     async fn expiry_loop(&self) {
         let (leading, caller) = (self.leading(), Caller::system("expiry"));
         loop {
@@ -208,7 +212,7 @@ impl Controller {
             let revoke = tokens.into_iter().map(|id| Op::RevokeToken { id, may_be_last: false });
             for op in expire.into_iter().chain(revoke) {
                 if let Err(error) = self.submit(&caller, op).await {
-                    warn!(%error, "could not commit expiry; retrying");
+                    warn!(%error, "could not expire old plans, tokens or idempotency records; retrying");
                     break;
                 }
             }
@@ -216,7 +220,8 @@ impl Controller {
     }
 }
 
-/// Returns the next expired tokens to remove, oldest first. A join token is only removed with its invitation.
+/// Returns the next batch of expired tokens to remove, oldest first. Skips the join token of a member that was added
+/// but has not joined yet, because that token is removed together with the pending member.
 fn tokens_to_purge(state: &State, now: crate::domain::Instant) -> Vec<TokenId> {
     let is_join_token = |id: &TokenId| state.members.invited.values().any(|invited| invited.token == *id);
     let expired =

@@ -1,4 +1,4 @@
-//! Commits a change of the desired state together with the plan that implements it.
+//! Commits a requested cluster change, such as adding or draining a node, together with the plan that carries it out.
 
 use std::sync::Arc;
 
@@ -26,8 +26,9 @@ impl PreparedChange {
         self.changes.is_empty() && self.draft.plan.is_none()
     }
 
-    /// Finds an open plan for the same drain or undrain, to return instead of the new plan. Ignores an open plan that
-    /// cannot start if the new plan can.
+    /// Detects a repeated drain or undrain request. Returns the cluster's open (proposed or approved) plan if it is
+    /// equivalent to the new plan, so that the caller can keep it. Returns `None` if the open plan is expired or stale,
+    /// or if only the new plan could start.
     fn find_duplicate(
         &self,
         before: &Cluster,
@@ -66,8 +67,9 @@ fn is_concurrent_change(error: &ControlError) -> bool {
     }
 }
 
-/// Returns whether the request asks for an exact balance. Only then does an empty plan prove that the pending changes
-/// need no actions. With a more lenient goal, a change could become final without a review.
+/// Returns whether `propose` asks to balance the slot counts with zero tolerance. If such a request yields no plan, the
+/// cluster's pending changes need no slot moves and can be made permanent without a review. A more lenient goal can
+/// yield no plan even though the changes do call for moves.
 fn is_exact(propose: &Propose) -> bool {
     propose.goal == Goal::Balance { tolerance: Tolerance(0) } && propose.reverts.is_none() && !propose.repair
 }
@@ -81,7 +83,8 @@ fn needs_stricter_review(old: &Plan, new: &Plan) -> bool {
 fn are_equivalent(one: &Plan, other: &Plan) -> bool {
     let (intent, other_intent) = (&one.intent, &other.intent);
     let same_action = |(one, other): (&Action, &Action)| match (&one.kind, &other.kind) {
-        // The replica with the highest offset varies between surveys, so ignore which one is promoted.
+        // Ignore which replica is promoted. The planner picks the one with the highest replication offset, which can
+        // differ each time the nodes are queried.
         (ActionKind::Promote { shard, .. }, ActionKind::Promote { shard: same, .. }) => shard == same,
         (one, other) => one == other,
     };
@@ -93,8 +96,9 @@ fn are_equivalent(one: &Plan, other: &Plan) -> bool {
 }
 
 impl Controller {
-    /// Changes the desired state and, if `propose` is set, proposes a plan in the same commit. Plans again after a
-    /// concurrent change. With `dry_run`, computes the result without committing it.
+    /// Commits `changes`, such as adding or draining nodes. If `propose` is set, the same commit proposes a plan for
+    /// them. Recomputes the plan if another request changes the cluster first. With `dry_run`, computes the result
+    /// without committing it.
     ///
     /// # Errors
     /// Fails if a change is invalid, the goal is infeasible, or the group is unavailable.
@@ -109,9 +113,9 @@ impl Controller {
         for change in &mut changes {
             self.verify_address(caller, cluster, change).await;
         }
-        // A change without a plan is validated when it is applied, so it needs no linearizable read. Planning needs
-        // one, and so does a response that commits nothing: neither may use older state than the client has already
-        // read.
+        // `is_current` records whether this request has done a linearizable read. Do one before planning, and before
+        // answering without a commit, so that neither uses stale local state. A change without a plan can skip the
+        // read, because the state machine validates the change when it applies it.
         let (mut is_current, mut replans) = (propose.is_some(), 0);
         if is_current {
             self.linearize_for(&caller.principal).await?;
@@ -210,7 +214,8 @@ impl Controller {
         }
     }
 
-    /// Calls [`Self::stop_moves`] if the request is valid and will abort the running rollout.
+    /// If `changes` will abort the active rollout, for example by marking a node as lost, first stops that rollout's
+    /// slot moves with [`Self::stop_moves`]. Validates the request beforehand, so that an invalid one stops nothing.
     async fn stop_moves_for(
         &self,
         caller: &Caller,
@@ -226,8 +231,9 @@ impl Controller {
         Ok(())
     }
 
-    /// Stops the running rollout from changing slot owners. Otherwise, the plan that replaces a lost node could become
-    /// stale before it is committed. Returns whether the rollout was moving slots.
+    /// Pauses a running rollout or aborts a rollback, before a plan to replace a lost node is computed. Otherwise,
+    /// further slot moves could make that plan stale before it is committed. Returns whether the rollout was running or
+    /// rolling back.
     pub(super) async fn stop_moves(&self, caller: &Caller, cluster: &Cluster) -> Result<bool, ControlError> {
         let Some(rollout) = cluster.active_plan().and_then(|record| record.rollout.as_ref()) else { return Ok(false) };
         let verb = match rollout.state {
@@ -242,8 +248,9 @@ impl Controller {
         }
     }
 
-    /// Applies the changes to a copy of the cluster and computes a plan on that copy. Also applies the changes from
-    /// `draft::implied_changes`, unless the proposal is a revert that needs no actions.
+    /// Applies `changes` to a copy of the cluster and, if `propose` is set, computes a plan on that copy. The proposal
+    /// can require further changes (see `draft::implied_changes`). These are included too, unless the proposal reverts
+    /// an earlier plan and there is nothing to move back.
     fn prepare(
         &self,
         caller: &Caller,
@@ -264,7 +271,8 @@ impl Controller {
         }
         let mut after = before.with_changes(&changes)?;
         if dry_run {
-            // Nothing is committed, so the plan is based on the current epoch.
+            // `with_changes` may have increased the epoch. A dry run commits nothing, so base its plan on the cluster's
+            // actual epoch.
             after.epoch = before.epoch;
         }
         let draft = match propose {
@@ -294,7 +302,8 @@ impl Controller {
         }
     }
 
-    /// Builds the result of a commit. `record` is the fallback if the plan is not in the local state.
+    /// Builds the response for a committed change. If `receipt` names a plan, reads that plan from this member's state,
+    /// or uses `record` if the plan is not there.
     pub(super) fn change_result(
         &self,
         cluster: &ClusterName,

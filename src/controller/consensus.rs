@@ -33,7 +33,7 @@ pub trait Group: Send + Sync {
     fn hand_over(&self) -> BoxFuture<'_, ()>;
     /// Watches the index of the last applied entry.
     fn applied(&self) -> watch::Receiver<u64>;
-    /// Watches the term in which this member is the leader.
+    /// Returns a channel that holds the current term while this member is the leader, and `None` otherwise.
     fn leading(&self) -> watch::Receiver<Option<u64>>;
     /// Returns this member's view of the group.
     fn status(&self) -> Status;

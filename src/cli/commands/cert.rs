@@ -126,7 +126,8 @@ fn parameters(subject: &str, hosts: &[String], lifetime: Duration) -> Result<Cer
     Ok(parameters)
 }
 
-/// Replaces a file atomically and keeps its owner and mode, because a running member may be reading it.
+/// Writes `pem` to the file `name` in `dir`. An existing file is replaced atomically and keeps its owner and mode, so
+/// that a running member can always read it.
 fn write(dir: &Path, name: &str, pem: &str) -> std::io::Result<()> {
     use std::os::unix::fs::{MetadataExt as _, fchown};
     std::fs::create_dir_all(dir)?;

@@ -13,7 +13,8 @@ pub enum ConfigCommand {
     Show,
 }
 
-/// [`Settings::resolve`] has validated the values. Building a client also validates the endpoints and TLS files.
+/// Runs `config check` or `config show`. [`Settings::resolve`] has already validated most settings. This function
+/// builds an API client only to validate the endpoints and TLS files as well.
 pub fn run(command: &ConfigCommand, settings: &Settings) -> Result<(), CliError> {
     crate::cli::api::Api::open(settings)?;
     let view = settings.view();

@@ -16,7 +16,7 @@ use crate::domain::MemberId;
 use crate::wire::{MemberAdd, MemberAdded, MemberPatch, MemberRole, MemberView};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// A member counts as reachable if its last contact is more recent than this.
+/// A member counts as reachable if the leader heard from it less than this many milliseconds ago.
 const MAX_CONTACT_AGE_MS: u64 = 2_000;
 /// Maximum number of log entries that a learner may lag when it is promoted.
 const MAX_PROMOTION_LAG: u64 = 1_000;
@@ -179,7 +179,8 @@ fn show(members: &[MemberView], settings: &Settings) -> Result<(), CliError> {
 
 fn add(args: &AddArgs, api: &Api, settings: &Settings) -> Result<(), CliError> {
     let body = MemberAdd { peer_address: args.peer_address.clone(), reason: args.reason.text()? };
-    // Open the file first: the token is returned only once and would be lost if opening failed.
+    // Open the token file before adding the member. The API returns the join token only once, so the token would be
+    // lost if the file could not be opened afterwards.
     let file = args.join_token_file.as_deref();
     let file = file
         .map(|path| open_secret(path).map_err(|error| CliError::from(error).context(path.display())))

@@ -70,7 +70,8 @@ pub fn status(
     result.err().unwrap_or(ExitCode::SUCCESS)
 }
 
-/// Validates the settings, runs `create` and prints its result as text lines or JSON.
+/// Runs `snapshot restore` or `force-new-group`. `create` creates the new Raft group and returns
+/// `(text lines, JSON value)`. Prints one of the two, depending on the output format.
 #[must_use]
 pub fn create_group<V: Serialize>(
     global: &GlobalArgs,

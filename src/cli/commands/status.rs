@@ -15,7 +15,7 @@ pub fn run(settings: &Settings) -> Result<(), CliError> {
         return settings.output.json(&status);
     }
     let principal = api.call(api.client.whoami())?;
-    // Read local state, so that the command works without a quorum.
+    // Read the contacted member's own, possibly stale, state, so that the command works without a quorum.
     let clusters = api.call(api.client.clusters_local())?;
     let leader = status.leader.map_or_else(|| "none".to_owned(), |leader| leader.to_string());
     let ready = if status.ready { "ready" } else { "NOT READY" };

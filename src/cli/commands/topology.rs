@@ -95,7 +95,8 @@ pub fn run(command: &TopologyCommand, settings: &Settings) -> Result<(), CliErro
 
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Follows the topology through the SDK cache, so that versions only increase across leader changes and restarts.
+/// Runs `topology watch`. Reads through the SDK's `TopologyCache`, which never returns an older version after a newer
+/// one, even if the leader changes or a controller restarts.
 fn watch(api: &Api, args: &WatchArgs, settings: &Settings) -> Result<(), CliError> {
     api.wait(async {
         let cache = TopologyCache::start(&api.client, api.cluster.name(), CacheOptions::default());

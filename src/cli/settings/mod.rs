@@ -110,7 +110,8 @@ pub struct Settings {
     pub token: Option<SecretString>,
     pub tls: Tls,
     pub timeout: Duration,
-    /// Whether the timeout was set explicitly. If not, requests that query data nodes get a longer one.
+    /// Whether the user set `timeout`. If not, API requests that make the controller query the cluster's nodes get a
+    /// longer timeout than `timeout`.
     pub timeout_given: bool,
     pub output: Output,
     pub yes: bool,
@@ -119,7 +120,7 @@ pub struct Settings {
     file: Option<PathBuf>,
     /// The file or variable that supplied the token.
     token_from: Option<String>,
-    /// The value of `--cluster`, unless it comes from the environment.
+    /// The value of `--cluster`, or `None` if the flag is absent or equals `SLOTKEEPER_CLUSTER`.
     pub cluster_flag: Option<String>,
     /// The cluster that a command without flags would use.
     implied_cluster: String,
@@ -195,8 +196,9 @@ impl Settings {
         };
         let output = Output { format, color: color.on_stdout(), quiet: args.quiet };
         let cluster = args.cluster.clone().or(file.cluster.clone()).unwrap_or_else(|| DEFAULT_CLUSTER.to_owned());
-        // The follow-up commands that the CLI suggests omit `--client-config`. They can rely on this file's settings
-        // only if the file would also be loaded without that flag.
+        // Work out which cluster and endpoints a follow-up command suggested by the CLI would use by default. Suggested
+        // commands omit `--client-config`, so the configuration file counts only if it would also be loaded without
+        // that flag.
         let explicit = args.client_config.as_ref().map(|path| path.as_os_str().to_owned());
         let is_read = explicit.is_none() || explicit == std::env::var_os("SLOTKEEPER_CLIENT_CONFIG");
         let from_env = std::env::var("SLOTKEEPER_CLUSTER").ok();

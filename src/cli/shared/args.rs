@@ -94,7 +94,7 @@ impl HealthArgs {
     }
 }
 
-/// Parses an enum by its name in the API.
+/// Parses a flag value as an enum variant, spelled as in the JSON API.
 fn variant<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, serde_json::Error> {
     serde_json::from_value(text.into())
 }
@@ -121,7 +121,7 @@ fn parse_bound<T: std::str::FromStr>(text: &str) -> Result<Bound<T>, String> {
 }
 
 impl PolicyArgs {
-    /// Returns the given flags as a patch, or `None` if there are none.
+    /// Converts the policy flags that the user passed to a partial policy update. Returns `None` if no flag was passed.
     #[must_use]
     pub fn patch(&self) -> Option<PolicyPatch> {
         let patch = PolicyPatch {
@@ -140,7 +140,8 @@ impl PolicyArgs {
     }
 }
 
-/// Returns the given flags as a patch, or `None` if there are none.
+/// Converts the rollout limit flags that the user passed to a partial update of the limits. Returns `None` if no flag
+/// was passed.
 #[must_use]
 pub fn limits_patch(args: &LimitArgs) -> Option<LimitsPatch> {
     if args.is_empty() {

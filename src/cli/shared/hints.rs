@@ -19,8 +19,8 @@ static COMMANDS: LazyLock<BTreeSet<(String, String)>> = LazyLock::new(|| {
     pairs.map(|(group, verb)| (group.to_owned(), verb.to_owned())).collect()
 });
 
-/// Joins a rollout's `reason` (given by the operator) and its `cause` (what blocks or delays it) into one escaped line.
-/// Returns `None` if neither is set.
+/// Joins a rollout's `reason` (given by the operator) and its `cause` (what blocks or delays it) into one line, with
+/// control characters escaped. Returns `None` if neither is set.
 #[must_use]
 pub fn reason_and_cause(reason: Option<&str>, cause: Option<&CauseView>) -> Option<String> {
     let parts: Vec<String> = reason.map(str::to_owned).into_iter().chain(cause.map(ToString::to_string)).collect();
@@ -35,8 +35,8 @@ pub fn line(hint: Option<&str>, settings: &Settings) -> String {
     })
 }
 
-/// Text interleaved with hints. Hints contain commands that operators paste into a shell, so they are never abbreviated
-/// or wrapped.
+/// Terminal output that consists of ordinary text and hints (advice on how to fix a problem). Hints contain commands
+/// that operators paste into a shell, so rendering never wraps a hint or abbreviates the IDs in it.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Report(Vec<Part>);
 
@@ -64,7 +64,7 @@ impl Report {
         self.0.extend(other.0);
     }
 
-    /// Joins the parts, abbreviating long ids unless the format is wide.
+    /// Returns the report as one string. Abbreviates long IDs outside hints, except with `-o wide`.
     #[must_use]
     pub fn render(&self, output: Output) -> String {
         self.render_with(output, str::to_owned)

@@ -1,4 +1,4 @@
-//! Summarizes the plan that a node or shard change proposed.
+//! Summarizes the plan that the controller proposes after a command such as `node add` or `shard drain`.
 
 use std::fmt::Write as _;
 

@@ -77,7 +77,7 @@ impl Output {
         self.text(&self.shorten_ids(text))
     }
 
-    /// Abbreviates long ids unless the format is wide.
+    /// Abbreviates the long node and shard IDs in `text`, except with `-o wide`.
     #[must_use]
     pub fn shorten_ids(self, text: &str) -> String {
         if self.format == Format::Wide {
@@ -127,12 +127,13 @@ pub fn report_error(error: CliError) -> ExitCode {
     ExitCode::from(exit as u8)
 }
 
-/// Writes an escaped line to stderr, ignoring write errors.
+/// Writes a line to stderr, with control characters escaped. Ignores write errors.
 pub fn warn_line(text: &str) {
     let _ = writeln!(io::stderr().lock(), "{}", escape_lines(text));
 }
 
-/// Wraps an explanation, indenting all sentences after the first and abbreviating ids.
+/// Formats the sentences that explain a planning decision for the terminal. Wraps long lines, abbreviates IDs and
+/// indents every sentence after the first.
 pub fn format_explanation(explanation: &[String], output: Output) -> String {
     let mut text = String::new();
     let joined = output.shorten_ids(&explanation.join("\n"));

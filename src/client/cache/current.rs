@@ -13,7 +13,8 @@ use crate::domain::{ClusterId, Topology, Version};
 #[derive(Debug)]
 pub(super) struct CurrentTopology {
     routes: ArcSwapOption<Routes>,
-    /// A different cluster ID that may replace the cached one.
+    /// The cluster ID that the application passed to `TopologyCache::accept`. A topology with this ID may replace a
+    /// cached topology that has a different ID.
     accepted: Mutex<Option<ClusterId>>,
     /// The topology loaded from disk. It may be outdated, so it is not used for routing until the controllers have had
     /// a chance to respond.
@@ -58,7 +59,7 @@ pub enum CacheError {
 }
 
 impl OfferOutcome {
-    /// Returns the cached version after the offer.
+    /// Returns the version that the cache now holds, whether or not it stored the offered topology.
     pub(super) const fn cached(self) -> Version {
         match self {
             Self::Stored(version) | Self::Ignored(version) => version,
@@ -113,7 +114,7 @@ impl CurrentTopology {
         Ok(OfferOutcome::Stored(self.store(newer_saved.unwrap_or(topology))))
     }
 
-    /// Stores the topology from disk, unless a controller has already supplied one.
+    /// Starts routing with the topology that was loaded from disk, unless a controller has already supplied one.
     pub(super) fn fall_back_to_saved(&self) {
         let _update = self.accepted.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(saved) = self.take_saved() {

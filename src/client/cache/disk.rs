@@ -1,4 +1,5 @@
-//! The cache's copy on disk. Routing does not depend on the copy, so failures are only logged.
+//! Loads and saves the on-disk copy of the cached topology. Routing works without this copy, so I/O errors are only
+//! logged.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -34,15 +34,17 @@ pub struct TopologyCache {
 /// Options of a [`TopologyCache`].
 #[derive(Clone, Debug)]
 pub struct CacheOptions {
-    /// Long poll duration, at most 55 s. Any proxy in between needs a longer timeout.
+    /// How long a controller may hold each long poll open, at most 55 s. The timeout of any proxy between the client
+    /// and the controller must be longer than this.
     pub wait: Duration,
     /// Whether to shuffle the endpoints periodically, which spreads clients across members. If `false`, endpoints are
     /// tried in the configured order.
     pub spread: bool,
     /// Where to keep a copy of the topology. Use one file per cluster, in an existing directory.
     ///
-    /// The cache starts from the copy if every endpoint fails, if [`TopologyCache::ready`] times out, or if the first
-    /// response is older than the copy. It ignores a damaged copy with a `tracing` warning.
+    /// At startup, the cache uses the topology in this file if every endpoint fails, if [`TopologyCache::ready`] times
+    /// out, or if the first topology from a controller is older. It ignores a damaged file and logs a `tracing`
+    /// warning.
     pub file: Option<PathBuf>,
 }
 
@@ -67,7 +69,8 @@ struct Shared {
     endpoints: Vec<String>,
     current: CurrentTopology,
     status: std::sync::Mutex<CacheStatus>,
-    /// The last refresh; the lock is held while one is in flight.
+    /// The most recent request made by `TopologyCache::refresh`. The lock is held during a request, so that concurrent
+    /// callers wait for it.
     refresh: Mutex<Option<LastRefresh>>,
 }
 
@@ -126,7 +129,8 @@ impl TopologyCache {
         self.shared.current.with(|routes| routes.route(key).cloned())
     }
 
-    /// Returns [`Routes::read_path`] for `key`, or an empty path if no topology is cached.
+    /// Returns the nodes to try, in order, when reading `key`; see [`Routes::read_path`]. The list is empty if no
+    /// topology is cached.
     #[must_use]
     pub fn read_path(&self, key: &[u8]) -> Vec<Arc<Node>> {
         self.routes().map_or_else(Vec::new, |routes| routes.read_path(key))
@@ -166,13 +170,14 @@ impl TopologyCache {
     #[must_use]
     pub fn status(&self) -> CacheStatus {
         let version = self.version();
-        CacheStatus { version, ..self.shared.status.lock().expect("nothing panics under this lock").clone() }
+        CacheStatus { version, ..self.shared.status.lock().expect("the status lock is not poisoned").clone() }
     }
 
     /// Fetches the topology now, for example after a `MOVED` reply.
     ///
-    /// Concurrent callers share requests, which are sent at most every 200 ms. Each caller gets either a newer version
-    /// than was cached when it called, or the result of a request that started after the call.
+    /// Concurrent calls share requests, and at most one request is sent every 200 ms. If the cached version increases
+    /// while a call waits for its turn, the call returns that version. Otherwise, it returns the result of a request
+    /// that started after the call did.
     ///
     /// # Errors
     /// Returns [`CacheError`] if the update fails. The cached topology is kept.
@@ -201,11 +206,13 @@ impl TopologyCache {
 
     /// Allows switching to the cluster ID reported by [`CacheError::OtherCluster`], then refreshes.
     ///
-    /// The switch is not automatic because a recreated cluster may not have assigned its slots yet. If the responding
-    /// member still serves the old cluster, the returned version belongs to that cluster.
+    /// The cache does not switch automatically, because a recreated cluster may not have assigned its slots yet. If the
+    /// refresh reaches a lagging controller that still has the old cluster, this method returns the old cluster's
+    /// version.
     ///
     /// # Errors
-    /// Returns [`CacheError`] if the refresh fails. The background task still switches when it can.
+    /// Returns [`CacheError`] if the refresh fails. The ID stays accepted, so a later background poll can still switch
+    /// to the new cluster.
     pub async fn accept(&self, cluster: &ClusterId) -> Result<Version, CacheError> {
         self.shared.current.accept(cluster);
         self.refresh().await
@@ -214,7 +221,7 @@ impl TopologyCache {
 
 impl Shared {
     fn record_poll(&self, endpoint: &str, outcome: Result<(), CacheError>) {
-        let mut status = self.status.lock().expect("nothing panics under this lock");
+        let mut status = self.status.lock().expect("the status lock is not poisoned");
         endpoint.clone_into(&mut status.endpoint);
         match outcome {
             Ok(()) => {

@@ -19,10 +19,11 @@ const MIN_POLL_DURATION: Duration = Duration::from_millis(100);
 /// If a poll lasts at least this long before it fails, assume that it connected and was then cut off by a member
 /// shutdown or a proxy timeout. Such a failure does not increase the backoff.
 const CONNECTED_THRESHOLD: Duration = Duration::from_secs(3);
-/// Long poll duration when falling back to members that may be partitioned from their group.
+/// Maximum duration of a long poll once every endpoint has failed and the poller accepts stale topologies. It is short
+/// so that the poller soon looks for an up-to-date controller again.
 const STALE_POLL_WAIT: Duration = Duration::from_secs(2);
-/// On average, the endpoints are reshuffled after this many unchanged polls. A restarted member therefore regains its
-/// share of clients in about ten minutes.
+/// The poller shuffles its endpoints after this many "unchanged" responses, on average. With the default 30 s polls, a
+/// restarted controller therefore regains its share of the clients in about ten minutes.
 const RESHUFFLE_POLLS: u32 = 20;
 
 /// Polls until the task is aborted.
@@ -32,8 +33,9 @@ pub(super) async fn run(shared: Arc<Shared>, options: CacheOptions) {
     loop {
         let (endpoint, started) = (rotation.endpoints[0], Instant::now());
         versions.mark_unchanged();
-        // Without a cached topology, the request is not a long poll, so a slow failure suggests overload. Treat its
-        // duration as zero, so that the failure increases the backoff.
+        // A request that fails slowly normally counts as an interrupted long poll and does not increase the backoff.
+        // Without a cached topology, however, the controller should answer at once, so a slow failure suggests
+        // overload. Use an elapsed time of zero in that case to increase the backoff.
         let has_topology = versions.borrow().is_some();
         let (outcome, retry_after) = poll(&shared, endpoint, options.wait, rotation.requires_fresh()).await;
         let elapsed = if has_topology { started.elapsed() } else { Duration::ZERO };
@@ -42,7 +44,7 @@ pub(super) async fn run(shared: Arc<Shared>, options: CacheOptions) {
         if !rotation.requires_fresh() {
             shared.current.fall_back_to_saved();
         }
-        // Stop backing off if a concurrent refresh reaches a controller.
+        // Sleep for `delay`, but wake early if `TopologyCache::refresh` stores a new topology meanwhile.
         let _ = tokio::time::timeout(delay, versions.changed()).await;
     }
 }
@@ -71,9 +73,9 @@ impl EndpointRotation {
         }
     }
 
-    /// Whether the next poll asks the member to reject it if the member's state is stale. Returns `false` once every
-    /// endpoint has failed, because a stale topology is better than none. The same rule applies to a single endpoint,
-    /// which may be a load balancer in front of several members.
+    /// Whether the next poll sends `max_stale`, which makes a controller with stale state reject the poll. Returns
+    /// `false` once every endpoint has failed, because a stale topology is better than none. A client with one endpoint
+    /// also tries `max_stale` first, because that endpoint may be a load balancer for several controllers.
     fn requires_fresh(&self) -> bool {
         self.consecutive_failures < self.endpoints.len()
     }
@@ -88,8 +90,8 @@ impl EndpointRotation {
         let (is_normal, was_fresh) = (elapsed >= min_duration, self.requires_fresh());
         if is_normal {
             self.consecutive_failures = 0;
-            // Reset the backoff only if the poll required fresh state, so that it keeps growing while all members are
-            // stale.
+            // A poll that accepted stale state does not show that the controllers have recovered, so it does not reset
+            // the backoff.
             if was_fresh {
                 self.backoff = Backoff::new();
             }
@@ -116,7 +118,8 @@ impl EndpointRotation {
                 return self.backoff.next().max(retry_after.min(MAX_DELAY));
             }
         }
-        // Try every endpoint before backing off. The short jitter staggers clients that failed together.
+        // Move on to the next endpoint without increasing the backoff. Wait a short random time, so that the clients of
+        // a failed controller do not all reconnect at once.
         Backoff::new().next()
     }
 }

@@ -16,8 +16,8 @@ use crate::wire::{
     TopologyBody, TopologyDelta,
 };
 
-/// How far a member's state may lag behind the leader's before the member rejects a topology request. An election takes
-/// much less time, so it does not cause rejections.
+/// The `max_stale` value of topology requests: a controller rejects the request if its state may be older than this. A
+/// leader election takes much less than 10 s, so it does not cause rejections.
 const STALE_MAX: &str = "10s";
 
 /// How long to wait for the response to a long poll after its `wait` duration has passed.
@@ -50,7 +50,8 @@ impl Cluster {
         Self { client, name, reason: None }
     }
 
-    /// Returns a handle that sends `reason` with delete and undrain requests, which have no body.
+    /// Returns a handle that records `reason` in the audit log when it deletes the cluster, removes a node or cancels a
+    /// drain. Other methods take the reason in their request body.
     #[must_use]
     pub fn with_reason(&self, reason: Text) -> Self {
         Self { reason: Some(reason), ..self.clone() }
@@ -236,7 +237,8 @@ impl Cluster {
         self.client.list(Request::get(self.path("/plans"))).await
     }
 
-    /// Commits desired-state changes together with their plan. With `dry_run`, computes the plan but stores nothing.
+    /// Proposes a plan for the changes in `body`, such as adding or draining nodes. The controller stores the changes
+    /// and the plan together. With `dry_run`, it computes the plan but stores nothing.
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
@@ -307,8 +309,8 @@ impl Cluster {
         self.poll(self.client.preferred(), after, wait, false).await.map_err(Failure::into_error)
     }
 
-    /// Long-polls one endpoint for a delta, falling back to the full topology. With `require_fresh`, a stale member
-    /// rejects the poll.
+    /// Long-polls one endpoint for the changes since `cached` (a delta). Fetches the full topology if nothing is cached
+    /// or the delta cannot be applied. With `require_fresh`, a controller whose state is stale rejects the poll.
     pub(in crate::client) async fn poll_delta(
         &self,
         endpoint: usize,
@@ -360,7 +362,7 @@ impl Cluster {
         self.client.attempt(endpoint, &request, limit).await
     }
 
-    /// Fetches a slot's owner and its address.
+    /// Fetches the shard that owns `slot` and the address of that shard's primary.
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
@@ -376,7 +378,7 @@ impl Cluster {
         self.client.call(Request::get(self.path(&format!("/slots/{slot}/explain")))).await
     }
 
-    /// Looks up the slot of a binary key on the controller.
+    /// Asks the controller for the hash slot of `key`, which may contain any bytes.
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
@@ -399,8 +401,8 @@ fn since(request: Request, version: Version) -> Request {
     request.query("after", version.to_string())
 }
 
-/// Parses a response that may be a delta. Returns `None` if the delta does not apply, in which case the caller must
-/// fetch the full topology.
+/// Parses a topology response. If it holds only the changes since an earlier version (a delta), applies them to
+/// `cached`. Returns `None` if that fails; the caller must then fetch the full topology.
 fn read_update(received: &RawResponse, cached: &Topology) -> Result<Option<PollResponse>, ClientError> {
     match read_delta(received)? {
         Some(delta) => Ok(delta.apply(cached).ok().map(|newer| PollResponse::Newer(Box::new(newer)))),

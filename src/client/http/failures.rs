@@ -12,7 +12,7 @@ const OUTCOME_UNKNOWN: &str = "outcome-unknown";
 pub(super) struct Failures {
     problem: Option<Box<Problem>>,
     timeout: Option<ClientError>,
-    /// Endpoints that could not be reached in this round.
+    /// The connection errors of the current round, each prefixed with its endpoint. A round tries each endpoint once.
     tried: Vec<String>,
     /// Whether an attempt in this round ended in anything other than a connection error.
     reached: bool,
@@ -30,7 +30,8 @@ impl Failures {
         match error {
             ClientError::Unreachable { tried } => return self.tried.extend(tried),
             ClientError::Problem(problem) => {
-                // A later error must not hide that the write may have been applied.
+                // Never replace an `outcome-unknown` error, because the caller must learn that the write may have been
+                // applied.
                 if self.problem.as_ref().is_none_or(|before| before.code != OUTCOME_UNKNOWN) {
                     self.problem = Some(problem);
                 }
@@ -40,7 +41,8 @@ impl Failures {
         self.reached = true;
     }
 
-    /// Returns the error to report. A timed-out write may have been applied, so its timeout takes precedence.
+    /// Returns the error to report, normally a controller's error response. If an attempt of a write timed out, the
+    /// write may have been applied, so the result is that timeout or an `outcome-unknown` response.
     pub(super) fn into_error(self, is_write: bool) -> ClientError {
         match (self.problem, self.timeout) {
             (Some(problem), Some(ClientError::Timeout { endpoint, after, .. }))

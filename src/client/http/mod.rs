@@ -23,9 +23,9 @@ pub use snapshot::Download;
 
 /// Default request timeout, including retries.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Default timeout for requests that make the controller contact data nodes.
+/// Default timeout for requests that make the controller query the cluster's nodes, such as Redis servers.
 const NODES_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time after which a connection to an unresponsive peer is dropped.
+/// Time after which the client drops a connection to a controller that no longer acknowledges TCP packets.
 const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A client of one group of controllers. Cheap to clone; clones share connections.
@@ -99,8 +99,8 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets the total request timeout, including retries but excluding the wait of a long poll. Defaults to 10 s, or 60
-    /// s for requests that contact data nodes.
+    /// Sets the total request timeout, including retries but excluding the wait of a long poll. Defaults to 10 s.
+    /// Requests that make the controller query the cluster's nodes default to 60 s.
     #[must_use]
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
@@ -141,7 +141,8 @@ impl ClientBuilder {
             .tcp_keepalive_interval(DEAD_PEER_TIMEOUT / 4)
             .tcp_keepalive_retries(2)
             .user_agent(concat!("slotkeeper/", env!("CARGO_PKG_VERSION")));
-        // `TCP_USER_TIMEOUT` overrides the keepalive retry count.
+        // On Linux, `TCP_USER_TIMEOUT` overrides the keepalive retry count, so set it to the same total time as the
+        // keepalive settings above.
         #[cfg(any(target_os = "android", target_os = "linux"))]
         {
             http = http.tcp_user_timeout(DEAD_PEER_TIMEOUT);
@@ -155,7 +156,8 @@ impl ClientBuilder {
             }
             authorities.extend(bundle);
         }
-        // Load the system roots only if they are needed, because a machine may have none.
+        // Skip the system's root certificates if custom CAs are given or no endpoint uses HTTPS. Loading them would
+        // fail on a machine that has none.
         if !authorities.is_empty() || endpoints.iter().all(|endpoint| endpoint.starts_with("http:")) {
             http = http.tls_certs_only(authorities);
         }

@@ -126,7 +126,8 @@ impl PlanHandle {
         self.cluster.client.call(Request::get(self.path("/rollout"))).await
     }
 
-    /// Fetches the rollout with all actions. The actions are read page by page and can be newer than the counters.
+    /// Fetches the rollout with all of its actions. The actions are fetched in later requests, so their states can be
+    /// newer than the rollout's `progress` counters.
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.
@@ -157,7 +158,8 @@ impl PlanHandle {
         self.cluster.client.call(Request::post(self.path("/rollout/throttle"), body)).await
     }
 
-    /// Claims an action for an external tool that moves the data itself.
+    /// Tells the controller that the caller is starting `action`. Used with the `manual` driver, where an external tool
+    /// moves the data.
     ///
     /// # Errors
     /// Returns [`ClientError`] if the request fails.

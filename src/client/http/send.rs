@@ -22,7 +22,7 @@ use crate::wire::{Problem, Revision};
 const RESPONSE_MAX_BYTES: usize = 64 << 20;
 /// Maximum number of rounds for one request. A round tries each endpoint once.
 const ROUNDS_MAX: u32 = 4;
-/// Minimum timeout of an attempt, unless the deadline is closer.
+/// Minimum timeout for one attempt on one endpoint. An attempt gets less only if the request's deadline comes first.
 const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(250);
 
 /// A request, independent of the endpoint.
@@ -120,7 +120,8 @@ impl Request {
         self
     }
 
-    /// Uses the longer timeout for requests that make the controller contact data nodes.
+    /// Marks the request as one that makes the controller query the cluster's nodes. Its default timeout is then 60 s
+    /// instead of 10 s.
     #[must_use]
     pub const fn with_nodes_timeout(mut self) -> Self {
         self.contacts_nodes = true;
@@ -150,7 +151,7 @@ impl Request {
 }
 
 fn json(body: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(body).expect("request bodies have only string keys")
+    serde_json::to_vec(body).expect("a request body serializes to JSON: all of its map keys are strings")
 }
 
 impl Client {
@@ -174,8 +175,8 @@ impl Client {
             return self.send_with_deadline(&request, started + inner.timeout).await;
         }
         if inner.endpoints.len() > 1 {
-            // This request has a long timeout, which a hung controller would waste. Probe `/livez` first, so that the
-            // request starts at a controller that responds.
+            // A hung controller would use up much of this request's long timeout. Probe `/livez` first with a short
+            // timeout, so that the request is sent first to a controller that responds.
             drop(self.try_each_endpoint(&Request::get("/livez"), started + inner.timeout.min(TIMEOUT)).await);
         }
         self.send_with_deadline(&request, started + inner.nodes_timeout).await
@@ -207,7 +208,7 @@ impl Client {
             }
             tokio::time::sleep(delay).await;
         }
-        unreachable!("the last round returns")
+        unreachable!("the retry loop returns after at most `ROUNDS_MAX` rounds")
     }
 
     /// Tries each endpoint once and returns the first success. Returns an error if all failures are permanent, and
@@ -315,7 +316,8 @@ impl RawResponse {
     }
 }
 
-/// Converts an error response to a failure. Overload and gateway or availability errors are transient.
+/// Converts an HTTP error response to a `Failure`. Statuses 429, 502, 503 and 504 are transient; all others are
+/// permanent.
 pub(super) fn classify_error_response(received: &RawResponse) -> Failure {
     let endpoint = received.endpoint.clone();
     let is_transient = matches!(received.status, 429 | 502 | 503 | 504);

@@ -9,7 +9,8 @@ fn output_fits_the_width_and_has_a_recommendation() {
     let too_wide = screen.stdout.lines().find(|line| line.chars().count() > 94);
     assert_eq!(too_wide, None, "the screen is 94 columns wide");
     assert!(screen.stdout.starts_with(
-        "Event: 10 -> 11 nodes; add node-11\nKeys: 5000, 5000 requests at 10000/s; balance requires moving 455 keys"
+        "Event: 10 -> 11 nodes; add node-11\n\
+         Workload: 5000 keys, 5000 requests at 10000/s; rebalancing must move 455 keys"
     ));
     assert!(screen.stdout.contains("\nRecommendation: slots, because it moves"), "{}", screen.stdout);
     assert!(screen.stdout.contains("chi2/df"));

@@ -172,7 +172,7 @@ async fn cluster_member_token_and_config_commands_work() {
     assert_eq!(owners("other"), owners("default"));
     std::fs::write(&exported, "").unwrap();
     let stderr = assert_exit(m, &["cluster", "import", exported.to_str().unwrap()], 2);
-    assert!(stderr.contains("the text is empty") && !stderr.contains("line 0"), "{stderr}");
+    assert!(stderr.contains("the CLUSTER NODES output is empty") && !stderr.contains("line 0"), "{stderr}");
 
     assert!(assert_exit(m, &["cluster", "delete", "other"], 8).contains("--yes"));
     assert_prints(m, &["cluster", "delete", "other", "--yes"], &["other deleted"]);

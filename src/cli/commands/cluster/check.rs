@@ -64,8 +64,8 @@ fn heading(topology: &Topology, drift: Option<&DriftView>, cluster: &str) -> Str
     text
 }
 
-/// Formats drift items with their hints. Without `-o wide`, a kind with more than `MAX_ITEMS` items is shortened:
-/// unreachable nodes are summarized by zone, and other lists are truncated.
+/// Formats drift items, each with a hint on how to fix it. If more than `MAX_ITEMS` items have the same kind, lists
+/// only the first `MAX_ITEMS`, or one summary per zone for unreachable nodes without slots. `-o wide` lists every item.
 pub(super) fn format_drift(topology: &Topology, items: &[DriftItem], settings: &Settings) -> Report {
     let format_item = |message: &str, item: &DriftItem| {
         Report::entry(&format!("FAIL  {}: {}", escape(&item.kind), escape(message)), Some(&item.hint), settings)
@@ -93,7 +93,8 @@ pub(super) fn format_drift(topology: &Topology, items: &[DriftItem], settings: &
     text
 }
 
-/// Summarizes the unreachable nodes of each zone, with one of `candidates` as an example.
+/// Returns a summary line for each zone that has a node in `candidates`, paired with that node's drift item. The line
+/// counts the zone's unreachable nodes in `items` and quotes the paired item as an example.
 fn by_zone<'a>(topology: &Topology, items: &[DriftItem], candidates: &'a [DriftItem]) -> Vec<(String, &'a DriftItem)> {
     let unreachable: BTreeSet<&NodeId> =
         items.iter().filter(|item| item.kind == UNREACHABLE).filter_map(|item| item.node.as_ref()).collect();

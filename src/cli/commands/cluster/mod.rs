@@ -300,7 +300,8 @@ fn health(cluster: &ClusterView) -> String {
     health_problems(cluster).iter().map(line).collect()
 }
 
-/// Formats the policy settings that apply only to Redis and Valkey servers.
+/// Formats the `load` row of `cluster show`: the limits that keep a rollout from overloading Redis and Valkey servers.
+/// Returns `None` for other drivers.
 fn server_load(cluster: &ClusterView) -> Option<(&'static str, String)> {
     let policy = &cluster.policy;
     let limit = |value: Option<u64>, unit: &str| value.map_or_else(|| "none".to_owned(), |n| format!("{n}{unit}"));

@@ -69,7 +69,8 @@ fn cpu_times(sample: &LiveStatisticsView) -> Result<BTreeMap<Slot, u64>, CliErro
     ))
 }
 
-/// Returns the increase per slot. A counter that decreased was reset by a server restart.
+/// Returns the CPU microseconds that each slot used between two samples. If a counter decreased, assumes that a server
+/// restart reset it to zero.
 fn deltas(before: &BTreeMap<Slot, u64>, after: &BTreeMap<Slot, u64>) -> BTreeMap<Slot, u64> {
     let added = |slot: &Slot, now: u64| match before.get(slot) {
         Some(before) if *before <= now => now - before,

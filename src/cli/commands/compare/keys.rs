@@ -81,7 +81,7 @@ fn read(mut source: impl BufRead, terminator: u8) -> Result<Vec<Key>, CliError> 
         }
         keys.push(Key::of(&line));
         if source.limit() == 0 {
-            return Err(CliError::invalid(format!("longer than {FILE_MAX_BYTES} bytes")));
+            return Err(CliError::invalid(format!("the key file is longer than {FILE_MAX_BYTES} bytes")));
         }
     }
     Ok(keys)

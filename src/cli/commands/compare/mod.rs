@@ -1,5 +1,5 @@
-//! `slotkeeper compare`: compares the cost of a scaling event across hash families. Only `--current` needs a
-//! controller.
+//! `slotkeeper compare`: compares the cost of adding, draining or reweighting nodes under different key placement
+//! methods ("hash families"). Only `--current` needs a controller.
 
 mod keys;
 mod show;
@@ -149,7 +149,7 @@ pub fn run(args: &CompareArgs, settings: &Settings) -> Result<(), CliError> {
     }
 }
 
-/// Evaluates the families in parallel, slowest first, on one thread per CPU.
+/// Evaluates the scenario for each hash family, using one thread per CPU. The slowest families start first.
 fn compare(scenario: &Scenario, sample: &Sample) -> Comparison {
     let slowest_first = |family: &Family| !matches!(family, Family::MultiProbe | Family::Rendezvous | Family::Anchor);
     let mut families = scenario.families().to_vec();
@@ -257,7 +257,7 @@ fn event(args: &CompareArgs) -> Result<Event, CliError> {
     })
 }
 
-/// Expands shard id prefixes, and drops drains of shards that are already draining.
+/// Replaces the shard ID prefixes in `event` with full IDs. Ignores `--drain` for a shard that is already draining.
 fn resolve_prefixes(event: Event, shards: &[PlacedNode], active: &[PlacedNode]) -> Result<Event, CliError> {
     let resolve = |name: &NodeId| -> Result<NodeId, CliError> {
         let names = shards.iter().map(|shard| shard.name.as_str());
@@ -299,7 +299,7 @@ fn options(args: &CompareArgs) -> Result<Options, CliError> {
 
 type Baseline = (Vec<PlacedNode>, Vec<PlacedNode>, Option<SlotTable>);
 
-/// Returns the cluster's shards, those that are not draining, and the slot table.
+/// Fetches the cluster's topology and returns `(shards, shards that are not draining, slot table)`.
 fn current(settings: &Settings) -> Result<Baseline, CliError> {
     let api = Api::open(settings)?;
     let topology = api.call(api.cluster.topology())?;

@@ -10,7 +10,7 @@ pub fn text(comparison: &Comparison) -> String {
     push_wrapped(
         &mut text,
         &format!(
-            "Keys: {}, {} requests at {}/s; balance requires moving {} keys",
+            "Workload: {} keys, {} requests at {}/s; rebalancing must move {} keys",
             comparison.keys, comparison.requests, comparison.requests_per_second, comparison.least_keys
         ),
     );
@@ -110,7 +110,7 @@ fn client_table(comparison: &Comparison) -> String {
     render(&columns, &rows(comparison, columns.len(), row))
 }
 
-/// Builds one row per family, with dashes if the family does not support the event.
+/// Builds one table row per hash family. The row shows dashes if the family cannot handle the requested node change.
 fn rows(comparison: &Comparison, columns: usize, row: impl Fn(&FamilyMetrics) -> Vec<String>) -> Vec<Vec<String>> {
     let family_row = |outcome: &crate::domain::Outcome| {
         let cells = outcome.figures.as_ref().map_or_else(|_| vec!["-".to_owned(); columns - 1], &row);

@@ -6,7 +6,8 @@ use crate::cli::shared::args::{Driver, LimitArgs};
 use crate::cli::shared::zones::ZoneArgs;
 use crate::domain::{LoadMetric, Objective, PlacementGoal, Spread};
 
-/// Flags that describe a new goal. They cannot be combined with `--revert` or `--repair`.
+/// Flags of `plan create` that say what a new plan should achieve. They cannot be combined with `--revert` or
+/// `--repair`, which determine the plan's moves themselves.
 const GOAL_FLAGS: [&str; 14] = [
     "offline",
     "add",

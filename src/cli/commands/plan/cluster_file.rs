@@ -12,14 +12,14 @@ use crate::domain::{
 };
 use crate::wire::TopologyBody;
 
-/// The cluster id used for `CLUSTER NODES` output, which has none.
+/// Placeholder cluster ID for a cluster loaded from `CLUSTER NODES` output, which contains no cluster ID.
 pub const OFFLINE: &str = "offline";
 
 #[derive(Clone, Debug)]
 pub struct ClusterFile {
     /// Sorted by id.
     pub nodes: Vec<Node>,
-    /// Announced host names.
+    /// The host name that each node announces in `CLUSTER NODES` output, if any.
     pub names: BTreeMap<NodeId, Host>,
     /// Sorted by id.
     pub shards: Vec<Shard>,
@@ -33,7 +33,8 @@ pub struct ClusterFile {
 }
 
 impl ClusterFile {
-    /// Reads a file, or stdin for `-`, and assigns zones. Fails with a conflict if any slot is migrating or importing.
+    /// Reads a cluster from the file `path` (`-` for stdin), and sets each node's zone from `zones`. Fails with a
+    /// conflict if any slot is migrating or importing.
     pub fn read(path: &str, zones: &ZoneArgs) -> Result<Self, CliError> {
         let zones = zones.read()?;
         let bytes = input::read_text(path)?;
@@ -95,7 +96,8 @@ impl ClusterFile {
         Ok(Self { nodes, names: BTreeMap::new(), shards, table, cluster_id, version, notes: Vec::new() })
     }
 
-    /// Resolves a shard id, unique id prefix or one of the shard's nodes.
+    /// Finds the shard that `text` names. `text` is a shard ID, a unique ID prefix, or the ID or address of a node in
+    /// the shard.
     pub fn shard(&self, text: &str) -> Result<ShardId, CliError> {
         let ids = self.shards.iter().map(|shard| shard.id.as_str());
         match resolve_prefix("shard", text, ids, Exit::NotFound) {

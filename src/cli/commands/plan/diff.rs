@@ -17,7 +17,8 @@ use crate::render::short_ids::ShortIds;
 use crate::wire::plan::MoveView;
 use crate::wire::{PlanDiff, PlanView, ShardCount};
 
-/// Fields of a plan's `base` that the diff omits, because their values mean nothing to a reader.
+/// Fields of a plan's `base` (the topology that it was computed from) that the diff omits, because they are opaque
+/// identifiers.
 const OMITTED_FIELDS: [&str; 2] = ["cluster_id", "fingerprint"];
 
 pub fn run(args: &DiffArgs, settings: &Settings) -> Result<(), CliError> {
@@ -86,7 +87,8 @@ fn line(entry: &MoveView, sign: char, names: &ShortIds) -> String {
     format!("  {sign} {from} -> {}  {}  {}\n", names.show(entry.to.as_str()), entry.slots, ranges.join(","))
 }
 
-/// Returns a row for each field of the intent, base or limits that differs.
+/// Compares the `intent`, `base`, `limits` and `reverts` of two plans. Returns a table row
+/// `[field, first value, second value]` for each field that differs.
 fn changed_inputs(first: &PlanView, second: &PlanView, names: &ShortIds) -> Vec<Vec<String>> {
     let parts = |plan: &PlanView| {
         [

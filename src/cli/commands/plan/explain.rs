@@ -5,7 +5,8 @@ use crate::cli::term::output::{Output, format_explanation};
 use crate::domain::{Plan, ShardId, Slot, SlotTable};
 use crate::plan::{self, SlotHistory};
 
-/// Explains a plan without a controller. `table` is the plan's base slot table.
+/// Explains what the plan does with `slot` or `shard` and why, without contacting a controller. `table` is the slot
+/// table that the plan was computed from.
 pub fn offline(
     plan: &Plan,
     table: &SlotTable,
@@ -14,7 +15,7 @@ pub fn offline(
 ) -> Result<Vec<String>, CliError> {
     let mut lines = Vec::new();
     if let Some(slot) = slot.map(Slot::new).transpose()? {
-        // Ownership history is not available offline.
+        // Only a controller knows a slot's previous owner, so pass `None`.
         lines.extend(plan::explain_slot(plan, &SlotHistory { owner: table.owner(slot), previous_owner: None }, slot));
     }
     if let Some(text) = shard {

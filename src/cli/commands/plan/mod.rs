@@ -66,7 +66,7 @@ fn create_offline(file: &str, args: &CreateArgs, settings: &Settings) -> Result<
     detailed_exit(args.detailed_exitcode && !view.actions.is_empty())
 }
 
-/// Shows a plan file without verifying its summary; `plan check` does that.
+/// Prints a plan file after checking its digest. Unlike `plan check`, does not verify the numbers in the plan.
 fn show_file(file: &str, args: &ShowArgs, settings: &Settings) -> Result<(), CliError> {
     if args.slot.is_some() || args.shard.is_some() {
         return Err(CliError::invalid(
@@ -105,7 +105,7 @@ fn export(plan: &PlanView, table: Option<&SlotTable>, cluster: &str, settings: &
     settings.output.text(&page.to_string())
 }
 
-/// Implements `--detailed-exitcode`.
+/// Implements `--detailed-exitcode`: if `not_empty` is set, exits with code 10 to signal that the plan has actions.
 fn detailed_exit(not_empty: bool) -> Result<(), CliError> {
     if not_empty { Err(CliError::Exit(Exit::NotEmpty, String::new())) } else { Ok(()) }
 }

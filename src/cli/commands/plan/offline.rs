@@ -15,7 +15,8 @@ use crate::domain::{
 use crate::plan::{self, Input, PlacementError, PlacementInput, PlanError, ReviewInput};
 
 const TTL_MS: u64 = 24 * 3600 * 1000;
-/// Default tolerance for load balancing: 5 %. Slots are indivisible, so 0 is rarely feasible.
+/// Default `--tolerance` with `--metric`: a shard's load may differ from its fair share by 5%. An exact balance is
+/// rarely possible, because a slot cannot be split.
 const LOAD_TOLERANCE: Tolerance = Tolerance(50_000);
 /// Maximum shard count for one `--add`.
 const ADD_MAX: u32 = 4096;
@@ -29,7 +30,8 @@ pub struct OfflinePlan {
     pub addresses: BTreeMap<NodeId, Address>,
 }
 
-/// Applies the requested changes to the cluster in `file` and plans for the result.
+/// Reads the cluster in `file`, applies the shard additions, drains and weight changes in `args`, and computes a plan
+/// for the changed cluster.
 pub fn create(file: &str, args: &CreateArgs) -> Result<OfflinePlan, CliError> {
     let goal = goal(args)?;
     let limits = limits(args)?;
@@ -129,7 +131,7 @@ impl DesiredCluster {
         Self { source, add: Vec::new(), reweight: Vec::new(), promotions: Vec::new(), replicas: Vec::new() }
     }
 
-    /// Adds `N` shards of weight 1, or one shard given as `NAME=WEIGHT`.
+    /// Applies the `--add` values. A number `N` adds `N` shards of weight 1, and `NAME=WEIGHT` adds one named shard.
     fn add(&mut self, values: &[String]) -> Result<(), CliError> {
         for value in values {
             if let Some((name, weight)) = value.split_once('=') {
@@ -180,8 +182,8 @@ impl DesiredCluster {
         Ok(())
     }
 
-    /// Applies the drain flags. A shard is drained if all its active nodes are. If its primary is drained but an active
-    /// replica remains, a replica is promoted instead.
+    /// Applies `--drain` and `--drain-shard`. Draining all active nodes of a shard drains the shard. If the primary is
+    /// drained but an active replica remains, the shard keeps its slots and that replica is promoted.
     fn drain(&mut self, args: &CreateArgs) -> Result<(), CliError> {
         let mut nodes: BTreeSet<NodeId> = BTreeSet::new();
         for text in &args.drain {
@@ -263,7 +265,12 @@ impl DesiredCluster {
                 .table
                 .owner(slot)
                 .ok_or_else(|| CliError::invalid(format!("--pin {range}: cannot pin unassigned slot {slot}")))?;
-            let shard = self.source.shards.iter_mut().find(|shard| shard.id == *owner).expect("owners are shards");
+            let shard = self
+                .source
+                .shards
+                .iter_mut()
+                .find(|shard| shard.id == *owner)
+                .expect("each slot owner is a known shard");
             shard.pinned.insert(slot);
         }
         Ok(())
@@ -275,7 +282,7 @@ impl DesiredCluster {
             .rsplit_once('=')
             .ok_or_else(|| CliError::invalid(format!("{flag} {text:?}: expected SHARD=NUMBER")))?;
         let id = self.source.shard(shard).map_err(|error| error.context(flag))?;
-        let index = self.source.shards.iter().position(|shard| shard.id == id).expect("found by its id");
+        let index = self.source.shards.iter().position(|shard| shard.id == id).expect("the resolved shard exists");
         Ok((index, value))
     }
 
@@ -306,7 +313,7 @@ impl DesiredCluster {
             facts: None,
             input,
             nodes: &nodes,
-            // `ClusterFile::read` rejects files with open slots.
+            // No slot is moving, because `ClusterFile::read` rejects files with migrating or importing slots.
             moving: 0,
             notes: &self.source.notes,
             driver,
@@ -338,7 +345,8 @@ impl DesiredCluster {
     }
 }
 
-/// Prepends the replica placement actions if `goal` is set, and `promotions` otherwise.
+/// Inserts the actions that change primaries and replicas before the slot moves in `body`. If `goal` is set, computes
+/// these actions from it. Otherwise, uses `promotions`.
 fn with_roles(
     body: PlanBody,
     promotions: Vec<ActionKind>,
@@ -347,7 +355,7 @@ fn with_roles(
 ) -> Result<PlanBody, CliError> {
     let Some(goal) = goal else { return Ok(plan::with_leading_actions(body, promotions)) };
     let placed = plan::place(input, goal).map_err(|error| {
-        // The planner's hint assumes a controller; add the offline equivalent.
+        // The planner's error explains how to set zones on a controller. Add how to set them with `--offline`.
         let hint = if matches!(
             error,
             PlanError::Placement(PlacementError::ZonesUnknown { .. } | PlacementError::ZonesDiffer { .. })

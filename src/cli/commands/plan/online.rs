@@ -25,7 +25,7 @@ use crate::wire::{
 
 const REASON_SHOWN: usize = 30;
 
-/// A [`PlanResponse`] with the plan document in place of its summary.
+/// The JSON output of a plan command: like [`PlanResponse`], but `plan` holds the full plan instead of a summary.
 #[derive(serde::Serialize)]
 struct PlanOutput {
     generation: u64,
@@ -68,7 +68,7 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
     let added: Vec<_> = body.add.iter().map(|node| (node.host.clone(), node.port.get())).collect();
     for primary in body.add.iter_mut().filter_map(|node| node.replica_of.as_mut()) {
         let shard = match &*primary {
-            // An unknown shard may be one that this plan adds.
+            // Keep an ID that the controller cannot resolve, because it may name a shard that this plan adds.
             ShardRef::Id(shard) => api.shard(shard.as_str()).unwrap_or_else(|_| shard.clone()),
             ShardRef::Address(address) if added.contains(&(address.host.clone(), address.port)) => continue,
             ShardRef::Address(address) => api.shard(&address.to_string()).map_err(|error| error.context("--add"))?,
@@ -83,7 +83,7 @@ pub fn create(args: &CreateArgs, settings: &Settings) -> Result<(), CliError> {
     let link = response.plan.as_ref().filter(|_| !args.dry_run).map(|plan| review_url(plan, settings));
     let response = PlanOutput::fetch(&api, response)?;
     let not_empty = response.plan.as_ref().is_some_and(|plan| !plan.actions.is_empty());
-    // Show the plan even with `--curve`: it is now stored and needs review.
+    // Print the plan even if `--curve` asks for the chart, because the new plan needs a review.
     show_response(&response, args.full, !args.dry_run, settings)?;
     if let Some(link) = link.filter(|_| settings.output.is_human_readable()) {
         settings.output.text(&format!("Review: {link}"))?;
@@ -213,7 +213,7 @@ pub fn approve(args: &ApproveArgs, settings: &Settings) -> Result<(), CliError> 
     show_state(&PlanOutput::fetch(&api, response)?, settings)
 }
 
-/// Converts a failed approval or start into an error with a follow-up command.
+/// Converts the API error from `plan approve` or `plan start` to a CLI error that suggests which command to run next.
 fn review_error(error: ClientError, plan: &PlanHandle, settings: &Settings) -> CliError {
     api::with_next_command(error, settings, |problem| match (problem.code.as_str(), problem.state.as_deref()) {
         // A reviewer who refreshes the plan becomes its author.
@@ -224,7 +224,8 @@ fn review_error(error: ClientError, plan: &PlanHandle, settings: &Settings) -> C
         )),
         // `plan show` prints the approval command with the digest and required acknowledgements.
         ("invalid-plan-state", Some("proposed")) => Some(format!("plan show {}", plan.id())),
-        // A plan keeps the policy that it was created under, so it must be refreshed.
+        // A plan keeps the approval policy that it was created under. A policy change therefore takes effect only after
+        // `plan refresh`.
         ("self-approval", _) => Some(format!(
             "cluster configure --author-may-approve true && slotkeeper{} plan refresh {}    # only if no other \
              approver is available: requires an admin and applies to all later plans",
@@ -243,7 +244,7 @@ pub fn end(args: &EndArgs, withdraw: bool, settings: &Settings) -> Result<(), Cl
     show_state(&PlanOutput::fetch(&api, response)?, settings)
 }
 
-/// Prints a plan's state after a review, and the next command.
+/// Prints a plan's state after it was approved, rejected or withdrawn, and suggests which command to run next.
 fn show_state(response: &PlanOutput, settings: &Settings) -> Result<(), CliError> {
     if !settings.output.is_human_readable() {
         return settings.output.json(response);
@@ -271,7 +272,8 @@ pub fn refresh(args: &PlanArgs, settings: &Settings) -> Result<(), CliError> {
     if response.plan.is_some() || !settings.output.is_human_readable() {
         return Ok(());
     }
-    // No new plan superseded this one, so it stays open and would block an import or a driver change.
+    // The refresh produced no new plan, so the old plan may still be open. Suggest withdrawing it, because an open plan
+    // blocks `cluster import` and driver changes.
     if matches!(api.call(plan.show())?.state, PlanState::Proposed | PlanState::Approved) {
         settings.output.text(&format!("Next: slotkeeper{} plan withdraw {}", settings.global_flags(), plan.id()))?;
     }

@@ -10,8 +10,8 @@ use crate::wire::{StatisticsFile, Timestamp};
 /// Prefix of the CSV comment that holds the collection time.
 const TAKEN_AT: &str = "# taken_at:";
 
-/// Reads statistics for planning and rejects stale or future ones. The collection time defaults to the file's
-/// modification time, or to now for stdin.
+/// Reads per-slot statistics for planning. Fails if their collection time is more than 24 hours ago or in the future.
+/// If the file does not state a collection time, uses its modification time, or the current time for stdin.
 pub fn read(path: &str) -> Result<Statistics, CliError> {
     let mut statistics = read_any_age(path)?;
     let now = super::now();
@@ -141,7 +141,7 @@ fn row(columns: &[Column], line: &str) -> Result<(Slot, Vec<u64>), String> {
             Column::Metric(_) => values.push(number),
         }
     }
-    let slot = Slot::new(slot.expect("the header has a column slot")).expect("bounded above");
+    let slot = Slot::new(slot.expect("the header has a `slot` column")).expect("the slot number is below 16384");
     Ok((slot, values))
 }
 

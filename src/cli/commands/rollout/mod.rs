@@ -163,22 +163,25 @@ fn steer(api: &Api, args: SteerArgs, verb: Steer, settings: &Settings) -> Result
     show_response(&response, settings)?;
     if matches!(verb, Steer::Abort) && settings.output.is_human_readable() {
         let flags = settings.global_flags();
-        settings.output.text("If a new shard received only some of its slots, `max_slots` caps it at that count.")?;
+        settings.output.text("A partly filled new shard gets a `max_slots` limit equal to its current slot count.")?;
         settings.output.text(&format!("To continue later: slotkeeper{flags} plan refresh {plan}"))?;
     }
     Ok(())
 }
 
-/// Converts a rejected rollout command into an error with a follow-up command.
+/// Converts the API error from a pause, resume, abort or rollback to a CLI error that suggests which command to run
+/// next.
 fn steer_error(error: ClientError, verb: Steer, plan: &PlanId, settings: &Settings) -> CliError {
     api::with_next_command(error, settings, |problem| match (problem.code.as_str(), verb, problem.state.as_deref()) {
         ("acknowledgement-missing", Steer::RollBack, _) => {
             let acks: String = problem.missing.iter().flat_map(|name| [" --ack ", name]).collect();
             Some(format!("rollout rollback {plan}{acks}"))
         }
-        // The operator must read the data loss reports before acknowledging them.
+        // Suggest `rollout show` instead of `--ack`, so that the operator reads the data loss reports before
+        // acknowledging them.
         ("acknowledgement-missing", Steer::Resume, _) => Some(format!("rollout show {plan}")),
-        // Pausing and resuming retries failed actions without waiting for the rollout to block.
+        // A running rollout cannot be resumed. Suggest pausing it first, so that `resume` retries its failed actions
+        // immediately.
         ("invalid-rollout-state", Steer::Resume, Some("running")) => {
             let resume = format!("slotkeeper{} rollout resume {plan}", settings.global_flags());
             Some(format!("rollout pause {plan} && {resume}    # retries failed actions"))
@@ -235,7 +238,7 @@ fn render(rollout: &RolloutView, full: bool, settings: &Settings) -> String {
         actions.sort_by_key(|action| !(is_failed(action.state) || action.error.is_some()));
     }
     for action in &actions[..shown] {
-        // Show when the action failed, because the cause may have cleared since.
+        // Show the time of the failure, because the problem that the error describes may have been fixed since then.
         let failed_at = action.since.filter(|_| is_failed(action.state));
         let when = failed_at.map(|at| format!(" (at {at})")).unwrap_or_default();
         let hint = action_hint(action, rollout.state).filter(|_| action.hint() != rollout.hint());
@@ -248,7 +251,8 @@ fn render(rollout: &RolloutView, full: bool, settings: &Settings) -> String {
     text.render(settings.output)
 }
 
-/// Returns an action's hint, unless the action failed and an abort or rollback means that it will not be retried.
+/// Returns the advice to show the operator for `action`. Returns `None` for a failed action during an abort or
+/// rollback, because that action will not be retried.
 fn action_hint(action: &RolloutAction, state: RolloutState) -> Option<&str> {
     let is_over = is_failed(action.state) && matches!(state, RolloutState::Aborting | RolloutState::RollingBack);
     action.hint().filter(|_| !is_over)
@@ -280,7 +284,7 @@ const fn progress_counts(rollout: &RolloutView) -> (&'static str, [u32; 3]) {
     }
 }
 
-/// Formats state, progress and cause on one line.
+/// Formats a one-line summary of the rollout: its state, its progress and, if it is waiting or stopped, the reason.
 fn line(rollout: &RolloutView) -> String {
     let progress = &rollout.progress;
     let (unit, [done, in_flight, total]) = progress_counts(rollout);

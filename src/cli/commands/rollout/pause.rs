@@ -55,7 +55,8 @@ pub fn all(api: &Api, body: &SteerRequest, settings: &Settings) -> Result<(), Cl
     first_failure.map_or(Ok(()), |exit: Exit| Err(CliError::Exit(exit, "failed to pause some rollouts".to_owned())))
 }
 
-/// Returns the rollout's state if the pause was rejected because the rollout already starts no new actions.
+/// Returns the rollout's state if `error` shows that no pause is needed, because the rollout is already paused,
+/// blocked, aborting or finished.
 fn inactive_state(error: &ClientError) -> Option<String> {
     let ClientError::Problem(problem) = error else { return None };
     let state = problem.state.as_deref().filter(|_| problem.code == "invalid-rollout-state")?;

@@ -8,7 +8,8 @@ use crate::client::{ClientError, PlanHandle, Steer};
 use crate::domain::RolloutState;
 use crate::wire::RolloutResponse;
 
-/// Returns the rollout if `error` means that it has already started, unless it was since aborted or rolled back.
+/// Handles an `error` from `plan start`. If the plan's rollout had already started, returns that rollout so that the
+/// command can succeed. Returns `None` for other errors, or if the rollout was since aborted or rolled back.
 pub fn already_started(
     error: &ClientError,
     api: &Api,
@@ -26,7 +27,8 @@ pub fn already_started(
     Ok(Some(fetch(api, plan)?).filter(is_started).inspect(|response| note_unchanged(response, settings)))
 }
 
-/// Returns the rollout if `error` means that it is already in the state that `verb` requests.
+/// Handles an `error` from the rollout command `verb`. If the rollout is already in the requested state, returns the
+/// rollout so that the command can succeed.
 pub fn already_applied(
     error: &ClientError,
     verb: Steer,
@@ -45,7 +47,8 @@ pub fn already_applied(
     if !is_in_state {
         return Ok(None);
     }
-    // `resume` also retries failed actions, so it does not count as already applied while any action is failed.
+    // `resume` should also retry failed actions. If any action is still failed, keep the error even though the rollout
+    // is running.
     let is_done = |response: &RolloutResponse| verb != Steer::Resume || response.rollout.progress.actions_failed == 0;
     Ok(Some(fetch(api, plan)?).filter(is_done).inspect(|response| note_unchanged(response, settings)))
 }

@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// applies for at most [`FAST_POLL_PERIOD`].
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(15);
 const FAST_POLL_PERIOD: Duration = Duration::from_secs(1);
-/// How long to retry while no controller responds. The rollout is not affected.
+/// How long `rollout watch` keeps retrying while no controller responds. Giving up does not stop the rollout.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Minimum observation time before estimating an ETA.
 const MIN_SAMPLE_PERIOD: Duration = Duration::from_secs(10);
@@ -123,7 +123,7 @@ impl<'a> View<'a> {
         self.unreachable = false;
         for action in rollout.actions.iter().filter(|action| is_failed(action.state)) {
             if self.reported.insert((action.action.id.0.0, action.attempts)) && self.output.is_human_readable() {
-                // Skip the hint if the rollout line repeats it.
+                // Omit the action's hint if the rollout has the same hint, which is printed with the rollout's status.
                 let hint = action.hint().filter(|_| action.hint() != rollout.hint());
                 self.print(&Report::entry(&action_line(action), hint, self.settings))?;
             }
@@ -193,7 +193,8 @@ impl<'a> View<'a> {
     }
 }
 
-/// The state, time and remaining slots at the start of the current period of steady progress.
+/// Estimates a rollout's remaining time. Holds the sample from which throughput is measured:
+/// `(rollout state, time, remaining slots)`. The sample is discarded when the rollout stalls or changes state.
 #[derive(Default)]
 struct EtaEstimator(Option<(RolloutState, Instant, u32)>);
 
@@ -204,8 +205,8 @@ impl EtaEstimator {
         let progress = &rollout.progress;
         let left = match rollout.state {
             _ if rollout.eta_seconds.is_some() || rollout.next_window_at.is_some() => 0,
-            // A running rollout with a `cause` is stalled, so it gets no ETA. A rollback can have a `cause` while it
-            // makes progress.
+            // For a running rollout, `cause` says why it is stalled, so give no ETA. This does not apply to a rollback,
+            // which can have a `cause` while it makes progress.
             RolloutState::Running if rollout.cause.is_some() => 0,
             RolloutState::Running => progress.slots_total.saturating_sub(progress.slots_done),
             RolloutState::RollingBack => progress.slots_done.saturating_add(progress.slots_in_flight),
@@ -225,7 +226,8 @@ impl EtaEstimator {
     }
 }
 
-/// Returns whether to print a change of state or cause above the bar. [`View::end`] prints the final state.
+/// Returns whether to print a status line above the progress bar, because the rollout's state or its reason for waiting
+/// has changed. Excludes normal progress and the final state, which [`View::end`] prints.
 fn should_announce(last: Option<&RolloutView>, rollout: &RolloutView) -> bool {
     let differs = |last: &RolloutView| {
         last.state != rollout.state || last.cause != rollout.cause || last.reason != rollout.reason
@@ -239,7 +241,8 @@ fn wrap_lines(text: &str) -> String {
     text.split('\n').map(|line| wrap(line, COLUMNS - 4).join("\n    ")).collect::<Vec<_>>().join("\n")
 }
 
-/// Formats the status line below the bar, without the slot counts and the cause.
+/// Formats the status line below the progress bar. Omits the done/total count, which the bar shows, and the reason for
+/// waiting, which is printed above the bar.
 fn message(rollout: &RolloutView) -> String {
     let status = line(&RolloutView { cause: None, reason: None, ..rollout.clone() });
     let (state, rest) = status.split_once(", ").unwrap_or((&status, ""));
@@ -247,7 +250,7 @@ fn message(rollout: &RolloutView) -> String {
     wrap_lines(&format!("{state}, {rest}"))
 }
 
-/// Compares only the displayed fields.
+/// Returns whether `a` and `b` are equal in the fields that `rollout watch` displays.
 fn displays_same(a: &RolloutView, b: &RolloutView) -> bool {
     a.state == b.state
         && a.next_window_at == b.next_window_at

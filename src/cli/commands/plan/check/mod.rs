@@ -1,4 +1,5 @@
-//! `plan check`: verifies a plan file against its base topology, recomputing every claim in it.
+//! `plan check`: verifies a plan file against the topology that it was computed from (its "base"). Recomputes what the
+//! plan claims about itself, such as its slot counts and that it moves the fewest slots.
 
 mod shard_matching;
 
@@ -37,8 +38,8 @@ struct Report {
 /// Verifies a plan file and prints the report.
 ///
 /// # Errors
-/// [`Exit::Invalid`] for malformed or missing input, [`Exit::Conflict`] for a digest or base mismatch, and
-/// [`Exit::Error`] for a false claim.
+/// Exits with [`Exit::Invalid`] for malformed or missing input, and with [`Exit::Conflict`] if the digest is wrong or
+/// the plan was computed from a different topology. Exits with [`Exit::Error`] if any other check fails.
 pub fn run(args: &CheckArgs, output: Output) -> Result<(), CliError> {
     let (stats, zones) = (args.stats.as_ref(), args.zones.zones.as_ref());
     let files = [Some(&args.file), Some(&args.nodes), stats, args.reverts.as_ref(), zones];
@@ -68,8 +69,9 @@ pub fn run(args: &CheckArgs, output: Output) -> Result<(), CliError> {
     let (body, mut unchecked) = without_estimates(&plan.body);
     unchecked.extend(found);
     let mut violations = check_move_list(&plan, &view);
-    // Reassigning slots without their keys is valid only for a lost shard. An offline plan never has one, so there it
-    // is a violation. For a controller's plan, the input files cannot show whether the shard was lost.
+    // A plan may reassign slots without migrating their keys only if all nodes of the source shard are lost. Offline
+    // planning has no lost shards, so report such a reassignment as a violation. In a plan from a controller, report it
+    // as unchecked, because the input files do not show which shards were lost.
     if plan.base.cluster_id.as_str() == OFFLINE { &mut violations } else { &mut unchecked }
         .extend(data_loss_notes(&plan));
     let roles = check_roles(&plan, &source, &shards);
@@ -107,7 +109,7 @@ fn needs_statistics(body: &PlanBody) -> bool {
     body.figures.costs.is_some() || body.figures.load.is_some()
 }
 
-/// Loads `--stats` regardless of its age. Returns `None` if the plan does not use statistics.
+/// Loads the `--stats` file, however old its statistics are. Returns `None` if the plan does not use statistics.
 fn load_statistics(plan: &Plan, args: &CheckArgs) -> Result<Option<Statistics>, CliError> {
     let needed = needs_statistics(&plan.body);
     let given = args.stats.as_deref().map(statistics::read_any_age).transpose()?;
@@ -121,8 +123,9 @@ fn load_statistics(plan: &Plan, args: &CheckArgs) -> Result<Option<Statistics>, 
     Ok(given.filter(|_| needed))
 }
 
-/// Strips the key and byte estimates that the controller sampled from live nodes, which cannot be recomputed. Also
-/// returns a note about them.
+/// Returns `body` without its estimates of keys and bytes moved, and a note that they were not checked. The controller
+/// sampled them from live nodes, so they cannot be recomputed. A plan computed from per-slot statistics is returned
+/// unchanged.
 fn without_estimates(body: &PlanBody) -> (PlanBody, Vec<String>) {
     let mut body = body.clone();
     if needs_statistics(&body) {
@@ -135,7 +138,8 @@ fn without_estimates(body: &PlanBody) -> (PlanBody, Vec<String>) {
     (body, note.into_iter().collect())
 }
 
-/// Loads the plan that `plan` reverts. A revert is verified against that plan instead of a goal.
+/// Loads the original plan from `--reverts`, so that the verifier can check that `plan` undoes it. Returns `None` if
+/// `plan` does not revert another plan.
 fn original(plan: &Plan, args: &CheckArgs) -> Result<Option<PlanBody>, CliError> {
     let Some(id) = &plan.reverts else { return Ok(None) };
     let Some(file) = &args.reverts else {
@@ -199,7 +203,8 @@ fn check_digest(plan: &Plan, claimed: Digest) -> Result<String, CliError> {
     }
 }
 
-/// Applies the plan's intent to the file's shards and checks that the result matches the plan.
+/// Returns the shards in `source` after the additions, drains and weight changes in `plan.intent`. Fails if the result
+/// differs from the shards that the plan lists.
 fn desired_shards(plan: &Plan, source: &ClusterFile) -> Result<Vec<Shard>, CliError> {
     let mut shards = source.shards.clone();
     for (id, weight) in &plan.intent.add {
@@ -241,8 +246,9 @@ fn apply_bounds(shard: &mut Shard, change: &ShardChange) {
     change.bounds.pinned.iter().for_each(|range| shard.pinned.insert_range(*range));
 }
 
-/// Returns `shards` with the primaries that the plan lists, because the base fingerprint includes the primaries. The
-/// `CLUSTER NODES` output may show a later failover, but that does not invalidate moves between shards.
+/// Returns `shards` with each primary reset to the one that the plan lists, if `source` is `CLUSTER NODES` output. The
+/// topology fingerprint includes the primaries, so a failover after planning would otherwise fail the check, although
+/// the slot moves are still valid.
 fn with_planned_primaries(view: &PlanView, source: &ClusterFile, shards: &[Shard]) -> Vec<Shard> {
     let mut shards = shards.to_vec();
     for shard in shards.iter_mut().filter(|_| !source.is_topology()) {
@@ -254,8 +260,9 @@ fn with_planned_primaries(view: &PlanView, source: &ClusterFile, shards: &[Shard
     shards
 }
 
-/// Checks that `source` is the topology that the plan was computed from. Compares the cluster id, generation and
-/// fingerprint if the file has them, and otherwise the owners of the moved slots.
+/// Checks that `source` is the topology that the plan was computed from, by comparing the cluster ID, generation and
+/// fingerprint. For a controller's plan and `CLUSTER NODES` output, which lacks these values, compares only the owners
+/// of the moved slots.
 fn check_base(plan: &Plan, source: &ClusterFile, shards: &[Shard]) -> Result<String, CliError> {
     let base = &plan.base;
     let offline = base.cluster_id.as_str() == OFFLINE;
@@ -269,7 +276,9 @@ fn check_base(plan: &Plan, source: &ClusterFile, shards: &[Shard]) -> Result<Str
         }
         let fingerprint = Fingerprint::of(&source.table, shards, &plan.body.moved_slots());
         if fingerprint != base.fingerprint {
-            return Err(base_mismatch("owners of moved slots, primaries, weights or drain flags differ"));
+            return Err(base_mismatch(
+                "a moved slot's owner, or a shard's primary, weight or drain state, has changed",
+            ));
         }
         let version = if offline { String::new() } else { format!(" at {}, now {}", base.version, source.version) };
         return Ok(format!("base: cluster {}{version}, fingerprint matches", base.cluster_id));
@@ -311,17 +320,21 @@ fn check_move_list(plan: &Plan, view: &PlanView) -> Vec<String> {
     if actual == view.moves { Vec::new() } else { vec!["the move list does not match the actions".to_owned()] }
 }
 
-/// Verifies the replica placement, or the individual promotions if the plan has no placement.
+/// Verifies the plan's changes to primaries and replicas, and returns the violations. Checks the entire replica
+/// placement for a plan created with `--replicas`, and otherwise each promotion of a replica.
 fn check_roles(plan: &Plan, source: &ClusterFile, shards: &[Shard]) -> Vec<String> {
     let (Some(goal), Some(placement)) = (plan.intent.placement, &plan.body.placement) else {
         let is_inconsistent = plan.intent.placement.is_some() != plan.body.placement.is_some();
         let mut violations = check_promotions(plan, source, shards);
-        violations
-            .extend(is_inconsistent.then(|| "the plan has only one of `intent.placement` and `placement`".to_owned()));
+        violations.extend(
+            is_inconsistent
+                .then(|| "the plan has only one of the fields `intent.placement` and `placement`".to_owned()),
+        );
         return violations;
     };
     let mut nodes = source.nodes.clone();
-    // The topology file does not record which nodes are draining, so take that from the plan's `left_out` list.
+    // The topology file does not record which nodes are draining. Treat a node as draining if the plan excluded it from
+    // replica placement (`left_out`).
     for node in nodes.iter_mut().filter(|node| placement.left_out.contains(&node.id)) {
         node.state = NodeState::Draining;
     }
@@ -344,7 +357,7 @@ fn check_promotions(plan: &Plan, source: &ClusterFile, shards: &[Shard]) -> Vec<
     violations
 }
 
-/// Describes the verified claims, one per line.
+/// Returns one report line for each property of the plan that the verifier confirmed.
 fn claims(plan: &Plan, are_roles_sound: bool) -> Vec<String> {
     let (summary, certificate) = (&plan.body.summary, &plan.body.certificate);
     let unreached = plan.body.figures.load.as_ref().is_some_and(|load| load.unreached.is_some());
@@ -377,7 +390,8 @@ fn claims(plan: &Plan, are_roles_sound: bool) -> Vec<String> {
             "certificate: surplus {}, deficit {}, unassigned {}: no plan moves fewer than {bound}; this one moves {slots}: {verdict}",
             certificate.surplus, certificate.deficit, certificate.unassigned
         ),
-        // The lower bound holds only for plans that put the hot slots on the same shards as this plan.
+        // The planner places hot (heavily loaded) slots first. The lower bound on slot moves therefore holds only for
+        // plans that put those slots on the same shards as this plan does.
         Some(load) if !load.hot.is_empty() => format!(
             "certificate: given this placement of hot slots, no plan that balances the remaining {} moves fewer \
              than {bound}; this one moves {slots}: {verdict}",

@@ -11,8 +11,8 @@ use crate::wire::plan::PlanView;
 
 const NAMES_MAX: usize = 5;
 
-/// Gives the file's shards the ids that the plan uses. Also returns a note that lists the shards whose id is not the
-/// node id of their primary.
+/// Renames the shards in `source` to the IDs that the plan uses. `CLUSTER NODES` output has no shard IDs, so each shard
+/// in `source` is initially named after its primary. Also returns a note that lists the renamed shards.
 ///
 /// # Errors
 /// A conflict if a primary matches no shard, or if two primaries of one shard own slots.
@@ -31,7 +31,8 @@ pub fn match_shards(plan: &PlanView, source: ClusterFile) -> Result<(ClusterFile
             table.assign(range, Some(id))?;
         }
         let mut shard = Shard { id: id.clone(), ..first.clone() };
-        // Treat the shard's other primaries as replicas: a former primary may not have learned of the failover yet.
+        // Several nodes of one shard can appear as primaries if a former primary has not learned of a failover yet.
+        // Keep `first` as the primary and treat the others as replicas.
         let others = primaries.iter().filter(|primary| primary.id != first.id);
         shard.replicas.extend(others.flat_map(|primary| primary.nodes().cloned()));
         shard.replicas.sort();
@@ -51,7 +52,8 @@ fn primaries_by_shard<'a>(
 ) -> Result<BTreeMap<&'a ShardId, Vec<&'a Shard>>, CliError> {
     let mut shard_of: BTreeMap<&str, &ShardId> = BTreeMap::new();
     for shard in &plan.shards {
-        // Fall back to the shard id: an imported shard is named after its primary.
+        // If the plan lists no nodes for this shard, use the shard ID as a node ID, because an imported shard is named
+        // after its primary.
         if shard.nodes.is_empty() {
             shard_of.entry(shard.id.as_str()).or_insert(&shard.id);
         }
