@@ -19,7 +19,7 @@ pub enum ControlError {
     /// A data node is unreachable, or the nodes did not converge in time. The replicated state is unchanged.
     #[error("{0}")]
     NodeUnreachable(String),
-    /// The outcome is unknown. Retry with the same idempotency key.
+    /// The write timed out and may or may not have been committed. Retry with the same idempotency key.
     #[error("timed out; the outcome is unknown")]
     Timeout,
     /// The verifier rejected the planner's output. This is a bug, and nothing was proposed.

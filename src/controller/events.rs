@@ -21,7 +21,8 @@ const DRIFT_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The request that a member sends to the leader to get the [`DriftCounts`] as JSON.
 pub(super) const DRIFT_CALL: &str = "drift";
 
-/// The number of persistent drift items by cluster and kind. The drift of an omitted cluster is unknown.
+/// For each cluster, the number of drift items (lasting differences between the nodes and the topology) of each kind.
+/// If a cluster is missing from the map, its drift is unknown.
 pub(super) type DriftCounts = BTreeMap<ClusterName, BTreeMap<String, u64>>;
 
 /// The new state of one part of a cluster.
@@ -42,7 +43,7 @@ pub enum EventKind {
     Plan(Arc<PlanRecord>),
     /// The state or progress of the plan's rollout changed.
     Rollout(Arc<PlanRecord>),
-    /// The number of drift items by kind changed.
+    /// The cluster's drift changed. Holds the new number of drift items of each kind.
     Drift(BTreeMap<String, u64>),
 }
 

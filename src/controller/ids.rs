@@ -13,17 +13,17 @@ pub type Bits = [u8; 32];
 
 /// Returns a plan id: `p-` followed by 8 characters.
 pub fn plan_id(bits: &Bits) -> PlanId {
-    PlanId::new(&format!("p-{}", letters(bits, 8))).expect("made of name characters")
+    PlanId::new(&format!("p-{}", letters(bits, 8))).expect("a generated id has only valid characters")
 }
 
 /// Returns a token id of 10 characters.
 pub fn token_id(bits: &Bits) -> TokenId {
-    TokenId::new(&letters(bits, 10)).expect("made of name characters")
+    TokenId::new(&letters(bits, 10)).expect("a generated id has only valid characters")
 }
 
 /// Returns a cluster id of 32 hex digits.
 pub fn cluster_id(bits: &Bits) -> ClusterId {
-    ClusterId::new(&hex(&bits[..16])).expect("made of name characters")
+    ClusterId::new(&hex(&bits[..16])).expect("a generated id has only valid characters")
 }
 
 /// Returns a token secret of 64 hex digits.
@@ -40,7 +40,7 @@ pub fn names(cluster: &Cluster, count: usize, taken: &[&str]) -> Vec<(NodeId, Sh
         .map(|n| (format!("node-{n}"), format!("shard-{n}")))
         .filter(|(node, shard)| !used.contains(node.as_str()) && !used.contains(shard.as_str()))
         .map(|(node, shard)| {
-            let valid = "made of name characters";
+            let valid = "a generated id has only valid characters";
             (NodeId::new(&node).expect(valid), ShardId::new(&shard).expect(valid))
         })
         .take(count)

@@ -37,7 +37,7 @@ pub struct Member {
     pub leader: bool,
     /// The index of the last entry replicated to the member, if a leader reports it.
     pub matched: Option<u64>,
-    /// How many entries the member is behind.
+    /// The number of log entries by which the member is behind the leader.
     pub lag: Option<u64>,
     /// Milliseconds since the member last responded to the leader.
     pub last_contact_ms: Option<u64>,
@@ -139,7 +139,8 @@ impl Controller {
             return Err(Rejection::conflict(reason).into());
         }
         let above = members.iter().map(|member| member.id).max().unwrap_or_default();
-        let token = TokenId::new(&format!("join{}", ids::token_id(&self.random()))).expect("made of name characters");
+        let token = TokenId::new(&format!("join{}", ids::token_id(&self.random())))
+            .expect("a generated id has only valid characters");
         let (secret, expires_at) = (ids::secret(&self.random()), self.now().plus_ms(JOIN_TOKEN_TTL_MS));
         let change = MemberChange::Add {
             address: address.to_owned(),
@@ -200,8 +201,8 @@ impl Controller {
     pub async fn remove_member(&self, caller: &Caller, member: MemberId, force: bool) -> Result<Removal, ControlError> {
         self.linearize().await?;
         let remove = |dry_run| GroupChange::Remove { id: member, force, dry_run };
-        // Once a removal is recorded, the leader eventually completes it. Report a later refusal as `Unavailable`,
-        // because a rejection would imply that nothing changed.
+        // Once the state machine has recorded the removal, the leader retries it until it succeeds. If Raft refuses the
+        // change after that point, return `Unavailable`, because `Rejected` would imply that nothing changed.
         let convert_error = |error: GroupError| match error {
             GroupError::Refused(reason) if self.was_removed(member) => ControlError::Unavailable(format!(
                 "member {member} is marked for removal, which will finish automatically: {reason}"
@@ -291,7 +292,7 @@ impl Controller {
     }
 }
 
-/// Omits the token.
+/// Omits the secret join token from the debug output.
 impl std::fmt::Debug for Invitation {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Invitation").field("member", &self.member).finish_non_exhaustive()

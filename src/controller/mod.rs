@@ -82,7 +82,7 @@ pub struct Caller {
     pub principal: Principal,
     /// The reason to record in the audit log.
     pub reason: Option<String>,
-    /// `Idempotency-Key` and request hash.
+    /// The request's `Idempotency-Key` header and a hash of the request, used to recognize a retry.
     pub idempotency: Option<Idempotency>,
     /// The condition from `If-Match`.
     pub precondition: Option<Precondition>,
@@ -95,15 +95,16 @@ pub struct Propose {
     pub goal: Goal,
     /// The operator's reason for the plan.
     pub reason: String,
-    /// Limits that override the policy's.
+    /// Rollout limits for this plan. If `None`, the limits in the cluster's policy apply.
     pub limits: Option<Limits>,
     /// How to select the slots to move.
     pub choice: Choice,
-    /// The open or aborted plan to refresh. If `None`, the new plan replaces whichever plan is open.
+    /// An open or aborted plan that the new plan recomputes and replaces. If `None`, the new plan replaces whichever
+    /// plan is open.
     pub supersedes: Option<PlanId>,
     /// A finished plan to revert. If set, the goal is ignored.
     pub reverts: Option<PlanId>,
-    /// The replica placement for active shards. If `None`, nodes stay in their shards.
+    /// The goal for distributing replicas among the active shards. If `None`, nodes stay in their shards.
     pub placement: Option<PlacementGoal>,
     /// Whether to only repair drift between the nodes and the slot table. If set, the goal is ignored.
     pub repair: bool,
@@ -112,8 +113,8 @@ pub struct Propose {
 /// How a plan selects slots, after the goal has determined how many move.
 #[derive(Clone, Debug, Default)]
 pub struct Choice {
-    /// What to minimize; the number of ranges by default. If set, slot sizes are read from the nodes so that the plan
-    /// can compare the objectives.
+    /// The cost that slot selection minimizes. The default is the number of slot ranges. If set, slot sizes are read
+    /// from the nodes so that the plan can show what each objective would cost.
     pub objective: Option<Objective>,
     /// Per-slot statistics.
     pub statistics: Option<Arc<Statistics>>,
@@ -122,11 +123,11 @@ pub struct Choice {
 /// The result of changing the desired state.
 #[derive(Clone, Debug)]
 pub struct ChangeResult {
-    /// The receipt; none for a dry run, or when there was neither a change nor a plan to commit.
+    /// The result of the commit. `None` for a dry run, or if there was neither a change nor a plan to commit.
     pub receipt: Option<Receipt>,
     /// The cluster with the changes applied, also for a dry run.
     pub cluster: Arc<Cluster>,
-    /// The committed version, or the current version if nothing was committed.
+    /// The topology version after the commit, or the current version if nothing was committed.
     pub version: Version,
     /// The plan, unless none was requested or needed.
     pub plan: Option<Arc<PlanRecord>>,
@@ -141,7 +142,7 @@ pub struct Explanation {
     pub slot: Slot,
     /// The shard that owns the slot.
     pub owner: Option<ShardId>,
-    /// The active plan, or else the newest open plan.
+    /// The plan that is being rolled out, or else the newest plan that is waiting for approval or start.
     pub plan: Option<PlanId>,
     /// The explanation, one sentence per element.
     pub because: Vec<String>,
@@ -290,7 +291,7 @@ impl Controller {
         Ok(records)
     }
 
-    /// Returns this member's status. A leader is omitted after [`LEADER_SILENCE_MAX_MS`] without contact.
+    /// Returns this member's Raft status. `leader` is `None` after [`LEADER_SILENCE_MAX_MS`] without leader contact.
     #[must_use]
     pub fn status(&self) -> Status {
         let status = self.inner.group.status();
@@ -451,7 +452,7 @@ impl Controller {
     fn read<R>(&self, reader: impl FnOnce(&State) -> R) -> R {
         let (mut reader, mut result) = (Some(reader), None);
         self.inner.group.read(&mut |state| result = reader.take().map(|reader| reader(state)));
-        result.expect("a group calls the closure once")
+        result.expect("`Group::read` calls its closure exactly once")
     }
 }
 

@@ -9,7 +9,7 @@ use crate::domain::ClusterName;
 use crate::driver::MigrationCounters;
 use crate::state::Transitions;
 
-/// Counts this member's work since the process started.
+/// Counters for this member's webhook deliveries and migrated data since the process started.
 #[derive(Debug, Default)]
 pub struct Counters {
     /// Notifications that the receiver accepted.

@@ -80,7 +80,7 @@ impl InMemoryGroup {
         }
     }
 
-    /// Makes the member the leader in `term`, or a follower without a leader.
+    /// Makes the member the leader in the given term. `None` makes it a follower that has no leader.
     pub fn set_leading(&self, term: Option<u64>) {
         self.inner.leading.send_replace(term);
     }

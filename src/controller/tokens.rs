@@ -32,7 +32,7 @@ impl Bearer {
         Some(Self { id: TokenId::new(id).ok()?, secret_sha256: sha256(secret) })
     }
 
-    /// Parses a first admin token that an operator chose: `sk_first_` and 32 to 256 ASCII letters or digits.
+    /// Parses an operator-supplied initial admin token: `sk_first_` followed by 32 to 256 ASCII letters or digits.
     #[must_use]
     pub fn read_initial(text: &str) -> Option<Self> {
         let (_, secret) = text.rsplit_once('_')?;
@@ -109,8 +109,8 @@ impl Controller {
         self.read(|state| state.tokens.get(id).is_some_and(is_valid))
     }
 
-    /// Linearizes, then checks the principal's token again. Use this before work that the state machine does not
-    /// authorize itself.
+    /// Catches up with the leader, then checks that the principal's token is still valid. The state machine checks the
+    /// token of each command, so call this before work that does not go through a command.
     ///
     /// # Errors
     /// Fails like [`Self::linearize`], and with [`Rejection::Forbidden`] if the token is no longer valid.

@@ -9,7 +9,8 @@ use super::{Invalid, format_millis};
 pub struct BackoffLimits {
     /// Maximum time that a primary takes to reply to the leader, from 1 ms to 2 s.
     pub node_latency_ms: Option<u64>,
-    /// Maximum memory usage of the target primary, as a share of `maxmemory` or else of its host's memory, `1..=100`.
+    /// Maximum memory usage of the target primary, in percent (`1..=100`) of its `maxmemory`. If `maxmemory` is not
+    /// set, the percentage refers to the host's memory.
     pub target_memory_percent: Option<u32>,
     /// Maximum difference between the replication offsets of a primary and its replicas.
     pub replica_lag_bytes: Option<u64>,
@@ -18,7 +19,7 @@ pub struct BackoffLimits {
 impl BackoffLimits {
     /// All limits disabled.
     pub const NONE: Self = Self { node_latency_ms: None, target_memory_percent: None, replica_lag_bytes: None };
-    /// The highest latency limit, and the time after which a node counts as unresponsive.
+    /// The largest allowed value of `node_latency_ms`. A node that takes longer to reply counts as unresponsive.
     pub const LATENCY_MS_MAX: u64 = 2_000;
 
     /// Checks the bounds of every field.

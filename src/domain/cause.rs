@@ -12,7 +12,8 @@ use super::ActionId;
 pub enum CauseCode {
     /// An action in flight is waiting, for example for an unreachable node.
     ActionWaiting,
-    /// A node exceeds a back-off limit of the policy. The rollout continues when the node recovers.
+    /// The rollout is waiting because a node exceeds the cluster's limit on latency, memory use or replica lag. It
+    /// continues when the node recovers.
     BackingOff,
     /// An action failed and left its slots with their previous owner.
     ActionFailed,
@@ -26,9 +27,9 @@ pub enum CauseCode {
     UnsafeToContinue,
     /// An external mover (the program that moves data for the `manual` driver) is taking long to finish an action.
     MoverSlow,
-    /// An external mover reported that its action failed.
+    /// The external program that moves data for the `manual` driver reported that its action failed.
     MoverFailed,
-    /// The driver could not fence former leaders.
+    /// The driver could not block former Raft leaders from sending commands to the data nodes.
     FencingFailed,
     /// All actions are done, but the nodes disagree with the slot table.
     VerificationFailed,
@@ -36,9 +37,9 @@ pub enum CauseCode {
     SlotsOpen,
     /// The state machine repeatedly rejected the executor's commands.
     CommitRejected,
-    /// The leader does not have the cluster's driver.
+    /// The driver that the cluster uses is not available in the leader's process.
     DriverUnavailable,
-    /// The controller state was restored, so the recorded progress may be out of date.
+    /// The controller state was restored from a backup, so the rollout's recorded progress may be out of date.
     Restored,
     /// The driver found evidence of lost keys.
     DataLoss,
@@ -110,6 +111,6 @@ impl fmt::Display for Cause {
     }
 }
 
-/// Prefix of the acknowledgement `lost-node:NODE_ID`, which lets a rollout take slots from that node while it is
-/// unreachable. The node's keys in those slots are lost.
+/// An operator passes the acknowledgement `lost-node:NODE_ID` to let a rollout take slots from that node while it is
+/// unreachable, which loses the node's keys in those slots. This constant is the part before the node id.
 pub const LOST_NODE_ACK: &str = "lost-node:";

@@ -27,7 +27,7 @@ impl Millionths {
 impl fmt::Display for Millionths {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let decimals = f.precision().unwrap_or(2).min(6);
-        let unit = 10_u64.pow(6 - u32::try_from(decimals).expect("at most 6"));
+        let unit = 10_u64.pow(6 - u32::try_from(decimals).expect("`decimals` is at most 6"));
         let rounded = self.0.saturating_add(unit / 2) / unit;
         let scale = 1_000_000 / unit;
         let text = if decimals == 0 {
@@ -44,9 +44,9 @@ impl fmt::Display for Millionths {
 pub enum Family {
     /// Hash modulo the number of nodes.
     Modulo,
-    /// One point per node on a circle.
+    /// Consistent hashing with one point per node on the hash ring.
     Ring,
-    /// Many points per node on a circle.
+    /// Consistent hashing with many points (virtual nodes) per node on the hash ring.
     VirtualNodes,
     /// Virtual nodes, compatible with libketama.
     Ketama,
@@ -58,11 +58,11 @@ pub enum Family {
     Maglev,
     /// Consistent hashing with bounded loads.
     BoundedLoad,
-    /// `AnchorHash`.
+    /// The `AnchorHash` consistent hashing algorithm.
     Anchor,
-    /// One point per node, many probes per key.
+    /// Consistent hashing with one ring point per node. A key is hashed several times, and the closest node wins.
     MultiProbe,
-    /// 16384 fixed slots and a planner.
+    /// slotkeeper's method: keys hash to 16384 fixed slots, and the planner assigns the slots to nodes.
     Slots,
 }
 
@@ -141,14 +141,14 @@ pub struct PlacedNode {
     pub zone: Option<Zone>,
 }
 
-/// The cost of a scale event under one family.
+/// How one hashing algorithm performs when the set of nodes changes (the scale event).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FamilyMetrics {
     /// Number of keys whose owner changed.
     pub keys_moved: u64,
     /// `keys_moved` divided by the theoretical minimum. `None` if the minimum is 0.
     pub moved_to_least: Option<Millionths>,
-    /// Keys that moved between two nodes that the event did not change. Zero for a monotone family.
+    /// Number of keys that moved needlessly, between two nodes that were not added, removed or reweighted.
     pub stray_moves: u64,
     /// Key distribution after the event.
     pub balance: Balance,
@@ -156,9 +156,10 @@ pub struct FamilyMetrics {
     pub heaviest_requests: Millionths,
     /// Effect of clients that have inconsistent node lists.
     pub views: ViewMetrics,
-    /// Effect of removing one node. `None` if no node can be removed or the computation is too expensive.
+    /// How the other nodes absorb the keys of a removed node. `None` if no node can be removed or the computation is
+    /// too expensive.
     pub takeover: Option<Takeover>,
-    /// Replica placement.
+    /// How well each key's replicas are spread over nodes and zones.
     pub copies: ReplicaMetrics,
     /// Lookup time in picoseconds.
     pub lookup_ps: u64,
@@ -177,7 +178,7 @@ pub struct Balance {
     pub heaviest: Millionths,
     /// The lowest ratio of a node's key count to its fair share.
     pub lightest: Millionths,
-    /// Standard deviation over mean.
+    /// The coefficient of variation (standard deviation divided by mean) of the nodes' ratios of keys to fair share.
     pub variation: Millionths,
 }
 
@@ -185,20 +186,21 @@ pub struct Balance {
 /// al., 1997.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ViewMetrics {
-    /// Maximum number of distinct owners of a key across all views.
+    /// The largest number of different nodes to which clients with different node lists send the same key.
     pub spread_max: u32,
-    /// Mean number of distinct owners of a key.
+    /// The mean number of different nodes to which those clients send the same key.
     pub spread_mean: Millionths,
-    /// Maximum number of keys that any of the views map to one node, relative to its fair share.
+    /// For each node, counts the keys that at least one client maps to it, divided by its fair share. This is the
+    /// largest such ratio.
     pub load_max: Millionths,
 }
 
-/// Redistribution of the key space when one node is removed. Reports the worst of the sampled nodes.
+/// How a removed node's keys are spread over the remaining nodes. Several removals are tried and the worst is reported.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Takeover {
     /// Number of nodes that receive keys.
     pub receivers: u32,
-    /// Largest growth factor of a receiving node. `None` if all receivers were empty.
+    /// The largest factor by which a receiving node's share of the keys grows. `None` if all receivers were empty.
     pub receiver_growth: Option<Millionths>,
 }
 
@@ -218,14 +220,14 @@ pub struct ReplicaMetrics {
 /// Misses that the event causes in a warm cache, over time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MissCurve {
-    /// Length of one step of the curve.
+    /// The length of time that each entry of `misses` covers, in milliseconds.
     pub step_ms: u64,
     /// Expected misses in each step.
     pub misses: Vec<u64>,
     /// Peak miss rate, which the backing store must absorb.
     pub peak_per_second: u64,
-    /// Total expected misses. This can exceed the sum of `misses`, because each key's misses are counted for a full
-    /// curve length from the time it moves, which may extend past the last step.
+    /// Total expected misses. This can exceed the sum of `misses`, because it includes misses after the last step: each
+    /// key is followed for `misses.len()` steps from the time that it moves.
     pub total: u64,
 }
 
@@ -247,26 +249,27 @@ pub struct Evenness {
     pub per_shard: Option<Millionths>,
 }
 
-/// Effect of cache trees on hot keys. Each load is that of the busiest node, relative to an even share.
+/// The simulated effect of serving each hot key from a tree of cache nodes instead of only its owner. Each load figure
+/// is the busiest node's request count divided by the average per node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HotKeys {
     /// Fraction of all requests that go to the hottest key.
     pub hottest: Millionths,
-    /// Number of keys that use a tree.
+    /// Number of hot keys that are served from a tree of cache nodes.
     pub keys: u32,
     /// Number of children per tree position.
     pub arity: u32,
     /// Number of simulated requests.
     pub requests: u64,
-    /// Load without trees.
+    /// Load of the busiest node when no trees are used and each key is served only by its owner.
     pub owner_alone: Millionths,
-    /// Load when nodes forward misses to their parents, at most once per key.
+    /// Load of the busiest node when nodes forward misses to their parents in the tree, at most once per key.
     pub nodes_climb: Millionths,
-    /// Load when clients walk up the tree and the caches are warm.
+    /// Load of the busiest node when clients retry a miss at the parent node themselves, and the caches are warm.
     pub clients_climb_warm: Millionths,
-    /// Load when clients walk up the tree and all requests arrive before any cache is filled.
+    /// Like `clients_climb_warm`, but all requests arrive before any cache is filled.
     pub clients_climb_cold: Millionths,
-    /// Logarithmic upper bound on `nodes_climb`.
+    /// The theoretical upper bound on the load in `nodes_climb`.
     pub bound: Millionths,
 }
 
@@ -275,25 +278,25 @@ pub struct HotKeys {
 pub struct Comparison {
     /// Description of the scale event.
     pub event: String,
-    /// Nodes before.
+    /// The nodes before the scale event.
     pub before: Vec<PlacedNode>,
-    /// Nodes after.
+    /// The nodes after the scale event.
     pub after: Vec<PlacedNode>,
-    /// Distinct keys.
+    /// Number of distinct keys in the workload.
     pub keys: u64,
     /// Total requests, including repeated keys.
     pub requests: u64,
-    /// Request rate assumed for the miss curve.
+    /// The request rate assumed when estimating cache misses over time.
     pub requests_per_second: u64,
     /// Slots per second that a rollout moves.
     pub slots_per_second: u64,
     /// Theoretical minimum number of keys that must move.
     pub least_keys: u64,
-    /// The families, in the order of [`Family::ALL`].
+    /// One result per hashing algorithm, in the order of [`Family::ALL`].
     pub outcomes: Vec<Outcome>,
     /// Uniformity of the slot hash on these keys.
     pub evenness: Evenness,
-    /// The hottest keys.
+    /// The load that the most requested keys cause, with and without cache trees.
     pub hot: HotKeys,
     /// Recommendations, one sentence each.
     pub advice: Vec<String>,

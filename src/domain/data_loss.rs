@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Cause, CauseCode, SlotSet};
 
-/// One piece of evidence from a driver.
+/// A driver's report that one action may have lost keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataLossReport {
     /// The slots that may have lost keys.
@@ -37,7 +37,8 @@ impl DataLoss {
         self.reports.get(self.acknowledged..).unwrap_or_default()
     }
 
-    /// Returns the name that an operator must acknowledge before more slots move, if there is one.
+    /// Returns the acknowledgement name that an operator must submit before more slots move, or `None` if all reports
+    /// are acknowledged.
     ///
     /// The name is `keys-lost-N`, where N is the number of reports. An acknowledgement therefore cannot cover a report
     /// that arrived after the operator read the name.

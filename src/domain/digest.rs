@@ -44,8 +44,8 @@ impl Fingerprint {
     }
 }
 
-/// An unambiguous, length-prefixed encoding. It is buffered (about 1 MB at most) because one large hash update is
-/// faster than many small ones.
+/// Encodes values for hashing. Strings are length-prefixed, so different inputs never produce the same bytes. The bytes
+/// are buffered (about 1 MB at most), because one large hash update is faster than many small ones.
 pub(super) struct Encoder(Vec<u8>);
 
 impl Encoder {

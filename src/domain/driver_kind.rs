@@ -23,10 +23,10 @@ pub enum DriverKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "the capabilities are independent flags")]
 pub struct Capabilities {
-    /// Actions copy data, and slots change owner when the action finishes. Otherwise slots change owner when the
-    /// action starts, and the source may keep stale cached values.
+    /// If true, actions copy data, and slots change owner when the action finishes. If false, slots change owner when
+    /// the action starts, and the source may keep stale cached values.
     pub moves_data: bool,
-    /// External movers start and finish actions, so the controller cannot enforce [`Limits::slots_per_second`].
+    /// External programs start and finish the actions, so the controller cannot enforce [`Limits::slots_per_second`].
     pub external_movers: bool,
     /// The controller can query the nodes. It tracks failovers and drift, and verifies a rollout before ending it.
     pub observes_nodes: bool,
@@ -96,7 +96,7 @@ impl DriverKind {
             },
             Self::Manual | Self::Redis => Limits {
                 moves_per_source: 1,
-                // The Redis default keeps the effect on client latency small; see docs/benchmarks.md.
+                // Redis gets fewer concurrent moves per target, to limit client latency. See docs/benchmarks.md.
                 moves_per_target: if matches!(self, Self::Redis) { 2 } else { 4 },
                 slots_per_move: 64,
                 slots_per_second: None,

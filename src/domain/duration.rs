@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{Invalid, is_plain_number};
 
-/// About 100 years, so that adding a duration to the current time cannot overflow.
+/// The longest accepted duration, about 100 years. Adding it to the current time cannot overflow.
 const DURATION_MAX: Duration = Duration::from_secs(36_500 * 86_400);
 const TEXT_MAX_BYTES: usize = 24;
 

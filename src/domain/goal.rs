@@ -65,13 +65,13 @@ impl LoadMetric {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "kind")]
 pub enum Goal {
-    /// Bring every shard within `tolerance` of its quota with the fewest moves.
+    /// Bring every shard within `tolerance` of its weighted share of the slots, with the fewest moves.
     Balance {
         /// Allowed deviation from a shard's share.
         tolerance: Tolerance,
     },
-    /// Rebalance exactly, but only if a shard violates its slot bounds or deviates from its quota by more than
-    /// `trigger`. Equivalent to `redis-cli --cluster-threshold`.
+    /// Rebalance with zero tolerance, but only if a shard violates its `min_slots` or `max_slots`, or deviates from its
+    /// weighted share of the slots by more than `trigger`. Equivalent to `redis-cli --cluster-threshold`.
     BalanceAbove {
         /// The deviation that triggers a rebalance, relative to the shard's current slot count.
         trigger: Tolerance,

@@ -49,8 +49,8 @@ pub struct HealthPolicy {
     pub recovery_ms: u64,
     /// The response to an unhealthy primary.
     pub failover: FailoverMode,
-    /// Failover is suspended while more than this percentage of the nodes are failing or lost. A single node never
-    /// suspends it.
+    /// Failover is suspended while more than this percentage of the nodes are failing or lost. If only one node is
+    /// affected, failover proceeds regardless of the percentage.
     pub max_ejected_percent: u8,
     /// Whether the leader deletes all cached values on a recovered node before returning it to service after a
     /// failover.
@@ -78,7 +78,8 @@ pub struct NodeHealth {
     pub since: Instant,
     /// The error that caused the status.
     pub error: Option<String>,
-    /// The number of recent outages. Each one after the first doubles the recovery time.
+    /// The number of recent outages. Each one after the first doubles how long the node must pass its probes to become
+    /// healthy again.
     pub outages: u8,
     /// Whether a failover marked the node as lost. If so, the leader proposes to return it to service when it recovers.
     pub ejected: bool,

@@ -98,7 +98,7 @@ name_type!(
     /// The unique id by which clients identify a cluster. A cluster that is deleted and recreated gets a new id.
     ClusterId, "cluster id");
 name_type!(
-    /// A shard: one primary node and its replicas. Slots belong to shards.
+    /// The id of a shard, which is one primary node and its replicas. Slots belong to shards.
     ShardId, "shard id");
 name_type!(
     /// A node id. Redis nodes use their 40-digit hex id.
@@ -107,10 +107,10 @@ name_type!(
     /// A failure domain of nodes.
     Zone, "zone");
 name_type!(
-    /// A plan: `p-` and 8 characters.
+    /// The id of a plan: `p-` followed by 8 characters.
     PlanId, "plan id");
 name_type!(
-    /// A token, without its secret.
+    /// The id of an API token. It does not include the token's secret.
     TokenId, "token id");
 name_type!(
     /// The name of a token's owner or of a controller component, such as `executor`.

@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Invalid, WINDOWS_MAX, Window, are_within};
 
-/// Concurrency and rate limits of a rollout. They are approved with the plan, so throttling can only lower them.
+/// Concurrency and rate limits of a rollout. A plan's approval covers these limits, so an operator who throttles the
+/// rollout later cannot exceed them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Limits {
     /// Maximum concurrent actions per source shard, at least 1.
@@ -29,7 +30,8 @@ impl Limits {
     /// The largest value of [`Self::slots_per_move`].
     pub const SLOTS_PER_MOVE_MAX: u32 = 1024;
 
-    /// Clamps these limits to `policy`. The windows are replaced by the policy's unless they lie within them.
+    /// Returns these limits, lowered where they exceed those in `policy`. Keeps the maintenance windows if they lie
+    /// within the policy's windows, and otherwise uses the policy's.
     #[must_use]
     pub fn within(&self, policy: &Self) -> Self {
         fn lower<T: Ord>(one: Option<T>, other: Option<T>) -> Option<T> {

@@ -23,7 +23,8 @@ pub struct MethodChoice {
     pub method: MigrationMethod,
     /// Why it was selected.
     pub reason: String,
-    /// False if the method is safe but a prerequisite could not be checked, so the rollout may block.
+    /// Whether all prerequisites of the method could be checked. If not, the method is still safe to try, but the
+    /// rollout may become blocked.
     pub verified: bool,
 }
 
@@ -41,11 +42,11 @@ pub enum RouteError {
 /// A source shard and a target shard, in that order.
 pub type Route = (ShardId, ShardId);
 
-/// The selected method for each probed route.
+/// For each `(source, target)` pair of shards, the selected migration method or the reason why there is none.
 pub type RouteMethods = BTreeMap<Route, Result<MethodChoice, RouteError>>;
 
 impl PlanBody {
-    /// Returns the routes along which this plan moves slots.
+    /// Returns the `(source, target)` pairs of shards between which this plan moves slots.
     #[must_use]
     pub fn routes(&self) -> BTreeSet<Route> {
         let routes = self.actions.iter().filter_map(|action| match &action.kind {

@@ -30,21 +30,21 @@ impl Spread {
 pub struct PlacementGoal {
     /// Number of replicas, excluding the primary. At least 1.
     pub replicas: u16,
-    /// The anti-affinity rule.
+    /// Whether a shard's nodes must be spread across zones or only across hosts.
     pub spread: Spread,
 }
 
 /// The assignment of nodes to shards after the rollout.
 ///
-/// `changes` is the cost of a minimum-cost flow. It is optimal if the residual graph has no negative cycle, which the
-/// verifier checks.
+/// The planner finds the assignment as a minimum-cost flow, whose cost is the `changes` field. The verifier proves that
+/// cost minimal by checking that the flow's residual graph has no negative cycle.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
     /// The requested placement.
     pub goal: PlacementGoal,
     /// Number of nodes that move to another shard.
     pub changes: u32,
-    /// Lower bound on `changes`.
+    /// The fewest nodes that any plan must move to another shard to meet the goal.
     pub lower_bound: u32,
     /// Number of shards whose primary changes.
     pub failovers: u32,
@@ -52,7 +52,8 @@ pub struct Placement {
     pub failovers_lower_bound: u32,
     /// Maximum number of nodes of one shard in one zone.
     pub per_zone: u32,
-    /// Draining or lost nodes of active shards, sorted by id. They do not count toward the goal.
+    /// Draining or lost nodes of active shards, sorted by id. They do not count toward the requested number of
+    /// replicas.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub left_out: Vec<NodeId>,
     /// Every active shard, sorted by id.

@@ -72,10 +72,11 @@ pub enum ActionKind {
     RepairSlot {
         /// The slot.
         slot: Slot,
-        /// The resulting owner. Matches the slot table unless the slot is unassigned there.
+        /// The shard that owns the slot after the repair. If the slot table assigns the slot, this is the owner in the
+        /// table.
         owner: ShardId,
     },
-    /// Restore the recorded membership or role of a node on the servers. The topology does not change.
+    /// Reconfigure the servers so that a node's membership or role matches the topology. The topology does not change.
     RepairNode {
         /// The node.
         node: NodeId,
@@ -88,11 +89,12 @@ pub enum ActionKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeRepair {
-    /// Introduce the node to its peers at its recorded address. All other repairs wait for this one.
+    /// Send `CLUSTER MEET` so that the other nodes know this node at its address in the topology. All other repairs
+    /// wait for this one.
     Meet,
-    /// Make a recorded replica replicate the primary of its shard again.
+    /// Make a node that the topology lists as a replica replicate from its shard's primary again.
     Reattach,
-    /// Remove a dead node that is not in the topology from the views of all nodes.
+    /// Make all nodes forget (`CLUSTER FORGET`) a dead node that is not in the topology.
     Forget,
 }
 
@@ -179,7 +181,7 @@ impl ActionKind {
     }
 }
 
-/// A shard's bounds on its slot count: `lo..=hi`.
+/// The range `lo..=hi` in which a shard's slot count must lie to meet the plan's goal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Band {
     /// The shard.
@@ -190,12 +192,13 @@ pub struct Band {
     pub hi: u32,
 }
 
-/// Proof of minimality: every plan must move at least `max(surplus, deficit − unassigned, 0)` slots.
+/// The numbers that prove a lower bound on slot moves. Any plan that brings every shard into its allowed range of slot
+/// counts must move at least `max(surplus, deficit − unassigned, 0)` slots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificate {
-    /// Slots above the shards' upper bounds: Σ max(0, count − hi).
+    /// The total number of slots that shards must give up to get down to their maximum slot counts (`Band::hi`).
     pub surplus: u32,
-    /// Slots needed to reach the shards' lower bounds: Σ max(0, lo − count).
+    /// The total number of slots that shards must receive to reach their minimum slot counts (`Band::lo`).
     pub deficit: u32,
     /// Slots without an owner.
     pub unassigned: u32,
@@ -203,7 +206,7 @@ pub struct Certificate {
     pub bands: Vec<Band>,
 }
 
-/// An exact share of the slots: a fraction in lowest terms.
+/// A shard's ideal number of slots according to its weight, as an exact fraction in lowest terms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Quota {
     /// Numerator.
@@ -246,7 +249,7 @@ pub struct ShardChange {
     pub weight: Weight,
     /// Desired state.
     pub state: ShardState,
-    /// The exact share.
+    /// The shard's ideal slot count, before rounding.
     pub quota: Quota,
     /// Current slot count.
     pub before: u32,
@@ -259,11 +262,11 @@ pub struct ShardChange {
 /// The shard constraints at planning time, recorded so that the plan can be verified on its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardBounds {
-    /// [`Shard::min_slots`].
+    /// The shard's minimum slot count, copied from [`Shard::min_slots`].
     pub min_slots: Option<u16>,
-    /// [`Shard::max_slots`].
+    /// The shard's maximum slot count, copied from [`Shard::max_slots`].
     pub max_slots: Option<u16>,
-    /// [`Shard::pinned`], as maximal ranges.
+    /// The slots that must stay on the shard, copied from [`Shard::pinned`]. Adjacent slots are merged into ranges.
     pub pinned: Vec<SlotRange>,
 }
 
@@ -280,15 +283,15 @@ pub struct Summary {
     pub slots: u32,
     /// Unassigned slots that get an owner.
     pub assigned: u32,
-    /// Contiguous ranges now.
+    /// Number of contiguous ranges in the slot table before the rollout.
     pub ranges_before: u32,
-    /// Contiguous ranges after the rollout.
+    /// Number of contiguous ranges in the slot table after the rollout.
     pub ranges_after: u32,
-    /// Lower bound on `slots` for this goal.
+    /// Any plan that reaches the same goal must move at least this many slots.
     pub lower_bound: u32,
     /// Number of waves, which are groups of actions that may run concurrently.
     pub waves: u32,
-    /// Lower bound on `waves` for these actions and limits.
+    /// Any schedule of these actions within the concurrency limits needs at least this many waves.
     pub waves_lower_bound: u32,
     /// Keys in the moved slots, if statistics are available.
     pub keys_est: Option<u64>,
@@ -296,9 +299,10 @@ pub struct Summary {
     pub bytes_est: Option<u64>,
     /// Minimum and maximum expected duration in seconds, if it can be estimated.
     pub eta_seconds: Option<(u64, u64)>,
-    /// Largest current deviation of a shard from its quota, in slots, rounded toward zero. Negative for a deficit.
+    /// Before the rollout, the largest difference between a shard's slot count and its ideal count, rounded toward
+    /// zero. Negative if that shard has too few slots.
     pub worst_before: i64,
-    /// Largest deviation after the rollout.
+    /// Like `worst_before`, but after the rollout.
     pub worst_after: i64,
 }
 
@@ -348,7 +352,7 @@ pub struct Check {
     pub level: CheckLevel,
     /// A one-sentence message.
     pub text: String,
-    /// Whether an approval must acknowledge it.
+    /// Whether a reviewer must explicitly acknowledge this result to approve the plan.
     pub needs_ack: bool,
 }
 
@@ -383,14 +387,14 @@ pub struct Plan {
     pub expires_at: Instant,
 }
 
-/// All moves between one pair of shards: the reviewer's view of the actions.
+/// All slots that a plan moves from one shard to another, combined across its actions for display to reviewers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PairMove {
     /// The source shard, or `None` for unassigned slots.
     pub from: Option<ShardId>,
     /// The target shard.
     pub to: ShardId,
-    /// The slots, as maximal ranges.
+    /// The slots that move from `from` to `to`.
     pub slots: SlotSet,
 }
 
@@ -418,8 +422,9 @@ impl PlanBody {
             && !kinds().any(|kind| matches!(kind, ActionKind::MoveSlots { .. }))
     }
 
-    /// Whether the actions may exceed the policy's `slots_per_move`. They may if `is_unpaced` holds, or if the plan
-    /// assigns all slots of a new Redis cluster, where each action waits for a round of gossip regardless of its size.
+    /// Whether an action may contain more slots than the policy's `slots_per_move`. This is allowed in two cases. One
+    /// is a plan that is exempt from rollout limits (see `is_unpaced`). The other is the initial slot assignment of a
+    /// Redis cluster, where every action waits for a round of gossip, so small actions would only add delay.
     #[must_use]
     pub fn allows_large_actions(&self, driver: DriverKind) -> bool {
         let unowned = self.actions.iter().filter(|action| action.kind.source().is_none());

@@ -1,4 +1,4 @@
-//! Informational plan metrics: costs, the tolerance curve and shard loads.
+//! Informational plan metrics: the cost of the chosen slots, the moves needed at each tolerance, and shard loads.
 //!
 //! The plan digest does not cover these values. The verifier recomputes them.
 
@@ -10,14 +10,14 @@ use super::{LoadMetric, ShardId, Slot, Tolerance};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Objective {
-    /// Minimize the number of contiguous slot ranges. To do so, a plan that balances load may move more slots, and up
-    /// to 10% more data, than with the `moves` objective.
+    /// Minimize the number of contiguous ranges in the slot table. When balancing load, this may move more slots than
+    /// `Moves` would, and up to 10% more data.
     #[default]
     Ranges,
     /// Minimize the bytes moved. Requires slot statistics.
     Bytes,
-    /// Minimize the number of slots moved when balancing load. Plans for other goals always move the fewest slots, and
-    /// treat this as [`Self::Ranges`].
+    /// Minimize the number of moved slots. This matters only when balancing load. Plans for other goals always move the
+    /// fewest slots, so they use [`Self::Ranges`] instead.
     Moves,
 }
 
@@ -42,14 +42,14 @@ pub struct Cost {
     pub bytes: u64,
 }
 
-/// The cost of a plan under its objective (`ranges` or `bytes`), compared with the cost under the other one.
+/// Compares a plan's cost under the two ways of selecting slots: fewest ranges and fewest bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Costs {
     /// The objective that the plan uses.
     pub objective: Objective,
     /// The cost of this plan.
     pub chosen: Cost,
-    /// The cost of the same number of moves under the other objective.
+    /// What the plan would cost if it had minimized bytes instead of ranges, or the reverse.
     pub other: Cost,
 }
 
@@ -66,8 +66,8 @@ pub struct LoadCost {
     pub bytes: Option<u64>,
 }
 
-/// The costs of balancing load under the `ranges` and `moves` objectives. They are equal if the planner found no
-/// worthwhile way to reduce the number of ranges.
+/// Compares a load-balancing plan's cost when it minimizes slot ranges and when it minimizes moved slots. The two costs
+/// are equal if the planner found no worthwhile way to reduce the number of ranges.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoadCosts {
     /// The objective that the plan uses: `ranges` or `moves`.
@@ -83,7 +83,7 @@ pub struct LoadCosts {
 pub struct CurvePoint {
     /// Allowed deviation from a shard's share.
     pub tolerance: Tolerance,
-    /// The minimum number of moves. For a load plan, this is a lower bound.
+    /// The fewest slot moves that reach this tolerance. If the plan balances load, this is only a lower bound.
     pub moves: u32,
 }
 
@@ -100,13 +100,14 @@ pub struct ShardLoad {
     pub lo: u64,
     /// Maximum target load.
     pub hi: u64,
-    /// This shard's contribution to the lower bound on outgoing slot moves, adjusted by Lagrange multipliers.
+    /// Summed over all shards, this gives a lower bound on the number of slots that must leave their shards. The value
+    /// is a term of a Lagrangian relaxation, so it need not match the number of slots that this shard gives up.
     pub shed: u32,
-    /// This shard's contribution to the lower bound on incoming slot moves, adjusted by Lagrange multipliers.
+    /// Like `shed`, but the sum is a lower bound on the number of slots that shards must receive.
     pub fill: u32,
 }
 
-/// A slot whose load exceeds the maximum target load of every eligible shard.
+/// A slot with so much load that it alone would overload any shard that may own it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HotSlot {
     /// The slot.
@@ -117,8 +118,9 @@ pub struct HotSlot {
     pub shard: ShardId,
 }
 
-/// The result of load balancing, with the proof of a lower bound on the number of moved slots. The bound is
-/// `max(Σ shed, Σ fill − unassigned)` over `shards`, unless a branch-and-bound search raised it.
+/// The result of load balancing, with the proof of a lower bound on the number of moved slots. The bound is the sum of
+/// `ShardLoad::shed`, or the sum of `ShardLoad::fill` minus the unassigned slots, whichever is larger. A
+/// branch-and-bound search may raise it further.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoadReport {
     /// The balanced metric.
@@ -127,11 +129,11 @@ pub struct LoadReport {
     pub total: u64,
     /// The requested tolerance.
     pub requested: Tolerance,
-    /// Largest deviation of a shard from its share before the rollout, rounded up.
+    /// The largest relative deviation of a shard's load from its fair share before the rollout, rounded up.
     pub before: Tolerance,
-    /// Largest deviation after the rollout.
+    /// Like `before`, but after the rollout.
     pub reached: Tolerance,
-    /// Lower bound on the largest deviation under any slot assignment.
+    /// A limit on the achievable balance: no assignment of slots can make `reached` smaller than this.
     pub floor: Tolerance,
     /// Explains why the requested tolerance was not reached and what would help.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -139,10 +141,11 @@ pub struct LoadReport {
     /// Slots whose load alone is too high for any eligible shard, highest load first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hot: Vec<HotSlot>,
-    /// Number of branch-and-bound cases explored. Zero if the bound follows from `shards` alone.
+    /// The number of cases that the branch-and-bound search examined to prove the lower bound on moved slots. Zero if
+    /// the per-shard figures in `shards` prove the bound without a search.
     #[serde(default)]
     pub cases: u32,
-    /// The costs under both objectives.
+    /// What the plan costs when it minimizes slot ranges, and when it minimizes moved slots.
     pub costs: LoadCosts,
     /// Every shard, sorted by id.
     pub shards: Vec<ShardLoad>,
@@ -154,7 +157,7 @@ pub struct PlanMetrics {
     /// The costs under the `ranges` and `bytes` objectives. Present if slot sizes are known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub costs: Option<Costs>,
-    /// Minimum moves for increasing tolerances, starting at 0.
+    /// The fewest slot moves needed to balance the cluster at each of several tolerances, in ascending order from 0.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub curve: Vec<CurvePoint>,
     /// The result of load balancing. Present if the goal is to balance load.

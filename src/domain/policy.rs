@@ -17,7 +17,8 @@ pub struct Policy {
     pub auto_approve_max_slots: Option<u32>,
     /// Upper limits for rollouts.
     pub limits: Limits,
-    /// Maximum estimated size of the moves that are merged into one atomic transfer. Zero disables merging.
+    /// The executor may combine several slot moves into one atomic slot migration, up to this estimated size in bytes.
+    /// Zero disables combining.
     pub max_transfer_bytes: u64,
     /// The node conditions that make a rollout wait.
     pub backoff: BackoffLimits,
@@ -29,8 +30,8 @@ pub struct Policy {
 impl Policy {
     /// Whether a plan is small enough to need no approval.
     ///
-    /// A promotion counts as zero slots if the driver can verify the replica. With other drivers, a promotion could
-    /// redirect a whole shard to any host, so a plan that contains one is never small.
+    /// If the driver can query the nodes to verify a replica, promoting that replica does not count toward the size.
+    /// With other drivers, a promotion could redirect a whole shard to any host, so a plan with one is never small.
     #[must_use]
     pub fn is_small(&self, body: &PlanBody, driver: DriverKind) -> bool {
         let promotes = body.actions.iter().any(|action| matches!(action.kind, ActionKind::Promote { .. }));
@@ -54,7 +55,8 @@ impl Policy {
         }
     }
 
-    /// Adapts the policy to a driver change. Default limits are replaced by the new driver's; custom limits are kept.
+    /// Adapts the policy when the cluster's driver changes from `before` to `driver`. If the rollout limits are the old
+    /// driver's defaults, they become the new driver's defaults. Customized limits are kept.
     #[must_use]
     pub fn with_driver(mut self, before: DriverKind, driver: DriverKind) -> Self {
         if self.limits == before.default_limits() {

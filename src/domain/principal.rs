@@ -36,7 +36,7 @@ pub enum Permission {
     ReadTopology,
     /// Read clusters, nodes, shards, plans, rollouts and the audit log.
     Read,
-    /// Begin, finish and fail actions of the manual driver.
+    /// Report that an action has begun, finished or failed, in a cluster that uses the `manual` driver.
     Move,
     /// Change the desired state, propose and withdraw plans, and control rollouts.
     Operate,

@@ -48,7 +48,7 @@ pub enum Rejection {
     DigestMismatch {
         /// The plan.
         plan: String,
-        /// The digest.
+        /// The plan's actual digest.
         actual: String,
     },
     /// The operation is invalid in the plan's current state.
@@ -148,7 +148,7 @@ pub enum Rejection {
     /// The operation would exceed a resource limit.
     #[error("too many {what} (limit {limit})")]
     LimitExceeded {
-        /// The limited resource, in the plural.
+        /// The plural noun for the message "too many ...", such as `nodes`.
         what: String,
         /// The maximum allowed.
         limit: u64,

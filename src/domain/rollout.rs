@@ -153,11 +153,12 @@ pub struct ActionProgress {
     /// For a completed `SetReplicaOf`, the node's previous shard. Needed for rollback.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub came_from: Option<ShardId>,
-    /// The principal that started the action. No other mover can claim it while it is in flight.
+    /// The principal that started the action. With the `manual` driver, no other external program can claim the action
+    /// while it is in flight.
     #[serde(default)]
     pub by: Option<PrincipalName>,
-    /// The action with which this one was merged into a single driver job. Set only while in flight. Merged actions
-    /// finish or fail together.
+    /// If the driver executes several actions as one combined migration, the id of the action that this one was added
+    /// to. Set only while in flight. Combined actions finish or fail together.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub merged_into: Option<ActionId>,
 }
@@ -174,10 +175,10 @@ pub struct Rollout {
     /// The reason given with the pause, abort or rollback that is in effect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// Evidence of lost keys. The rollout is neither running nor rolling back while a report is unacknowledged.
+    /// Reports of lost keys. The rollout cannot continue or roll back until an operator has acknowledged all of them.
     #[serde(default, skip_serializing_if = "DataLoss::is_empty")]
     pub data_loss: DataLoss,
-    /// Whether data loss blocked a rollback, so that resuming continues the rollback.
+    /// True if a data loss report interrupted a rollback. Resuming then continues the rollback instead of the plan.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rollback_interrupted: bool,
     /// The principal that started the rollout.
@@ -186,10 +187,10 @@ pub struct Rollout {
     pub started_at: Instant,
     /// End time.
     pub ended_at: Option<Instant>,
-    /// An operator's throttle, at most the plan's rate limit.
+    /// The rate limit that an operator set while the rollout was in progress. It cannot exceed the plan's rate limit.
     pub slots_per_second: Option<u32>,
-    /// Set after a restore, because the recorded progress may be outdated. No action runs, including those in flight,
-    /// until an operator resumes, aborts or rolls back.
+    /// Set after the controller state is restored from a backup, because the recorded progress may be outdated. No
+    /// action runs, including those in flight, until an operator resumes, aborts or rolls back.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restored: bool,
     /// The most recent warnings about permanent side effects of actions, oldest first. They are kept after the rollout
@@ -200,13 +201,13 @@ pub struct Rollout {
     pub actions: RolloutActions,
 }
 
-/// Progress of all started actions. In-flight actions are indexed so that the cost of a batch does not grow with the
-/// number of completed actions.
+/// The progress of all started actions. In-flight actions have a separate index, so that listing them does not require
+/// a scan of all completed actions.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(from = "SharedMap<ActionId, ActionProgress>", into = "SharedMap<ActionId, ActionProgress>")]
 pub struct RolloutActions {
     all: SharedMap<ActionId, ActionProgress>,
-    /// Derived from `all`.
+    /// An index of the entries in `all` that are in flight. Rebuilt on deserialization.
     in_flight: SharedMap<ActionId, ActionState>,
 }
 
@@ -297,9 +298,10 @@ impl Rollout {
         self.rollback_interrupted || matches!(self.state, RolloutState::Aborting | RolloutState::RollingBack)
     }
 
-    /// Returns the cause to show to the operator.
+    /// Returns the explanation to show to the operator of why the rollout is waiting, is blocked or needs attention.
     ///
-    /// The causes for a restore and for data loss are derived here, so that their wording is not replicated state.
+    /// The messages about a restored backup and about data loss are built here instead of being stored, so they can be
+    /// reworded without changing the replicated state.
     #[must_use]
     pub fn effective_cause(&self) -> Option<Cause> {
         if self.restored {
@@ -336,7 +338,8 @@ impl Rollout {
         found.filter(move |(_, state)| states.contains(state)).map(|(id, _)| id)
     }
 
-    /// Returns the action whose driver job executes `id`. That is `id` itself unless it is merged into another.
+    /// Returns the id of the job that executes action `id`. A job is one or more actions that the driver runs together.
+    /// Its id is that of the action into which the others were merged.
     #[must_use]
     pub fn job_of(&self, id: ActionId) -> ActionId {
         self.actions.get(&id).and_then(|progress| progress.merged_into).unwrap_or(id)

@@ -16,7 +16,7 @@ use super::ClusterName;
 pub struct ClusterScope(Option<Arc<BTreeSet<ClusterName>>>);
 
 impl ClusterScope {
-    /// Every cluster, and the resources of the group: tokens, members and snapshots.
+    /// Allows access to every cluster, and to resources that belong to no cluster: tokens, Raft members and snapshots.
     pub const ALL: Self = Self(None);
 
     /// Creates a scope that contains only `names`. Without names, it allows nothing.
@@ -43,7 +43,8 @@ impl ClusterScope {
         self.names().is_none_or(|names| names.contains(cluster))
     }
 
-    /// Like [`Self::allows`], where `None` stands for a resource of the group.
+    /// Like [`Self::allows`], but `None` means a resource that belongs to no cluster, such as a token. Only the
+    /// unrestricted scope allows those.
     #[must_use]
     pub fn allows_resource(&self, cluster: Option<&ClusterName>) -> bool {
         cluster.map_or(self.is_all(), |cluster| self.allows(cluster))

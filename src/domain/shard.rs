@@ -27,7 +27,7 @@ impl Weight {
         }
     }
 
-    /// The number.
+    /// Returns the weight as an integer.
     #[must_use]
     pub const fn get(self) -> u32 {
         self.0
@@ -74,7 +74,7 @@ pub struct Shard {
     pub min_slots: Option<u16>,
     /// Maximum slot count.
     pub max_slots: Option<u16>,
-    /// Slots that must not leave the shard while it owns them.
+    /// Slots that plans must not move off this shard. Slots that the shard does not own are ignored.
     pub pinned: SlotSet,
     /// Time at which the last unplanned failover was recorded. The new primary may still have keys that the old primary
     /// had already migrated.
@@ -83,7 +83,7 @@ pub struct Shard {
 }
 
 impl Shard {
-    /// An active shard of one node, without bounds or pins.
+    /// Creates an active shard with no replicas, no limits on its slot count and no pinned slots.
     #[must_use]
     pub fn new(id: ShardId, primary: NodeId, weight: Weight) -> Self {
         let (state, pinned) = (ShardState::Active, SlotSet::new());

@@ -1,9 +1,10 @@
 //! An ordered copy-on-write map with structural sharing.
 //!
-//! Cloning is O(1), an update copies one leaf, and diffing two clones skips the leaves that they share. The leaves form
-//! a flat list, which is as fast as a tree for the few thousand entries that the state allows.
+//! Entries are stored in small sorted chunks, called leaves. Cloning is O(1), an update copies one leaf, and diffing
+//! two clones skips the leaves that they share. The leaves form a flat list, which is as fast as a tree for the few
+//! thousand entries that a cluster can have.
 //!
-//! The `imbl` crate offers the same, but its MPL license would extend to the dependencies of SDK users.
+//! The `imbl` crate has an equivalent map, but using it would give every SDK user an MPL-licensed dependency.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -104,8 +105,8 @@ impl<K: Ord, V> SharedMap<K, V> {
         (leaf, offset)
     }
 
-    /// Yields `(key, old, new)` for each entry that differs in `after`, in key order. `same` compares values and is not
-    /// called for shared leaves.
+    /// Yields `(key, old, new)` for each entry that differs between `self` and `after`, in key order. `same` tests two
+    /// values for equality. It is not called for entries whose storage the two maps share.
     pub fn differences<'a>(
         &'a self,
         after: &'a Self,

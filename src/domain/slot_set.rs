@@ -8,11 +8,11 @@ use super::{Invalid, SLOT_COUNT, Slot, SlotRange};
 
 const WORDS: usize = SLOT_COUNT / 64;
 
-/// A set of slots. Serialized as its maximal ranges, ascending.
+/// A set of slots. Serialized as ascending ranges, with adjacent slots merged.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(try_from = "Vec<SlotRange>", into = "Vec<SlotRange>")]
 pub struct SlotSet {
-    /// Allocated on first insert, because every shard has a set of pinned slots and most are empty.
+    /// One bit per slot. Allocated on the first insert, because most sets (each shard's pinned slots) stay empty.
     words: Option<Box<[u64; WORDS]>>,
 }
 
@@ -97,7 +97,7 @@ impl SlotSet {
         self.words.as_ref().map_or(&[], |words| words.as_slice())
     }
 
-    /// The maximal ranges, ascending.
+    /// Returns the slots as ascending ranges, with adjacent slots merged.
     #[must_use]
     pub fn ranges(&self) -> Vec<SlotRange> {
         if self.words.is_none() { Vec::new() } else { ranges_of(self.iter()) }
@@ -120,7 +120,7 @@ pub fn ranges_of(slots: impl IntoIterator<Item = Slot>) -> Vec<SlotRange> {
         .collect()
 }
 
-/// A set that was emptied equals one that was never filled.
+/// Compares only the slots, so two empty sets are equal whether or not their bitmaps are allocated.
 impl PartialEq for SlotSet {
     fn eq(&self, other: &Self) -> bool {
         match (&self.words, &other.words) {

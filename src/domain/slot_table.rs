@@ -22,14 +22,14 @@ pub const UNASSIGNED: u16 = u16::MAX;
 pub struct SlotTable {
     shards: Arc<Vec<ShardId>>,
     owners: Arc<[u16]>,
-    /// Computed lazily and shared between unmodified clones.
+    /// A cache of each shard's slot ranges. Computed on first use and shared between unmodified clones.
     by_shard: Arc<OnceLock<ByShard>>,
 }
 
-/// The maximal ranges of every shard.
+/// The contiguous slot ranges that each shard owns.
 #[derive(Debug)]
 struct ByShard {
-    /// Offset of each shard's first entry in `ranges`, followed by the total length.
+    /// Shard `i` owns `ranges[starts[i]..starts[i + 1]]`.
     starts: Vec<usize>,
     /// The ranges, ascending within a shard.
     ranges: Vec<SlotRange>,
@@ -153,12 +153,12 @@ impl SlotTable {
         self.all_runs().map(|(index, range)| (range, self.shards.get(usize::from(index))))
     }
 
-    /// Like [`Self::runs`], restricted to `part`.
+    /// Splits the slots in `part` into the longest possible ranges that have a single owner or none.
     pub fn runs_in(&self, part: SlotRange) -> impl Iterator<Item = (Option<&ShardId>, SlotRange)> + '_ {
         let first = part.first().index();
         owner_runs(&self.owners[first..=part.last().index()]).map(move |(owner, slots)| {
             let (first, last) = (Slot::at(first + slots.start), Slot::at(first + slots.end - 1));
-            (self.shards.get(usize::from(owner)), SlotRange::new(first, last).expect("runs are not empty"))
+            (self.shards.get(usize::from(owner)), SlotRange::new(first, last).expect("slot ranges are not empty"))
         })
     }
 
@@ -166,10 +166,11 @@ impl SlotTable {
         self.all_runs().filter(|(index, _)| *index != UNASSIGNED)
     }
 
-    /// Like [`Self::runs`], with shard indexes instead of ids.
+    /// Yields `(owner's shard index, range)` for each range of consecutive slots with the same owner or none.
     fn all_runs(&self) -> impl Iterator<Item = (u16, SlotRange)> + '_ {
         owner_runs(&self.owners).map(|(owner, slots)| {
-            let range = SlotRange::new(Slot::at(slots.start), Slot::at(slots.end - 1)).expect("runs are not empty");
+            let range =
+                SlotRange::new(Slot::at(slots.start), Slot::at(slots.end - 1)).expect("slot ranges are not empty");
             (owner, range)
         })
     }
@@ -197,10 +198,10 @@ impl SlotTable {
         let Some(index) = self.index_of(shard) else { return 0 };
         let ranges = self.by_shard.get_or_init(|| self.by_shard()).of(index);
         let count: usize = ranges.iter().map(|range| range.count()).sum();
-        u32::try_from(count).expect("at most 16384")
+        u32::try_from(count).expect("a shard owns at most 16384 slots")
     }
 
-    /// The maximal ranges of one shard, ascending.
+    /// Returns the slots that `shard` owns as ascending ranges, with adjacent slots merged.
     #[must_use]
     pub fn ranges_of(&self, shard: &ShardId) -> Vec<SlotRange> {
         let Some(index) = self.index_of(shard) else { return Vec::new() };
@@ -251,7 +252,7 @@ pub fn differing_owners<'a>(mine: &'a [u16], theirs: &'a [u16]) -> impl Iterator
     })
 }
 
-/// Splits `owners` into maximal runs of equal values. Scans long runs in chunks for speed.
+/// Yields `(owner, index range)` for each stretch of consecutive equal values in `owners`. Scans in chunks for speed.
 pub fn owner_runs(owners: &[u16]) -> impl Iterator<Item = (u16, Range<usize>)> + '_ {
     const CHUNK: usize = 32;
     let mut first = 0;
@@ -303,7 +304,7 @@ impl TryFrom<Encoded> for SlotTable {
     type Error = Invalid;
     fn try_from(encoded: Encoded) -> Result<Self, Invalid> {
         if !encoded.shards.is_sorted_by(|a, b| a < b) || encoded.shards.len() > SLOT_COUNT {
-            return Err(Invalid::new("slot table", "the shards are not ascending and distinct".to_owned()));
+            return Err(Invalid::new("slot table", "shard ids are unsorted, duplicated or too many".to_owned()));
         }
         let shard_count = encoded.shards.len();
         let mut table = Self { shards: encoded.shards, ..Self::new() };

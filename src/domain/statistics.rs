@@ -2,7 +2,8 @@
 
 use super::{Instant, Invalid, LoadMetric, SLOT_COUNT, Slot, SlotSet};
 
-/// Maximum sum of a column. Prevents overflow when values are multiplied by weights and tolerances.
+/// The maximum total of one metric over all slots. Prevents overflow when the planner multiplies loads by weights and
+/// tolerances.
 const TOTAL_MAX: u64 = (1 << 53) - 1;
 
 /// A sample of per-slot statistics. It is a planner input and is not replicated.
@@ -52,7 +53,7 @@ impl Statistics {
         self.taken_at = Some(at);
     }
 
-    /// Records one value per column for `slot`.
+    /// Records the statistics of `slot`. `values` holds one value per metric, in the order passed to `new`.
     ///
     /// # Errors
     /// Returns [`Invalid`] if the slot is already recorded or a column's sum would exceed 2^53 − 1.
@@ -76,7 +77,7 @@ impl Statistics {
         self.columns.iter().find(|column| column.metric == metric).map(|column| column.of.as_slice())
     }
 
-    /// The columns, in their order.
+    /// Returns the metrics that this sample contains, in the order passed to `new`.
     pub fn metrics(&self) -> impl Iterator<Item = LoadMetric> + '_ {
         self.columns.iter().map(|column| column.metric)
     }

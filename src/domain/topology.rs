@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{ClusterId, Node, ShardId, ShardState, SlotRange, SlotTable, Version, Weight};
 
-/// A snapshot for clients. Two snapshots of one version are equal on every member.
+/// The shards, nodes and slot table that clients see. For a given version, it is identical on every Raft member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Topology {
     /// The cluster id. Clients reject a topology from a different cluster.
@@ -15,7 +15,7 @@ pub struct Topology {
     pub shards: Vec<TopologyShard>,
     /// The owner of each slot.
     pub table: SlotTable,
-    /// Ranges in flight, ascending and disjoint.
+    /// The slot ranges that are being moved, ascending and disjoint.
     pub moving: Vec<Moving>,
 }
 
@@ -45,7 +45,7 @@ pub struct TopologyShard {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Serving {
-    /// The source, until an epoch gives the slots to the target.
+    /// The source shard serves the slots until a later topology version assigns them to the target.
     From,
     /// The target. The source may still have cached values.
     To,
@@ -60,6 +60,6 @@ pub struct Moving {
     pub from: ShardId,
     /// The target shard.
     pub to: ShardId,
-    /// The serving shard at this epoch. Always the owner in the slot table.
+    /// Whether `from` or `to` serves the slots in this topology version. Always matches the owner in the slot table.
     pub serving: Serving,
 }

@@ -1,7 +1,8 @@
 //! Random cache trees for hot keys (Karger et al., 1997).
 //!
-//! A hot key is cached on a tree of slots so that many nodes can serve it. The root, position 0, is the key's own slot.
-//! A read starts at a random leaf and moves to the parent on a miss. All clients derive the same tree from the key.
+//! A hot key is copied to several cache nodes so that they can share its reads. The copies form a tree, in which each
+//! position maps to a slot and thus to a node. The root, position 0, is the key's own slot. A read starts at a random
+//! leaf and moves to the parent on a miss. All clients derive the same tree from the key.
 
 use twox_hash::XxHash3_64;
 
@@ -18,7 +19,7 @@ impl Tree {
     /// The default number of children per position.
     pub const ARITY: u32 = 4;
 
-    /// Creates a tree shape. `positions` is usually the number of shards.
+    /// Creates the shape of a tree with `positions` vertices, usually one per shard, and `arity` children per vertex.
     ///
     /// # Errors
     /// Returns [`Invalid`] unless `positions` is in `1..=16384` and `arity` is in `2..=16384`.
@@ -53,14 +54,14 @@ impl Tree {
         std::iter::successors(Some(position), move |&position| (position > 0).then(|| (position - 1) / self.arity))
     }
 
-    /// Returns the slot at `position`: the key's own slot for the root, otherwise XXH3 of the key seeded with the
-    /// position.
+    /// Returns the slot that holds the copy of `key` at this position of its tree. The root uses the key's own slot.
+    /// Other positions use the top 14 bits of the key's XXH3 hash, with the position as the seed.
     #[must_use]
     pub fn slot(key: &[u8], position: u32) -> Slot {
         if position == 0 {
             return Slot::of_key(key);
         }
         let hash = XxHash3_64::oneshot_with_seed(position.into(), key);
-        Slot::at(usize::try_from(hash >> 50).expect("14 bits"))
+        Slot::at(usize::try_from(hash >> 50).expect("a 14-bit value fits in usize"))
     }
 }

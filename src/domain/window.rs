@@ -40,7 +40,7 @@ impl Window {
         (0..days).map(move |day| ((u32::from(self.first_day) + day) % 7 * DAY_MINUTES + from, length))
     }
 
-    /// Whether it is open in this minute of the week.
+    /// Whether the window is open at `minute`, counted from Monday 00:00 UTC.
     fn contains(self, minute: u32) -> bool {
         self.spans().any(|(start, length)| (minute + WEEK_MINUTES - start) % WEEK_MINUTES < length)
     }
@@ -74,7 +74,7 @@ pub fn are_within(inner: &[Window], outer: &[Window]) -> bool {
 /// Minutes since Monday 00:00 UTC.
 fn minute_of_week(now: Instant) -> u32 {
     let minute = (now.0 / MINUTE_MS % u64::from(WEEK_MINUTES) + EPOCH_MINUTE) % u64::from(WEEK_MINUTES);
-    u32::try_from(minute).expect("less than a week")
+    u32::try_from(minute).expect("a minute of the week fits in u32")
 }
 
 impl fmt::Display for Window {

@@ -42,7 +42,8 @@ impl From<std::io::Error> for ProbeError {
     }
 }
 
-/// Connects to cache servers under the address restrictions of the Redis driver.
+/// Sends health probes and failover commands to cache servers. Connects only to addresses that the Redis driver's
+/// settings allow.
 #[derive(Debug)]
 pub struct Prober(Settings);
 
@@ -115,7 +116,7 @@ impl Prober {
             (true, true) => command.arg("NO").arg("ONE"),
             (true, false) => command.arg(primary.host.as_str()).arg(primary.port),
             (false, true) => {
-                return Err(ProbeError::Failed("the new primary replicates from a server that is not lost".to_owned()));
+                return Err(ProbeError::Failed("the new primary replicates from an unexpected server".to_owned()));
             }
             (false, false) => return Ok(false),
         };
@@ -127,8 +128,8 @@ impl Prober {
         Ok(TcpStream::connect(address).await?)
     }
 
-    /// Checks that the reply starts with one of `prefixes`. Errors omit the reply, because API clients choose the
-    /// address and must not be able to read from other services.
+    /// Sends `request` and checks that the reply starts with one of `prefixes`. Errors do not quote the reply.
+    /// Otherwise, an API user could register any internal service as a node and read its responses.
     async fn exchange(&self, node: &Node, request: &str, prefixes: &[&str], expected: &str) -> Result<(), ProbeError> {
         let mut stream = self.connect(node).await?;
         stream.write_all(request.as_bytes()).await?;
@@ -149,7 +150,8 @@ impl Prober {
     }
 }
 
-/// Whether one of `nodes` is the server at `host` and `port`. A name that does not resolve matches only itself.
+/// Whether one of `nodes` is the server at `host` and `port`, comparing resolved IP addresses. Host names that do not
+/// resolve match only if they are identical.
 ///
 /// # Errors
 /// Fails if a name lookup exceeds the policy's timeout.

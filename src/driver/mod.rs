@@ -50,7 +50,7 @@ pub struct Job {
     pub topology: Arc<Topology>,
     /// For the rollback of a `SetReplicaOf`, the node's original shard.
     pub came_from: Option<ShardId>,
-    /// The action's shards that have failed over since it began. They may have lost acknowledged writes.
+    /// The shards involved in the action that have failed over since it began. They may have lost acknowledged writes.
     pub failed_over: BTreeSet<ShardId>,
     /// The plan's rate and concurrency limits.
     pub limits: Limits,
@@ -61,12 +61,13 @@ pub struct Job {
     pub ending: bool,
     /// The leader lease. The driver checks it before every batch of commands.
     pub lease: Lease,
-    /// The channel for wait reasons, warnings and data loss reports.
+    /// Lets the driver tell the executor why the action is waiting, and report warnings and data loss.
     pub progress: ProgressReporter,
 }
 
 impl Job {
-    /// Returns whether this is a forward action of a rollout that is now aborting or rolling back.
+    /// Returns whether the rollout is being aborted or rolled back. Always false for a job that itself undoes an
+    /// action.
     #[must_use]
     pub fn is_ending(&self) -> bool {
         self.direction == Direction::Forward && (self.ending || self.progress.is_ending())
@@ -172,7 +173,7 @@ pub trait Driver: Send + Sync {
     /// action of a rollout and whenever an address changes during it.
     fn set_addresses(&self, _cluster: &ClusterName, _topology: &Topology) {}
 
-    /// Drops the connections and other state of the term that has ended.
+    /// Called when this member loses Raft leadership. Drops the node connections and other state kept for that term.
     fn step_down(&self) {}
 
     /// Executes one action to completion. The future is dropped if this member loses leadership.
@@ -188,7 +189,8 @@ pub trait Driver: Send + Sync {
         Box::pin(std::future::ready(Err("the driver does not query nodes".to_owned())))
     }
 
-    /// Checks that none of the slots is open on a reachable node. Called before an abort or a rollback completes.
+    /// Checks that no reachable node still marks any of the slots as migrating or importing. Called before an abort or
+    /// a rollback completes.
     fn verify_slots_closed<'a>(
         &'a self,
         _topology: &'a Topology,
@@ -197,11 +199,12 @@ pub trait Driver: Send + Sync {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Describes a slot owner that is down, if any. Such an outage also makes actions on other shards fail.
+    /// Looks for a primary that owns slots and is down, and returns a description of it. Such an outage can explain why
+    /// actions on other shards fail.
     fn find_outage<'a>(&'a self, _topology: &'a Topology) -> BoxFuture<'a, Option<Reason>> {
         Box::pin(std::future::ready(None))
     }
 
-    /// Checks that the nodes agree with the slot table and that no slot is open.
+    /// Checks that the nodes agree with the slot table and that no slot is migrating or importing.
     fn verify<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Result<(), DriverError>>;
 }

@@ -14,7 +14,8 @@ use crate::domain::{Address, ClusterName, Host, NodeId, Route, RouteMethods, Sha
 
 /// Inspects, adds and removes data nodes. Every call has a timeout and a reply size limit.
 pub trait NodeAdmin: Send + Sync {
-    /// Returns the size above which migrating a key requires an acknowledgement, because it blocks both servers.
+    /// Returns the key size in bytes above which a reviewer must acknowledge the migration, because `MIGRATE` blocks
+    /// both servers while it transfers a key.
     fn big_key_bytes(&self) -> u64;
 
     /// Returns whether the nodes reject commands from a former leader.
@@ -34,7 +35,8 @@ pub trait NodeAdmin: Send + Sync {
     fn select_methods<'a>(&'a self, topology: &'a Topology, routes: &'a BTreeSet<Route>)
     -> BoxFuture<'a, RouteMethods>;
 
-    /// Returns the reasons why a repair that inspects `shards` and moves keys along `routes` cannot run.
+    /// Checks that a slot repair can query the primaries of `shards` and migrate keys between each `(source, target)`
+    /// pair in `routes`. Returns one message per problem.
     fn check_repair<'a>(
         &'a self,
         topology: &'a Topology,
@@ -135,9 +137,9 @@ pub enum NodesError {
 /// How much a survey reads from each node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Depth {
-    /// Only the cluster view, [`Facts::serves`] and [`Facts::endpoints`].
+    /// Only `CLUSTER NODES`, [`Facts::serves`] and [`Facts::endpoints`].
     Views,
-    /// The cluster view and all [`Facts`].
+    /// `CLUSTER NODES` and all [`Facts`].
     Full,
 }
 
@@ -175,8 +177,8 @@ pub struct NodeReport {
     pub facts: Facts,
 }
 
-/// Estimates how many seconds of writes a replica missed: the time from losing its replication link to its last pong
-/// from the primary. The true gap can be up to half of `cluster-node-timeout` longer.
+/// Estimates how many seconds of writes a replica missed. This is how long the primary kept answering the replica's
+/// cluster bus pings after the replication link broke. The true gap can be up to half of `cluster-node-timeout` longer.
 ///
 /// Returns `None` if no gap is known, and [`u64::MAX`] if the replica has had no link since it started.
 #[must_use]
@@ -199,9 +201,9 @@ pub struct Facts {
     pub version: String,
     /// Whether cluster mode is enabled.
     pub cluster: bool,
-    /// Whether `cluster_state` is `ok`, if known. Read at every [`Depth`].
+    /// Whether `CLUSTER INFO` reports `cluster_state:ok`, if known. Even a [`Depth::Views`] query reads this.
     pub serves: Option<bool>,
-    /// The server's addresses, if known. Read at every [`Depth`].
+    /// The server's addresses, if known. Even a [`Depth::Views`] query reads them.
     pub endpoints: Option<Endpoints>,
     /// Whether the server is loading its data from disk.
     pub loading: bool,
@@ -230,9 +232,9 @@ pub struct Facts {
     pub node_timeout_ms: Option<u64>,
     /// The controller's ACL user.
     pub user: Option<String>,
-    /// Required commands that the user is not allowed to run.
+    /// Commands that the controller needs but that its ACL user may not run.
     pub denied: Vec<String>,
-    /// Whether the user's permissions could not be checked.
+    /// True if the controller could not check the permissions of its ACL user.
     pub acl_hidden: bool,
     /// The settings and `INFO` fields that could not be read.
     pub unknown: Vec<&'static str>,
@@ -246,7 +248,8 @@ pub struct Endpoints {
     /// The valid hosts of this server. A peer that lists another host for it in `CLUSTER NODES` has an outdated
     /// address.
     pub hosts: Vec<Host>,
-    /// The announced IP address, or else the one that the controller connected to.
+    /// The IP address for cluster bus connections: the one that the server announces, or else the one that the
+    /// controller connected to.
     pub bus_ip: IpAddr,
     /// The cluster bus port, if reported.
     pub bus_port: Option<u16>,

@@ -10,9 +10,9 @@ use crate::domain::{Address, DriverKind, NodeId, Route, RouteMethods, ShardId, S
 
 /// Supplies the survey and sample results of a test driver. Discovery, execution and membership changes panic.
 pub trait ObserveOnlyDriver: Send + Sync {
-    /// As [`NodeAdmin::survey`].
+    /// Returns the result that [`NodeAdmin::survey`] should report.
     fn survey<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Survey>;
-    /// As [`NodeAdmin::sample`].
+    /// Returns the result that [`NodeAdmin::sample`] should report.
     fn sample<'a>(&'a self, slots: &'a SlotSet) -> BoxFuture<'a, Sample>;
 }
 

@@ -10,7 +10,8 @@ use tokio::sync::{Notify, watch};
 use super::{Direction, Reason};
 use crate::domain::{ActionId, Route, SlotSet};
 
-/// The reports of one rollout's actions. Clones share state.
+/// Collects wait reasons, warnings, data loss and key counts from a rollout's actions for the executor. Clones share
+/// state.
 #[derive(Clone, Debug, Default)]
 pub struct ProgressReporter(Arc<Inner>);
 
@@ -73,7 +74,7 @@ impl ProgressReporter {
         self.0.transfers.lock().unwrap_or_else(PoisonError::into_inner).insert(action, transfer);
     }
 
-    /// Removes and returns an action's transfer.
+    /// Removes and returns the size and duration that `record_transfer` stored for `action`.
     #[must_use]
     pub fn take_transfer(&self, action: ActionId) -> Option<Transfer> {
         self.0.transfers.lock().unwrap_or_else(PoisonError::into_inner).remove(&action)
@@ -115,7 +116,7 @@ impl ProgressReporter {
         state.data_loss.get(state.data_loss_committed).map(|(_, report)| report.clone())
     }
 
-    /// Removes the oldest data loss report, after it was committed.
+    /// Marks the report returned by `pending_data_loss` as committed to the Raft log.
     pub fn pop_data_loss(&self) {
         self.reports().data_loss_committed += 1;
     }
@@ -143,7 +144,7 @@ impl ProgressReporter {
         reports.warnings.get(reports.warnings_committed).cloned()
     }
 
-    /// Removes the oldest warning, after it was committed.
+    /// Marks the warning returned by `pending_warning` as committed to the Raft log.
     pub fn pop_warning(&self) {
         self.reports().warnings_committed += 1;
     }

@@ -36,7 +36,7 @@ impl Reason {
         if self.hint.is_empty() { Self { hint, ..self } } else { self }
     }
 
-    /// Appends `follow_up` to the hint's fix, if it has one.
+    /// If the hint says how to fix the problem, appends `follow_up`, the operator's next step, to that text.
     pub(super) fn followed_by(mut self, follow_up: &str) -> Self {
         if let Some(fix) = &mut self.hint.fix {
             fix.push_str(follow_up);
@@ -72,7 +72,8 @@ impl fmt::Display for Reason {
 
 /// Instructions for the operator: a fix that lets the action continue, an alternative to continuing, or both.
 ///
-/// They are separate because the step after a fix, such as `rollout resume`, depends on the state of the rollout.
+/// The two are stored separately so that a follow-up step, such as `rollout resume`, can be appended to the fix later.
+/// Which step is needed depends on the state of the rollout.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Hint {
     fix: Option<String>,
@@ -87,17 +88,18 @@ impl Hint {
         Self { fix: Some(text.into()), ..Self::default() }
     }
 
-    /// Creates a hint that already states what to do with the rollout, such as aborting it.
+    /// Creates a hint that tells the operator what to do instead of continuing, such as aborting the rollout. No
+    /// follow-up step is appended to it.
     pub fn alternative(text: impl Into<String>) -> Self {
         Self::default().or(text)
     }
 
-    /// Adds an alternative to the fix.
+    /// Adds a second option for the operator, displayed as `<fix>; or <alternative>`.
     pub(super) fn or(self, alternative: impl Into<String>) -> Self {
         Self { alternative: Some(alternative.into()), ..self }
     }
 
-    /// Marks the fix as a command for a single slot.
+    /// Notes that the suggested command fixes only one slot, so the operator must repeat it for each affected slot.
     pub(super) fn per_slot(self) -> Self {
         Self { is_per_slot: true, ..self }
     }

@@ -23,14 +23,15 @@ use crate::state::{PendingChange, UndoLog};
 /// Maximum number of concurrent probes per cluster. Also the maximum number of status changes in one log entry.
 const BATCH_SIZE: usize = 256;
 
-/// Checks one cluster during one leader term.
+/// Probes the nodes of one cache cluster and fails over the unhealthy ones. Runs on the leader for one Raft term.
 pub struct HealthChecker {
     controller: Controller,
     prober: Arc<Prober>,
     cluster: ClusterName,
     term: u64,
     tracker: HealthTracker,
-    /// Unhealthy nodes whose failover was proposed. A rejected proposal is not repeated during the same outage.
+    /// Unhealthy nodes for which a failover plan was already proposed. If a reviewer rejects that plan, it is not
+    /// proposed again during the same outage.
     proposed: BTreeSet<NodeId>,
 }
 
@@ -58,7 +59,7 @@ impl HealthChecker {
             let now_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
             let error = Box::pin(self.handle_round(results, now_ms)).await.err().map(|error| error.to_string());
             if let Some(message) = error.as_ref().filter(|_| error != last_error) {
-                warn!(cluster = %self.cluster, error = message, "could not act on node health; retrying");
+                warn!(cluster = %self.cluster, error = message, "could not apply health check results; retrying");
             }
             last_error = error;
             replication_errors = Box::pin(self.redirect_replicas()).await.unwrap_or_default();
@@ -162,7 +163,8 @@ impl HealthChecker {
             if lost.is_empty() || !remaining.contains(&primary) || self.tracker.failures(primary) > 0 {
                 continue;
             }
-            // A deposed leader must not apply an old promotion.
+            // Confirm that the shard is unchanged in the latest committed state. Otherwise, a deposed leader could
+            // point the replicas at an outdated primary.
             self.controller.linearize().await?;
             if self.controller.cluster(&self.cluster)?.shard_of(&primary.id).map(|new| &new.value) != Some(shard) {
                 continue;
@@ -205,23 +207,24 @@ impl HealthChecker {
         let (mut after, goal) = (cluster.with_changes(&changes)?, Goal::Balance { tolerance: Tolerance(0) });
         let Some(mut plan) = self.plan(&caller, &after, &changes, goal)? else { return Ok(()) };
         let may_flush = cluster.policy.health.flush_on_return && self.are_exclusive(cluster, &nodes).await;
-        // A deposed leader must not flush a node that serves slots again.
+        // Confirm that the topology is still current. Otherwise, a deposed leader could flush a node that the new
+        // leader has already returned to service.
         self.controller.linearize().await?;
         if self.controller.cluster(&self.cluster)?.version() != cluster.version() {
             return Ok(());
         }
         let flushed = may_flush && self.flush(cluster, &nodes).await;
         if flushed {
-            // Flushed nodes have no stale values, so plan again without the `stale-cache` warning. That check looks for
-            // returning nodes in the undo log, so clear the log in this copy of the cluster.
+            // Flushed nodes have no stale values, so plan again without the `stale-cache` warning. The planner warns
+            // about the returning nodes that it finds in `undo`, so clear `undo` in this copy of the cluster.
             after.undo = UndoLog::default();
             plan = self.plan(&caller, &after, &changes, goal)?.unwrap_or(plan);
         }
         self.submit(&caller, Op::Readmit { cluster: self.cluster.clone(), nodes, plan, flushed }).await
     }
 
-    /// Whether the servers behind `nodes` are used by no other node of any cluster. During an outage, a node's address
-    /// may have been given to another server.
+    /// Returns `true` if no other node, in any cluster, refers to the same server as one of `nodes`. This is checked
+    /// before a flush, because a node's address may have been given to another server during its outage.
     async fn are_exclusive(&self, cluster: &Cluster, nodes: &[NodeId]) -> bool {
         let clusters = self.controller.clusters();
         for id in nodes {
@@ -235,7 +238,7 @@ impl HealthChecker {
                 Ok(true) => "another node uses the same server".to_owned(),
                 Err(error) => error.to_string(),
             };
-            warn!(cluster = %self.cluster, node = %id, error, "did not flush node; its return needs a review");
+            warn!(cluster = %self.cluster, node = %id, error, "did not flush node; reusing it needs plan approval");
             return false;
         }
         true
@@ -244,7 +247,7 @@ impl HealthChecker {
     async fn flush(&self, cluster: &Cluster, nodes: &[NodeId]) -> bool {
         for node in nodes {
             if let Err(error) = self.prober.flush(&cluster.policy.health, &cluster.nodes[node].value).await {
-                warn!(cluster = %self.cluster, %node, %error, "could not flush node; its return needs a review");
+                warn!(cluster = %self.cluster, %node, %error, "could not flush node; reusing it needs plan approval");
                 return false;
             }
         }

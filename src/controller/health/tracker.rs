@@ -6,7 +6,8 @@ use crate::domain::{Address, HealthStatus, Node, NodeId};
 use crate::driver::health::ProbeError;
 use crate::state::{Cluster, HealthReport};
 
-/// Each repeated outage doubles the time that a node must pass its probes, up to 2^5 = 32 times `recovery_ms`.
+/// A failed node must pass its probes for `recovery_ms` to become healthy again. Each further outage doubles that time,
+/// at most this many times.
 const DOUBLINGS_MAX: u8 = 5;
 
 /// One leader's recent probe results for a cluster.
@@ -59,15 +60,15 @@ impl HealthTracker {
                 reports.push(HealthReport { node: node.id, address, status, error });
             }
         }
-        // A network partition must not eject nodes, but it starts and ends at different times for different nodes. A
-        // node therefore counts against the ejection limit from its first failed probe, and only probes that failed
-        // since the limit was last exceeded can eject it.
+        // If too many nodes fail at once, the likely cause is a network partition, and no node may be ejected (taken
+        // out of service). A partition does not affect all nodes at the same moment, so count a node as failing from
+        // its first failed probe. Whenever too many are failing, restart the count of rounds needed for an ejection.
         let exceeded = cluster.exceeds_ejection_limit(|id| self.failures(&cluster.nodes[id].value) > 0);
         self.rounds_within_limit = if exceeded { 0 } else { self.rounds_within_limit.saturating_add(1) };
         reports
     }
 
-    /// Returns the nodes that are still failing and may be ejected.
+    /// Returns the nodes that have failed enough consecutive probes to be taken out of service.
     pub fn failed_nodes(&self, cluster: &Cluster) -> BTreeSet<NodeId> {
         let has_failed =
             |node: &&Node| self.failures(node).min(self.rounds_within_limit) >= cluster.policy.health.failures;

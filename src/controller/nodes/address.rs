@@ -14,7 +14,8 @@ use crate::raft::off_thread;
 use crate::state::ObservedAddress;
 
 impl Controller {
-    /// Commits the address changes that `survey` of `cluster` reveals, after querying each node at its new address.
+    /// Commits the new address of each node that has moved according to `survey`, the nodes' latest reports. Queries
+    /// each such node at its new address first, to confirm the move.
     pub(super) async fn follow_addresses(
         &self,
         term: u64,
@@ -25,7 +26,7 @@ impl Controller {
         let topology = Arc::new(cluster.topology());
         let recorded = Arc::clone(&topology);
         let compared = off_thread(move || (drift::relocate(&recorded, &survey), survey));
-        // The tasks are only cancelled at shutdown.
+        // `off_thread` fails only if its task is cancelled at shutdown, so the error can be ignored.
         let Ok((relocated, mut survey)) = compared.await else { return Ok(()) };
         if let Some(relocated) = relocated {
             survey = nodes.survey(&relocated, Depth::Views).await;
@@ -50,8 +51,8 @@ impl Controller {
         Ok(())
     }
 
-    /// Introduces each node again to the peers that no longer know its address. A repair plan normally does this, but
-    /// it cannot start during a rollout, and the rollout cannot end while its nodes are disconnected.
+    /// During a rollout, reconnects each node to the peers that no longer know its address. A repair plan normally does
+    /// this, but no plan can start during a rollout, and the rollout cannot end while its nodes are disconnected.
     pub(super) async fn reconnect_during_rollout(
         &self,
         term: u64,
@@ -68,7 +69,7 @@ impl Controller {
         inspector.fence(&guard, &topology).await?;
         for (node, peers) in drift::misaddressed(&topology, survey) {
             inspector.nodes().introduce(&guard, survey, node, &peers).await?;
-            info!(cluster = %cluster.name, %node, peers = peers.len(), "introduced a node at its current address");
+            info!(cluster = %cluster.name, %node, peers = peers.len(), "sent a node's current address to its peers");
         }
         Ok(())
     }
@@ -103,8 +104,8 @@ async fn is_same_server(nodes: &dyn NodeAdmin, before: &Cluster, after: &Cluster
     let Some(report) = new.report(&node.id) else { return false };
     let run_id = &report.facts.run_id;
     let is_same_process = !run_id.is_empty() && old.report(&node.id).is_some_and(|old| old.facts.run_id == *run_id);
-    // Trust only peers that own slots. An operator can add a node without slots, or change its address, without a
-    // review.
+    // Only a peer that owns slots may confirm the new address. A peer without slots could be an impostor, because an
+    // operator can add it or change its address without a review.
     let mut peers = after.shards.iter().filter(|shard| after.table.count_of(&shard.id) > 0);
     let is_known_there = peers.any(|peer| {
         let entry = new.report(&peer.primary.id).and_then(|report| report.view.node(&node.id));

@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 impl Controller {
-    /// On the leader, removes the leaving servers of all clusters.
+    /// While this member is the leader, removes the servers in each `Cluster::leaving` list from their Redis cluster.
     pub(in crate::controller) async fn departure_loop(&self) {
         let mut delay = POLL_INTERVAL;
         loop {
@@ -30,14 +30,14 @@ impl Controller {
                     && cluster.active.is_none()
                     && let Err(error) = self.remove_leaving(term, &cluster.name).await
                 {
-                    warn!(cluster = %cluster.name, %error, "could not remove a server of a discarded plan; retrying");
+                    warn!(cluster = %cluster.name, %error, "could not remove server added by discarded plan; retrying");
                     delay = RETRY_DELAY;
                 }
             }
         }
     }
 
-    /// Tries to remove each leaving server of a cluster and returns the first error.
+    /// Tries to remove every server in `Cluster::leaving` from the Redis cluster. Returns the first error, if any.
     pub(super) async fn remove_leaving(&self, term: u64, name: &ClusterName) -> Result<(), ControlError> {
         // Without the lock, a second attempt could reset a server that has left and was added again.
         let _lock = self.inner.departures.lock().await;
@@ -61,8 +61,8 @@ impl Controller {
         inspector.fence(&guard, &topology).await?;
         let survey = inspector.nodes().survey(&topology, Depth::Full).await;
         let report = survey.report(&node.id).filter(|report| report.view.myself().is_some_and(|me| me.id == node.id));
-        // Keys prevent only a primary from leaving. A replica's keys are copies, and the driver checks that they are
-        // not the last copies.
+        // Refuse to remove a primary that holds keys. A replica may hold keys, because they are copies. The driver
+        // checks that they are not the last copies.
         if let Some(report) = report.filter(|report| report.facts.link_up.is_none() && report.facts.keys > 0) {
             let keys = report.facts.keys;
             let reason =
@@ -72,7 +72,7 @@ impl Controller {
         let notes = inspector.nodes().forget(&guard, &topology, &node.id).await?.notes;
         let op = Op::NodeLeft { cluster: name.clone(), node: node.id.clone() };
         self.submit_in(term, &Caller::system("cleanup"), op).await?;
-        info!(cluster = %name, address = %node, ?notes, "removed a server of a discarded plan");
+        info!(cluster = %name, address = %node, ?notes, "removed a server that a discarded plan had added");
         Ok(())
     }
 }

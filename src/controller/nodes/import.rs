@@ -36,8 +36,8 @@ impl Controller {
     /// unless `options.replace` is set. `default_host` is used for a node that does not report its own host.
     ///
     /// # Errors
-    /// Returns [`Rejection::Invalid`] for malformed text, [`Rejection::Conflict`] if a slot is open, and the errors of
-    /// [`Controller::change`].
+    /// Returns [`Rejection::Invalid`] for malformed text, [`Rejection::Conflict`] if a slot is migrating or importing,
+    /// and the errors of [`Controller::change`].
     pub async fn import_nodes_text(
         &self,
         caller: &Caller,
@@ -62,11 +62,12 @@ impl Controller {
         self.adopt(caller, cluster, imported, options, replaced).await
     }
 
-    /// Imports the cluster that `seed` belongs to. The cluster may have drift. An empty cluster is
-    /// switched to the Redis driver.
+    /// Imports the Redis cluster that `seed` belongs to, even if its nodes do not fully agree. If the destination
+    /// `cluster` is empty, it is switched to the Redis driver.
     ///
     /// # Errors
-    /// Fails if the seed is unreachable or a slot is disputed, and with the errors of [`Controller::change`].
+    /// Fails if the seed is unreachable or conflicting claims to a slot cannot be resolved. Also returns the errors of
+    /// [`Controller::change`].
     pub async fn import_seed(
         &self,
         caller: &Caller,
@@ -147,7 +148,8 @@ impl Controller {
         notes.extend(options.zones.assign(&mut nodes, &names));
         notes.extend(self.overlap_warnings(caller, cluster, &nodes));
         if before.is_some() {
-            // Read the cluster again, because a shard's slot bounds can change without a new topology version.
+            // Copy the settings from the latest state instead of `before`. A shard's `min_slots` and `max_slots` may
+            // have changed since, and the version check on commit would not detect that.
             notes.extend(preserve_settings(&*self.cluster(cluster)?, &mut nodes, &mut shards));
         }
         let replaces = before.map(|before| before.version());
@@ -226,7 +228,8 @@ fn sample_addresses<'a>(nodes: impl Iterator<Item = &'a Node>) -> String {
     addresses.join(", ")
 }
 
-/// Copies zones, weights and drain marks from the old table. Returns a note if bounds or pins are dropped.
+/// Copies zones, weights and draining states from `before` to the imported nodes and shards. Slot count limits and
+/// pinned slots are not copied. Returns a note for the operator if any shard had them.
 fn preserve_settings(before: &Cluster, nodes: &mut [Node], shards: &mut [Shard]) -> Option<String> {
     for node in nodes {
         let Some(Versioned { value: old, .. }) = before.nodes.get(&node.id).map(|old| &**old) else { continue };
@@ -246,7 +249,8 @@ fn preserve_settings(before: &Cluster, nodes: &mut [Node], shards: &mut [Shard])
     (!bound.is_empty()).then(|| format!("dropped the slot bounds and pins of {}", bound.join(", ")))
 }
 
-/// Switches an empty cluster to the Redis driver. Default limits change to that driver's defaults.
+/// Builds the operation that switches an empty cluster to the Redis driver. Rollout limits that were left at the old
+/// driver's defaults change to the Redis driver's defaults.
 fn switch_to_redis(cluster: &Cluster) -> Op {
     let driver = DriverKind::Redis;
     let policy = Some(cluster.policy.clone().with_driver(cluster.driver, driver));

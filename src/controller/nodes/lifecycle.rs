@@ -1,7 +1,8 @@
 //! Adds data nodes to a Redis cluster and removes them.
 //!
-//! A server joins the Redis cluster before it is added to the table, and is forgotten by the other nodes before it is
-//! removed from the table. Interrupted requests can be retried. Only the leader sends these commands to the nodes.
+//! A server joins the Redis cluster (`CLUSTER MEET`) before it is added to the topology, and leaves it
+//! (`CLUSTER FORGET`) before it is removed from the topology. Interrupted requests can be retried. Only the leader
+//! sends these commands to the nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,8 @@ use crate::driver::DriverError;
 use crate::driver::nodes::{Candidate, LeaseGuard, NodesError};
 use crate::raft::LeaderCallFn;
 
-/// Must exceed the time that the driver waits for the nodes to meet or forget a node.
+/// Timeout for a request forwarded to the leader. Must exceed the time that the driver waits for `CLUSTER MEET` or
+/// `CLUSTER FORGET` to take effect on all nodes.
 const LEADER_CALL_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A request that is forwarded to the leader.
@@ -32,11 +34,13 @@ struct NodeRequest {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum NodeOp {
-    /// Joins the candidates to the Redis cluster. `changes` will add them to the table.
+    /// Joins the new servers in `candidates` to the Redis cluster. `changes` add them to the topology; the sender
+    /// commits those afterwards.
     Admit { changes: Vec<Change>, candidates: Vec<Candidate> },
     /// Makes all other nodes forget a node.
     Forget { node: NodeId, if_match: Option<u64> },
-    /// Removes the servers of discarded plans without waiting for the background task.
+    /// Immediately removes the servers in `Cluster::leaving` from the Redis cluster, instead of waiting for the
+    /// background task to do so.
     RemoveLeaving,
 }
 
@@ -83,8 +87,8 @@ impl From<NodesError> for ControlError {
 }
 
 impl Controller {
-    /// Inspects a server that is about to be added along with those in `together`. Returns `None` if the driver does
-    /// not query nodes or the request is a retry of a completed one.
+    /// Checks that the server at `address` can join the cluster. `together` lists the servers that the same request
+    /// adds. Returns `None` if the driver does not query nodes or the request is a retry of a completed one.
     ///
     /// # Errors
     /// Fails if the address is in use, or if the server is unreachable or cannot join.
@@ -134,8 +138,8 @@ impl Controller {
         if let Some(receipt) = self.previous_receipt(caller)? {
             return self.change_result(cluster, receipt, None, None);
         }
-        // `candidate` skipped the inspection because of the cluster's driver or because the request was a retry. The
-        // driver or the idempotency record has changed since then.
+        // Every new node must have been inspected by `Self::candidate`, which skips retried requests and drivers that
+        // do not query nodes. The counts differ if the driver or the idempotency record changed after that call.
         if candidates.len() != nodes.len() {
             return Err(Rejection::conflict("the new servers were not inspected; retry the request").into());
         }
@@ -175,7 +179,8 @@ impl Controller {
     ) -> Result<(ChangeResult, Vec<String>), ControlError> {
         let change = Change::RemoveNode { node: node.clone(), if_match };
         let mut notes = Vec::new();
-        // Linearize first, to find the idempotency record if another member has handled this request.
+        // Catch up with the leader first. If this request is a retry that another member has already handled,
+        // `previous_receipt` must see its result.
         self.linearize().await?;
         if self.inspector(self.cluster(cluster)?.driver).is_some() && self.previous_receipt(caller)?.is_none() {
             let op = Op::Change { cluster: cluster.clone(), changes: vec![change.clone()], plan: None };
@@ -216,7 +221,8 @@ impl Controller {
         self.inner.group.set_leader_call_handler(handler);
     }
 
-    /// Returns `None` if this member is not the leader. Losing leadership cancels the request.
+    /// Handles a JSON request forwarded to the leader and returns the JSON response. Returns `None` if this member is
+    /// not the leader or loses leadership, which cancels the request.
     async fn handle_leader_call(&self, text: &str) -> Option<String> {
         let mut leading = self.leading();
         let term = (*leading.borrow_and_update())?;
@@ -270,13 +276,13 @@ impl Controller {
             NodeOp::Forget { node, .. } => {
                 Ok(inspector.nodes().forget(&guard, &current.topology(), &node).await?.notes)
             }
-            NodeOp::RemoveLeaving => unreachable!("handled above"),
+            NodeOp::RemoveLeaving => unreachable!("`RemoveLeaving` returns from the previous match"),
         }
     }
 }
 
 impl NodeInspector {
-    /// Fences former leaders, if the driver supports fencing.
+    /// Prevents former Raft leaders from sending further commands to the data nodes, if the driver supports fencing.
     pub(super) async fn fence(&self, guard: &LeaseGuard, topology: &Topology) -> Result<(), ControlError> {
         let fenced = self.driver().fence(&guard.cluster, topology, &guard.lease).await;
         fenced.map_err(|error| match error {

@@ -19,7 +19,8 @@ impl Controller {
         if let Op::Steer { cluster, plan, verb: SteerVerb::RollBack, .. } = &op {
             self.linearize().await?;
             let cluster = self.cluster(cluster)?;
-            // Repeated and invalid requests get their usual result from the state machine.
+            // Query the nodes only for a new, valid request. For a retry or an invalid request, `submit` returns the
+            // earlier result or the rejection.
             let is_new = self.previous_receipt(caller)?.is_none() && self.dry_run_op(caller, op.clone()).is_ok();
             if is_new && let Some(reason) = self.rollback_error(&cluster).await {
                 let hint = "let the rollout finish, or run `rollout abort` to keep the slots that have moved";
@@ -32,7 +33,7 @@ impl Controller {
     async fn rollback_error(&self, cluster: &Cluster) -> Option<RouteError> {
         let (inspector, record) = (self.inspector(cluster.driver)?, cluster.active_plan()?);
         let rollout = record.rollout.as_ref()?;
-        // A running rollout can start more actions before the rollback is committed.
+        // While the rollout is running, count unstarted actions too: they can start before the rollback is committed.
         let is_running = rollout.state == RolloutState::Running;
         let mut routes = BTreeSet::new();
         for action in &record.plan.body.actions {
@@ -44,7 +45,8 @@ impl Controller {
             }
         }
         let methods = inspector.nodes().select_methods(&cluster.topology(), &routes).await;
-        // A failed probe prevents the rollback only if the plan already warned that it cannot be rolled back.
+        // A migration that is known to be unsupported always prevents the rollback. A failure to query the nodes
+        // prevents it only if the plan already warned that it cannot be rolled back.
         let one_way = record.plan.checks.iter().any(|check| check.name == NO_ROLLBACK_CHECK);
         methods
             .into_values()
@@ -53,7 +55,8 @@ impl Controller {
     }
 }
 
-/// Adds the facts that the migration checks need for the moves and repairs of `body`.
+/// Asks the nodes whether the plan's slot moves (in both directions) and slot repairs can run. Stores the answers in
+/// `facts` for the preflight checks.
 pub(super) async fn probe_plan(nodes: &dyn NodeAdmin, cluster: &Cluster, body: &PlanBody, facts: &mut Facts) {
     let reachable = reachable_shards(cluster, facts);
     let mut routes = BTreeSet::new();
@@ -73,7 +76,8 @@ pub(super) async fn probe_plan(nodes: &dyn NodeAdmin, cluster: &Cluster, body: &
     probe_repairs(nodes, cluster, &repairs, facts).await;
 }
 
-/// Adds the reasons why the slots in `repairs` cannot be returned to their owners.
+/// Checks that the keys of each slot in `repairs` can be migrated to the shard that should own the slot. Stores any
+/// errors in `facts.repair_errors`.
 pub(super) async fn probe_repairs(
     nodes: &dyn NodeAdmin,
     cluster: &Cluster,
@@ -94,7 +98,8 @@ pub(super) async fn probe_repairs(
     facts.repair_errors = nodes.check_repair(&cluster.topology(), &reachable_shards(cluster, facts), &routes).await;
 }
 
-/// Returns the shards whose primary replied to the survey. The `reachable` check reports the others.
+/// Returns the shards whose primary replied when `facts` was collected. Unreachable primaries are reported separately,
+/// by the `reachable` preflight check.
 fn reachable_shards(cluster: &Cluster, facts: &Facts) -> BTreeSet<ShardId> {
     let shards = cluster.shards.values().map(|shard| &shard.value);
     shards

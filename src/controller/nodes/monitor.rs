@@ -16,21 +16,23 @@ use crate::raft::off_thread;
 /// Identifies a drift item across surveys, even if its message changes.
 type DriftKey = (DriftKind, Option<ShardId>, Option<NodeId>);
 
-/// Tracks one cluster's drift across surveys.
+/// Tracks one cluster's drift across surveys. A survey is one round of queries to all of the cluster's nodes.
 #[derive(Debug, Default)]
 pub(in crate::controller) struct DriftTracker {
-    /// The number of surveys in this term.
+    /// How many times this leader has queried the cluster's nodes in its current Raft term.
     surveys: u64,
-    /// The items in the last survey. An item that appears only once is treated as gossip delay.
+    /// The drift found by the last survey. Drift is reported only if the next survey finds it too, because it may just
+    /// be gossip delay.
     last: BTreeSet<DriftKey>,
-    /// The items that appeared in two consecutive surveys and were logged.
+    /// The drift that two consecutive surveys found and that has been logged, with its latest message.
     reported: BTreeMap<DriftKey, String>,
     /// Whether each node replied to the last survey.
     health: Vec<(NodeId, bool)>,
 }
 
 impl Controller {
-    /// Surveys a cluster once as the leader of `term`, logs drift and commits failovers and address changes.
+    /// Queries all nodes of a cluster once, logs any drift, and commits the failovers and address changes that it
+    /// finds. Commits succeed only while this member is the leader in `term`.
     ///
     /// # Errors
     /// Fails if a change cannot be committed because the group is unavailable.
@@ -50,7 +52,7 @@ impl Controller {
             let drift = drift::drift(&topology, &survey, &expected_changes);
             (drift, drift::failovers(&topology, &survey, &expected_changes), survey)
         });
-        // The task is only cancelled at shutdown.
+        // `off_thread` fails only if its task is cancelled at shutdown, so the error can be ignored.
         let Ok((drift, failovers, survey)) = compared.await else { return Ok(()) };
         self.record_survey(cluster, &drift, health);
         let failovers: Vec<Failover> = failovers
@@ -58,7 +60,8 @@ impl Controller {
             .map(|failover| Failover { shard: failover.shard, from: failover.from, to: failover.to })
             .collect();
         let caller = Caller::system("observer");
-        // Commit each failover separately, so that a conflict with an action in flight does not delay the others.
+        // Commit each failover separately. One may be rejected because it conflicts with a running rollout action, and
+        // that must not delay the others.
         for failover in failovers {
             let op = Op::Observe { cluster: cluster.clone(), failovers: vec![failover.clone()] };
             let Failover { shard, from, to } = failover;
@@ -78,7 +81,8 @@ impl Controller {
         self.follow_addresses(term, inspector.nodes(), &before, survey).await
     }
 
-    /// Counts the persistent drift items by cluster and kind. Only the leader has any.
+    /// Counts the drift items found in at least two consecutive checks of the nodes, by cluster and kind. The result is
+    /// empty on followers, because only the leader monitors the nodes.
     #[must_use]
     pub fn observed(&self) -> BTreeMap<(ClusterName, &'static str), u64> {
         let observed = self.inner.observed.lock().unwrap_or_else(PoisonError::into_inner);

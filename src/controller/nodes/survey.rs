@@ -37,7 +37,7 @@ impl NodeInspector {
     }
 
     pub fn nodes(&self) -> &dyn NodeAdmin {
-        self.0.nodes().expect("checked on construction")
+        self.0.nodes().expect("a `NodeInspector` only wraps drivers that can query nodes")
     }
 }
 
@@ -55,7 +55,7 @@ pub struct DriftReport {
 impl Controller {
     /// Installs the drivers. Call this once, before serving requests.
     pub fn set_drivers(&self, drivers: Drivers) {
-        // Later calls keep the first set of drivers.
+        // Ignore the error from a repeated call: the drivers from the first call stay installed.
         drop(self.inner.drivers.set(drivers));
         self.register_leader_handler();
     }
@@ -66,7 +66,7 @@ impl Controller {
         driver.nodes().map(|_| NodeInspector(Arc::clone(driver)))
     }
 
-    /// Returns the cluster's driver, or a conflict if it cannot query nodes.
+    /// Returns the cluster's driver. Fails with `Rejection::Conflict` if that driver cannot query nodes.
     pub(in crate::controller) fn require_inspector(&self, cluster: &Cluster) -> Result<NodeInspector, ControlError> {
         self.inspector(cluster.driver).ok_or_else(|| {
             let (name, driver) = (&cluster.name, cluster.driver.as_str());
@@ -95,7 +95,8 @@ impl Controller {
     /// Returns [`Rejection::ChecksFailed`] with the failed checks, and the errors of [`Self::submit`].
     pub async fn start(&self, caller: &Caller, cluster: &ClusterName, id: &PlanId) -> Result<Receipt, ControlError> {
         let op = Op::Start { cluster: cluster.clone(), plan: id.clone() };
-        // A lagging member might not have the plan yet, and would then skip its checks.
+        // Catch up with the leader first. A lagging member might not have the plan yet, and would then skip the
+        // preflight checks.
         if self.cluster(cluster).map_or(true, |current| self.inspector(current.driver).is_some()) {
             self.linearize().await?;
         }
@@ -141,7 +142,8 @@ impl Controller {
         propose: &Propose,
     ) -> Option<Observations> {
         let inspector = self.inspector(before.driver)?;
-        // Errors are ignored here, because the real planning pass reports them.
+        // Make a trial plan to learn which slots to sample. Ignore planning errors: the caller plans again with the
+        // collected data and reports them then.
         let mut changes = changes.to_vec();
         changes.extend(draft::implied_changes(before, propose).ok()?);
         let after = before.with_changes(&changes).ok()?;
@@ -154,14 +156,15 @@ impl Controller {
             migration::probe_plan(inspector.nodes(), &after, &plan.body, &mut observations.facts).await;
         }
         migration::probe_repairs(inspector.nodes(), &after, &observations.repairs, &mut observations.facts).await;
-        // In a dry run, the nodes that the request adds have not joined the cluster.
+        // Do not report the nodes that this request adds as missing: in a dry run, they have not joined the cluster.
         let is_new = |fact: &DriftFact| fact.node.as_ref().is_some_and(|node| !before.nodes.contains_key(node));
         observations.facts.drift.retain(|fact| fact.kind != DriftKind::MissingNode.as_str() || !is_new(fact));
         Some(observations)
     }
 }
 
-/// Surveys a cluster and samples `slots`. If `repairs` is set, also finds what needs repair.
+/// Queries the state of every node and samples the keys in `slots`. If `repairs` is set, also determines which slots
+/// and nodes need repair.
 async fn collect_observations(
     inspector: &NodeInspector,
     cluster: &Cluster,
@@ -171,7 +174,7 @@ async fn collect_observations(
     let (topology, expected_changes) = (Arc::new(cluster.topology()), Arc::new(expected_changes(cluster)));
     let sampled =
         async { if slots.is_empty() { Sample::default() } else { inspector.nodes().sample(&topology, slots).await } };
-    // Run both concurrently, because each may wait for unreachable nodes.
+    // Query the nodes' state and sample the keys concurrently, because each may wait for unreachable nodes.
     let ((survey, drift), sample) = join(survey(inspector, &topology, &expected_changes), sampled).await;
     let cluster = cluster.clone();
     let (nodes, repairs, node_repairs) = compare_off_thread(move || {
@@ -191,7 +194,8 @@ async fn collect_observations(
     }
 }
 
-/// Surveys the nodes until no drift can be explained by gossip delay, or until [`GOSSIP_TIMEOUT`].
+/// Queries all nodes and returns their replies and the drift found. Retries for up to [`GOSSIP_TIMEOUT`] while any of
+/// the drift might be only gossip delay.
 async fn survey(
     inspector: &NodeInspector,
     topology: &Arc<Topology>,
@@ -213,16 +217,18 @@ async fn survey(
     }
 }
 
-/// Runs a comparison on a blocking thread. A survey of 1,000 nodes has a million `CLUSTER NODES` lines.
+/// Runs `compare` on a blocking thread, because comparing the nodes' replies with the topology can be slow: 1,000 nodes
+/// return a million `CLUSTER NODES` lines.
 async fn compare_off_thread<T: Send + 'static>(compare: impl FnOnce() -> T + Send + 'static) -> T {
-    off_thread(compare).await.expect("comparing does not fail")
+    off_thread(compare).await.expect("the drift comparison task runs to completion")
 }
 
 const fn may_be_gossip_delay(kind: DriftKind) -> bool {
     matches!(kind, DriftKind::Disagreement | DriftKind::Failover | DriftKind::ClusterDown | DriftKind::MarkedFailed)
 }
 
-/// Returns the expected differences that are not drift: actions in flight and removed nodes.
+/// Returns what drift detection should tolerate: the slots and node roles that running actions are changing, and the
+/// nodes that were removed.
 fn expected_changes(cluster: &Cluster) -> ExpectedChanges {
     ExpectedChanges {
         busy: busy(cluster),
@@ -231,7 +237,8 @@ fn expected_changes(cluster: &Cluster) -> ExpectedChanges {
     }
 }
 
-/// Like [`expected_changes`], but also treats as expected everything that changed while the survey was running.
+/// Like [`expected_changes`], but also tolerates the slot owners and node roles that changed between `before` and
+/// `after`, the cluster's states before and after the nodes were queried.
 pub(in crate::controller) fn expected_changes_between(before: &Cluster, after: &Cluster) -> ExpectedChanges {
     let mut expected_changes = expected_changes(after);
     for (slot, shards) in busy(before) {

@@ -16,7 +16,7 @@ use crate::state::PendingChange;
 
 /// A plan's JSON may take this many bytes, plus [`PLAN_BYTES_PER_NODE`] for each node. This bounds the state's size.
 const PLAN_BASE_BYTES: usize = 512 * 1024;
-/// Enough for a shard's slot counts and several actions, with ids of the maximum length.
+/// Extra plan size allowed per node. It fits one shard's slot counts and several actions, with ids of maximum length.
 const PLAN_BYTES_PER_NODE: usize = 1024;
 
 /// Live node data collected for a plan.
@@ -50,8 +50,8 @@ pub fn draft(
     limits.validate().map_err(|invalid| Rejection::invalid("limits", &invalid))?;
     let shards: Vec<Shard> = cluster.shards.values().map(|shard| shard.value.clone()).collect();
     let lost = lost_shards(cluster);
-    // A plan that only assigns cache slots may use the largest action size. Choose that size in advance if such a plan
-    // is likely, so that a failover does not have to run the planner twice.
+    // A cache plan that only assigns slots without a live owner needs no throttling, so it uses the maximum
+    // `slots_per_move`. Predict whether this is such a plan. If the prediction is wrong, the planner runs again below.
     let large_actions = propose.limits.is_none() && may_be_unpaced(cluster, propose, &lost);
     if large_actions {
         limits.slots_per_move = Limits::SLOTS_PER_MOVE_MAX;
@@ -117,7 +117,8 @@ pub fn draft(
     Ok(Draft { plan: Some(plan), no_plan_reason: None })
 }
 
-/// Whether the proposal is for a cache with slots that no node serves. See [`PlanBody::is_unpaced`].
+/// Predicts whether the plan will run without throttling: the cluster is a cache, and some slots have no live owner.
+/// See [`PlanBody::is_unpaced`].
 fn may_be_unpaced(cluster: &Cluster, propose: &Propose, lost: &BTreeSet<ShardId>) -> bool {
     !cluster.driver.capabilities().moves_data
         && propose.reverts.is_none()
@@ -125,7 +126,7 @@ fn may_be_unpaced(cluster: &Cluster, propose: &Propose, lost: &BTreeSet<ShardId>
         && (cluster.table.unassigned_count() > 0 || lost.iter().any(|shard| cluster.table.count_of(shard) > 0))
 }
 
-/// Rejects stale statistics, which would select the wrong slots.
+/// Rejects statistics that are too old or dated in the future. Outdated numbers make the planner move the wrong slots.
 fn check_statistics_age(statistics: Option<&Statistics>, now: Instant) -> Result<(), Rejection> {
     let Some(taken_at) = statistics.and_then(Statistics::taken_at) else { return Ok(()) };
     let hours = now.since_ms(taken_at) / 3_600_000;
@@ -158,7 +159,7 @@ fn plan_goal(
     let nodes: BTreeMap<_, _> = cluster.nodes.iter().map(|(id, node)| (id, &node.value)).collect();
     let members = PlacementInput { shards: input.shards, nodes: &nodes };
     let placed = plan::place(&members, goal)?;
-    // Placement skips draining shards, but their dead primaries must still be replaced.
+    // `plan::place` ignores draining shards, so add the promotions that replace their lost primaries here.
     let mut waves = vec![promotions(cluster, facts, |shard| shard.state == ShardState::Draining)];
     waves.extend(placed.waves);
     let mut body = plan::with_leading_waves(body, waves);
@@ -192,7 +193,7 @@ fn repair(
         );
         return Err(Rejection::conflict(reason).into());
     }
-    // The table may have changed since the survey.
+    // The slot table may have changed since the nodes were queried. Drop the repairs that no longer match it.
     let is_current = |(slot, owner): &(&Slot, &ShardId)| {
         cluster.shards.contains_key(*owner) && cluster.table.owner(**slot).is_none_or(|current| current == *owner)
     };
@@ -216,7 +217,8 @@ fn repair(
     Ok(body)
 }
 
-/// Estimates the keys and bytes to move from a node sample, unless statistics already provided them.
+/// Fills in the plan's estimates of keys and bytes to move, using the keys sampled from the nodes. Does nothing if the
+/// planner already computed the estimates from per-slot statistics.
 fn estimate(body: &mut PlanBody, observations: Option<&Observations>) {
     let Some(sample) =
         observations.map(|observations| &observations.facts.sample).filter(|_| body.summary.keys_est.is_none())
@@ -264,8 +266,9 @@ fn plan_revert(
     Ok(body)
 }
 
-/// Returns the waves that revert a plan's promotions and replica moves, where these are still in effect and the nodes
-/// are active. Promotions come first, because a primary cannot change shard.
+/// Returns the actions that undo a plan's promotions and replica moves, grouped into waves that run in order. Skips
+/// changes that are no longer in effect and nodes that are not active. Promotions are undone first, because a node
+/// cannot move to another shard while it is a primary.
 fn revert_roles(cluster: &Cluster, record: &PlanRecord) -> Vec<Vec<ActionKind>> {
     let Some(rollout) = &record.rollout else { return Vec::new() };
     let done = |action: &&Action| rollout.state_of(action.id) == Some(ActionState::Done);
@@ -313,7 +316,7 @@ fn current_promotions<'a>(
     })
 }
 
-/// Explains why a primary that the plan replaced cannot be restored, if it is lost or removed.
+/// If the plan demoted a primary that is now lost or removed, returns a message saying why a revert cannot restore it.
 fn missing_primary_reason(cluster: &Cluster, record: &PlanRecord) -> Option<String> {
     let rollout = record.rollout.as_ref()?;
     let mut done = rollout.in_state(&[ActionState::Done]).filter_map(|id| record.plan.body.action(id));
@@ -329,8 +332,9 @@ fn missing_primary_reason(cluster: &Cluster, record: &PlanRecord) -> Option<Stri
     })
 }
 
-/// Returns the changes that a proposal makes in addition to the requested ones. Refreshing an aborted plan restores
-/// what the abort discarded, and a revert undrains what the original plan drained.
+/// Returns the desired-state changes that `propose` implies, in addition to the requested ones. A proposal that
+/// continues an aborted plan reapplies the changes that the abort discarded. A proposal that reverts a plan undrains
+/// the shards and nodes that the plan drained.
 pub fn implied_changes(cluster: &Cluster, propose: &Propose) -> Result<Vec<Change>, Rejection> {
     let mut changes = Vec::new();
     if let Some(id) = &propose.supersedes {
@@ -394,8 +398,8 @@ fn lost_shards(cluster: &Cluster) -> BTreeSet<ShardId> {
     lost.map(|shard| shard.id.clone()).collect()
 }
 
-/// Returns a promotion for each shard in which a replica has a higher `rank` than the primary. Among replicas of equal
-/// rank, the most up-to-date one is chosen.
+/// Returns a promotion for each shard that has a replica in a better state than its primary (active is better than
+/// draining, which is better than lost). Among replicas in the same state, the most up-to-date one is chosen.
 fn promotions(cluster: &Cluster, facts: Option<&Facts>, include: impl Fn(&Shard) -> bool) -> Vec<ActionKind> {
     let shards = cluster.shards.values().map(|shard| &shard.value).filter(|shard| include(shard));
     shards
@@ -426,10 +430,10 @@ fn sync_status(facts: Option<&Facts>, node: &NodeId) -> (bool, u64) {
     replica.map_or((false, 0), |replica| (replica.link_up == Some(true), replica.offset))
 }
 
-/// Describes how the desired state differs from the current one.
+/// Summarizes the plan's purpose: its goal, and the shards that it adds, drains or reweights.
 fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose) -> Intent {
     if propose.repair {
-        // A repair does not implement any desired-state change.
+        // A repair plan adds, drains and reweights no shards, so leave those lists empty.
         let (goal, reason) = (propose.goal, propose.reason.clone());
         return Intent { goal, add: vec![], drain: vec![], reweight: vec![], reason, placement: propose.placement };
     }
@@ -477,22 +481,22 @@ pub fn only_drains(changes: &[Change]) -> bool {
     !changes.is_empty() && changes.iter().all(is_drain)
 }
 
-/// Returns an unused plan id. For drains the id is deterministic, so concurrent duplicates collide and only the first
-/// is committed.
+/// Returns an unused plan id. If `changes` only drain or undrain, the id is a hash of the changes and the cluster
+/// version. Identical concurrent requests then get the same id, and only the first is committed.
 fn new_plan_id(cluster: &Cluster, changes: &[Change], random: &dyn Fn() -> ids::Bits) -> PlanId {
     let bits = |number: u64| {
         if !only_drains(changes) {
             return random();
         }
         let seed = serde_json::to_vec(&(&cluster.id, cluster.version(), changes, number));
-        Sha256::digest(seed.expect("changes have string keys only")).into()
+        Sha256::digest(seed.expect("changes serialize to JSON: all map keys are strings")).into()
     };
     let mut candidates = (0..).map(|number| ids::plan_id(&bits(number)));
-    candidates.find(|id| !cluster.plans.contains_key(id)).expect("ids do not run out")
+    candidates.find(|id| !cluster.plans.contains_key(id)).expect("an endless sequence of plan ids has an unused one")
 }
 
 fn check_size(plan: &Plan, nodes: usize) -> Result<(), Rejection> {
-    let bytes = serde_json::to_vec(plan).expect("a plan has string keys only").len();
+    let bytes = serde_json::to_vec(plan).expect("a plan serializes to JSON: all map keys are strings").len();
     let limit = PLAN_BASE_BYTES + nodes * PLAN_BYTES_PER_NODE;
     if bytes <= limit {
         return Ok(());

@@ -4,7 +4,8 @@ use crate::controller::{Cluster, PlanRecord};
 use crate::domain::{ActionKind, ActionState, PlanId, Slot};
 use crate::plan::OwnerHistory;
 
-/// Builds the ownership history from finished rollouts, optionally only those that ended before `as_of` was created.
+/// Finds the previous owners of slots from finished rollouts. If `as_of` is set, uses only the rollouts that ended
+/// before that plan was created.
 pub fn owner_history(cluster: &Cluster, as_of: Option<&PlanRecord>) -> OwnerHistory {
     let ended = |record: &PlanRecord| (record.rollout.as_ref().and_then(|rollout| rollout.ended_at), record.sequence);
     let is_included = |record: &PlanRecord| {
@@ -19,7 +20,7 @@ pub fn owner_history(cluster: &Cluster, as_of: Option<&PlanRecord>) -> OwnerHist
     finished.sort_by_key(|record| std::cmp::Reverse(ended(record)));
     let mut memory = OwnerHistory::default();
     for record in finished {
-        let rollout = record.rollout.as_ref().expect("filtered above");
+        let rollout = record.rollout.as_ref().expect("`finished` holds only plans that have a rollout");
         for action in record.plan.body.actions.iter().rev() {
             if let (ActionKind::MoveSlots { .. } | ActionKind::AssignSlots { .. }, Some(ActionState::Done)) =
                 (&action.kind, rollout.state_of(action.id))
@@ -46,7 +47,7 @@ pub fn first_later_move<'a>(
         let moves = |kind: &ActionKind| kind.target().is_some() && kind.affects_slot(slot);
         let action = record.plan.body.actions.iter().find(|action| moves(&action.kind))?;
         let progress = record.rollout.as_ref()?.actions.get(&action.id)?;
-        // The proposal order breaks ties.
+        // If two timestamps are equal, the plan that was proposed first counts as earlier.
         let when = (progress.since, record.sequence);
         let is_later = progress.state == ActionState::Done && when > (reference.plan.created_at, reference.sequence);
         is_later.then_some((when, &record.plan.id, &action.kind))

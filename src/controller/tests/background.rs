@@ -1,4 +1,4 @@
-//! Publishing and expiry.
+//! Tests for the controller's background tasks, which publish topologies and expire plans and tokens.
 
 use std::time::Duration;
 
@@ -130,7 +130,7 @@ async fn expired_tokens_are_purged_by_age_and_count() {
     fixture.advance_ms(7 * day_ms + hour_ms);
     removed(&old).await;
     assert!(fixture.controller.token(&young).is_some(), "it is still listed");
-    // Above 256 expired tokens, the oldest are purged early.
+    // When more than 256 tokens have expired, the oldest are deleted before their retention period ends.
     let first = create(8 * day_ms).await;
     for n in 1..=256 {
         create(8 * day_ms + n).await;

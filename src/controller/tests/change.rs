@@ -67,7 +67,7 @@ async fn concurrent_change_causes_replanning() {
     let changed = fixture.change(vec![add("d", 7300)], balance()).await.unwrap();
     let body = &changed.plan.unwrap().plan.body;
     let a = body.shards.iter().find(|shard| shard.id == id("a")).unwrap();
-    // 16384 * 2/5 = 6553.6
+    // Shard `a` has 2/5 of the total weight, so its share is 16384 * 2/5 = 6553.6 slots.
     assert!((6553..=6554).contains(&a.after), "planned with the concurrently changed weight: {a:?}");
     let attempts = fixture.group.log().iter().filter(|c| matches!(&c.op, Op::Change { plan: Some(_), .. })).count();
     assert_eq!(attempts, 2);
@@ -163,7 +163,7 @@ async fn repeated_drain_reuses_the_open_plan() {
         assert_eq!((again.plan.as_ref(), again.receipt, plans()), (Some(&first), None, count), "{drain:?}");
     }
 
-    // Different limits need a new plan, and so does a repeat after the first plan was withdrawn.
+    // Repeating the drain request creates a new plan if its limits differ or the earlier plan was withdrawn.
     let slower = Limits { slots_per_second: Some(9), ..DriverKind::Flip.default_limits() };
     let slower = Propose { limits: Some(slower), ..balance() };
     let other = fixture.change(vec![leaving("node-b")], slower).await.unwrap().plan.unwrap();

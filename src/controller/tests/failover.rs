@@ -21,7 +21,7 @@ impl Fleet {
         Self { checker: HealthChecker::new(fixture.controller.clone(), prober, main(), term), fixture }
     }
 
-    /// Runs one round per second in which the nodes in `down` fail.
+    /// Simulates `rounds` rounds of health probes, one second apart. The nodes in `down` fail every probe.
     async fn probe(&mut self, rounds: u32, down: &[&str]) -> Arc<Cluster> {
         let result = |node: &Node| {
             let error = ProbeError::Failed("refused".to_owned());
@@ -115,7 +115,7 @@ async fn return_waits_for_other_plans_and_is_proposed_once() {
     assert_eq!(fleet.probe(15, &[]).await.open_plan().unwrap().plan.id, plan);
     fleet.fixture.submit(Op::Withdraw { cluster: main(), plan }).await.unwrap();
     assert_eq!(fleet.probe(1, &[]).await.returning_nodes().len(), 1);
-    // A new plan takes over the node's pending return to service, so it must have the same warning.
+    // A new plan inherits the pending change that returns the node to service, so it must also warn of `stale-cache`.
     let record = fleet.fixture.change(Vec::new(), balance()).await.unwrap().plan.unwrap();
     assert!(record.plan.checks.iter().any(|check| check.name == "stale-cache" && check.needs_ack));
     fleet.fixture.submit(Op::Reject { cluster: main(), plan: record.plan.id.clone() }).await.unwrap();

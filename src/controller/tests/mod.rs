@@ -15,7 +15,7 @@ use super::*;
 use crate::domain::{DriverKind, Goal, Host, Node, NodeState, Policy, Role, Tolerance, Weight};
 use crate::state::fixture::{id, principal};
 
-/// 2026-01-01, as in the fixtures of `state`.
+/// The test clock's start time: 2026-01-01 in Unix milliseconds. The fixtures of the `state` module use the same time.
 const START_MS: u64 = 1_767_225_600_000;
 
 struct Fixture {
@@ -33,7 +33,7 @@ impl Fixture {
         Self { group, controller, clock_ms }
     }
 
-    /// The cluster `main` with shards of one node each.
+    /// Creates a fixture with a cluster named `main`. Each `(shard id, slot ranges)` pair becomes a single-node shard.
     async fn of(driver: DriverKind, shards: &[(&str, &str)]) -> Self {
         let fixture = Self::empty();
         let policy = Policy { approvals: 1, author_may_approve: true, ..Policy::default_for(driver) };
@@ -59,14 +59,14 @@ impl Fixture {
         self.clock_ms.fetch_add(ms, Ordering::Relaxed);
     }
 
-    /// Executes all actions of a flip plan and completes it, without the executor.
+    /// Runs a plan of a `flip` (cache) cluster to completion by committing the commands that the executor would.
     async fn execute(&self, record: &PlanRecord) {
         self.begin(record, record.plan.body.actions.len()).await;
         let complete = Op::Complete { cluster: main(), plan: record.plan.id.clone() };
         self.controller.submit(&Caller::system("executor"), complete).await.unwrap();
     }
 
-    /// Starts a flip plan and executes its first `count` actions.
+    /// Approves and starts a plan of a `flip` (cache) cluster, and executes its first `count` actions.
     async fn begin(&self, record: &PlanRecord, count: usize) {
         let (cluster, plan) = (main(), record.plan.id.clone());
         let acks = record.plan.checks.iter().filter(|c| c.needs_ack).map(|c| c.name.clone()).collect();

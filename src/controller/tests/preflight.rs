@@ -32,10 +32,10 @@ fn cluster_nodes_of(id: &str) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// A driver for the nodes above. Every query takes as long as the timeout for an unreachable node.
+/// A fake driver for the cluster in `NODES`. Every query takes as long as the timeout for an unreachable node.
 #[derive(Default)]
 struct DisagreeingNodes {
-    /// The slots of each `sample` call.
+    /// The slot ranges that were passed to each call of `sample`.
     sampled: Mutex<Vec<Vec<SlotRange>>>,
 }
 
@@ -128,14 +128,15 @@ async fn planning_is_bounded_when_nodes_are_down_or_disagree() {
     let fixture = disagreeing_cluster().await;
     let started = time::Instant::now();
     let changed = fixture.change(vec![Change::DrainShard { shard: id(OWNER) }], balance()).await.unwrap();
-    // Half of a client's default timeout of 10 s, which leaves it time to try another endpoint.
+    // Planning must finish within half of a client's default timeout of 10 s, so that the client has time left to try
+    // another controller.
     assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
     let record = changed.plan.unwrap();
     let found = record.plan.checks.iter().find(|check| check.name == "nodes-disagree").unwrap();
     assert!(found.level == CheckLevel::Fail && found.text.contains("slot 10922"), "{}", found.text);
 }
 
-/// The target shard is still draining until the revert is committed.
+/// The revert's target shard is still draining until the revert is committed. That must not prevent key sampling.
 #[tokio::test(start_paused = true)]
 async fn revert_samples_the_slots_returning_to_a_drained_shard() {
     let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;
@@ -148,7 +149,7 @@ async fn revert_samples_the_slots_returning_to_a_drained_shard() {
     assert_eq!(*nodes.sampled.lock().unwrap(), [[id::<SlotRange>("5461-10922")]]);
 }
 
-/// A dry run plans before the node has joined.
+/// Planning must accept a new node that has not joined the Redis cluster, because a dry run never joins it.
 #[tokio::test(start_paused = true)]
 async fn unjoined_node_passes_planning_but_prevents_the_start() {
     let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;

@@ -68,7 +68,7 @@ async fn a_secret_is_not_shown_again() {
     assert_eq!(fixture.controller.tokens().len(), 1);
 }
 
-/// A caller whose token was revoked at another member.
+/// Returns a caller whose token is revoked by a committed command that this member has not applied yet.
 fn revoked_caller(fixture: &Fixture, bearer: &str) -> Caller {
     let principal = fixture.controller.authenticate(bearer).unwrap();
     let revoke = Op::RevokeToken { id: principal.token.clone().unwrap(), may_be_last: true };
@@ -76,7 +76,8 @@ fn revoked_caller(fixture: &Fixture, bearer: &str) -> Caller {
     Caller { principal, ..admin() }
 }
 
-/// The in-memory group rejects membership changes with a conflict, so `Forbidden` shows that it was never called.
+/// `InMemoryGroup` fails every membership change with `Conflict`. Getting `Forbidden` instead proves that the token
+/// check stopped the request before it reached the group.
 #[tokio::test]
 async fn revoked_token_cannot_change_membership() {
     let fixture = Fixture::empty();
@@ -90,7 +91,7 @@ async fn revoked_token_cannot_change_membership() {
     assert!(matches!(error, ControlError::Rejected(Rejection::Forbidden { .. })), "{error}");
 }
 
-/// These requests commit nothing, so the state machine cannot reject them.
+/// These requests commit nothing, so they bypass the state machine's token check. The controller must reject them.
 #[tokio::test]
 async fn revoked_token_cannot_request_a_plan() {
     let fixture = Fixture::of(DriverKind::Flip, &THIRDS).await;

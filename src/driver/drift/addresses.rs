@@ -10,8 +10,8 @@ use crate::cluster_nodes::{Health, NodeEntry, Role, View};
 use crate::domain::{Address, Node, NodeId, NodeState, Topology};
 use crate::driver::nodes::{NodesError, Survey};
 
-/// Returns `topology` with the likely addresses of the nodes that moved, or `None` if no node did. Survey the result
-/// and pass that survey to [`address_updates`].
+/// Returns a copy of `topology` in which each node that seems to have moved has its likely new address, or `None` if no
+/// node moved. To confirm the addresses, query the nodes there and pass the replies to [`address_updates`].
 #[must_use]
 pub fn relocate(topology: &Topology, survey: &Survey) -> Option<Topology> {
     let is_absent = |node: &&Node| match survey.nodes.get(&node.id).map(|node| &node.report) {
@@ -19,7 +19,8 @@ pub fn relocate(topology: &Topology, survey: &Survey) -> Option<Topology> {
         None | Some(Err(NodesError::Loading(_) | NodesError::Unresponsive(_))) => false,
         Some(Err(_)) => true,
     };
-    // Trust only the nodes of shards that own slots. An operator can make a shard without slots point at any server.
+    // Accept address reports only from the nodes of shards that own slots. A node of an empty shard could be an
+    // impostor, because an operator can set its address to any server.
     let owners = topology.shards.iter().filter(|shard| topology.table.count_of(&shard.id) > 0);
     let absent: Vec<&Node> = topology.nodes().filter(is_absent).collect();
     if absent.is_empty() {
@@ -35,14 +36,14 @@ pub fn relocate(topology: &Topology, survey: &Survey) -> Option<Topology> {
     let voters = if primaries.is_empty() { replicas } else { primaries };
     let locate = |node: &Node| {
         let address = majority_address(&voters, &node.id).or_else(|| {
-            // If all nodes swapped addresses, they cannot reach each other and there is no majority. Look for this
-            // node's ID at the recorded addresses of the other nodes instead.
+            // No majority of peers knows where the node is. This happens if all nodes swapped addresses and lost
+            // contact. Check whether the node replied at another node's recorded address.
             let mut others = trusted.values().filter(|other| !has_dns_name(other) && !has_dns_name(node));
             let other = others.find(|other| survey.report(&other.id).is_some_and(|r| has_expected_id(&node.id, r)));
             other.map(|other| Address::from(*other))
         })?;
-        // Keep a DNS name and update only the port. The name should resolve to the new location, and certificates and
-        // credentials may depend on it.
+        // If the node's host is a DNS name, keep it and update only the port. The name should resolve to the new
+        // location, and certificates and credentials may depend on it.
         let address = if has_dns_name(node) { Address { host: node.host.clone(), ..address } } else { address };
         (address != Address::from(node)).then(|| (node.id.clone(), address))
     };
@@ -66,8 +67,8 @@ fn has_dns_name(node: &Node) -> bool {
     host.parse::<IpAddr>().is_err() && host.rsplit('.').next() != Some("invalid")
 }
 
-/// Returns the address at which a majority of `voters` are connected to `node`. Voters that have no address for `node`
-/// are not counted.
+/// Returns the address at which a majority of the `CLUSTER NODES` outputs in `voters` show a working link to `node`.
+/// Outputs that have no address for `node` are not counted.
 fn majority_address(voters: &[&View], node: &NodeId) -> Option<Address> {
     let entries = voters.iter().filter_map(|view| view.node(node)).filter(|entry| entry.health != Health::Addressless);
     let mut tally = BTreeMap::<Address, usize>::new();
@@ -80,8 +81,9 @@ fn majority_address(voters: &[&View], node: &NodeId) -> Option<Address> {
 
 /// Returns the nodes whose address or announced address must change, with their new values.
 ///
-/// A node gets the address at which it was surveyed if it reported its ID there and still belongs to the cluster.
-/// Addresses stay unique: an absent node whose address was taken gets one that another node has left.
+/// A node gets the address at which it was queried if it replied there with its own ID and still belongs to the
+/// cluster. If node A moved to the address of node B and B was not found, B is given an address that a moved node has
+/// vacated, so that no two nodes share an address.
 #[must_use]
 pub fn address_updates(topology: &Topology, survey: &Survey) -> Vec<Node> {
     let verified: BTreeMap<_, _> = members(topology, survey).into_iter().collect();
@@ -104,7 +106,7 @@ pub fn address_updates(topology: &Topology, survey: &Survey) -> Vec<Node> {
     topology.nodes().filter_map(update).collect()
 }
 
-/// Returns the reachable nodes that some peers cannot reach because of a wrong or missing address, with those peers.
+/// Maps each running node to the peers that cannot reach it because they have a wrong address for it, or none.
 #[must_use]
 pub fn misaddressed<'a>(topology: &Topology, survey: &'a Survey) -> BTreeMap<&'a NodeId, Vec<&'a NodeId>> {
     let mut members: BTreeMap<_, _> = members(topology, survey).into_iter().collect();

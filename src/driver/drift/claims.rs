@@ -1,4 +1,4 @@
-//! Run-length encoded slot ownership claims.
+//! Records which nodes claim to own each slot, as ranges of slots with the same claimants.
 
 use std::collections::BTreeSet;
 
@@ -58,7 +58,7 @@ impl<'a> Claims<'a> {
 
 /// Returns the slots `first..end`.
 fn run(first: usize, end: usize) -> SlotRange {
-    SlotRange::new(Slot::at(first), Slot::at(end - 1)).expect("a run is not empty")
+    SlotRange::new(Slot::at(first), Slot::at(end - 1)).expect("`first` is less than `end`")
 }
 
 #[cfg(test)]

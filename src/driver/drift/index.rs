@@ -1,4 +1,4 @@
-//! Lookup tables over a survey: shard membership, views and slot claims.
+//! Indexes the nodes' replies (a survey) by shard, node and slot, for drift detection.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,7 +19,7 @@ pub(super) struct SurveyIndex<'a> {
     pub survey: &'a Survey,
     /// Each node's shard, its recorded address, and whether it is marked as lost.
     pub members: BTreeMap<&'a NodeId, (&'a ShardId, Address, bool)>,
-    /// The views of the nodes that still belong to the cluster, sorted by node ID.
+    /// The parsed `CLUSTER NODES` output of each node that still belongs to the cluster, sorted by node ID.
     pub views: Vec<(&'a NodeId, &'a View)>,
     /// The subset of `views` from nodes that report the primary role.
     primaries: Vec<(&'a NodeId, &'a View)>,
@@ -28,7 +28,8 @@ pub(super) struct SurveyIndex<'a> {
 
 impl<'a> SurveyIndex<'a> {
     pub fn new(topology: &'a Topology, survey: &'a Survey) -> Self {
-        // If no node knows a majority of the shards, the topology is outdated, so use every view.
+        // `members` returns nothing if no node knows a majority of the recorded shards. The topology is then outdated,
+        // so fall back to every node that replied with its expected ID.
         let mut reports = members(topology, survey);
         if reports.is_empty() {
             reports = survey.reports().filter(|(id, report)| has_expected_id(id, report)).collect();
@@ -66,8 +67,8 @@ impl<'a> SurveyIndex<'a> {
         self.members.values().filter(|(entry, ..)| *entry == shard).all(|(.., lost)| *lost)
     }
 
-    /// If a shard has no primary, returns one of its nodes and the node outside the shard that it replicates. Prefers
-    /// the node that the topology records as the shard's primary.
+    /// Detects a shard that has no primary of its own and replicates from a node outside the shard. Returns
+    /// `(node of this shard, its replication source)`. Checks the shard's recorded primary first.
     pub fn foreign_replication(&self, shard: &ShardId) -> Option<(&'a NodeId, &'a NodeId)> {
         let entry = self.topology.shards.iter().find(|entry| entry.id == *shard)?;
         let nodes = || std::iter::once(&entry.primary).chain(&entry.replicas).map(|node| &node.id);
@@ -102,15 +103,16 @@ impl<'a> SurveyIndex<'a> {
         self.shard_of(node).is_none() && self.primaries().any(|(_, view)| runs(view))
     }
 
-    /// Returns the slots that a repair must skip because it would not read keys from the node that has them:
+    /// Returns the slots that a repair plan must skip. A repair collects keys only from the shards' primaries, so it
+    /// would lose the keys of:
     ///
     /// - slots owned by a node outside the topology, even if that node is down;
     /// - slots migrating to or importing from a running node outside the topology;
     /// - slots owned by a recorded replica but not assigned to its shard.
     pub fn unrepairable_slots(&self) -> SlotSet {
         let mut slots = SlotSet::new();
-        // Consider only shards whose recorded primary is still a primary. After a failover that the topology has not
-        // recorded yet, the repair does read keys from the promoted replica.
+        // Collect the replicas whose keys a repair would miss. Skip shards whose recorded primary no longer reports
+        // that role: after a failover, the repair does read keys from the promoted replica.
         let has_primary = |shard: &&TopologyShard| self.role(&shard.primary.id) == Some(&Role::Master);
         let replicas = self.topology.shards.iter().filter(has_primary);
         let replicas = replicas.flat_map(|shard| shard.replicas.iter().map(|node| (&node.id, &shard.id)));
@@ -139,7 +141,8 @@ impl<'a> SurveyIndex<'a> {
     }
 
     /// Chooses the shard that should own a slot that is unassigned in the table. This is the shard of a reachable node
-    /// that claims the slot. If no node claims it, it is the shard of `open_at`, a node that has the slot open.
+    /// that claims the slot. If no node claims it, it is the shard of `open_at`, a node that is migrating or importing
+    /// it.
     pub fn shard_for_unassigned(&self, slot: Slot, open_at: Option<&NodeId>) -> Option<&'a ShardId> {
         let claimants = self.claims.of(slot);
         let reachable = claimants.iter().copied().find(|node| self.role(node).is_some());
@@ -191,7 +194,8 @@ impl<'a> SurveyIndex<'a> {
         self.primaries().filter(|(peer, view)| *peer != node && is_connected(view)).map(|(peer, _)| peer).collect()
     }
 
-    /// Returns the address that `peer` has for `node` if it differs from the recorded one. Ignores host names.
+    /// Returns the address that `peer` has for `node` if it differs from the address in the topology. Compares only IP
+    /// addresses, and returns `None` if either host is a DNS name.
     pub fn moved(&self, node: &NodeId, peer: &NodeId) -> Option<Address> {
         let (line, (_, recorded, _)) = (self.view(peer)?.node(node)?, self.members.get(node)?);
         let ip = |host: &Host| host.as_str().parse::<IpAddr>().ok().map(|ip| ip.to_canonical());
@@ -220,7 +224,8 @@ impl<'a> SurveyIndex<'a> {
         Some(Failover { shard: shard.id.clone(), from: old.clone(), to: to.clone() })
     }
 
-    /// Returns the number of voting primaries. Empty shards count only while they have a reachable primary.
+    /// Returns the number of primaries of which a majority must confirm a failover: the number of reachable primaries
+    /// or the number of shards that own slots, whichever is larger.
     fn voters(&self) -> usize {
         let serving = self.topology.table.counts().into_iter().filter(|count| *count > 0).count();
         self.primaries.len().max(serving)
@@ -260,7 +265,8 @@ fn view_of<'a>(views: &[(&'a NodeId, &'a View)], node: &NodeId) -> Option<&'a Vi
     views.binary_search_by(|(id, _)| (*id).cmp(node)).ok().map(|at| views[at].1)
 }
 
-/// Collects each reachable node's own claims. For other nodes, uses the majority view of the primaries.
+/// Returns the slot ranges that each node claims to own. A node that replied is taken at its word. Any other node is
+/// given the slots that a majority of the primaries list for it in `CLUSTER NODES`.
 fn claims<'a>(views: &[(&'a NodeId, &'a View)], primaries: &[(&'a NodeId, &'a View)]) -> Vec<(&'a NodeId, SlotRange)> {
     let own = views.iter().filter_map(|(id, view)| Some((*id, view.myself()?)));
     let mut claims: Vec<(&NodeId, SlotRange)> =

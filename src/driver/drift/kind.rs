@@ -9,7 +9,7 @@ pub enum DriftKind {
     StaleAddress,
     /// Primaries reply to clients with `CLUSTERDOWN`.
     ClusterDown,
-    /// A reachable node is marked as failed.
+    /// The controller can reach a node that other nodes flag as failed in `CLUSTER NODES`.
     MarkedFailed,
     /// No node owns slots that the table assigns to a shard.
     Uncovered,
@@ -17,7 +17,7 @@ pub enum DriftKind {
     TwoOwners,
     /// A node owns slots that the table does not assign to its shard.
     ForeignClaim,
-    /// A slot is migrating or importing without an action in flight.
+    /// A slot is marked as migrating or importing, but no rollout action is moving it.
     OpenSlot,
     /// A node cannot be queried.
     Unreachable,
@@ -33,7 +33,7 @@ pub enum DriftKind {
     MissingNode,
     /// A primary has a stale view of slot ownership.
     Disagreement,
-    /// A replica has a slot open that its primary has closed.
+    /// A replica still marks a slot as migrating or importing, but its primary no longer does.
     OpenAtReplica,
 }
 

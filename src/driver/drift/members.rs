@@ -3,9 +3,9 @@
 use crate::domain::{Node, NodeId, NodeState, Topology, TopologyShard};
 use crate::driver::nodes::{NodeReport, Survey};
 
-/// Returns the nodes that still belong to the cluster, ordered by ID. Such a node reports the expected ID, and it knows
-/// a majority of the shards or knows another node that does. The indirect case is needed when only some nodes have
-/// forgotten a dead shard.
+/// Returns the nodes that still belong to the cluster, ordered by ID. Such a node reports its expected ID, and its
+/// `CLUSTER NODES` output lists either a majority of the shards or another node that does. The second case covers a
+/// node that has forgotten a dead shard that other nodes still list.
 ///
 /// The ID alone is not enough, because a node keeps it when it joins another cluster. Sending that node `CLUSTER MEET`
 /// would merge the two clusters.
@@ -33,7 +33,8 @@ pub(in crate::driver) fn live_shards(topology: &Topology) -> impl Iterator<Item 
     topology.shards.iter().filter(|shard| shard.primary.state != NodeState::Lost)
 }
 
-/// Returns the shards that identify the cluster: live shards with slots, or else all live shards, or else all shards.
+/// Returns the shards of which a node must know a majority to count as part of this cluster. These are the shards that
+/// own slots and are not lost. If there are none, falls back to the shards that are not lost, and then to all shards.
 fn shards(topology: &Topology) -> Vec<&TopologyShard> {
     let with_slots = |shard: &&TopologyShard| topology.table.count_of(&shard.id) > 0;
     let owners = live_shards(topology).filter(with_slots).collect();
@@ -42,8 +43,9 @@ fn shards(topology: &Topology) -> Vec<&TopologyShard> {
     [owners, others, lost].into_iter().find(|shards| !shards.is_empty()).unwrap_or_default()
 }
 
-/// Returns the nodes that represent a shard, normally just its primary. Replicas also count if the primary is
-/// unreachable, because it may have been replaced and forgotten. Only replicas count if the primary was reset.
+/// Returns the node IDs to look for in a peer's `CLUSTER NODES` output to decide whether the peer knows `shard`.
+/// Normally this is just the primary. If the primary is unreachable, the replicas are included, because one may have
+/// replaced it. If the primary was reset, only the replicas are returned.
 fn representatives<'a>(shard: &'a TopologyShard, survey: &Survey) -> Vec<&'a NodeId> {
     let primary = &shard.primary.id;
     let report = survey.report(primary).filter(|report| has_expected_id(primary, report));

@@ -1,7 +1,8 @@
 //! Detects drift: differences between the recorded topology and a survey of the nodes. Performs no I/O. Only the results
 //! of [`failovers`] and [`address_updates`] are applied to the topology automatically.
 //!
-//! A reachable node is the authority on its own slots. For other nodes, the majority of the primaries decides.
+//! A reachable node is trusted about which slots it owns. For an unreachable node, the slots are those that a majority
+//! of the primaries list for it.
 
 mod addresses;
 mod claims;
@@ -50,7 +51,8 @@ pub struct ExpectedChanges {
     pub busy: BTreeMap<Slot, BTreeSet<ShardId>>,
     /// Nodes that were removed.
     pub removed: BTreeSet<NodeId>,
-    /// Nodes whose role is being changed by an action, or was changed during the survey.
+    /// Nodes whose role a rollout action is changing, or whose recorded role changed while the nodes were being
+    /// queried.
     pub roles: BTreeSet<NodeId>,
 }
 
@@ -105,8 +107,9 @@ pub fn drift(topology: &Topology, survey: &Survey, expected_changes: &ExpectedCh
             drift.hint = drift.hint.replace(hints::NODE, &index.name(node)).into();
         }
     }
-    // List an absent node first if its slots are unavailable, or if it is the primary of a shard without slots. Redis
-    // does not fail over a primary without slots, and no repair can start while that primary is absent.
+    // Sort by kind, but put an unreachable or replaced primary first in two cases: its slots are unavailable, or its
+    // shard has no slots. The second case is urgent because Redis does not fail over such a primary, and no repair plan
+    // can start without it.
     let empty_shards = topology.shards.iter().filter(|shard| topology.table.count_of(&shard.id) == 0);
     let empty_primaries: BTreeSet<&NodeId> = empty_shards.map(|shard| &shard.primary.id).collect();
     let can_wait = |drift: &Drift| {
@@ -190,8 +193,8 @@ fn unreachable_nodes(index: &SurveyIndex<'_>) -> Vec<Drift> {
             Err(reason) => (DriftKind::Unreachable, format!("{}: {reason}", node.address)),
         };
         if index.is_lost(id) {
-            // Report a node that is marked as lost only while it owns slots, even if another server now has its
-            // address.
+            // The operator already knows about a node that is marked as lost, so report it only while it owns slots.
+            // Report it as unreachable, even if another server now replies at its address.
             if index.owns(id) {
                 let message = format!("{message}; it is marked as lost but still owns slots");
                 let (slots, hint) = (index.unavailable_slots(id), hints::REASSIGN.into());
@@ -244,7 +247,8 @@ fn unreachable_nodes(index: &SurveyIndex<'_>) -> Vec<Drift> {
     found
 }
 
-/// Describes the impact of an absent primary that still owns slots. Returns an empty string for other nodes.
+/// Returns a message suffix that describes the outage caused by a missing primary, whose `slots` slots are unavailable.
+/// Returns an empty string if `node` is not a primary or `slots` is 0.
 fn describe_outage(index: &SurveyIndex<'_>, node: &NodeId, slots: usize) -> String {
     let shard = index.topology.shards.iter().find(|shard| shard.primary.id == *node && slots > 0);
     shard.map_or_else(String::new, |shard| {
@@ -310,12 +314,12 @@ fn roles(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Dri
     found
 }
 
-/// Compares the nodes in each view with the nodes in the topology.
+/// Compares each node's `CLUSTER NODES` output with the topology, and reports the nodes listed in only one of them.
 fn membership(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Drift> {
     let mut unknown: BTreeMap<&NodeId, (Option<String>, bool, Vec<&NodeId>)> = BTreeMap::new();
     let mut missing: BTreeMap<&NodeId, Vec<&NodeId>> = BTreeMap::new();
     for (observer, view) in &index.views {
-        // Merge the two lists, which are sorted by ID.
+        // Walk this node's `CLUSTER NODES` entries and the topology's nodes in step. Both are sorted by ID.
         let (mut lines, mut members) = (view.nodes.iter().peekable(), index.members.keys().peekable());
         loop {
             let order = match (lines.peek(), members.peek()) {
@@ -348,7 +352,7 @@ fn membership(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Ve
             (false, true) => format!("node {node} at {address} was removed but is still known to {peers}{down}"),
             (false, false) => format!("node {node} at {address} is not in the topology but is known to {peers}{down}"),
         };
-        // Forgetting a node that owns slots would lose their keys.
+        // Do not suggest `CLUSTER FORGET` for a node that owns slots, because the keys in those slots would be lost.
         let hint = match (index.claims.has(node), &known_address) {
             (true, _) if is_down => hints::START_UNKNOWN_NODE.into(),
             (true, _) => hints::RESHARD_UNKNOWN_NODE.into(),
@@ -393,8 +397,8 @@ fn down(index: &SurveyIndex<'_>, found: &[Drift]) -> Vec<Drift> {
         let (node, shard) = (Some(node.clone()), index.shard_of(node).cloned());
         drifts.push(Drift { node, shard, ..new_drift(DriftKind::MarkedFailed, message) });
     }
-    // A primary whose stale view names a dead slot owner replies with `CLUSTERDOWN`. Do not report that separately: the
-    // stale view is already reported, and a repair fixes both.
+    // A primary that wrongly believes that a dead node owns a slot replies with `CLUSTERDOWN`. Skip such primaries:
+    // they are already reported as `Disagreement`, and repairing that also ends the `CLUSTERDOWN`.
     let has_stale_view = |node: &NodeId| {
         found.iter().any(|drift| drift.kind == DriftKind::Disagreement && drift.node.as_ref() == Some(node))
     };

@@ -1,4 +1,4 @@
-//! Finds open slots that belong to no action in flight.
+//! Finds open slots (slots marked as migrating or importing) that no running rollout action accounts for.
 
 use std::collections::BTreeMap;
 
@@ -36,9 +36,9 @@ pub(super) fn on_primaries(index: &SurveyIndex<'_>, expected_changes: &ExpectedC
     found.into_iter().map(to_drift).collect()
 }
 
-/// Finds migrating or importing flags on replicas whose primary has closed the slot. Valkey 8 clears the flag only on
-/// replicas that are online. If a replica with a stale flag is promoted, requests for new keys are redirected in a
-/// loop.
+/// Finds slots that a replica still marks as migrating or importing although its primary does not. Valkey 8 clears the
+/// mark only on replicas that are online. If a replica with a stale mark is promoted, requests for new keys are
+/// redirected in a loop.
 pub(super) fn on_replicas(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Drift> {
     let mut found = Vec::new();
     for (node, view) in index.views.iter().copied() {

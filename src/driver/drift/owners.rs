@@ -7,7 +7,8 @@ use super::index::SurveyIndex;
 use super::{Drift, DriftKind, ExpectedChanges, format_slots, hint_for_slots, hints, new_drift};
 use crate::domain::{NodeId, ShardId, Slot, SlotSet};
 
-/// Finds ownership drift, grouped by claimants and recorded owner.
+/// Finds slots whose owner on the nodes differs from the slot table. Slots with the same claiming nodes and the same
+/// recorded owner are reported as one item.
 pub(super) fn claims(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Drift> {
     let mut groups: BTreeMap<(&[&NodeId], Option<&ShardId>), SlotSet> = BTreeMap::new();
     for (run, claimants) in index.claims.runs() {
@@ -24,7 +25,8 @@ pub(super) fn claims(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges
         let shards: BTreeSet<Option<&ShardId>> = claimants.iter().map(|node| index.shard_of(node)).collect();
         let kind = match (claimants, owner) {
             ([], None) => continue,
-            // No primary is reachable, which is already reported per node.
+            // If no primary is reachable, every slot looks unowned. Skip these: the unreachable nodes are already
+            // reported.
             ([], Some(_)) if index.primaries().next().is_none() => continue,
             ([], Some(_)) => DriftKind::Uncovered,
             _ if shards.len() > 1 || shards.first() == Some(&None) && claimants.len() > 1 => DriftKind::TwoOwners,
@@ -77,7 +79,7 @@ fn demoted_shard_hint(index: &SurveyIndex<'_>, owner: &ShardId, claimants: &[&No
     Some(REIMPORT.into())
 }
 
-/// Finds slots in flight that are owned by neither their source nor their target.
+/// Finds slots that a rollout is moving but that are claimed by a node outside the move's source and target shards.
 pub(super) fn third_party_claims(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Drift> {
     let mut found: BTreeMap<(&NodeId, Option<&ShardId>), SlotSet> = BTreeMap::new();
     for (slot, shards) in &expected_changes.busy {
@@ -96,7 +98,7 @@ pub(super) fn third_party_claims(index: &SurveyIndex<'_>, expected_changes: &Exp
              owner: {table}"
         );
         let shard = owner.cloned();
-        let first = slots.iter().next().expect("groups are not empty");
+        let first = slots.iter().next().expect("each entry of `found` has at least one slot");
         let restore = recorded
             .map(|shard| hints::restore_owner_command(first, slots.len() > 1, &shard.primary, &shard.primary.id));
         let restore = restore.map_or_else(String::new, |restore| {
@@ -108,7 +110,8 @@ pub(super) fn third_party_claims(index: &SurveyIndex<'_>, expected_changes: &Exp
     found.into_iter().map(to_drift).collect()
 }
 
-/// Finds primaries whose view of a slot differs from that of its sole owner.
+/// Finds primaries whose `CLUSTER NODES` output has the wrong owner for a slot. Checks only slots that exactly one node
+/// claims.
 pub(super) fn disagreement(index: &SurveyIndex<'_>, expected_changes: &ExpectedChanges) -> Vec<Drift> {
     let (numbers, mut owners) = index.sole_owners();
     for slot in expected_changes.busy.keys() {

@@ -7,7 +7,7 @@ use crate::cluster_nodes::{Health, Role};
 use crate::domain::{NodeId, NodeRepair, NodeState, Topology, TopologyShard};
 use crate::driver::nodes::Survey;
 
-/// Returns the repairs that restore the recorded members and replicas.
+/// Returns the node repairs needed to make the Redis cluster's membership and replication match the topology.
 #[must_use]
 pub fn node_repairs(topology: &Topology, survey: &Survey) -> BTreeSet<(NodeRepair, NodeId)> {
     let index = SurveyIndex::new(topology, survey);
@@ -23,7 +23,8 @@ pub fn node_repairs(topology: &Topology, survey: &Survey) -> BTreeSet<(NodeRepai
     repairs
 }
 
-/// Whether a node is outside the topology and down, and no slot, migration or running replica refers to it.
+/// Whether it is safe to `CLUSTER FORGET` a node: it is not in the topology, is down, owns no slots, takes part in no
+/// migration and has no running replica.
 pub(super) fn is_ghost(index: &SurveyIndex<'_>, node: &NodeId) -> bool {
     let entries = || index.views.iter().filter_map(|(_, view)| view.node(node));
     index.shard_of(node).is_none()

@@ -1,8 +1,9 @@
-//! The evidence that an address change needs.
+//! Tests which reports from other nodes are sufficient to accept that a node has changed its address.
 
 use super::*;
 
-/// Returns the address at which the unreachable P1 is expected if `peers` list it at 10.0.0.9:7.
+/// Returns the new address that `relocate` chooses for primary P1 when P1 is unreachable and `peers` list it at
+/// 10.0.0.9:7.
 fn expected_address(topology: &Topology, peers: &[&'static str]) -> Option<String> {
     let mut texts = NodeOutputs::of(HEALTHY);
     texts.edit(peers, &format!("{P1} 127.0.0.1:21000"), &format!("{P1} 10.0.0.9:7"));

@@ -4,7 +4,8 @@ use super::*;
 
 const NEW: &str = "00000000000000000000000000000000000000aa";
 
-/// Returns the drift and the number of repairable slots when `node` reports `output` and `cluster_state:fail`.
+/// Runs drift detection with `node` returning `output` for `CLUSTER NODES` and reporting `cluster_state:fail`. Returns
+/// the drift and the number of slots that a repair would fix.
 fn detect_with_view(texts: &NodeOutputs, node: &str, output: &str) -> (Vec<Drift>, usize) {
     let topology = topology();
     let mut survey = texts.survey(&topology, &[]);
@@ -15,7 +16,7 @@ fn detect_with_view(texts: &NodeOutputs, node: &str, output: &str) -> (Vec<Drift
     (drift(&topology, &survey, &ExpectedChanges::default()), repaired)
 }
 
-/// Returns the view of an empty primary that knows no other node.
+/// Returns the `CLUSTER NODES` output of a primary that has no slots and knows no other node.
 fn alone(id: &str, port: u16) -> String {
     format!("{id} 127.0.0.1:{port}@3{} myself,master - 0 0 0 connected\n", port % 10_000)
 }
@@ -51,7 +52,7 @@ fn reset_primary_makes_its_slots_unavailable() {
     assert!(found[0].hint.contains("CLUSTER MEET"), "{}", found[0].hint);
 }
 
-/// The controller missed both failovers, and one node has not forgotten the dead primaries.
+/// Two of the three shards failed over without the controller noticing. Only one node still lists the dead primaries.
 #[test]
 fn nodes_remain_members_after_most_primaries_are_replaced() {
     let mut texts = NodeOutputs::of(HEALTHY);
@@ -136,7 +137,8 @@ fn stale_open_slot_on_a_replica_is_reported_with_a_hint() {
     }
 }
 
-/// P1 was importing a slot from P2 when P2 failed, so it ignores the claim of the promoted R2.
+/// Primary P1 was importing a slot from primary P2 when P2 failed. Redis ignores gossip about a slot that it is
+/// importing, so P1 does not learn that P2's promoted replica, R2, now owns the slot.
 #[test]
 fn stale_view_of_a_dead_owner_is_repaired() {
     let mut texts = NodeOutputs::of(HEALTHY);
@@ -144,7 +146,7 @@ fn stale_view_of_a_dead_owner_is_repaired() {
     texts.edit(&[P1], "master,fail - 0 0 2 connected", "master,fail - 0 0 2 connected 5461");
     texts.edit(&[P1], " 5461-10922", " 5462-10922");
     texts.edit(&[P1], " 0-5460", &format!(" 0-5460 [5461-<-{P2}]"));
-    // The failover is already recorded.
+    // Update the topology as if the controller had already recorded the failover from P2 to R2.
     let mut topology = topology();
     let shard = topology.shards.iter_mut().find(|shard| shard.primary.id == id(P2)).unwrap();
     std::mem::swap(&mut shard.primary, &mut shard.replicas[0]);

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Drained primaries may have become replicas of other shards, and do not vote.
+/// Empty shards must not count toward the majority that confirms a failover, because Redis may have turned their
+/// primaries into replicas of other shards.
 #[test]
 fn failover_is_detected_when_most_shards_are_empty() {
     let mut texts = NodeOutputs::of(HEALTHY);
@@ -31,14 +32,14 @@ fn failover_requires_a_majority_of_primaries() {
     for (observers, old, unreachable, is_detected) in [
         (ALL.to_vec(), &demoted, vec![], true),
         (ALL.to_vec(), &failed, vec![P2], true),
-        // The old primary has a stale view.
+        // Every node sees the failover except the old primary, P2.
         (vec![P1, P3, R1, R2, R3], &failed, vec![], true),
-        // Three cases: one of the three primaries confirms the failover; two confirm it; the second of those two is
-        // unreachable.
+        // A majority of the primaries must confirm the failover. R2 alone is not enough. R2 and P1 are enough, unless
+        // P1 is unreachable.
         (vec![R2], &failed, vec![], false),
         (vec![R2, P1], &failed, vec![P2], true),
         (vec![R2, P1], &failed, vec![P2, P1], false),
-        // All nodes confirm except the new primary.
+        // All other nodes see the failover, but it is not accepted while the new primary, R2, is unreachable.
         (vec![P1, P2, P3, R1, R3], &demoted, vec![R2], false),
     ] {
         let mut texts = NodeOutputs::of(HEALTHY);

@@ -17,7 +17,7 @@ fn commands(hint: &str) -> Vec<String> {
         };
         let Some(at) = words.windows(2).position(is_command) else { continue };
         let command = words[at..].join(" ");
-        // Fill in the placeholder.
+        // Replace the hint's `PORT` placeholder with a number, so that the command parses.
         let command_line = format!("slotkeeper {}", command.replace("PORT", "7000"));
         let result = program.clone().try_get_matches_from(command_line.split(' '));
         assert!(result.is_ok(), "{hint}: {}", result.unwrap_err());

@@ -1,4 +1,4 @@
-//! Drift detection tests, based on edited views of a real cluster.
+//! Drift detection tests, based on edited `CLUSTER NODES` output from a real cluster.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ mod outages;
 
 const HEALTHY: &str = include_str!("../../../../tests/fixtures/redis/01-3m3r.nodes.txt");
 const SOURCE: &str = include_str!("../../../../tests/fixtures/redis/02-midmigration-source.nodes.txt");
-/// Primaries of slots 0-5460, 5461-10922 and 10923-16383, then their replicas.
+/// Node IDs. P1, P2 and P3 are the primaries of slots 0-5460, 5461-10922 and 10923-16383. R1 to R3 are their replicas.
 const P1: &str = "256f8fad71da49fc9bd8d75955ece32c6c0cd817";
 const P2: &str = "d4a413bf29e5bc388a6be4178f7bdc23d3cf0836";
 const P3: &str = "3ff99ba2b5e26e3974d67804ec06fc2106c86fea";
@@ -63,7 +63,8 @@ impl NodeOutputs {
                 if line.starts_with(node) {
                     line.replacen(" master ", " myself,master ", 1).replacen(" slave ", " myself,slave ", 1)
                 } else {
-                    // A node reports only its own open slots.
+                    // Strip the migrating and importing marks from other nodes' lines. Redis shows them only for
+                    // `myself`.
                     line.split(" [").next().unwrap().to_owned()
                 }
             });
@@ -110,7 +111,8 @@ fn detected_failovers(texts: &NodeOutputs, unreachable: &[&str]) -> Vec<(String,
     found.into_iter().map(|failover| (failover.from.to_string(), failover.to.to_string())).collect()
 }
 
-/// Shows R2 as promoted in the views of `observers`. `old` is the new flags and primary field of P2.
+/// Edits the `CLUSTER NODES` output of `observers` to show that replica R2 has replaced primary P2. `old` replaces the
+/// flags and primary ID fields in P2's line, for example with `master,fail -`.
 fn promote(texts: &mut NodeOutputs, observers: &[&'static str], old: &str) {
     for observer in observers {
         let text = texts.0.get_mut(observer).unwrap();
@@ -174,7 +176,7 @@ fn slot_in_flight_owned_by_a_third_node_is_reported() {
     assert!(found[0].hint.starts_with(&restore), "{}", found[0].hint);
     assert!(found[0].hint.ends_with("run `rollout abort`, then run `plan create --repair`"), "{}", found[0].hint);
     assert_eq!(repairs(&topology, &survey, &between([P1, P2])).len(), 2);
-    // Both the source and the target are valid owners.
+    // If the move is from P1 to P3, there is no drift: either end of a move may own the slots.
     assert_eq!(drift(&topology, &survey, &between([P1, P3])), []);
 }
 
@@ -311,7 +313,7 @@ fn planned_role_changes_are_not_drift() {
         let kinds: Vec<_> = found.iter().map(|drift| (drift.kind, drift.node.clone())).collect();
         assert_eq!(kinds, [(DriftKind::ReplicaElsewhere, Some(id(R1)))]);
     }
-    // R2 replaces P2, either in all views or in only some.
+    // R2 replaces P2 as primary. First all nodes see the change, then only R2 and P2 do.
     for observers in [&ALL[..], &[R2, P2]] {
         let mut texts = NodeOutputs::of(HEALTHY);
         promote(&mut texts, observers, &format!("slave {R2}"));
@@ -321,7 +323,7 @@ fn planned_role_changes_are_not_drift() {
         assert!(!found.iter().any(|drift| about_roles.contains(&drift.kind)), "{found:?}");
         assert_eq!(failovers(&topology, &survey, &expected_changes(&[P2, R2])), []);
     }
-    // The promotion of R2 is unplanned if the plan promotes another node.
+    // If the rollout is promoting a different node, the promotion of R2 is reported as a failover.
     let mut texts = NodeOutputs::of(HEALTHY);
     promote(&mut texts, &ALL, &format!("slave {R2}"));
     assert_eq!(failovers(&topology, &texts.survey(&topology, &[]), &expected_changes(&[P2, R1])).len(), 1);

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Returns views in which all other nodes mark P1 as failed.
+/// Returns `CLUSTER NODES` outputs in which all other nodes mark primary P1 as failed.
 fn dead() -> NodeOutputs {
     let mut texts = NodeOutputs::of(HEALTHY);
     for node in [P2, P3, R1, R2, R3] {

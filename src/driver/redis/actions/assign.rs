@@ -34,7 +34,7 @@ use crate::driver::{DriverError, Hint, Job, Reason};
 /// How long the action may make no progress before the attempt fails.
 const STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 10 } else { 25 });
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long to wait for gossip before notifying nodes of a claim directly.
+/// How long to wait for gossip to spread a slot's new owner before sending `CLUSTER SETSLOT NODE` to the other nodes.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// One attempt to make the shard `to` the owner of slots.
@@ -42,26 +42,26 @@ pub(crate) struct SlotAssignment<'a> {
     pub(crate) pool: &'a Arc<ConnectionPool>,
     pub(crate) job: &'a Job,
     pub(crate) to: &'a TopologyShard,
-    /// The lost shard that owned the slots. It is excluded from probes.
+    /// The slots' previous owner, if that shard was declared lost. It is skipped when the primaries are queried.
     pub(crate) lost: Option<&'a TopologyShard>,
     pub(crate) limiter: Arc<ByteRateLimiter>,
     /// When this attempt first found a node that did not know the new owner.
     pub(crate) propagation_started: OnceLock<Instant>,
-    /// Counts migrated batches and claims, to detect progress.
+    /// The number of key batches migrated and slots claimed so far. Each increase restarts `STALL_TIMEOUT`.
     pub(crate) sent: AtomicU64,
     pub(crate) loss_check: Arc<LossCheck>,
 }
 
-/// The number of slots per `ADDSLOTS`. Lua can pass only a few thousand arguments.
+/// Maximum slots per `CLUSTER ADDSLOTS`. It is sent through a Lua script, which can pass only a few thousand arguments.
 const ADDSLOTS_MAX: usize = 1000;
-/// The number of slots per round of notifications. A longer pipeline of `SETSLOT` can stall the server.
+/// Maximum `CLUSTER SETSLOT NODE` commands sent to one node at a time. A longer pipeline can stall the server.
 const NOTIFY_MAX: usize = 64;
 
 #[derive(Clone, Copy)]
 pub(crate) enum AssignmentKind<'a> {
     /// Claim slots without moving keys.
     Assign(&'a [Slot]),
-    /// Collect a slot's keys from all primaries and close it everywhere.
+    /// Move a slot's keys from all other primaries to its owner, and clear all its `MIGRATING` and `IMPORTING` flags.
     Repair(Slot),
 }
 
@@ -108,7 +108,8 @@ impl SlotAssignment<'_> {
                     if !self.job.ending {
                         return Err(DriverError::Incomplete(reason));
                     }
-                    // The slots were already inconsistent before the action, so an abort may leave them that way.
+                    // The rollout is being aborted or rolled back, so give up. This may leave the slots inconsistent,
+                    // but they already were before the action.
                     return self.resolve_failure(kind, DriverError::Failed(reason)).await;
                 }
                 Err(NodeError::Transient(reason)) => {
@@ -155,8 +156,9 @@ impl SlotAssignment<'_> {
         }
     }
 
-    /// Returns the address of a running node of the lost shard. Claiming the slots would delete that node's data. The
-    /// target's view reveals a node that has returned at a new address.
+    /// Checks whether a node of the shard that was declared lost is running again, and returns its address if so.
+    /// Claiming the slots would make that node delete its keys. Also looks in the target's `CLUSTER NODES` output, in
+    /// case the node has a new address.
     async fn find_returned_node(&self) -> Option<String> {
         let lost = self.lost?;
         let is_running = join_all(members(lost).map(|node| timeout(LOST_NODE_TIMEOUT, self.is_running(node)))).await;
@@ -220,7 +222,8 @@ impl SlotAssignment<'_> {
                 }
                 commands.push(add);
             }
-            // The claim must win against any previous owner that other nodes remember.
+            // Raise the target's config epoch, so that its claim wins over any previous owner that other nodes
+            // remember.
             commands.push(command(&["CLUSTER", "BUMPEPOCH"]));
         }
         authorize_claim(self.pool, self.job, &target, &Vec::from_iter(&others), slots).await?;
@@ -253,8 +256,9 @@ impl SlotAssignment<'_> {
         Err(NodeError::Permanent(Reason::new(reason, Hint::alternative(hint))))
     }
 
-    /// Checks that `others` see the target as the owner and have closed the slots. Lagging nodes are notified only
-    /// after [`GOSSIP_TIMEOUT`], because delayed gossip could override an earlier notification.
+    /// Checks that the primaries in `others` see `target` as the owner of `slots` and no longer flag them as migrating
+    /// or importing. After [`GOSSIP_TIMEOUT`], sends `SETSLOT NODE` to those that have the wrong owner. If it were sent
+    /// sooner, old gossip messages still in transit could undo it.
     async fn check_propagated(
         &self,
         target: &NodeProbe,
@@ -280,7 +284,8 @@ impl SlotAssignment<'_> {
         Err(NodeError::Transient(reason.into()))
     }
 
-    /// Sends commands with a deadline. Any error reply is a transient failure.
+    /// Sends `commands` to `server`, which refuses them if they arrive after a deadline. An error reply is returned as
+    /// `NodeError::Transient`.
     async fn execute(&self, server: &NodeProbe, commands: Vec<Cmd>) -> Result<(), NodeError> {
         self.job.lease.held().await;
         let conn = self.pool.shared(&self.job.cluster, &server.node).await?;
@@ -302,7 +307,8 @@ impl SlotAssignment<'_> {
     }
 }
 
-/// Returns the commands that claim a slot. `SETSLOT NODE` raises the epoch only if the slot is importing.
+/// Returns the commands with which node `me` takes `slot` from node `from`. They mark the slot as importing first,
+/// because only then does `SETSLOT NODE` raise the node's config epoch.
 fn claim_commands(slot: Slot, from: &NodeId, me: &NodeId) -> Vec<Cmd> {
     vec![set_slot(slot, SetSlot::Importing(from)), set_slot(slot, SetSlot::Node(me))]
 }
@@ -339,8 +345,8 @@ impl SlotAssignment<'_> {
         probe_topology(self.pool, Some(&self.job.cluster), &self.job.topology, lost, slots).await
     }
 
-    /// Fails if other nodes report that `server` was replaced. Its next claim would win back its entire shard and
-    /// discard all writes since the failover.
+    /// Fails if other nodes report that a failover has replaced `server`. If `server` claimed a slot now, its raised
+    /// config epoch would win back all of its former slots, which would discard every write since the failover.
     fn check_not_replaced<'s>(
         &self,
         server: &NodeProbe,
@@ -366,8 +372,8 @@ impl SlotAssignment<'_> {
         server.partition_reason().map_or(Ok(()), |reason| Err(NodeError::Transient(reason.into())))
     }
 
-    /// Returns whether the shard has no slots, its primary is not running anywhere, and a server with another id has
-    /// its address.
+    /// Returns whether `shard` is empty and its primary is gone: no node in `reachable` sees that primary running, and
+    /// a server with a different node id replies at its address.
     async fn is_replaced(&self, shard: &TopologyShard, reachable: &[NodeProbe]) -> bool {
         let primary = &shard.primary;
         let has_slots = |probe: &NodeProbe| {
@@ -405,7 +411,8 @@ impl SlotAssignment<'_> {
         Ok(None)
     }
 
-    /// Opens the slots to count their keys and closes the empty ones again. Returns the first slot that has keys.
+    /// Marks `slots` as `IMPORTING` on `server` so that it reports their key counts, then clears the mark on the empty
+    /// ones. Returns the first slot that has keys.
     async fn open_and_count(
         &self,
         server: &NodeProbe,
@@ -414,7 +421,7 @@ impl SlotAssignment<'_> {
     ) -> Result<Option<Slot>, NodeError> {
         let needs_check = |slot: &&Slot| {
             let state = server.slot_state(**slot);
-            // An interrupted attempt may have left the slot open.
+            // Also accept a slot that is already importing from the target, as left behind by an interrupted attempt.
             let can_open = state.flag.is_none_or(|flag| flag == Flag::Importing(target.id.clone()));
             can_open && state.owner.as_ref() != Some(&server.id)
         };
@@ -458,8 +465,8 @@ impl SlotAssignment<'_> {
         votes.into_iter().find(|(_, count)| count * 2 > probes.len()).map(|(owner, _)| owner)
     }
 
-    /// Finds a registered, running primary that reportedly owns the slot but was not probed, because its shard has
-    /// another primary.
+    /// Finds a running node of the topology that other nodes report as a primary and as the slot's owner, but that is
+    /// not in `probes`. This happens if a shard has two primaries, because only one node per shard is probed.
     fn find_unprobed_owner(&self, slot: Slot, probes: &[NodeProbe], target: &NodeProbe) -> Option<NodeId> {
         let all = || probes.iter().chain([target]);
         all().find_map(|probe| {
@@ -471,7 +478,7 @@ impl SlotAssignment<'_> {
     }
 }
 
-/// Concurrent probes of all primaries for one slot.
+/// The state of one slot as reported by its intended owner (`target`) and by all other primaries.
 struct SlotSurvey {
     slot: Slot,
     target: NodeProbe,
@@ -480,14 +487,14 @@ struct SlotSurvey {
 
 /// The next step of a repair.
 enum RepairStep<'a> {
-    /// Two nodes claim the slot. The first has the older claim and must yield to the second.
+    /// Two nodes claim the slot. The first has the older config epoch and must give up its claim to the second.
     Withdraw(&'a NodeProbe, &'a NodeProbe),
     /// Move this node's keys to the target.
     Fetch(&'a NodeProbe),
     /// Set `MIGRATING` on this owner, so that it accepts no new keys.
     Open(&'a NodeProbe),
-    /// The first node claims the slot from its owner, if any. The claimant is the target, or a node that has keys in an
-    /// unassigned slot.
+    /// The first node takes ownership of the slot from the second, its current owner, if there is one. The first node
+    /// is normally the target. If the slot has no owner, it may instead be a node that holds some of its keys.
     Claim(&'a NodeProbe, Option<&'a NodeProbe>),
     /// The target owns the slot. Clear any remaining flags.
     Close,
@@ -553,7 +560,8 @@ impl SlotAssignment<'_> {
             && !survey.is_closed()
             && let Some((other, _)) = self.find_uncounted_keys(&survey.others, &[slot], target).await?
         {
-            // The slot is now open there, so the next probe counts the keys.
+            // `find_uncounted_keys` left the slot `IMPORTING` on that node, so the retry will see the keys and move
+            // them.
             return Err(NodeError::Transient(format!("{} has keys in slot {slot}", other.node).into()));
         }
         match next_step {
@@ -581,7 +589,7 @@ impl SlotAssignment<'_> {
         }
     }
 
-    /// Probes all primaries and fails if any other node could hold keys in the slot.
+    /// Reads the slot's state from all primaries. Fails if a node that was not queried might hold keys of the slot.
     async fn survey_slot(&self, slot: Slot) -> Result<SlotSurvey, NodeError> {
         let mut others = self.required_primaries(&[slot]).await?;
         let index = others.iter().position(|probe| member_ids(self.to).contains(&probe.id));
@@ -618,11 +626,12 @@ impl SlotAssignment<'_> {
         Ok(survey)
     }
 
-    /// Executes [`RepairStep::Claim`] under the cluster's claim lock.
+    /// Executes [`RepairStep::Claim`] while holding a lock that lets only one repair per cluster claim a slot at a
+    /// time.
     ///
-    /// A claim raises the epoch of all the node's slots, including any that it has lost without knowing. Their new
-    /// owner would then delete the keys. The lock is therefore held from a fresh probe until the previous owner is
-    /// notified.
+    /// Claiming a slot raises the node's config epoch. If a concurrent repair had just taken another slot from that
+    /// node without it knowing, the node would win that slot back, and the rightful owner would delete its keys. The
+    /// lock is therefore held from probing the nodes until the previous owner has been notified.
     async fn claim_exclusively(&self, slot: Slot) -> Result<(), NodeError> {
         let (lock, since) = (self.pool.claims(&self.job.cluster), Instant::now());
         let mut claimed_at = lock.lock().await;
@@ -648,12 +657,13 @@ impl SlotAssignment<'_> {
         let from = owner.or_else(|| survey.all().find(|other| other.id != claimant.id));
         let from = from.ok_or_else(|| NodeError::Permanent("cannot claim a slot in a single-node cluster".into()))?;
         if let Some(other) = owner.filter(|other| !claimant.would_win_against(other)) {
-            // Delayed gossip from the owner would win, and the claimant would delete the keys.
+            // The claimant's new config epoch would not exceed the current owner's. A delayed gossip message from the
+            // owner could then take the slot back, and the claimant would delete the slot's keys.
             let reason = format!("{} has not learned the config epoch of {} yet", claimant.node, other.node);
             return Err(NodeError::Transient(reason.into()));
         }
-        // A primary that loses its last slot through gossip becomes a replica and discards keys that other repairs
-        // still need. Removing the slot first prevents that.
+        // A primary that loses its last slot through gossip becomes a replica and discards its keys, which repairs of
+        // other slots may still need. Prevent that by first removing the slot from it with `DELSLOTS`.
         let is_last = owner.is_some_and(|owner| owner.owned().count() == 1);
         if is_last {
             self.execute(from, vec![del_slot(slot)]).await?;
@@ -680,9 +690,9 @@ impl SlotAssignment<'_> {
         ))
     }
 
-    /// After a failed repair, makes the owner redirect clients to the importing node with the most keys. The repair
-    /// closed the slot on the owner so that it could receive keys, which left the remaining keys unreachable for
-    /// clients.
+    /// After a failed repair, some of the slot's keys may remain on other nodes, where clients cannot find them. This
+    /// marks the slot on its owner as `MIGRATING` to the importing node with the most keys, so that clients get `ASK`
+    /// redirects to that node.
     async fn redirect_to_remaining_keys(&self, slot: Slot) {
         let probes = self.reachable_primaries(&[slot]).await;
         let Some(target) = probes.iter().find(|probe| member_ids(self.to).contains(&probe.id)) else { return };
@@ -703,10 +713,11 @@ impl SlotAssignment<'_> {
     async fn open(&self, slot: Slot, from: &NodeProbe, to: &NodeProbe) -> Result<(), NodeError> {
         let reported_owner = from.slot_state(slot).owner;
         let owns = reported_owner.as_ref() == Some(&from.id);
-        // `MIGRATE` and `RESTORE-ASKING` require the slot to be owned or open.
+        // A node accepts migrated keys (`RESTORE-ASKING`) only for a slot that it owns or is importing.
         let target = to.slot_state(slot);
         if target.owner.as_ref() != Some(&to.id) {
-            // Import from the actual owner. Valkey claims the slot by itself if the named source does not own it.
+            // Name the slot's actual owner in `SETSLOT IMPORTING`. If the named node does not own the slot, Valkey
+            // takes ownership automatically.
             let owner = target.owner.as_ref().filter(|_| !owns).unwrap_or(&from.id);
             let mut commands = vec![set_slot(slot, SetSlot::Importing(owner))];
             if owns && target.owner.as_ref() != Some(owner) {
@@ -719,8 +730,9 @@ impl SlotAssignment<'_> {
         }
         resolve_in_doubt(self.pool, self.job, from, to, &[slot]).await?;
         if !owns && to.owns(slot) && reported_owner.as_ref() != Some(&to.id) {
-            // Update the owner on the importing node. That node does not learn of the owner's failover, and it rejects
-            // `MIGRATE` while it considers a failed node the owner.
+            // `from` has an outdated owner for the slot, so tell it that `to` is the owner. A node that is importing a
+            // slot misses a failover of its owner, and rejects `MIGRATE` while it believes that a failed node owns the
+            // slot.
             let states = [SetSlot::Node(&to.id), SetSlot::Importing(&to.id)];
             return self.execute(from, states.map(|state| set_slot(slot, state)).into()).await;
         }
@@ -732,8 +744,8 @@ impl SlotAssignment<'_> {
         self.execute(from, vec![set_slot(slot, state)]).await
     }
 
-    /// Moves the slot's keys from another primary to the target. No size limit applies if that primary is not the
-    /// owner, because its keys may already be hidden from clients.
+    /// Moves the slot's keys from the primary `from` to the target `to`. If `from` does not own the slot, even keys
+    /// above the key size limit are moved, because clients may be unable to reach them where they are.
     async fn fetch(&self, slot: Slot, from: &NodeProbe, to: &NodeProbe) -> Result<(), NodeError> {
         self.open(slot, from, to).await?;
         let returns_keys = from.slot_state(slot).owner.as_ref() != Some(&from.id);

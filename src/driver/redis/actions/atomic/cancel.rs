@@ -1,4 +1,5 @@
-//! Cancels server tasks, so that the slots of an abandoned action do not move later.
+//! Cancels atomic slot migrations that are running on the servers, so that an abandoned action's slots do not move
+//! later.
 
 use std::slice;
 use std::sync::Arc;
@@ -16,14 +17,15 @@ use crate::driver::redis::conn::reply::{command, number};
 use crate::driver::redis::deadline::{deadline_check, deadline_ms};
 use crate::driver::redis::probe::{NodeError, NodeProbe};
 
-/// How long a Redis source may take to notice that the target has cancelled.
+/// How long to wait for a Redis source to mark its slot export as failed after the target has cancelled the import.
 const EXPORT_FAILURE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A Lua script that cancels all slot exports on a Valkey source, unless one is already handing ownership over to its
-/// target. `ARGV[1]` is the deadline.
+/// A Lua script that cancels all outgoing slot migrations on a Valkey server, unless one is already handing ownership
+/// over to its target. `ARGV[1]` is the time after which the script refuses to run.
 ///
-/// Without that check, Valkey would cancel even a hand-over that it has granted. It would then accept writes and lose
-/// them when it learns of the new owner (`clusterCommandCancelSlotMigrations` in Valkey 9.1).
+/// Without the hand-over check, Valkey would cancel a migration even after allowing the target to take ownership. The
+/// source would then accept writes and lose them when it learns of the new owner (`clusterCommandCancelSlotMigrations`
+/// in Valkey 9.1).
 const CANCEL_EXPORTS: &str = concat!(
     deadline_check!("1"),
     "\
@@ -38,7 +40,7 @@ end
 return redis.pcall('CLUSTER', 'CANCELSLOTMIGRATIONS')"
 );
 
-/// Cancels every export on a Valkey source, which cannot cancel them individually.
+/// Cancels all outgoing atomic slot migrations on a Valkey server. Valkey has no command to cancel only one.
 pub(super) async fn cancel_all_exports(
     pool: &Arc<ConnectionPool>,
     job: &Job,
@@ -56,7 +58,7 @@ pub(super) async fn cancel_all_exports(
     Ok(reply)
 }
 
-/// Cancels a Redis task and returns whether it was still active.
+/// Cancels the atomic migration task `id` on a Redis node. Returns whether the task was still active.
 pub(super) async fn cancel_task(pool: &ConnectionPool, job: &Job, node: &Node, id: &str) -> Result<bool, NodeError> {
     let conn = pool.shared(&job.cluster, node).await?;
     let mut cancel_task = command(&["CLUSTER", "MIGRATION", "CANCEL", "ID"]);
@@ -65,8 +67,8 @@ pub(super) async fn cancel_task(pool: &ConnectionPool, job: &Job, node: &Node, i
     Ok(number(&conn.call(&cancel_task).await?) != Some(0))
 }
 
-/// Cancels the failed exports of `slots` on a Redis source. It keeps them for a retry and rejects `SETSLOT` in the
-/// meantime (`isSlotInAsmTask` in Redis 8.4).
+/// Cancels the failed outgoing migrations of `slots` on a Redis server. Redis keeps a failed task in order to retry it,
+/// and rejects `SETSLOT` for its slots in the meantime (`isSlotInAsmTask` in Redis 8.4).
 pub(super) async fn cancel_failed_exports(
     pool: &ConnectionPool,
     job: &Job,
@@ -99,7 +101,8 @@ pub(super) async fn cancel_export(
     if !exports.iter().any(|task| is_active(Dialect::Valkey, task, slots)) {
         return Ok(());
     }
-    // The cancel script also checks for a hand-over, but the controller's ACL user may not be allowed to run scripts.
+    // Cancelling while ownership is being handed to the target can lose writes. The `CANCEL_EXPORTS` script checks for
+    // this too, but the controller's ACL user may not be allowed to run scripts.
     if Dialect::Valkey.hands_over(&exports) {
         return Err(format!("{} is handing over slots", source.node));
     }

@@ -26,10 +26,11 @@ const CACHE_CAPACITY: usize = 4096;
 pub(crate) struct DialectCache(Mutex<BTreeMap<String, Option<Dialect>>>);
 
 impl DialectCache {
-    /// Returns the protocol that both shards support, waiting for a node that is restarting.
+    /// Returns the atomic migration protocol (Redis or Valkey) that both shards support. Retries for a limited time if
+    /// a primary is unreachable.
     ///
-    /// Returns `None` if there is none, if the wait times out, or if one of `slots` is open. Classic migration handles
-    /// those cases.
+    /// Returns `None` if they have no protocol in common, if the retries time out, or if one of `slots` is already
+    /// marked as migrating or importing. The caller then falls back to classic migration with `MIGRATE`.
     pub(crate) async fn dialect(
         &self,
         pool: &ConnectionPool,
@@ -70,7 +71,8 @@ impl DialectCache {
             && !source.knows(to)
             && !target.knows(from)
         {
-            // One node was removed from the cluster. Classic migration reports that.
+            // The two primaries do not know each other, so one was removed from the cluster. Fall back to classic
+            // migration, which reports that error.
             return Ok(None);
         }
         let is_open = |probe: &NodeProbe| {
@@ -83,7 +85,8 @@ impl DialectCache {
             if let Ok(source) = &probes.0
                 && self.query(pool, job, source).await? == Some(Dialect::Redis)
             {
-                // A failed export would make the source reject `SETSLOT`.
+                // Classic migration needs `SETSLOT`, which Redis rejects while it keeps a failed atomic migration of
+                // the slot.
                 cancel_failed_exports(pool, job, &source.node, slots).await?;
             }
             return Ok(None);
@@ -99,7 +102,8 @@ impl DialectCache {
         Ok(on_source.filter(|_| on_source == on_target))
     }
 
-    /// Returns the shard's protocol, or the last known one if its primary is unreachable.
+    /// Returns the atomic migration protocol that the shard's primary supports, or the cached answer if it is
+    /// unreachable.
     pub(crate) async fn query_or_cached(
         &self,
         pool: &ConnectionPool,
