@@ -12,7 +12,7 @@ pub(super) struct Capabilities {
     pub address: String,
     pub version: Option<ServerVersion>,
     pub rdb_version: Option<RdbVersion>,
-    /// `None` if the server does not advertise atomic migration.
+    /// The server's atomic migration protocol, or `None` if it advertises none.
     pub dialect: Option<Dialect>,
     pub databases: Option<u32>,
     /// Whether `min-replicas-to-write` is in effect.
@@ -29,8 +29,8 @@ pub(super) struct Capabilities {
 
 const CACHE_ENTRIES_MAX: usize = 1024;
 
-/// Capabilities by `run_id`. Only the command table and the data format are reused: they are expensive to read and
-/// change only with a restart or a change of modules.
+/// Caches each server's capabilities under its `run_id` from `INFO`. Later probes reuse only the available commands and
+/// the RDB version, which are expensive to read and change only with a restart or a change of modules.
 #[derive(Debug, Default)]
 pub(crate) struct CapabilityCache(Mutex<BTreeMap<String, Capabilities>>);
 

@@ -29,7 +29,7 @@ impl Secret {
     }
 }
 
-/// For comparing configurations. The comparison does not run in constant time.
+/// Lets configurations be compared. Do not use it for authentication: the comparison does not run in constant time.
 impl PartialEq for Secret {
     fn eq(&self, other: &Self) -> bool {
         self.expose() == other.expose()
@@ -71,7 +71,8 @@ pub enum MethodSetting {
     /// Atomic migration where it is safe, otherwise key by key.
     #[default]
     Auto,
-    /// Refuse moves for which atomic migration is unsafe or unavailable. Open slots are still finished key by key.
+    /// Refuse moves for which atomic migration is unsafe or unavailable. Slots that are already `MIGRATING` or
+    /// `IMPORTING` are still moved key by key.
     Atomic,
     /// Never start an atomic migration.
     Classic,
@@ -93,10 +94,11 @@ pub struct Settings {
     /// The key size in bytes above which a migration needs the `big-key` acknowledgement, because moving such a key
     /// blocks both servers.
     pub big_key_bytes: u64,
-    /// The target for how long one batch of commands may block a server.
+    /// The driver sizes its batches of commands so that each one blocks a server for about this long at most.
     pub max_block_time: Duration,
-    /// Whether to fence former leaders with one ACL user per term. [`Self::credentials`] must be allowed to manage
-    /// users, and no other tool may overwrite them.
+    /// Whether each Raft leader creates its own ACL user and deletes those of former leaders, so that the servers
+    /// reject their commands. [`Self::credentials`] must be allowed to manage ACL users, and no other tool may
+    /// overwrite the servers' users.
     pub fence_with_acl: bool,
     /// The default size limit of a reply, in bytes.
     pub reply_bytes: u64,
@@ -137,7 +139,8 @@ impl Settings {
         }
     }
 
-    /// Returns the name of the configuration table that applies to a server, for use in hints.
+    /// Returns the name of the TOML table that configures access to a server, such as `[redis]`, for use in error
+    /// messages.
     #[must_use]
     pub fn table(&self, host: &Host, port: u16) -> String {
         self.access_of(host, port).map_or_else(|| "[redis]".to_owned(), |access| Access::table(&access.servers))
@@ -226,7 +229,7 @@ pub struct Access {
 }
 
 impl Access {
-    /// Returns a name for the `[[redis.access]]` table that lists `servers`.
+    /// Returns the text by which error messages identify the `[[redis.access]]` TOML table that lists `servers`.
     #[must_use]
     pub fn table(servers: &[impl fmt::Display]) -> String {
         match servers {

@@ -38,7 +38,7 @@ pub(crate) fn is_late(error_reply: &ErrorReply) -> bool {
     error_reply.code() == "TRYAGAIN"
 }
 
-/// `ARGV` holds the deadline, followed by the command.
+/// A Lua script that runs a command unless its deadline has passed. `ARGV` holds the deadline, followed by the command.
 const SCRIPT: &str = concat!(deadline_check!("1"), "return redis.pcall(unpack(ARGV, 2))");
 
 /// Returns the deadline for a command sent now, in Unix milliseconds on the server's clock. Servers before Redis 6.0 do
@@ -55,7 +55,8 @@ pub(crate) async fn pipeline_with_deadline(
     deadline_ms: u64,
     commands: Vec<Cmd>,
 ) -> Result<Vec<Reply>, ConnectionError> {
-    // Valkey's `SETSLOT` blocks until replicas acknowledge it, which is not allowed in a script.
+    // Send the commands to Valkey without a deadline. Its `SETSLOT` blocks until replicas acknowledge it, which is not
+    // allowed in the Lua script that checks the deadline.
     if server.is_valkey {
         return conn.pipeline(commands, conn.timeout()).await;
     }
@@ -101,7 +102,8 @@ async fn send(
 ) -> Result<Vec<Reply>, ConnectionError> {
     let wrapped = commands.iter().map(|command| wrap(command, deadline_ms)).collect();
     let replies = pipeline(conn, wrapped, asking).await?;
-    // Before Redis 7, a replica that has lost its primary rejects all scripts.
+    // Resend the plain commands if the server rejects the scripts. This includes `MASTERDOWN`, which a replica before
+    // Redis 7 returns for every script once it has lost its primary.
     let needs_fallback =
         |error_reply: &ErrorReply| error_reply.is_script_rejection() || error_reply.code() == "MASTERDOWN";
     let is_rejected = |reply: &Reply| reply.as_ref().is_err_and(needs_fallback);

@@ -1,7 +1,7 @@
 //! Fences former leaders with ACL users.
 //!
-//! Each term creates its own user on every server and deletes the users of earlier terms. This closes the connections
-//! of former leaders and rejects their further commands.
+//! The leader of each Raft term creates its own ACL user on every server and deletes the users of earlier terms. The
+//! servers then close the connections of former leaders and reject their further commands.
 
 use futures::future::{BoxFuture, join_all};
 use tracing::warn;
@@ -27,7 +27,8 @@ pub(crate) async fn fence(
         return Ok(());
     }
     lease.held().await;
-    // Rollouts and node operations share the user, so that they do not fence each other.
+    // All rollouts and node operations of a term use the same ACL user and password, so that they do not lock each
+    // other out.
     let user = pool.term_user(cluster, lease.term());
     let nodes: Vec<_> = topology.shards.iter().flat_map(members).collect();
     let mut pending: Vec<BoxFuture<'_, Result<(), ConnectionError>>> = Vec::new();

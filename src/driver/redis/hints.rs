@@ -1,4 +1,5 @@
-//! Remediation hints for operators. [`add_follow_up`] appends the step that continues the rollout.
+//! Hints that tell operators how to fix a blocked or failed action. [`add_follow_up`] appends how to continue the
+//! rollout afterwards.
 
 use tokio::time::{Duration, Instant};
 
@@ -123,7 +124,8 @@ pub(crate) fn for_conflict(key: &[u8], source: &Node, target: &Node) -> Hint {
     ))
 }
 
-/// Returns the hint for an open slot on `node` that blocks `job`. It is empty if the job will close the slot.
+/// Returns the hint for a `MIGRATING` or `IMPORTING` slot on `node` that blocks `job`. The hint is empty if the slot
+/// belongs to this job, which clears that state itself.
 pub(crate) fn for_open_slot(job: &Job, node: &Node, slot: Slot) -> Hint {
     if job.action.kind.affects_slot(slot) {
         return Hint::default();
@@ -131,7 +133,7 @@ pub(crate) fn for_open_slot(job: &Job, node: &Node, slot: Slot) -> Hint {
     if job.topology.moving.iter().any(|moving| moving.range.contains(slot)) {
         return Hint::alternative(format!("run `rollout show` to see what blocks the action that moves slot {slot}"));
     }
-    // Closing the slot would hide any keys on the importing node.
+    // The hint asks for a key count first, because `SETSLOT STABLE` would hide any keys that are on the importing node.
     Hint::fix(format!(
         "stop the tool that is migrating slot {slot}; if it has crashed and the importing node has no keys in the \
          slot in any database (CLUSTER COUNTKEYSINSLOT {slot}), run `redis-cli -h {} -p {} CLUSTER SETSLOT {slot} \
@@ -166,7 +168,8 @@ pub(crate) fn report_wait(job: &Job, since: Instant, reason: impl FnOnce() -> Re
     }
 }
 
-/// Appends to the error's hint how the rollout continues after the fix.
+/// Extends the error's hint with what follows the fix: the operator runs `rollout resume`, or the rollout ends by
+/// itself.
 pub(crate) fn add_follow_up(job: &Job, error: DriverError) -> DriverError {
     let (if_blocked, if_failed) = if is_ending(job) { (ENDS, "") } else { (RESUME, RESUME_LATER) };
     match error {

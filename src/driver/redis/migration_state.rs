@@ -10,20 +10,21 @@ use crate::driver::Job;
 /// A slot whose last `MIGRATE` had an unknown outcome.
 #[derive(Clone, Debug)]
 pub(crate) struct InDoubtSlot {
-    /// The source.
+    /// The source node, which ran the `MIGRATE`.
     pub(crate) node: NodeId,
-    /// The third primary to which the source redirects clients.
+    /// The primary, neither source nor target, to which the source redirects clients so that they cannot read stale
+    /// copies on the target.
     pub(crate) redirect: NodeId,
-    /// The keys that remained on the source.
+    /// The keys of the failed `MIGRATE` that remained on the source. Any copies of them on the target are stale.
     pub(crate) keys: BTreeSet<Vec<u8>>,
-    /// Whether the target may still have unread restore commands.
+    /// Whether the target may still execute `RESTORE-ASKING` commands from the failed `MIGRATE`.
     pub(crate) may_arrive: bool,
     /// Whether `keys` lists every key of which the target may have a stale copy.
     pub(crate) complete: bool,
 }
 
-/// The in-doubt slots of all clusters. This record is not replicated: a new leader can find such slots on the nodes,
-/// but cannot tell which keys are affected.
+/// The slots of all clusters whose last `MIGRATE` had an unknown outcome. This record is not replicated: a new leader
+/// can find such slots on the nodes, but cannot tell which keys are affected.
 #[derive(Debug, Default)]
 pub(crate) struct InDoubtSlots {
     pub(crate) slots: Mutex<BTreeMap<(ClusterName, Slot), InDoubtSlot>>,

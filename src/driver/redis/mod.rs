@@ -71,8 +71,8 @@ struct PlanState {
     limiter: Arc<ByteRateLimiter>,
     /// The state of incomplete actions, keyed by action and whether it is a rollback.
     retries: BTreeMap<(ActionId, bool), RetryState>,
-    /// The key loss check of each unfinished action, by action id and slots. The slots are part of the map key because
-    /// the scheduler may merge different moves into the action on a retry.
+    /// The key loss check of each unfinished action, keyed by action id and slot ranges. The id alone is not enough:
+    /// when the scheduler retries an action, it may merge other moves into it, which changes its slots.
     loss_checks: BTreeMap<(ActionId, Vec<SlotRange>), Arc<LossCheck>>,
 }
 
@@ -154,7 +154,8 @@ impl Redis {
         let loss_check = self.loss_check(job);
         self.recover(job, from, to, slots).await?;
         let mut result = self.migrate(job, (from, to), slots, &loss_check).await;
-        // A former primary may have returned during the attempt.
+        // A primary that failed over may have restarted during the failed attempt and still own some of the slots. If
+        // so, move those slots to the target and try once more.
         if result.is_err() && self.recover(job, from, to, slots).await? {
             result = self.migrate(job, (from, to), slots, &loss_check).await;
         }
@@ -168,7 +169,8 @@ impl Redis {
         result
     }
 
-    /// Moves the slots that a former primary owns to the target. Returns whether there were any.
+    /// Finds those of `slots` that a former primary still owns after a failover, and migrates them to the target.
+    /// Returns whether there were any.
     async fn recover(
         &self,
         job: &Job,
@@ -179,7 +181,8 @@ impl Redis {
         let Some(recovery) = Recovery::find(&self.pool, job, from, to, slots).await else { return Ok(false) };
         let node = &recovery.from.primary;
         info!(cluster = %job.cluster, action = %job.action.id, %node, "recovering slots from a former primary");
-        // Like a rollback, a recovery cannot be cancelled: the slots must not stay on the former primary.
+        // Run the recovery as a rollback job, so that an abort cannot cancel it and leave the slots on the former
+        // primary.
         let job = &Job { direction: Direction::Back, ending: false, ..job.clone() };
         let incomplete = |reason: &Reason| {
             DriverError::Incomplete(reason.context(format_args!("cannot recover slots from former primary {node}")))

@@ -1,11 +1,11 @@
-//! The ownership invariant for moves, rollbacks and repairs.
+//! Checks that changing a slot's owner cannot delete keys. Moves, rollbacks and repairs all use this check.
 //!
 //! A node deletes its keys in a slot as soon as it learns that another node claims the slot with a higher config epoch.
 //! The driver therefore never takes a slot from a node that holds keys in it, or that cannot be checked and might,
 //! unless the operator has acknowledged the loss of that node. Every claim passes [`authorize_claim`] first.
 //!
-//! The invariant is about nodes, not shards: after a failover, a former primary can own slots that its replacement
-//! has never received.
+//! The check examines individual nodes, not shards: after a failover, a former primary can own slots that the promoted
+//! replica has never received.
 
 use std::collections::BTreeSet;
 
@@ -26,12 +26,12 @@ use crate::driver::{Hint, Job, Reason};
 pub(crate) enum UnsafeClaim<N> {
     /// This node owns the slot and holds keys in it, or still accepts new keys.
     NotMigrated(N),
-    /// Another node reports this node as the owner, and it was not probed.
+    /// This node is reported as the owner but could not be probed, so it may hold keys in the slot.
     Unchecked(N),
 }
 
 /// Checks that `claimant` can take a slot without deleting keys. `states` holds the state of the slot on every probed
-/// node. `is_exempt` selects the nodes that need no probe.
+/// node. An owner that was not probed fails the check, unless `is_exempt` returns `true` for it.
 pub(crate) fn check_claim<N: Clone + Eq>(
     claimant: &N,
     states: &[SlotState<N>],
@@ -50,7 +50,8 @@ pub(crate) fn check_claim<N: Clone + Eq>(
     Ok(())
 }
 
-/// Applies [`check_claim`] to `slots`, after probing every further node that `claimant` or `others` report as an owner.
+/// Checks that `claimant` can take `slots` without deleting keys. First probes any additional node that `claimant` or
+/// `others` report as an owner, then runs [`check_claim`] for each slot.
 ///
 /// # Errors
 /// Returns a transient error that names the node whose keys are at risk.
@@ -142,8 +143,8 @@ async fn probe_node(pool: &ConnectionPool, job: &Job, node: &Node, slots: &[Slot
     NodeProbe::fetch(&conn, node, slots).await.ok().filter(|probe| probe.id == node.id)
 }
 
-/// Returns whether `node` has already lost the slot to a probed node with a higher config epoch. A node that imports
-/// a slot ignores gossip about it, so it keeps reporting a failed primary as the owner.
+/// Returns whether `node` has already lost the slot to a probed node with a higher config epoch. Reports that `node` is
+/// the owner are then outdated. They can persist, because a node that imports a slot ignores gossip about it.
 fn is_superseded(probes: &[&NodeProbe], node: &NodeId, slot: Slot) -> bool {
     let epoch = probes.iter().filter_map(|probe| probe.view.node(node)).map(|entry| entry.config_epoch).max();
     probes.iter().any(|probe| probe.owns(slot) && Some(probe.config_epoch()) > epoch)

@@ -69,12 +69,12 @@ pub struct NodeProbe {
     pub run_id: String,
     /// A token that changes when the server restarts or is promoted, that is, whenever it may have lost writes.
     ///
-    /// It uses `second_repl_offset` (see `shiftReplicationId` in Redis 7.0). The replication id is unsuitable, because
-    /// it also changes when the first replica attaches.
+    /// It consists of `run_id` and `second_repl_offset`, which changes on promotion (see `shiftReplicationId` in Redis
+    /// 7.0). The replication id is unsuitable, because it also changes when the first replica attaches.
     pub history: String,
     /// Whether the server is Valkey.
     pub is_valkey: bool,
-    /// Whether the server broadcasts a claim immediately, as Redis 6.2 and later do.
+    /// Whether the server notifies all nodes immediately when it takes ownership of a slot, as Redis 6.2 and later do.
     pub broadcasts_claims: bool,
     /// The components of `redis_version`.
     version: Vec<u32>,
@@ -122,7 +122,8 @@ impl NodeProbe {
         };
         let malformed = |expected: &str| NodeError::from(conn.unexpected(expected));
         let nodes = bytes(value(0, "CLUSTER NODES")?).ok_or_else(|| malformed("CLUSTER NODES"))?;
-        // A node that is joining or leaving can briefly report an invalid view.
+        // Treat a parse error as transient, because a node that is joining or leaving can briefly return invalid
+        // `CLUSTER NODES` output.
         let view = cluster_nodes::view(nodes, Some(&node.host)).map_err(|error| {
             NodeError::Transient(format!("invalid CLUSTER NODES reply from {}: {error}", conn.address()).into())
         })?;
@@ -188,7 +189,7 @@ impl NodeProbe {
         self.version.is_empty() || self.version >= vec![8, 4]
     }
 
-    /// Returns whether the server reports no promotion since it started.
+    /// Returns whether the server has never been promoted from replica to primary since its process started.
     pub(crate) fn was_never_promoted(&self) -> bool {
         self.history.ends_with(" -1")
     }
@@ -232,7 +233,8 @@ impl NodeProbe {
         })
     }
 
-    /// Returns whether this node knows that a successor has taken over most of the slots of `shard`.
+    /// Returns whether this node knows that it was replaced: it sees another primary of `shard` with a higher config
+    /// epoch and more slots.
     fn is_former_primary(&self, shard: &TopologyShard) -> bool {
         let slot_count = |node: &NodeEntry| node.ranges.iter().map(|range| range.count()).sum::<usize>();
         self.successor(&self.view, shard).is_some_and(|node| slot_count(node) > self.owned().count())
@@ -275,8 +277,9 @@ impl NodeProbe {
         self.view.myself().map_or(0, |myself| myself.config_epoch)
     }
 
-    /// Returns whether this node's next claim would win against `other`. A claimant takes an epoch above all that it
-    /// knows, or keeps its own if that is the highest (`clusterBumpConfigEpochWithoutConsensus` in Redis 7.0).
+    /// Returns whether this node would have a higher config epoch than `other` after taking ownership of a slot. A node
+    /// that takes a slot raises its epoch above all epochs that it knows, unless its own is already the highest
+    /// (`clusterBumpConfigEpochWithoutConsensus` in Redis 7.0).
     #[must_use]
     pub fn would_win_against(&self, other: &Self) -> bool {
         let known_epoch = self.view.node(&other.id).map_or(0, |entry| entry.config_epoch);
@@ -305,8 +308,8 @@ impl NodeProbe {
             .then(|| format!("{} has lost contact with {unresponsive} other primaries", self.node))
     }
 
-    /// Returns a message if `other` reports that this node has failed or was replaced as the primary of `shard`. A
-    /// partitioned primary does not know that it was replaced.
+    /// Returns a message if `other` reports that this node has failed or was replaced as the primary of `shard`.
+    /// Another node must be asked, because a partitioned primary does not know that it was replaced.
     #[must_use]
     pub fn disputed_by(&self, other: &Self, shard: &TopologyShard) -> Option<String> {
         let entry = other.view.node(&self.id)?;
@@ -335,8 +338,8 @@ pub fn member_ids(shard: &TopologyShard) -> Vec<NodeId> {
     members(shard).map(|node| node.id.clone()).collect()
 }
 
-/// Probes the current primary of a shard: `last_primary` if it still has that role, otherwise the primary with the
-/// newest claim.
+/// Probes the current primary of a shard. That is `last_primary` if it has not been replaced. Otherwise it is the
+/// shard's primary with the highest config epoch, preferring one that owns slots.
 ///
 /// # Errors
 /// Fails if no node reports itself as a primary. The message includes each node's result.
@@ -400,7 +403,8 @@ pub async fn probe_primary(
         return Ok(newest);
     }
     let reason = format!("shard {} has no reachable primary: {}", shard.id, messages.join("; "));
-    // Use a specific hint only if it applies to every node.
+    // If all nodes of the shard failed with the same hint, use it. Otherwise use the generic hint for an unreachable
+    // node.
     let hint = node_hints.pop_first().filter(|_| node_hints.is_empty());
     let reason = Reason::new(reason, hint.unwrap_or_else(hints::unreachable_node));
     Err(if is_permanent { NodeError::Permanent(reason) } else { NodeError::Transient(reason) })
@@ -420,7 +424,8 @@ pub async fn probe_primaries<'a>(
             pending.push(Box::pin(lookup));
             continue;
         }
-        // A lost host may drop packets instead of refusing the connection, so use a short timeout.
+        // The operator has declared this shard's nodes lost. Use a short timeout, because a dead host may drop packets
+        // instead of refusing the connection.
         pending.push(Box::pin(async move {
             let timed_out =
                 || Err(NodeError::Transient(format!("shard {} was declared lost and is unreachable", shard.id).into()));
@@ -430,8 +435,8 @@ pub async fn probe_primaries<'a>(
     join_all(pending).await
 }
 
-/// Probes the primaries of all shards except `excluded`. Omits shards without slots that have left the cluster, because
-/// their views describe another cluster.
+/// Probes the primaries of all shards except `excluded`. Omits a shard if it has no slots and its primary has left the
+/// cluster, because that node's `CLUSTER NODES` output describes another cluster.
 pub(crate) async fn probe_topology<'a>(
     pool: &ConnectionPool,
     cluster: Option<&ClusterName>,
@@ -448,8 +453,8 @@ pub(crate) async fn probe_topology<'a>(
     results
 }
 
-/// Returns whether `target` owns all `slots`, none of them is open, and the emptied shard `from` has turned into
-/// replicas (`cluster-allow-replica-migration`).
+/// Returns whether `target` owns all `slots` with no migration flag left, and all nodes of the shard `from` have become
+/// replicas. With `cluster-allow-replica-migration`, that happens when a shard loses its last slot.
 pub(crate) fn has_absorbed(target: &NodeProbe, from: &TopologyShard, mut slots: impl Iterator<Item = Slot>) -> bool {
     let arrived = |slot: Slot| {
         let state = target.slot_state(slot);

@@ -1,7 +1,7 @@
 //! The classic migration protocol for one slot, as pure functions from observed state to the next step.
 //!
-//! Only the intent is stored: the slot, the source shard and the target shard. After any crash, the driver probes both
-//! nodes and continues from their state.
+//! The controller stores only the slot, the source shard and the target shard, not the current step. After any crash,
+//! the driver probes both nodes and continues from their state.
 //!
 //! The order of the steps protects the keys. The target claims the slot only after the source is empty, and the source
 //! releases it only after that. See the `CLUSTER SETSLOT` documentation and `cluster.c` in Redis 7.0.
@@ -25,19 +25,19 @@ pub struct SlotState<N> {
 }
 
 impl<N: PartialEq> SlotState<N> {
-    /// Returns whether the node owns the slot and has not opened it.
+    /// Returns whether the node owns the slot and has no `MIGRATING` or `IMPORTING` flag for it.
     pub(crate) fn is_stable_owner(&self) -> bool {
         self.owner.as_ref() == Some(&self.me) && self.flag.is_none()
     }
 
-    /// Returns whether the node has no claim, flag or keys for the slot.
+    /// Returns whether the node does not own the slot, is not migrating or importing it, and holds no keys in it.
     pub(crate) fn is_untouched(&self) -> bool {
         self.owner.as_ref() != Some(&self.me) && self.flag.is_none() && self.keys == 0
     }
 }
 
-/// The state of a slot on the source and the target. It includes the shards' members, because a flag can name a former
-/// primary.
+/// The state of a slot on the source and the target. It also lists all nodes of both shards, because after a failover a
+/// `MIGRATING` or `IMPORTING` flag can still name a former primary.
 #[derive(Clone, Debug)]
 pub struct SlotPair<'a, N> {
     /// The state on the source's primary.
@@ -50,7 +50,7 @@ pub struct SlotPair<'a, N> {
     pub to: &'a [N],
 }
 
-/// How the protocol is applied to a slot.
+/// Whether a slot is being migrated or rolled back, and which kind of rollback it needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Mode {
     /// Migrate from the source to the target.
@@ -73,8 +73,8 @@ impl<N: PartialEq> SlotPair<'_, N> {
         if !is_owned_by(source, self.to) || !is_owned_by(target, self.from) {
             return Mode::ReturnKeys;
         }
-        // Each node names the other as the owner: a claim was lost in a power failure or a failover. The node that has
-        // the keys claims the slot again.
+        // Each node names the other shard as the owner. One of them took ownership and then lost that change in a power
+        // failure or a failover. Choose the direction that gives the slot to the node that has the keys.
         let was_returned = source.keys > 0 || matches!(source.flag, Some(Flag::Importing(_)));
         if was_returned && target.keys == 0 { Mode::Reverse } else { Mode::Forward }
     }
@@ -83,19 +83,19 @@ impl<N: PartialEq> SlotPair<'_, N> {
 /// The next step for a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Step {
-    /// Target: `SETSLOT s IMPORTING source`.
+    /// Send `SETSLOT <slot> IMPORTING <source>` to the target.
     Import,
-    /// Source: `SETSLOT s MIGRATING target`.
+    /// Send `SETSLOT <slot> MIGRATING <target>` to the source.
     Migrate,
     /// Move every key with `MIGRATE`, then probe again.
     MoveKeys,
-    /// Target: `SETSLOT s NODE target`. Requires a recent probe.
+    /// Send `SETSLOT <slot> NODE <target>` to the target, which makes it the owner. Requires a recent probe.
     Own,
-    /// Source: `SETSLOT s NODE target`.
+    /// Send `SETSLOT <slot> NODE <target>` to the source, which makes it give up the slot.
     Release,
-    /// Source: `SETSLOT s STABLE`.
+    /// Send `SETSLOT <slot> STABLE` to the source, which clears its migration flag.
     CloseSource,
-    /// Target: `SETSLOT s STABLE`.
+    /// Send `SETSLOT <slot> STABLE` to the target, which clears its migration flag.
     CloseTarget,
     /// Both nodes are in the final state.
     Done,
@@ -104,7 +104,7 @@ pub enum Step {
 /// An unexpected slot state, usually caused by another tool, that prevents the migration from continuing.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Obstacle<N> {
-    /// The slot is open to or from a node outside this migration.
+    /// The slot is `MIGRATING` to or `IMPORTING` from a node outside this migration.
     OpenElsewhere {
         /// The node that has the flag.
         node: N,
@@ -192,7 +192,8 @@ pub fn forward<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obstacle<N
         if !source_owns {
             return after_hand_over(pair);
         }
-        // Both nodes claim the slot. Writes that the source accepted must reach the target before the release.
+        // Both nodes think that they own the slot. The source may have accepted writes, so move its keys to the target
+        // before it gives up the slot.
         return Ok(match (&source.flag, source.keys) {
             (Some(Flag::Migrating(to)), 0) if *to == target.me => Step::Release,
             (Some(Flag::Migrating(to)), _) if *to == target.me => Step::MoveKeys,
@@ -236,12 +237,14 @@ pub fn back<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obstacle<N>> 
         });
     }
     match (&source.flag, &target.flag) {
-        // Another tool opened the slot. Closing it would hide the keys that the tool has moved.
+        // Another tool is migrating the slot to a third node. Clearing the flag would hide the keys that the tool has
+        // moved.
         (Some(Flag::Migrating(to)), _) if !pair.to.contains(to) => {
             Err(open_elsewhere(source, &Flag::Migrating(to.clone())))
         }
         (Some(_), _) => Ok(Step::CloseSource),
-        // A node can run `MIGRATE` for a slot that it does not own only while the slot is open.
+        // The target must send its keys back. It does not own the slot, so it can run `MIGRATE` only after the slot is
+        // set to `IMPORTING`.
         (None, None) if target.keys > 0 => Ok(Step::Import),
         (None, Some(Flag::Importing(from))) if pair.from.contains(from) => Ok(match target.keys {
             0 => Step::CloseTarget,
@@ -262,7 +265,8 @@ fn is_stale_flag<N: PartialEq>(pair: &SlotPair<'_, N>, flag: &Flag<N>) -> bool {
     matches!(flag, Flag::Migrating(to) if pair.from.contains(to))
 }
 
-/// Returns the next step of closing a slot that is unassigned or owned by a third node.
+/// Returns the next step of clearing the `MIGRATING` and `IMPORTING` flags of a slot that is unassigned or owned by a
+/// third node.
 ///
 /// # Errors
 /// Returns an [`Obstacle`] if the source or target owns the slot, another tool has opened it, or closing it would hide
@@ -270,7 +274,8 @@ fn is_stale_flag<N: PartialEq>(pair: &SlotPair<'_, N>, flag: &Flag<N>) -> bool {
 pub fn abandon<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obstacle<N>> {
     let (source, target) = (pair.source, pair.target);
     for (state, own_shard, other) in [(source, pair.from, pair.to), (target, pair.to, pair.from)] {
-        // An importing node ignores gossip about the owner.
+        // An importing node ignores gossip about the slot, so it may wrongly report the other shard as the owner.
+        // Disregard that report.
         let ignores_gossip = matches!(state.flag, Some(Flag::Importing(_)));
         if let Some(owner) = &state.owner
             && (own_shard.contains(owner) || other.contains(owner) && !ignores_gossip)
@@ -304,7 +309,8 @@ fn before_hand_over<N: Clone + Eq>(pair: &SlotPair<'_, N>) -> Result<Step, Obsta
     }
     match &target.flag {
         Some(Flag::Importing(from)) if *from == source.me => {}
-        // A flag that is missing or names a former primary of the source is set again below.
+        // An import from outside the source shard belongs to another tool. If the flag is missing or names a former
+        // primary of the source shard, the next arm sets it again.
         Some(Flag::Importing(from)) if !pair.from.contains(from) => {
             return Err(open_elsewhere(target, &Flag::Importing(from.clone())));
         }

@@ -1,4 +1,4 @@
-//! Builds `CLUSTER SETSLOT` commands and claims slots in batches.
+//! Builds `CLUSTER SETSLOT` commands and claims slots in batches. A node *claims* a slot by assigning it to itself.
 //!
 //! Claiming an importing slot broadcasts a `PONG`, and every receiver then scans all slots and syncs `nodes.conf`. That
 //! costs 130 µs of CPU per slot in a four-node cluster. Broadcasting once per batch reduces it to 10 to 30 µs. See
@@ -39,7 +39,8 @@ return redis.call('CLUSTER', 'SETSLOT', ARGV[#ARGV], 'NODE', ARGV[1])"
 
 /// The estimated server time for one `SETSLOT`.
 pub(crate) const SETSLOT_COST: Duration = Duration::from_micros(3);
-/// The estimated server time for a `SETSLOT` that broadcasts a claim.
+/// The estimated server time for a `SETSLOT NODE` that makes the server the owner, including the broadcast to other
+/// nodes.
 const CLAIM_COST: Duration = Duration::from_micros(25);
 
 /// A `CLUSTER SETSLOT` subcommand.
@@ -74,24 +75,27 @@ pub(crate) async fn claim_slots(
     // previously empty node becomes that node's replica, regardless of `cluster-allow-replica-migration`.
     let owns_nothing = server.view.myself().is_none_or(|me| me.ranges.is_empty());
     let (first, rest) = slots.split_at(usize::from(owns_nothing).min(slots.len()));
-    // All chunks share one deadline, because they rely on the same probe.
+    // Compute one deadline for all chunks, because a single probe showed that taking these slots is safe, and it
+    // becomes outdated.
     let deadline_ms = deadline_ms(server);
     let mut replies = claim_each(conn, server, deadline_ms, first, max_block_time).await?;
     for chunk in rest.chunks(pipeline_size(max_block_time, 2 * SETSLOT_COST)) {
         replies.extend(match claim_in_script(conn, server, deadline_ms, chunk).await? {
             Some(reply) => vec![reply; chunk.len()],
-            // Separate commands work without scripting and report errors per slot.
+            // The batch script was skipped or failed. Send one command per slot, which works without Lua and reports
+            // each slot's error separately.
             None => claim_each(conn, server, deadline_ms, chunk, max_block_time).await?,
         });
     }
     Ok(replies)
 }
 
-/// Waits briefly until the source has learned from `owner` that it claims `slot`.
+/// Waits up to `GOSSIP_TIMEOUT` until the source has learned through gossip that `owner` now owns `slot`.
 ///
-/// If the source releases the slot earlier, an older gossip message can arrive afterwards. Redis 7.0.13 to 7.0.15 and
-/// 7.2.0 to 7.2.3 then set `owner_not_claiming_slot` permanently. If the slot later returns, one delayed message makes
-/// them delete its keys (<https://github.com/redis/redis/pull/12564>).
+/// If the source gets `SETSLOT NODE` before that, it can still receive an older gossip message in which the new owner
+/// does not list the slot. Redis 7.0.13 to 7.0.15 and 7.2.0 to 7.2.3 then set `owner_not_claiming_slot` permanently. If
+/// the slot later moves back, one delayed message makes them delete its keys
+/// (<https://github.com/redis/redis/pull/12564>).
 pub(crate) async fn wait_for_gossip(
     conn: &Connection,
     lease: &Lease,
@@ -110,7 +114,8 @@ pub(crate) async fn wait_for_gossip(
     Ok(())
 }
 
-/// Returns whether the source still claims a migrating slot. A key lookup is much cheaper than `CLUSTER NODES`.
+/// Returns whether the source still considers itself the owner of a migrating slot. Looks up a key in the slot and
+/// checks for `MOVED`, which is much cheaper than `CLUSTER NODES`.
 async fn still_owns(conn: &Connection, slot: Slot, owner: &NodeId) -> Result<bool, ConnectionError> {
     let mut usage = command(&["MEMORY", "USAGE"]);
     usage.arg(&PROBE_KEYS[usize::from(slot.get())]);
@@ -118,12 +123,13 @@ async fn still_owns(conn: &Connection, slot: Slot, owner: &NodeId) -> Result<boo
         Ok(_) => Ok(true),
         Err(error_reply) if error_reply.code() == "ASK" => Ok(true),
         Err(error_reply) if error_reply.code() == "MOVED" => Ok(false),
-        // The lookup is denied or the cluster is down. Setting the existing flag again succeeds only on the owner.
+        // The key lookup is denied or the cluster is down. Repeat `SETSLOT MIGRATING` instead, which changes nothing
+        // and succeeds only on the slot's owner.
         Err(_) => Ok(conn.request(&set_slot(slot, SetSlot::Migrating(owner)), conn.timeout()).await?.is_ok()),
     }
 }
 
-/// One key name for each slot.
+/// For each slot, a two-byte key name that hashes to that slot.
 static PROBE_KEYS: LazyLock<Vec<[u8; 2]>> = LazyLock::new(|| {
     let mut names = vec![[0; 2]; SLOT_COUNT];
     for name in (0..=u16::MAX).map(u16::to_be_bytes) {

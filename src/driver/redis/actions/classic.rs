@@ -1,7 +1,8 @@
 //! Classic, key-by-key slot migration.
 //!
-//! The loop probes the source and the target, gets each slot's next step from [`protocol`], and executes the steps. It
-//! ends when every slot has moved or has been rolled back.
+//! The migration loop probes the source and the target, gets each slot's next step from [`protocol`], and executes the
+//! steps. It ends when every slot has moved or has been rolled back. A slot is *open* on a node while it is `MIGRATING`
+//! or `IMPORTING` there, and *closed* otherwise. A node *claims* a slot by assigning it to itself with `SETSLOT NODE`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,7 +30,8 @@ use crate::driver::redis::throttle::{ByteRateLimiter, pipeline_size};
 use crate::driver::redis::{deadline, hints};
 use crate::driver::{DriverError, Hint, Job, Reason};
 
-/// How long a migration may stall before the attempt fails. Operators should learn of it within 30 s.
+/// How long a migration may make no progress before the attempt fails. The value is chosen so that operators see the
+/// failure within 30 s.
 const STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 10 } else { 25 });
 /// How long to wait for gossip to resolve an unexpected slot state (an `Obstacle`) before the slot counts as blocked.
 const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(6);
@@ -38,10 +40,10 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from
 /// The timeout for notifying other primaries of a new owner. Those that miss the notification learn the owner through
 /// gossip.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
-/// The maximum number of keys to list before opening slots.
+/// The maximum number of keys whose sizes are checked in advance, before any slot is set to `IMPORTING` or `MIGRATING`.
 const PRELISTED_KEYS_MAX: u64 = 20_000;
-/// The maximum age of the last probe when slots are claimed. A failover would invalidate the probe, but takes far
-/// longer than this.
+/// A node may take ownership of slots only if its last probe is at most this old. A failover takes far longer than
+/// this, so it cannot have invalidated such a recent probe.
 const MAX_PROBE_AGE: Duration = Duration::from_secs(1);
 /// The maximum number of keys that a rollback makes unreachable for clients at one time, unless a single slot has more.
 /// Moving this many keys back to the source takes a few milliseconds.
@@ -78,7 +80,8 @@ type PendingObstacles = BTreeMap<Slot, PendingObstacle>;
 /// A migration that cannot continue.
 struct Stall {
     reason: Reason,
-    /// Whether every slot is closed and entirely on the source.
+    /// Whether every slot is in its original state: it is neither `MIGRATING` nor `IMPORTING`, and all its keys are on
+    /// the source.
     clean: bool,
 }
 
@@ -89,9 +92,10 @@ pub(crate) struct RetryState {
     rollback_reason: Option<String>,
     /// The slots in which the target had keys at the last probe.
     keys_on_target: BTreeSet<Slot>,
-    /// Used to decide which copy is newer if a key exists on both nodes. For each slot, holds the owner's
-    /// `NodeProbe::history` from when the other node had no keys in the slot. `None` if the owner closed the slot while
-    /// the other node had keys, after which either copy may be newer.
+    /// Records, per slot, whether the owner's copy is the newer one if a key exists on both nodes. `Some` holds the
+    /// owner's `NodeProbe::history` from a probe in which the other node had no keys in the slot. The owner's copy is
+    /// newer as long as that history is unchanged. `None` means that the owner stopped redirecting clients while the
+    /// other node had keys, so either copy may be newer.
     trusted: BTreeMap<Slot, Option<String>>,
 }
 
@@ -110,12 +114,12 @@ pub(crate) struct ClassicMigration<'a> {
     listings: Listings,
     /// The latest transient failure of each slot.
     rejections: BTreeMap<Slot, Reason>,
-    /// Slots that need an operator.
+    /// Slots that cannot move until an operator intervenes, each with the reason.
     blocked: BTreeMap<Slot, Reason>,
-    /// Whether this attempt may have opened a slot.
+    /// Whether this attempt may have set a slot to `IMPORTING` or `MIGRATING`.
     opened: bool,
     probed_both: bool,
-    /// Whether both nodes have passed the single-database check.
+    /// Whether both nodes are known to have only one database. Classic migration covers only database 0.
     one_database: bool,
     /// Slots that are not known to be in their original state.
     unclean: BTreeSet<Slot>,
@@ -125,7 +129,7 @@ pub(crate) struct ClassicMigration<'a> {
     arrived: bool,
     /// Slots that are redirected to a third node because a `MIGRATE` had an unknown outcome. See the `in_doubt` module.
     redirected: BTreeSet<Slot>,
-    /// The number of migrated batches.
+    /// The number of key batches migrated so far. An increase counts as progress.
     sent: AtomicU64,
 }
 
@@ -138,8 +142,8 @@ impl<'a> ClassicMigration<'a> {
         retry_state: &'a mut RetryState,
         loss_check: &'a LossCheck,
     ) -> Self {
-        // Stop assuming that the owner's copies of keys are newer: another leader may have closed slots since the last
-        // attempt.
+        // Forget for which slots the owner was known to have the newer copy of a duplicate key. Since the last attempt,
+        // another leader may have cleared their `MIGRATING` state, after which either copy may be newer.
         retry_state.trusted.retain(|_, history| history.is_none());
         Self {
             pool,
@@ -199,8 +203,8 @@ impl<'a> ClassicMigration<'a> {
         }
     }
 
-    /// Fails an action that has no open slots on reachable nodes. This lets it end even if the target is permanently
-    /// lost. Warns if the target may still hold keys.
+    /// Returns the final error for an action whose slots are not `MIGRATING` or `IMPORTING` on any reachable node. The
+    /// action can thus end even if the target never returns. Warns if the target may still hold keys.
     fn fail_cleanly(&self, reason: Reason) -> DriverError {
         if !self.retry_state.keys_on_target.is_empty() {
             let slots: Vec<Slot> = self.retry_state.keys_on_target.iter().copied().collect();
@@ -216,7 +220,7 @@ impl<'a> ClassicMigration<'a> {
     async fn drive(&mut self, slots: &[Slot], destination: Destination) -> Result<(), Stall> {
         let mut remaining: Vec<Slot> = slots.to_vec();
         let mut obstacles = PendingObstacles::new();
-        // An ongoing outage counts towards the timeout.
+        // If the source or target is already unreachable, measure `STALL_TIMEOUT` from the start of that outage.
         let outages = [self.from, self.to].map(|shard| self.pool.unreachable_since(&shard.primary));
         let (mut since, mut delay, mut previous) = (outages[0].min(outages[1]), BACKOFF.0, None);
         loop {
@@ -244,7 +248,7 @@ impl<'a> ClassicMigration<'a> {
                         self.job.progress.set_waiting(self.job.action.id, None);
                     }
                     match self.advance(&pair, &steps).await {
-                        // Time spent on productive steps does not count towards the timeout.
+                        // The migration made progress, so restart the stall timer and probe again without a delay.
                         Ok(()) if has_progress && !steps.is_empty() => {
                             since = Instant::now();
                             continue;
@@ -267,7 +271,7 @@ impl<'a> ClassicMigration<'a> {
         if self.blocked.is_empty() { Ok(()) } else { Err(self.stall(&[], None, &obstacles)) }
     }
 
-    /// Marks slots as possibly open until the next probe of both nodes.
+    /// Records that `slots` may now be `IMPORTING` or `MIGRATING`. The next probe of both nodes shows their real state.
     fn mark_opened(&mut self, slots: &[Slot]) {
         self.opened |= !slots.is_empty();
         self.unclean.extend(slots);
@@ -288,13 +292,14 @@ impl<'a> ClassicMigration<'a> {
             let (mut source, mut target) = (pair.source.slot_state(*slot), pair.target.slot_state(*slot));
             let handed_over = target.owner.as_ref() == Some(&target.me);
             if self.redirected.contains(slot) && (handed_over || destination == Destination::Target) {
-                // The slot is redirected to a third node after a failed `MIGRATE`. Treat it as closed, so that the next
-                // steps remove stale copies and open it again.
+                // After a `MIGRATE` with an unknown outcome, the driver marked this slot as migrating to a third node
+                // (see `in_doubt`). Ignore that flag, so that the next steps remove stale copies of keys and start the
+                // migration again.
                 let owner = if handed_over { &mut target } else { &mut source };
                 owner.flag = None;
             } else if self.redirected.contains(slot) {
-                // The driver itself redirected this slot to a third node. Treat it as migrating to the target, so that
-                // the rollback may close it.
+                // After a `MIGRATE` with an unknown outcome, the driver marked this slot as migrating to a third node.
+                // Treat it as migrating to the target, so that the rollback may clear the flag.
                 source.flag = Some(Flag::Migrating(target.me.clone()));
             }
             let states = SlotPair { source: &source, target: &target, from: &from, to: &to };
@@ -305,8 +310,8 @@ impl<'a> ClassicMigration<'a> {
                     protocol::forward(&SlotPair { source: &target, target: &source, from: &to, to: &from })
                 }
                 Mode::ReturnKeys => match protocol::back(&states) {
-                    // Neither node owns the slot. Only close it, so that the rollout can end. A repair can fix the
-                    // ownership later.
+                    // Neither node owns the slot. Only clear its `MIGRATING` and `IMPORTING` flags, so that the rollout
+                    // can end. A repair plan can fix the ownership later.
                     Err(Obstacle::OwnedElsewhere { .. } | Obstacle::Unowned { .. }) if self.foreign.contains(slot) => {
                         protocol::abandon(&states)
                     }
@@ -342,7 +347,8 @@ impl<'a> ClassicMigration<'a> {
                 return true;
             }
             let is_new = entry.foreign && self.foreign.insert(*slot);
-            // A rollback gets one more round to close the slot and leave it with its new owner.
+            // If a rollback has just found that neither node owns the slot, do not block the slot yet. The next
+            // iteration clears its migration flags and leaves its ownership as it is.
             if !is_new || destination == Destination::Target {
                 self.blocked.insert(*slot, std::mem::take(&mut entry.reason));
             }
@@ -391,8 +397,8 @@ impl<'a> ClassicMigration<'a> {
         }
     }
 
-    /// Probes both primaries and checks that neither disputes the other's role. Returns `None` if the slots have moved
-    /// and the emptied node has become a replica (`cluster-allow-replica-migration`).
+    /// Probes both primaries and checks that each still regards the other as its shard's primary. Returns `None` if the
+    /// slots have moved and the emptied node has become a replica (`cluster-allow-replica-migration`).
     async fn probe_pair(&mut self, slots: &[Slot], destination: Destination) -> Result<Option<ProbePair>, NodeError> {
         let (pool, cluster) = (self.pool, Some(&self.job.cluster));
         let (source, target) = futures::join!(
@@ -405,7 +411,7 @@ impl<'a> ClassicMigration<'a> {
                 if self.is_finished(slots, destination, [source.as_ref().ok(), target.as_ref().ok()]) {
                     return Ok(None);
                 }
-                return Err(source.err().or_else(|| target.err()).expect("one probe failed"));
+                return Err(source.err().or_else(|| target.err()).expect("the source or target probe failed"));
             }
         };
         if source.id == target.id {
@@ -440,8 +446,8 @@ impl<'a> ClassicMigration<'a> {
                 self.unclean.insert(*slot);
             }
             let owns = |state: &SlotState<NodeId>| state.owner.as_ref() == Some(&state.me);
-            // After a failover, trust a count of zero only if the slot is open. A failover can leave keys in a slot
-            // that the node neither owns nor imports, and Redis 8.4 does not count those keys.
+            // After a failover, trust a key count of zero only if the slot is `IMPORTING` or `MIGRATING`. A failover
+            // can leave keys in a slot that the node neither owns nor imports, and Redis 8.4 does not count those keys.
             let has_none = |state: &SlotState<NodeId>| {
                 state.keys == 0 && (state.flag.is_some() || self.job.failed_over.is_empty())
             };
@@ -477,7 +483,7 @@ impl<'a> ClassicMigration<'a> {
         [source, target]: [Option<&NodeProbe>; 2],
     ) -> bool {
         if let Some(source) = source {
-            // The target has returned all its slots.
+            // The rollback is complete if the target has returned all its slots and has become a replica.
             if destination == Destination::Source && has_absorbed(source, self.to, slots.iter().copied()) {
                 return true;
             }
@@ -491,8 +497,8 @@ impl<'a> ClassicMigration<'a> {
             self.record_target_keys(slots, target);
             self.mark_clean(slots, |slot| target.slot_state(slot).is_untouched());
         }
-        // After a controller backup is restored, one of the two shards may no longer exist. A slot that is closed on
-        // the remaining shard is not partly migrated.
+        // After a controller backup is restored, one of the two shards may no longer exist. In that case, treat a slot
+        // as unchanged if it is neither `MIGRATING` nor `IMPORTING` on the remaining shard.
         for (probe, peer_shard) in [(source, self.to), (target, self.from)] {
             if let Some(probe) = probe
                 && !probe.knows(peer_shard)
@@ -522,7 +528,7 @@ impl<'a> ClassicMigration<'a> {
             _ => None,
         });
         let previous = flagged.unwrap_or(&self.last_primaries.1);
-        // Valkey updates the flag to name the new primary.
+        // After a failover of the target, a Valkey source updates its `MIGRATING` flag to name the new primary.
         let is_previous = |to: &NodeId| to == previous || target.is_valkey && *to == target.id;
         let is_open = |slot: &Slot| matches!(source.view.flag(*slot), Some(Flag::Migrating(to)) if is_previous(to));
         if *previous != target.id && (self.opened || slots.iter().any(is_open)) {
@@ -548,8 +554,9 @@ impl<'a> ClassicMigration<'a> {
         }
     }
 
-    /// Records that the slots that satisfy `is_clean` are in their original state. The caller has only partial
-    /// evidence, so this does nothing once this attempt has opened slots or completed a probe of both nodes.
+    /// Marks the slots that satisfy `is_clean` as being in their original state. Callers use this when they cannot get
+    /// a usable probe of both nodes. Such evidence is weak, so it is ignored once this attempt has changed a slot's
+    /// state or has probed both nodes.
     fn mark_clean(&mut self, slots: &[Slot], is_clean: impl Fn(Slot) -> bool) {
         if !self.opened && !self.probed_both {
             for slot in slots.iter().filter(|slot| is_clean(**slot)) {
@@ -558,8 +565,8 @@ impl<'a> ClassicMigration<'a> {
         }
     }
 
-    /// Lists the keys of slots that are about to be opened. Returns a reason if a key is too large, so that the action
-    /// fails before it opens anything.
+    /// Lists the keys of slots whose migration is about to start. Returns a reason if a key is too large, so that the
+    /// action fails before it sets any slot to `IMPORTING`.
     async fn precheck_keys(&mut self, pair: &ProbePair, steps: &StepGroups) -> Option<Reason> {
         if self.opened {
             return None;
@@ -568,8 +575,8 @@ impl<'a> ClassicMigration<'a> {
         let mut slots = Vec::new();
         for slot in steps.get(&(Mode::Forward, Step::Import)).into_iter().flatten() {
             let keys = pair.source.slot_state(*slot).keys;
-            // Do not check a partly migrated slot. It must be reopened even if it has an oversized key, so that the
-            // target learns the current owner.
+            // Skip the size check for a partly migrated slot. Even if the slot has an oversized key, its `Import` step
+            // must run, because that step tells the target who the current owner is.
             if pair.target.slot_state(*slot).is_untouched() && keys > 0 && keys <= budget {
                 budget -= keys;
                 slots.push(*slot);
@@ -611,7 +618,8 @@ impl<'a> ClassicMigration<'a> {
             {
                 return Ok(());
             }
-            // Claim first, while the probe is fresh.
+            // Assign slots to the target before the other steps, because this requires a recent probe
+            // (`MAX_PROBE_AGE`).
             let own =
                 if claimed { Vec::new() } else { self.require_winning_epoch(source, target, slots_at(Step::Own)) };
             let own = if mode == Mode::Reverse { self.require_no_opposite_moves(source, target, own) } else { own };
@@ -622,7 +630,8 @@ impl<'a> ClassicMigration<'a> {
             let owned = self.set(target, own, SetSlot::Node(&target.id), "own").await?;
             let mut unannounced = Vec::new();
             if !release.is_empty() && target.config_epoch() <= source.config_epoch() {
-                // The target claimed without a higher epoch, so other nodes would still see the source as the owner.
+                // The target has claimed the slots, but its config epoch is not higher than the source's. Raise the
+                // epoch, or other nodes would still see the source as the owner.
                 self.bump_epoch(target).await?;
                 unannounced.clone_from(&release);
             }
@@ -643,7 +652,8 @@ impl<'a> ClassicMigration<'a> {
             self.set(target, slots_at(Step::CloseTarget), SetSlot::Stable, "close-target").await?;
 
             let importing = slots_at(Step::Import);
-            // Valkey claims an importing slot as soon as it sees that the source does not own it.
+            // Valkey takes ownership of an `IMPORTING` slot as soon as it sees that the source does not own it.
+            // Importing such a slot therefore needs the same safety check as an explicit claim.
             let implicit: Vec<Slot> = importing.iter().copied().filter(|slot| !source.owns(*slot)).collect();
             authorize_claim(self.pool, self.job, target, &[source], &implicit).await?;
             // Tell the target who owns these slots, because an importing node ignores gossip about them. After a
@@ -664,16 +674,17 @@ impl<'a> ClassicMigration<'a> {
             self.mark_opened(&migrating);
             resolve_in_doubt(self.pool, self.job, source, target, &migrating).await?;
             let opened = self.set(source, migrating, SetSlot::Migrating(&target.id), "migrate").await?;
-            // Slots that appeared empty are probed again before the target claims them.
+            // Move keys only for slots that had keys at the last probe. The other slots are probed again before the
+            // target takes ownership, so keys written since then are not missed.
             let non_empty = opened.into_iter().filter(|slot| source.slot_state(*slot).keys > 0).collect();
             self.move_keys(source, target, &[non_empty, slots_at(Step::MoveKeys)].concat(), mode).await?;
         }
         Ok(())
     }
 
-    /// Finds slots that both nodes claim and for which the target's config epoch would lose, and makes the target
-    /// import them instead. Otherwise the target would delete the migrated keys as soon as gossip arrives. Returns
-    /// whether there were such slots.
+    /// Makes the target give up and import the slots that both nodes claim, unless its config epoch is higher than the
+    /// source's. Otherwise the source's claim would win through gossip, and the target would delete the migrated keys.
+    /// Returns whether any claim was withdrawn.
     async fn withdraw_losing_claims(
         &mut self,
         source: &NodeProbe,
@@ -690,10 +701,12 @@ impl<'a> ClassicMigration<'a> {
         Ok(true)
     }
 
-    /// Closes a few slots on the source for a rollback, and returns those whose keys can be returned now.
+    /// Clears the source's `MIGRATING` flag for a few of `slots` during a rollback. Returns the slots whose keys can
+    /// now move back from the target.
     ///
-    /// The source accepts returned keys only in a closed slot, but closing it hides the keys that are still on the
-    /// target. The other slots therefore stay open. `is_idle` means that no other keys are being returned.
+    /// The source accepts returned keys only after the flag is cleared, but clients then cannot reach the keys that are
+    /// still on the target. To limit that outage, the other slots wait. `is_idle` means that no other keys are being
+    /// returned.
     async fn close_for_return(
         &mut self,
         source: &NodeProbe,
@@ -721,7 +734,8 @@ impl<'a> ClassicMigration<'a> {
         Ok(closed.into_iter().filter(can_return).collect())
     }
 
-    /// Returns `slots` if the target's claim would win, and otherwise defers them.
+    /// Returns `slots` if the target can claim them with a higher config epoch than the source's. Otherwise records why
+    /// they must wait and returns no slots.
     ///
     /// The target must know the source's epoch, or delayed gossip from the source would make it delete the keys. It
     /// must not be partitioned either, because its replica could be promoted with an equal epoch.
@@ -735,8 +749,9 @@ impl<'a> ClassicMigration<'a> {
 
     /// Defers a reverse migration while either node has another action's slot open in the opposite direction.
     ///
-    /// A claim raises the epoch of all the node's slots, including any that it has handed over but not yet released.
-    /// Their new owner would then delete the keys. Plans avoid this, but a rollback reverses the direction.
+    /// Claiming a slot raises the node's config epoch, which applies to every slot that the node thinks it owns. The
+    /// node could thus win back a slot that another action has just moved away, and that slot's new owner would delete
+    /// its keys. Plans never make a node import and export at the same time, but a rollback can.
     fn require_no_opposite_moves(&mut self, source: &NodeProbe, target: &NodeProbe, slots: Vec<Slot>) -> Vec<Slot> {
         let job = self.job;
         let find_opposite = |probe: &NodeProbe, is_importing: bool| {
@@ -755,8 +770,9 @@ impl<'a> ClassicMigration<'a> {
     /// Holds back one of `slots` if the source is importing other slots and could otherwise be left without any. Slots
     /// that concurrent rollbacks take from the source are taken into account.
     ///
-    /// A primary without slots becomes a replica (`cluster-allow-replica-migration`) and discards imported keys. Always
-    /// deferring would deadlock two nodes that import from each other.
+    /// A primary without slots becomes a replica (`cluster-allow-replica-migration`) and discards imported keys. A slot
+    /// is held back only if the source could run out of slots. Waiting whenever the source imports would deadlock two
+    /// nodes that import from each other.
     fn retain_last_slot(&mut self, mode: Mode, source: &NodeProbe, mut slots: Vec<Slot>) -> Vec<Slot> {
         let Some(me) = source.view.myself() else { return slots };
         let owned_count: usize = me.ranges.iter().map(|range| range.count()).sum();
@@ -837,7 +853,8 @@ impl<'a> ClassicMigration<'a> {
         for (slot, rejection) in slots.iter().zip(results?) {
             match rejection {
                 None => accepted.push(*slot),
-                // The next probe determines how to continue.
+                // A rejected `SETSLOT` is not fatal. Keep the reason for reporting; the next probe selects the slot's
+                // next step.
                 Some(reason) => drop(self.rejections.insert(*slot, reason.into())),
             }
         }
@@ -857,7 +874,7 @@ impl<'a> ClassicMigration<'a> {
         let conn = self.pool.shared(&self.job.cluster, &server.node).await?;
         self.job.lease.held().await;
         if step == "own" && server.probed_at.elapsed() > MAX_PROBE_AGE {
-            return Err(NodeError::Transient("the last probe is too old to claim slots safely".into()));
+            return Err(NodeError::Transient("the node's state was read too long ago to assign slots safely".into()));
         }
         let mut replies = Vec::with_capacity(slots.len());
         let max_block_time = self.pool.settings().max_block_time.saturating_sub(CONFIG_SAVE_COST);
@@ -877,8 +894,8 @@ impl<'a> ClassicMigration<'a> {
             {
                 setslot::wait_for_gossip(&conn, &self.job.lease, *last, owner).await?;
             }
-            // Unlike claims, these `SETSLOT` commands cause no cluster bus broadcast, so plain pipelines are cheap
-            // enough.
+            // These `SETSLOT` commands do not assign a slot to the server itself, so they trigger no cluster bus
+            // broadcast. They are cheap enough to send in ordinary pipelines.
             for chunk in slots.chunks(pipeline_size(max_block_time, SETSLOT_COST)) {
                 let commands = chunk.iter().map(|slot| set_slot(*slot, state)).collect();
                 replies.extend(conn.pipeline(commands, conn.timeout()).await?);

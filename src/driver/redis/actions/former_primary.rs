@@ -44,7 +44,8 @@ impl Recovery {
             probe_primary(pool, Some(&job.cluster), to, &to.primary.id, &[]),
         );
         let (source, target) = (source.ok(), target.ok()?);
-        // A source that has lost its last slot may have become a replica.
+        // Continue without a source primary only if all nodes of the source shard have become replicas, which can
+        // happen when a shard loses its last slot.
         if source.is_none() && !target.sees_as_replicas(from) {
             return None;
         }
@@ -53,7 +54,8 @@ impl Recovery {
             let includes_owner = |shard: &TopologyShard| members(shard).any(|node| node.id == owner.id);
             let (shard, successor) = if includes_owner(to) { (to, &target) } else { (from, source.as_ref()?) };
             let slots: Vec<Slot> = slots.iter().copied().filter(|slot| owner.owns(*slot)).collect();
-            // During a failover, both nodes briefly claim the same slots. The servers resolve that without help.
+            // During a failover, the former primary and its successor briefly claim the same slots. The servers resolve
+            // that themselves, so start a recovery only if the two nodes have no slot in common.
             let is_settled = !owner.owned().any(|slot| successor.owns(slot));
             let is_replica = |node: &&Node| node.id != owner.id && node.id != target.id;
             (includes_owner(shard) && is_settled && !slots.is_empty()).then(|| Self {

@@ -30,7 +30,8 @@ use crate::driver::redis::probe::{NodeError, NodeProbe, probe_primary};
 /// How long the check waits for the owner of the slots to become reachable.
 const OWNER_TIMEOUT: Duration = Duration::from_secs(25);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// Added to the duration of an action when removals are estimated from an average rate, to allow for bursts.
+/// After a server restart, normal key removals are estimated as the average rate times the action's duration. This
+/// margin is added to the duration to allow for bursts.
 const BURST_MARGIN: Duration = Duration::from_secs(60);
 
 /// The `INFO stats` counters for expiry and eviction. Each increment accounts for at most one removed key.
@@ -62,11 +63,12 @@ struct Counters {
     /// Keys removed by expiry or eviction.
     removed: u64,
     rejected_writes: u64,
-    /// Calls by command name.
+    /// The number of calls of each command, from `INFO commandstats`.
     calls: BTreeMap<String, u64>,
 }
 
-/// An upper bound on the keys that were removed in normal operation.
+/// An upper bound on the keys that expiry, eviction and client commands removed. Missing keys within this bound do not
+/// count as lost.
 #[derive(Clone, Copy, Debug, Default)]
 struct Allowance {
     /// The number of keys that may have been removed individually, for example by expiry, from any slot.
@@ -134,7 +136,8 @@ impl LossCheck {
         }
     }
 
-    /// Compares the slots that `owner` now has with the baseline and reports any evidence of loss to the rollout.
+    /// Compares the current key counts on `owner` with those from before the action, and reports any evidence of lost
+    /// keys to the rollout.
     pub(crate) async fn compare(
         &self,
         pool: &ConnectionPool,
@@ -187,7 +190,8 @@ impl Baseline {
         self.nodes.iter().find(|(node, _)| node.id == *id).map(|(_, counters)| counters)
     }
 
-    /// Returns the removals on all nodes since the baseline, and whether their counters cover that entire time.
+    /// Returns an upper bound on the keys that expiry, eviction and clients have removed on the involved nodes since
+    /// the action began. The flag is `false` if a node's statistics do not cover that entire time.
     async fn allowance(&self, pool: &ConnectionPool, job: &Job, owner: &Node) -> (Allowance, bool) {
         let mut pending = vec![self.node_allowance(pool, job, owner)];
         for (node, _) in &self.nodes {
@@ -226,7 +230,8 @@ impl Baseline {
         Ok((Allowance { keys: counters.removed, commands }, is_complete))
     }
 
-    /// Estimates the keys removed since the baseline from the average rates before it, at one key per command.
+    /// Estimates how many keys expiry, eviction and clients have removed since the action began, from the nodes'
+    /// average rates before the action. Assumes that each deleting command removes one key.
     ///
     /// The estimate adds up the rates of all nodes, because client traffic moves with the slots to a target that may
     /// have been idle before.
@@ -244,7 +249,7 @@ impl Baseline {
     }
 }
 
-/// Reads the reply to `COMMAND INFO` for one command.
+/// Returns whether the `COMMAND INFO` reply for one command has the `write` flag, or `None` if it has no flag list.
 fn has_write_flag(reply: &Value) -> Option<bool> {
     let flags = list(list(list(reply)?.first()?)?.get(2)?)?;
     Some(flags.iter().any(|flag| text(flag) == Some("write")))
@@ -273,7 +278,8 @@ impl Counters {
         })
     }
 
-    /// Returns each command's name, its calls, and whether it can delete keys (`None` if the server does not say).
+    /// Returns `(name, number of calls, can delete keys)` for each executed command that is not in
+    /// `NON_DELETING_WRITES`. The last value is `None` if the server does not report the command's flags.
     async fn classify_calls(&self, conn: &Connection) -> Result<Vec<(String, u64, Option<bool>)>, NodeError> {
         let mut calls = self.calls.clone();
         calls.retain(|name, calls| *calls > 0 && !NON_DELETING_WRITES.split(' ').any(|write| write == name));

@@ -20,9 +20,10 @@ use crate::driver::{DriverError, Hint, Job, Reason};
 /// How long a role change may stall before the attempt fails.
 const STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 10 } else { 25 });
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a node may take to rejoin its original shard.
+/// How long a node may take to rejoin its original shard after its move to another shard is abandoned.
 const REVERT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum lag of a replica to promote. `CLUSTER FAILOVER` pauses clients until it has caught up.
+/// A replica is promoted only if its replication lag is at most this many bytes, because `CLUSTER FAILOVER` pauses
+/// clients until the replica has caught up.
 const LAG_MAX_BYTES: u64 = 16 << 20;
 
 /// Promotes a replica to primary.
@@ -50,7 +51,7 @@ pub(crate) async fn promote(
             Ok(Promotion::Wait(reason)) | Err(NodeError::Transient(reason)) => reason,
             Err(NodeError::Permanent(reason)) => return Err(DriverError::Failed(reason)),
         };
-        // The server abandons a manual failover after five seconds.
+        // The server abandons a manual failover after five seconds, so allow a new `CLUSTER FAILOVER` after that.
         if requested_at.is_some_and(|at| at.elapsed() > Duration::from_secs(6)) {
             requested_at = None;
         }
@@ -115,7 +116,7 @@ async fn advance_promotion(
                 return Err(error);
             }
             if !replicates(&replica, shard) {
-                // A forced failover would replace the primary of another shard.
+                // The node does not replicate this shard, so a forced failover would replace another shard's primary.
                 return Ok(Promotion::Wait(format!("the node is not a replica of {}", shard.primary).into()));
             }
             if let Some(missed_s) = missed_s(&replica.view, &shard.primary.id, state.link_lost_ms)
@@ -289,8 +290,8 @@ pub(crate) async fn set_replica_of(
     }
 }
 
-/// Returns the node to its shard in the topology and fails the action. If that does not work, the action stays in
-/// flight.
+/// Abandons a replica move by making the node replicate its original shard again. Returns `Failed`, which ends the
+/// action, or `Incomplete` if the node has not moved back yet and the action must be retried.
 async fn abandon(
     pool: &ConnectionPool,
     job: &Job,
@@ -376,7 +377,8 @@ async fn advance_replication(
     Ok(SyncState::Waiting("waiting for CLUSTER REPLICATE to take effect".into()))
 }
 
-/// Checks that a primary without slots holds no keys, and closes the slots that it had open before a failover.
+/// Prepares a primary without slots to become a replica. Fails if it holds keys. Clears any `MIGRATING` or `IMPORTING`
+/// flags that remain from before a failover.
 async fn prepare_demotion(pool: &ConnectionPool, job: &Job, server: &NodeProbe) -> Result<(), NodeError> {
     let node = &server.node;
     let conn = pool.shared(&job.cluster, node).await?;
@@ -393,8 +395,8 @@ async fn prepare_demotion(pool: &ConnectionPool, job: &Job, server: &NodeProbe) 
     Ok(())
 }
 
-/// Returns a reason to wait if the replica's shard has no working primary, so that the replica may hold the last copy
-/// of the data. Redis does not check this.
+/// Returns a reason not to reassign `replica` yet if its current shard has no working primary. The replica may then
+/// hold the last copy of that shard's data, which `CLUSTER REPLICATE` would discard without warning.
 async fn last_copy_risk(
     pool: &ConnectionPool,
     job: &Job,
@@ -412,8 +414,8 @@ async fn last_copy_risk(
         Err(error) => Some(error.reason().clone()),
     };
     let Some(reason) = reason else { return Ok(None) };
-    // A replica that never completed a sync with its current shard still has only the data of `new`, so reassigning it
-    // loses nothing.
+    // If the replica shares a replication id with its future primary, `new`, it holds a copy of that node's data and
+    // never completed a sync with its current shard. Reassigning it then loses nothing.
     let (replica_state, primary_state) =
         (replication(pool, job, &replica.node).await?, replication(pool, job, &new.node).await?);
     let has_nothing = replica_state.ids.first().is_some_and(|id| primary_state.ids.contains(id));

@@ -35,7 +35,7 @@ const COMMANDS: [&str; 19] = [
 
 const COMMANDS_SINCE_7: [&str; 2] = ["+function|dump", "+function|restore"];
 
-/// The ACL user of one leader term in one cluster.
+/// The Redis ACL user with which the Raft leader of one term connects to the servers of one cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct TermUser {
     pub(crate) credentials: Credentials,
@@ -60,13 +60,14 @@ impl TermUser {
         self.term == term
     }
 
-    /// Parses the term from the name of another user of the same cluster.
+    /// Parses the Raft term from an ACL user name. Returns `None` unless the name has this cluster's prefix.
     fn term_of(&self, user: &str) -> Option<u64> {
         user.strip_prefix(&self.prefix)?.parse().ok()
     }
 }
 
-/// Creates `user` on one server and deletes older users. Fails with `SteppedDown` if a later term has a user there.
+/// Creates the ACL user `user` on one server and deletes the users of earlier Raft terms. Fails with `SteppedDown` if
+/// the leader of a later term has already created its user there.
 pub(crate) async fn install_user(conn: &Connection, user: &TermUser) -> Result<(), ConnectionError> {
     if prune_or_find_newer(conn, user).await? {
         return Err(ConnectionError::SteppedDown);
@@ -91,8 +92,8 @@ pub(crate) async fn install_user(conn: &Connection, user: &TermUser) -> Result<(
     Ok(())
 }
 
-/// Returns `true` and changes nothing if a later term has a user. Otherwise deletes the users of earlier terms and
-/// returns `false`.
+/// Returns `true` and changes nothing if the server has an ACL user from a later Raft term than `user`. Otherwise
+/// deletes the users of earlier terms and returns `false`.
 async fn prune_or_find_newer(conn: &Connection, user: &TermUser) -> Result<bool, ConnectionError> {
     let users = conn.call(&command(&["ACL", "USERS"])).await?;
     let users: Vec<&str> =

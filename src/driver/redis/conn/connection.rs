@@ -44,7 +44,7 @@ pub struct Connection {
     term_ended: watch::Receiver<bool>,
     broken: AtomicBool,
     has_replied: AtomicBool,
-    /// The timeout that expired, if one closed the connection.
+    /// If a timeout closed the connection, the length of that timeout in milliseconds.
     timed_out_ms: OnceLock<u128>,
     waiting: AtomicUsize,
     /// The node ID that the server has confirmed on this connection.
@@ -178,7 +178,8 @@ impl Connection {
         &self.address
     }
 
-    /// Returns whether the connection has failed or its term has ended. If so, all further calls fail.
+    /// Returns whether the connection has failed or the Raft leader term that opened it has ended. If so, all further
+    /// calls fail.
     #[must_use]
     pub fn is_broken(&self) -> bool {
         self.broken.load(Ordering::Acquire) || *self.term_ended.borrow()
@@ -274,8 +275,10 @@ impl Connection {
             return Err(ConnectionError::SteppedDown);
         }
         if self.is_broken() {
-            let reason =
-                self.timed_out_ms.get().map_or_else(|| "an earlier call failed".to_owned(), |ms| describe_timeout(*ms));
+            let reason = self
+                .timed_out_ms
+                .get()
+                .map_or_else(|| "an earlier command on this connection failed".to_owned(), |ms| describe_timeout(*ms));
             return Err(ConnectionError::Lost { address: self.address.clone(), reason });
         }
         self.waiting.fetch_add(1, Ordering::AcqRel);
@@ -306,7 +309,7 @@ impl Connection {
             },
         };
         self.broken.store(true, Ordering::Release);
-        // Discard any late reply.
+        // Stop the reader task, so that a late reply to the failed call is never read.
         self.reader.abort();
         Err(error)
     }

@@ -44,13 +44,14 @@ impl ErrorReply {
         matches!(self.code.as_str(), "NOAUTH" | "WRONGPASS" | "NOPERM")
     }
 
-    /// Returns whether the server rejected the Lua wrapper, so that the command should be sent without it.
+    /// Returns whether the server refused to run the Lua script that wraps a command to enforce its deadline. The
+    /// caller should then send the plain command.
     #[must_use]
     pub fn is_script_rejection(&self) -> bool {
         let no_scripts =
             self.text.to_lowercase().contains("eval") && (self.is_denied() || self.text.contains("unknown command"));
-        // The user may lack a permission that only the wrapper needs. Before Redis 5, a script cannot write after
-        // calling `TIME`.
+        // The script can also fail after it starts: the ACL user may lack a permission that only the script needs, and
+        // before Redis 5 a script cannot write after calling `TIME`.
         let denied_in_script =
             ["user executing the script", "non deterministic"].iter().any(|phrase| self.text.contains(phrase));
         no_scripts || denied_in_script
@@ -65,7 +66,7 @@ impl From<&redis::ServerError> for ErrorReply {
     }
 }
 
-/// Escapes the text, because it is untrusted.
+/// Escapes control characters, because the text comes from a server and is untrusted.
 impl fmt::Display for ErrorReply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.text.escape_debug().fmt(f)
@@ -83,7 +84,7 @@ pub enum ConnectionError {
     Address {
         /// The server's `host:port`.
         address: String,
-        /// The violated rule.
+        /// Why the address is not allowed.
         reason: String,
     },
     /// The connection could not be established. No command was sent.
@@ -104,7 +105,7 @@ pub enum ConnectionError {
         /// The configuration table that holds the credentials.
         table: String,
     },
-    /// Another node has taken the address. No command was sent.
+    /// The server at this address has a different node ID than expected. The command was not sent.
     #[error("{address} has an unexpected node id: expected {expected}, found {found}")]
     OtherNode {
         /// The server's `host:port`.
@@ -130,7 +131,7 @@ pub enum ConnectionError {
         /// The timeout that expired.
         timeout_ms: u128,
     },
-    /// The connection's term has ended.
+    /// The Raft leader term in which the connection was opened has ended.
     #[error("this member is no longer the leader")]
     SteppedDown,
     /// The server returned an error reply.

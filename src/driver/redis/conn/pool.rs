@@ -33,7 +33,7 @@ pub struct ConnectionPool {
     outages: Mutex<BTreeMap<String, (Instant, Instant)>>,
 }
 
-/// The state of one leader term.
+/// The connections and ACL users of the current Raft leader term. They are dropped when the leader steps down.
 #[derive(Debug)]
 struct Term {
     ended: watch::Sender<bool>,
@@ -41,12 +41,13 @@ struct Term {
     idle: BTreeMap<Key, Vec<Connection>>,
     /// The current node addresses of each cluster that has had a rollout.
     addresses: BTreeMap<ClusterName, BTreeMap<NodeId, Address>>,
-    /// The ACL user for each fenced cluster.
+    /// This term's ACL user for each cluster in which fencing has finished. New connections authenticate as this user.
     users: BTreeMap<ClusterName, TermUser>,
-    /// The ACL user for each cluster whose fencing has started.
+    /// This term's ACL user for each cluster in which fencing has started. It is kept so that a retry uses the same
+    /// password.
     pending_users: BTreeMap<ClusterName, TermUser>,
-    /// One lock per cluster, so that only one repair claims a slot at a time. Each lock stores the time of the last
-    /// claim.
+    /// One lock per cluster, so that only one repair action at a time assigns a slot to a node. Each lock stores the
+    /// time of the last assignment.
     claims: BTreeMap<ClusterName, Arc<tokio::sync::Mutex<Instant>>>,
 }
 
@@ -89,7 +90,7 @@ impl ConnectionPool {
         &self.settings
     }
 
-    /// Returns the batch sizer from earlier migrations of `source`, or a conservative new one.
+    /// Returns the `MIGRATE` batch size learned from earlier migrations from `source`, or a small initial size.
     pub(crate) fn sizer(&self, source: &NodeId) -> BatchSizer {
         let sizers = self.sizers.lock().unwrap_or_else(PoisonError::into_inner);
         sizers.get(source).cloned().unwrap_or_else(|| BatchSizer::new(self.settings.max_block_time))
@@ -99,7 +100,8 @@ impl ConnectionPool {
         self.sizers.lock().unwrap_or_else(PoisonError::into_inner).insert(source.clone(), sizer);
     }
 
-    /// Returns the lock that serializes repair claims in `cluster`. It holds the time of the last claim.
+    /// Returns the lock that a repair action holds while it assigns a slot to a node of `cluster`. The lock stores the
+    /// time of the last assignment.
     pub(crate) fn claims(&self, cluster: &ClusterName) -> Arc<tokio::sync::Mutex<Instant>> {
         let new_lock = || Arc::new(tokio::sync::Mutex::new(Instant::now()));
         self.locked(|term| Arc::clone(term.claims.entry(cluster.clone()).or_insert_with(new_lock)))
@@ -183,7 +185,7 @@ impl ConnectionPool {
         }
         let conn = Arc::new(self.dial(cluster, host, port).await?);
         self.locked(|term| {
-            // The term may have ended while connecting.
+            // Do not pool the connection if this member lost Raft leadership while connecting.
             if !conn.is_broken() {
                 term.shared.insert(key, Arc::clone(&conn));
             }
@@ -225,7 +227,8 @@ impl ConnectionPool {
         self.dial(Some(cluster), &node.host, node.port).await
     }
 
-    /// Returns the credentials for `node`: the term's user if the cluster is fenced, otherwise the configured ones.
+    /// Returns the credentials for `node`: this Raft term's ACL user if the cluster has one (`fence_with_acl`),
+    /// otherwise the configured credentials.
     #[must_use]
     pub fn credentials(&self, cluster: &ClusterName, node: &Node) -> Option<Credentials> {
         let user = self.user(cluster).map(|user| user.credentials);
@@ -262,7 +265,7 @@ impl ConnectionPool {
         });
     }
 
-    /// Opens a connection outside the pool with the configured credentials, even if the cluster is fenced.
+    /// Opens a connection outside the pool with the configured credentials, never with a per-term ACL user.
     ///
     /// # Errors
     /// Fails if the connection cannot be established.

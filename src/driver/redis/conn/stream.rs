@@ -25,7 +25,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(700);
 /// parser's memory: even `*1\r\n` allocates space for four values.
 const LINE_BYTES: u64 = 80;
 
-/// The number of bytes that a server may send for one call.
+/// Counts the bytes of a server's reply and enforces the reply size limit.
 #[derive(Debug)]
 pub(crate) struct Budget {
     limit: AtomicU64,
@@ -50,7 +50,7 @@ impl Budget {
         self.limit.fetch_max(limit, Ordering::Relaxed);
     }
 
-    /// Resets the count after a complete reply.
+    /// Resets the count of received bytes after a complete reply.
     pub fn renew(&self) {
         self.consumed.store(0, Ordering::Relaxed);
     }
@@ -116,7 +116,8 @@ pub(crate) fn config(tls: &Tls) -> Result<ClientConfig, String> {
 
 /// Returns a message if the server's use of TLS differs from `tls`. `table` names the configuration table to change.
 pub(crate) async fn detect_tls_mismatch(address: SocketAddr, tls: bool, table: &str) -> Option<String> {
-    // A plain server replies to `PING`. A TLS server replies to a malformed handshake with an alert.
+    // Test for the protocol that is not configured. A server without TLS replies to a plaintext `PING`, and a TLS
+    // server replies to a malformed handshake with an alert.
     let request: &[u8] = if tls { b"PING\r\n" } else { &[0x16, 3, 1, 0, 4, 1, 0, 0, 0] };
     let first = async {
         let mut tcp = TcpStream::connect(address).await.ok()?;
@@ -183,7 +184,7 @@ mod tests {
     #[test]
     fn budget_bounds_memory_of_many_small_values() {
         assert_eq!(consumed(&[b'x'; 1024]), 1024);
-        // A non-empty `Vec` has a capacity of at least four.
+        // Each `*1` line makes the parser allocate a `Vec`, which has room for at least four values.
         let lists = consumed(b"*1\r\n");
         let memory = lists * 4 * size_of::<redis::Value>();
         assert!(memory as u64 <= 3 * LIMIT, "{memory} bytes");
@@ -194,7 +195,7 @@ mod tests {
 
     #[test]
     fn largest_key_listing_fits_default_budget() {
-        // The largest action, with ten 100-byte keys per slot.
+        // Simulate the key names of the largest action: 1024 slots, each with ten names of 100 bytes.
         let name = format!("$100\r\n{}\r\n", "k".repeat(100));
         let budget = Budget::new(crate::driver::redis::Settings::default().reply_bytes);
         budget.consume(name.repeat(1024 * 10).as_bytes()).unwrap();

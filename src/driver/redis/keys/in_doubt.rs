@@ -1,8 +1,9 @@
 //! Prevents deleted keys from reappearing after a `MIGRATE` with an unknown outcome.
 //!
 //! After an `IOERR`, the target may have copies of keys that the source still holds, or may receive them later. If a
-//! client then deletes such a key on the source, `ASK` sends the next client to the stale copy. A rejected `AUTH` or
-//! `SELECT` has the same effect on a cached connection, except that no copies arrive later.
+//! client then deletes such a key on the source, `ASK` sends the next client to the stale copy. Duplicates also arise
+//! if the source reuses a connection to the target and the target rejects its `AUTH` or `SELECT`, but in that case no
+//! copies arrive later.
 //!
 //! `MIGRATE` therefore runs in a Lua script, called the *guard*. On such an error, the script atomically marks the slot
 //! as `MIGRATING` to a third primary and reports which keys remain on the source. The third primary sends clients back
@@ -45,7 +46,7 @@ for at = tonumber(ARGV[3]), #ARGV do
 end
 return redis.error_reply(sent.err .. ' held=' .. (held.ok and '1' or '0') .. ' left=' .. left)"
 );
-/// Starts the status fields that the script appends to an error.
+/// Marks the start of the `held=` and `left=` fields that the guard script appends to a `MIGRATE` error.
 const STATUS_MARKER: &str = " held=";
 /// The number of arguments that the slow log records per command. The driver pads the script's arguments so that the
 /// password is not among them. The server redacts passwords in a plain `MIGRATE`, but not in `EVAL`.
@@ -56,20 +57,23 @@ const PREFIX_ARGS: usize = 8;
 /// after the server has read from it, which has happened by the second scan.
 const CLIENT_SCANS: usize = 2;
 
-/// The meaning of an error reply to a guarded `MIGRATE`.
+/// What the guard script, the Lua wrapper around `MIGRATE`, did when the command failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum GuardOutcome {
-    /// The slot is redirected until the target is reachable again.
+    /// `MIGRATE` failed with an I/O error. The source now redirects the slot's clients to a third primary, until the
+    /// target is reachable again.
     InDoubt,
-    /// The slot is redirected, but the target has replied. The caller must call [`resume`].
+    /// The target rejected `AUTH` or `SELECT`, and the source now redirects the slot's clients to a third primary. The
+    /// caller must call [`resume`].
     Rejected,
     /// The server rejected the script. The caller must resend the batch without it.
     Unguarded,
-    /// The guard did not intervene.
+    /// The slot's state is unchanged. The caller handles the reply as an ordinary `MIGRATE` error.
     Other,
 }
 
-/// Wraps `MIGRATE` in the guard script and records the slots that become in doubt.
+/// Wraps `MIGRATE` in the guard script (`SCRIPT`), and records the slots in which a failed `MIGRATE` may have left
+/// stale copies on the target.
 pub(crate) struct MigrateGuard<'a> {
     pool: &'a ConnectionPool,
     cluster: &'a ClusterName,
@@ -136,7 +140,8 @@ impl<'a> MigrateGuard<'a> {
         eval
     }
 
-    /// Classifies an error reply and records the slot if it is now in doubt.
+    /// Classifies the error reply to a `MIGRATE`. If the guard script redirected the slot to a third primary, records
+    /// which of `keys` may have stale copies on the target.
     pub(crate) fn record_error<'k>(
         &self,
         slot: Slot,
@@ -178,12 +183,14 @@ pub(crate) fn server_message(error_reply: &ErrorReply) -> String {
     message.split(STATUS_MARKER).next().unwrap_or_default().to_owned()
 }
 
-/// If the slot was redirected, returns one digit per key: `1` if the key remains on the source.
+/// Parses the guard script's error. Returns one digit per key of the batch, where `1` means that the key remains on the
+/// source. Returns `None` if the script did not redirect the slot.
 fn parse_remaining(message: &str) -> Option<&str> {
     message.split_once(STATUS_MARKER)?.1.strip_prefix("1 left=")
 }
 
-/// Finds the slots that `owner` redirects because they are in doubt.
+/// Finds the slots that are in doubt: `owner` redirects them to a third node because a `MIGRATE` had an unknown
+/// outcome.
 ///
 /// Such a slot is `MIGRATING` to a third node that neither has the slot open nor holds keys in it. If another tool were
 /// migrating the slot, that node would have a flag or keys. If the third node is unreachable, the slot counts as in
@@ -229,8 +236,9 @@ pub(crate) async fn find_redirected(
     redirected
 }
 
-/// Removes the target's stale copies in those `slots` that the source redirects to a third node. Must run before
-/// clients are sent to the target again, and before keys are returned.
+/// Deletes the stale copies that a failed `MIGRATE` left on the target. Affects only those `slots` that the source now
+/// redirects to a third node. Must run before clients are sent to the target again, and before a rollback moves keys
+/// back.
 pub(crate) async fn resolve_in_doubt(
     pool: &ConnectionPool,
     job: &Job,
@@ -273,8 +281,9 @@ pub(crate) async fn resume(
     Ok(())
 }
 
-/// Discards pending restores and deletes stale copies on the target. Missing permissions cause only a warning, because
-/// a permanent redirect would make the migrated keys unreachable.
+/// Discards the target's unread `RESTORE-ASKING` commands and deletes its stale copies. Missing permissions cause only
+/// a warning: an error would leave the slots redirected to the third node, so clients could not reach the migrated
+/// keys.
 async fn clear(
     pool: &ConnectionPool,
     job: &Job,
@@ -288,7 +297,8 @@ async fn clear(
     job.lease.held().await;
     let (slots, node) = (format_slots(&redirected.iter().map(|(slot, _)| *slot).collect::<Vec<_>>()), &target.node);
     let remaining = |(slot, redirect): &(Slot, NodeId)| {
-        // Ignore a record from an earlier redirect. Clients may have written those keys on the target since.
+        // Ignore recorded keys if the record names another source or third node. It then stems from an earlier failure,
+        // and clients may have written those keys on the target since.
         let is_current = |record: &InDoubtSlot| record.node == source.id && record.redirect == *redirect;
         (*slot, pool.in_doubt.get(job, *slot).filter(is_current))
     };
@@ -302,7 +312,8 @@ async fn clear(
             result => result?,
         }
     }
-    // A flag that names a former primary of the target stems from a failover, not from an interrupted `MIGRATE`.
+    // Warn about slots whose stale copies cannot all be identified. Skip a slot that has no record and is `MIGRATING`
+    // to another node of the target shard: a failover caused that state, not an interrupted `MIGRATE`.
     let target_shard = job.topology.shards.iter().map(member_ids).find(|ids| ids.contains(&target.id));
     let unknown = redirected.iter().zip(&remaining).filter(|((_, redirect), (_, record))| match record {
         Some(record) => !record.complete,
@@ -362,13 +373,14 @@ async fn remove_stale_copies(
     keys: &BTreeSet<Vec<u8>>,
 ) -> Result<(), ConnectionError> {
     let state = target.slot_state(slot);
-    // If the target owns the slot, its keys may contain client writes.
+    // Delete nothing if the target owns the slot, because clients may have written to its copies.
     if keys.is_empty() || state.owner.as_ref() == Some(&state.me) {
         return Ok(());
     }
     let conn = pool.shared(&job.cluster, &target.node).await?;
     if state.flag.is_none() {
-        // A promoted replica has the keys but not the `IMPORTING` flag.
+        // The target accepts the deletes only while it imports the slot. A promoted replica has the keys but not the
+        // `IMPORTING` flag, so set it.
         conn.call(&set_slot(slot, SetSlot::Importing(&source.id))).await?;
     }
     remove(&conn, target, keys).await?;
@@ -377,10 +389,12 @@ async fn remove_stale_copies(
     Ok(())
 }
 
-/// Kills the restore connections from the IP address `from` that are older than `conn`, discarding their unread input.
-/// If none matches, the source may use another address, so all are killed. Sources reconnect automatically.
+/// Kills the incoming `MIGRATE` connections that are older than `conn`, which discards their unread commands. Kills
+/// only those from the source's IP address, `from`. If there are none, kills those from every address, because the
+/// source may connect from another one. Sources reconnect automatically.
 async fn kill_restore_clients(conn: &Connection, from: Option<&str>) -> Result<(), NodeError> {
-    // `CLIENT ID` requires Redis 5.
+    // Clients with a lower ID connected before `conn`. Before Redis 5, `CLIENT ID` fails and all clients count as
+    // older.
     let newest = conn.request(&command(&["CLIENT", "ID"]), conn.timeout()).await?.ok().and_then(|id| number(&id));
     let clients = conn.call(&command(&["CLIENT", "LIST"])).await?;
     let clients = text(&clients).ok_or_else(|| conn.unexpected("list of clients"))?;
@@ -399,7 +413,7 @@ async fn kill_restore_clients(conn: &Connection, from: Option<&str>) -> Result<(
         .map(|id| command(&["CLIENT", "KILL", "ID", id]))
         .collect();
     for reply in conn.pipeline(kills, conn.timeout()).await? {
-        // Other errors mean that the connection is already closed.
+        // Fail only on a permission error. Any other error means that the client has already disconnected.
         if let Err(error_reply) = reply
             && error_reply.is_denied()
         {
@@ -421,7 +435,8 @@ fn field_of<'a>(line: &'a str, name: &str) -> Option<&'a str> {
     line.split(' ').find_map(|field| field.strip_prefix(name)?.strip_prefix('='))
 }
 
-/// Deletes keys in an open slot. A deadline keeps a delayed delete from removing later client writes.
+/// Deletes keys in a `MIGRATING` or `IMPORTING` slot. The server rejects the deletes if they arrive late, so that they
+/// cannot remove newer client writes.
 pub(crate) async fn remove(
     conn: &Connection,
     node: &NodeProbe,

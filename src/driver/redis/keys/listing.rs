@@ -12,9 +12,10 @@ use crate::driver::redis::probe::NodeError;
 use crate::driver::redis::throttle::{pipeline_size, weight};
 use crate::driver::{Direction, Job, Reason};
 
-/// The number of keys to list per round across all slots. This bounds memory use and server time.
+/// The approximate number of keys that one `list_keys` call lists across all slots. This bounds memory use and server
+/// time.
 const KEYS_PER_ROUND: usize = 2_000;
-/// The minimum and maximum number of keys to list per slot and round.
+/// The lower and upper bounds of the count that `list_keys` passes to `CLUSTER GETKEYSINSLOT`.
 const KEYS_PER_SLOT: (usize, usize) = (10, 500);
 /// The estimated server time for one `CLUSTER GETKEYSINSLOT`.
 const LIST_COST: Duration = Duration::from_micros(5);
@@ -39,9 +40,10 @@ pub(crate) struct Key {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Listing {
     pub(crate) keys: VecDeque<Key>,
-    /// Whether the slot had no other keys when it was listed.
+    /// Whether `keys` held every key of the slot at the time of the listing.
     pub(crate) complete: bool,
-    /// The size above which migrating a key could trigger a failover. `None` if all keys are small.
+    /// The size above which migrating a key could block the server long enough to trigger a failover. `None` if no
+    /// listed key exceeds `BYTES_MAX`.
     max_safe_bytes: Option<u64>,
 }
 
@@ -67,7 +69,7 @@ pub(crate) async fn list_first_keys(
     asking: bool,
 ) -> Result<Listings, NodeError> {
     let mut replies = Vec::with_capacity(slots.len());
-    let cost = LIST_COST + LIST_COST_PER_KEY * u32::try_from(per_slot).expect("the count is small");
+    let cost = LIST_COST + LIST_COST_PER_KEY * u32::try_from(per_slot).expect("the per-slot key limit fits in u32");
     for chunk in slots.chunks(pipeline_size(max_block_time, cost)) {
         let commands = chunk.iter().map(|slot| {
             let mut get = command(&["CLUSTER", "GETKEYSINSLOT"]);
@@ -143,7 +145,8 @@ pub(crate) fn key_size_limit(pool: &ConnectionPool, job: &Job, is_rollback: bool
     (!is_unlimited).then(|| pool.settings().big_key_bytes)
 }
 
-/// Describes the first key that exceeds `limit` or the server's safe size.
+/// Returns an error reason for the first key that is larger than `limit` bytes, or large enough that migrating it could
+/// trigger a failover.
 pub(crate) fn find_big_key(listing: &Listing, limit: u64) -> Option<Reason> {
     let limit = listing.max_safe_bytes.map_or(limit, |max_safe_bytes| max_safe_bytes.min(limit));
     let key = listing.keys.iter().find(|key| key.bytes > limit)?;
@@ -161,7 +164,7 @@ pub(crate) fn find_big_key(listing: &Listing, limit: u64) -> Option<Reason> {
 pub(crate) struct KeyBatch {
     pub(crate) slot: Slot,
     pub(crate) keys: Vec<Key>,
-    /// The number of attempts with an unknown outcome. A retried batch is not split again.
+    /// How many times this batch was sent with an unknown outcome. Such a batch is resent whole instead of being split.
     pub(crate) tries: u32,
 }
 

@@ -1,4 +1,5 @@
-//! Moves the keys of open slots with `MIGRATE` and resolves keys that exist on both nodes.
+//! Moves the keys of `MIGRATING` or `IMPORTING` slots with `MIGRATE`, and resolves conflicts if a key exists on both
+//! nodes.
 //!
 //! The handling of error replies follows `migrateCommand` in Redis 7.0.
 
@@ -50,15 +51,17 @@ pub(crate) struct KeyMigrator<'a> {
     pub(crate) source: &'a NodeProbe,
     pub(crate) target: &'a NodeProbe,
     pub(crate) limiter: &'a ByteRateLimiter,
-    /// For each slot, the source's `NodeProbe::history` from when the target had no keys in the slot, or `None` if the
-    /// source has closed the slot since. Used to decide whether the source's copy of a duplicate key is newer.
+    /// Used to decide whether the source's copy of a duplicate key is newer. For each slot, holds the source's
+    /// `NodeProbe::history` from a probe in which the target had no keys in the slot, or `None` if the source has since
+    /// left the `MIGRATING` state.
     pub(crate) trusted: &'a BTreeMap<Slot, Option<String>>,
     /// Whether the keys are moving back to the owner of the slots. If so, `source` is a node that only imports the
     /// slots.
     pub(crate) returns_keys: bool,
     /// The key size limit in bytes, if any. A larger key stops the migration of its slot.
     pub(crate) max_key_bytes: Option<u64>,
-    /// Counts migrated batches. Key counts cannot measure progress, because clients change them too.
+    /// Counts migrated batches, so that the caller can detect a stall. The servers' key counts cannot show progress,
+    /// because clients change them too.
     pub(crate) sent: &'a AtomicU64,
 }
 
@@ -72,7 +75,8 @@ impl KeyMigrator<'_> {
     ) -> Result<BTreeMap<Slot, SlotOutcome>, NodeError> {
         let (exclusive, shared);
         let conn: &Connection = match self.pool.exclusive(&self.job.cluster, &self.source.node).await {
-            // An existing connection survives a password change, so a rollback can still return the keys.
+            // The source rejects new logins, so use the shared connection. An established connection survives a
+            // password change, which lets a rollback still move the keys back.
             Err(ConnectionError::Denied { .. }) => {
                 shared = self.pool.shared(&self.job.cluster, &self.source.node).await?;
                 &shared
@@ -89,8 +93,8 @@ impl KeyMigrator<'_> {
             drop(conn.request(&command(&["PING"]), conn.timeout()).await?);
         }
         if sizer.is_new() {
-            // `INFO commandstats` excludes the time of the AOF sync. With `appendfsync always`, it would understate how
-            // long `MIGRATE` blocks the source.
+            // Size batches from the server's `MIGRATE` statistics, except with `appendfsync always`. The statistics
+            // exclude the AOF sync, so they would then understate how long `MIGRATE` blocks the source.
             sizer.begin(if syncs_every_write(conn).await? { None } else { migrate_stats(conn).await? });
         }
         let mut outcomes: BTreeMap<Slot, SlotOutcome> = BTreeMap::new();
@@ -125,8 +129,8 @@ impl KeyMigrator<'_> {
         }
     }
 
-    /// Returns the host argument for `MIGRATE`. With an allowlist, this is the checked IP address, because the source
-    /// could resolve a name differently.
+    /// Returns the host argument for `MIGRATE`. If `allow_networks` is set, returns the IP address that passed that
+    /// check instead of the host name, because the source could resolve the name to another address.
     async fn target_host(&self, source: &Connection) -> Result<String, NodeError> {
         let node = &self.target.node;
         // Without an allowlist, let the source resolve the name in its own network.
@@ -137,7 +141,8 @@ impl KeyMigrator<'_> {
         if !ip.is_loopback() || source.ip().to_canonical().is_loopback() {
             return Ok(ip.to_string());
         }
-        // A host often resolves its own name to loopback, which would make the source connect to itself.
+        // The target's name resolves to loopback here, as is common if the controller runs on the target's host. The
+        // source is on another host, so it would connect to itself.
         let reason =
             format!("{node} resolves to {ip} on this controller, which {} cannot connect to", self.source.node);
         Err(NodeError::Permanent(Reason::new(
@@ -202,7 +207,8 @@ impl KeyMigrator<'_> {
                     MigrateErrorKind::Unknown | MigrateErrorKind::Retry => {
                         outcomes.insert(batch.slot, SlotOutcome::Retry(self.describe_error(&error_reply)));
                     }
-                    // A restarted target has lost the term's user. The next probe creates it again.
+                    // Retry a failed login if per-term ACL users are enabled. The target loses that user when it
+                    // restarts, and the next probe creates it again.
                     MigrateErrorKind::Denied
                         if !error_reply.text().contains("NOPERM") && self.pool.is_fenced(&self.job.cluster) =>
                     {
@@ -248,7 +254,7 @@ impl KeyMigrator<'_> {
         let has_moved =
             |(_, reply): &(&KeyBatch, &Reply)| reply.as_ref().is_ok_and(|value| text(value) != Some("NOKEY"));
         let weight = group.iter().zip(&replies).filter(has_moved).map(|(batch, _)| batch.weight()).sum();
-        let commands = u32::try_from(group.len()).expect("the weight limit bounds the group size");
+        let commands = u32::try_from(group.len()).expect("a MIGRATE pipeline has far fewer than 2^32 commands");
         sizer.record(BatchSample { commands, weight, elapsed, rtt }, stats);
         Ok(replies)
     }
@@ -312,12 +318,14 @@ fn classify(error_reply: &ErrorReply) -> MigrateErrorKind {
     } else if error_reply.is_denied() || ["NOAUTH", "WRONGPASS", "NOPERM"].iter().any(|word| text.contains(word)) {
         MigrateErrorKind::Denied
     } else {
-        // `MOVED` means that the target lost its flag. `OOM`, `LOADING` and `CLUSTERDOWN` can be transient.
+        // Retry all other errors. `MOVED` means that the target lost its `IMPORTING` flag, which is set again after the
+        // next probe. `OOM`, `LOADING` and `CLUSTERDOWN` can be transient.
         MigrateErrorKind::Retry
     }
 }
 
-/// Removes the batches for the next pipeline: part of one slot, or several small slots.
+/// Takes the keys for the next `MIGRATE` pipeline from the front of `batches`: either some keys of one slot, or the
+/// keys of several small slots.
 fn next_group(
     batches: &mut VecDeque<KeyBatch>,
     outcomes: &BTreeMap<Slot, SlotOutcome>,
@@ -343,7 +351,8 @@ fn next_group(
     group
 }
 
-/// Defers all remaining batches. With an unresponsive target, each would block the source for a full timeout.
+/// Drops all unsent batches and marks their slots for a retry. Used when the target is unresponsive, because each batch
+/// would block the source for a full timeout.
 fn defer_all(batches: &mut VecDeque<KeyBatch>, outcomes: &mut BTreeMap<Slot, SlotOutcome>, reason: &Reason) {
     for batch in batches.drain(..) {
         if !matches!(outcomes.get(&batch.slot), Some(SlotOutcome::Retry(_) | SlotOutcome::Blocked(_))) {
@@ -367,8 +376,8 @@ async fn migrate_stats(conn: &Connection) -> Result<Option<MigrateStats>, NodeEr
 }
 
 impl KeyMigrator<'_> {
-    /// Handles `BUSYKEY`. Duplicates are resolved if they are equal or the source's copy is known to be newer.
-    /// Otherwise the slot is blocked.
+    /// Handles a `BUSYKEY` error, which means that a key of `batch` exists on both nodes. Keeps one copy if both are
+    /// equal or the source's is known to be newer, and returns `None`. Otherwise blocks the slot.
     async fn reconcile(
         &self,
         conn: &Connection,
@@ -394,8 +403,9 @@ impl KeyMigrator<'_> {
         self.pool.settings().failpoints.reach("after-compare").await;
         self.job.lease.held().await;
         if self.returns_keys || self.target_owns(batch.slot) {
-            // Clients may have written to the target since the comparison, so delete the source's copies instead of
-            // replacing. Keys that exist only on the source move in the next round.
+            // The target serves this slot, so clients may have written to it since the comparison. Delete the source's
+            // copies instead of overwriting the target's. Keys that exist only on the source are listed and moved again
+            // later.
             in_doubt::remove(conn, self.source, &equal).await?;
             self.sent.fetch_add(u64::from(!equal.is_empty()), Ordering::Relaxed);
             return Ok(None);
@@ -417,8 +427,8 @@ impl KeyMigrator<'_> {
         })
     }
 
-    /// Returns the keys with equal copies, and the first key that differs or is too large to compare. Stops at that
-    /// key.
+    /// Compares each key of `batch` on the source and the target, stopping at the first that differs or is too large to
+    /// compare. Returns the keys found to be equal, and the key at which it stopped.
     async fn compare(
         &self,
         conn: &Connection,
@@ -451,9 +461,10 @@ impl KeyMigrator<'_> {
     /// They are newer if clients were redirected only for keys that had permanently left the source. The slot must have
     /// been `MIGRATING` throughout, and the target must not own it.
     ///
-    /// In addition, the source's history must be unchanged since the target had no keys in the slot, or the source must
-    /// be the original primary and use `appendfsync always`. In the latter case a deletion is durable before any
-    /// redirect: `beforeSleep` in Redis 7.0 calls `flushAppendOnlyFile` before `handleClientsWithPendingWrites`.
+    /// In addition, no migrated key may have reappeared on the source. That holds if the source has not restarted or
+    /// failed over since the target had no keys in the slot. It also holds if the source is the original primary and
+    /// uses `appendfsync always`, which makes each deletion durable before any redirect: `beforeSleep` in Redis 7.0
+    /// calls `flushAppendOnlyFile` before `handleClientsWithPendingWrites`.
     async fn source_is_newer(&self, slot: Slot) -> Result<Result<(), String>, NodeError> {
         if self.returns_keys {
             return Ok(Err("the slot is being rolled back".to_owned()));
@@ -477,15 +488,15 @@ impl KeyMigrator<'_> {
         Ok(Err(format!("{node} restarted or was promoted, or another leader began the migration")))
     }
 
-    /// Returns whether the source has been the primary since before the migration. A promoted replica can hold keys
-    /// that had already moved. The topology alone cannot show this, because it is updated after each failover. Always
-    /// returns `false` for a repair, because it is unknown when the slot was opened.
+    /// Returns whether the source has been the primary since before the migration. This matters because a promoted
+    /// replica can hold keys that had already moved. Being the primary in the topology is not enough, because the
+    /// topology follows failovers. Always returns `false` for a repair, whose migration began at an unknown time.
     fn is_original_primary(&self, source: &NodeProbe) -> bool {
         let mut shards = self.job.topology.shards.iter();
         let is_original = shards
             .find(|shard| shard.primary.id == source.id)
             .is_some_and(|shard| !self.job.failed_over.contains(&shard.id));
-        // The server's own report covers failovers that no controller observed.
+        // Also check that the server itself reports no promotion, in case no controller observed the failover.
         is_original && matches!(self.job.action.kind, ActionKind::MoveSlots { .. }) && source.was_never_promoted()
     }
 }

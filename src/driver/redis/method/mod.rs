@@ -23,7 +23,8 @@ pub(super) use self::select::check_single_database;
 
 const CONCURRENT_PROBES: usize = 64;
 
-/// How to close an open slot on servers with several databases without hiding keys.
+/// The hint that tells operators how to finish a partly migrated slot on servers with several databases, without making
+/// keys unreachable.
 pub(super) const MULTI_DATABASE_HINT: &str = "finish each open slot manually: in every database (`redis-cli -n DB`), \
     MIGRATE the slot's keys to the importing node, and only then run CLUSTER SETSLOT with NODE on both nodes";
 
@@ -54,8 +55,8 @@ impl ProbedServer {
 
     async fn select_method(&self, pool: &ConnectionPool, target: &Self) -> Result<MethodChoice, String> {
         let setting = pool.settings().migration_method;
-        // Only Valkey needs the login check. Redis servers authenticate to each other with an internal secret, and ACLs
-        // do not apply.
+        // Only on Valkey, check that the target accepts the source's replication credentials. Redis servers
+        // authenticate to each other with an internal secret, and ACLs do not apply.
         let logs_in = [self, target].iter().all(|server| server.capabilities.dialect == Some(Dialect::Valkey));
         let login = if logs_in && setting != MethodSetting::Classic {
             self.check_login(pool, &target.address, &probe::IMPORT_PERMISSIONS).await
@@ -84,7 +85,7 @@ pub(super) async fn select_for_action(
     Ok(source?.select_method(pool, &target?).await)
 }
 
-/// Selects the method for each route between shards of `topology`.
+/// Selects the migration method for each `(source shard, target shard)` pair in `routes`.
 pub(super) async fn select_for_routes(
     pool: &ConnectionPool,
     topology: &Topology,
@@ -106,8 +107,8 @@ pub(super) async fn select_for_routes(
     stream::iter(selections).buffer_unordered(CONCURRENT_PROBES).collect().await
 }
 
-/// Returns the reasons why a repair cannot run. A repair counts keys on the primaries of all `shards` and migrates
-/// them key by key along `routes`.
+/// Returns the reasons why a repair cannot run. The repair needs to count keys on the primaries of all `shards`, and to
+/// run `MIGRATE` for each `(source, target)` pair in `routes`.
 pub(super) async fn check_repair(
     pool: &ConnectionPool,
     topology: &Topology,
@@ -157,8 +158,8 @@ pub(super) async fn check_join(
     }
     let compatible = select::check_membership(&candidate.capabilities, &peers);
     let Some(primary) = primary.filter(|_| compatible.is_ok()) else { return Ok(compatible) };
-    // Refuse only if the replication login is known to fail. An unchecked login risks no data, because plan checks
-    // report a replica that has no link to its primary.
+    // Reject the candidate only if the primary is known to refuse its replication credentials. If they cannot be
+    // checked, no data is at risk, because plan checks later report a replica that has no link to its primary.
     if let Err(Unmet::Failed(reason)) = candidate.check_login(pool, primary, &["PSYNC ? -1"]).await {
         return Ok(Err(reason));
     }

@@ -15,10 +15,12 @@ use crate::driver::redis::conn::connection::Connection;
 use crate::driver::redis::conn::error::{ConnectionError, Reply};
 use crate::driver::redis::conn::reply::{bytes, command, field, list, text};
 
-/// Write commands that are never part of an import. Operators often disable or rename them.
+/// Write commands that an atomic migration never sends to the target. They are not checked, because operators often
+/// disable or rename them.
 const NEVER_IMPORTED: [&str; 6] = ["flushall", "flushdb", "swapdb", "migrate", "restore-asking", "pfdebug"];
 
-/// Sample invocations of the commands that a Valkey source sends as its replication user.
+/// Examples of the commands that a Valkey source runs on the target during atomic migration. They are passed to
+/// `ACL DRYRUN` to check the permissions of the replication user.
 pub(super) const IMPORT_PERMISSIONS: [&str; 10] = [
     "CLUSTER SYNCSLOTS ACK",
     "SELECT 0",
@@ -102,7 +104,7 @@ async fn look_up(conn: &Connection, names: &[&str]) -> Result<Option<Vec<bool>>,
 }
 
 async fn import_commands(conn: &Connection) -> Result<Option<BTreeMap<String, bool>>, ConnectionError> {
-    // COMMAND LIST shows a renamed command under its original name, so each name is also looked up.
+    // `COMMAND LIST` shows a renamed command under its original name, so also check each name with `COMMAND INFO`.
     let reply = query(conn, &["COMMAND", "LIST", "FILTERBY", "ACLCAT", "write"]).await?.ok();
     let Some(writes) = reply.as_ref().and_then(list) else { return Ok(None) };
     let writes = writes.iter().filter_map(text).filter(|name| !name.contains('|') && !NEVER_IMPORTED.contains(name));
@@ -128,7 +130,7 @@ async fn disabled_commands(conn: &Connection) -> Result<BTreeSet<&'static str>, 
 /// Returns the number of databases of a Valkey server, or `None` if neither `CONFIG GET` nor `SELECT` reveals it.
 pub(crate) async fn count_databases(conn: &Connection) -> Result<Option<u32>, ConnectionError> {
     match query(conn, &["CONFIG", "GET", "cluster-databases"]).await?.ok().as_ref().and_then(list) {
-        // Before Valkey 9 the setting does not exist.
+        // Before Valkey 9, the setting does not exist and a cluster node has exactly one database.
         Some([]) => return Ok(Some(1)),
         Some([_, count]) => return Ok(text(count).and_then(|count| count.parse().ok())),
         _ => {}
@@ -189,8 +191,8 @@ pub(super) async fn check_login(
     };
     let credentials = replication_credentials(conn).await.map_err(|error| unknown(&error))?;
     let configured = settings.access(&server.host, server.port).0;
-    // Send the replication password to `server` only if the controller uses the same credentials for both servers. In
-    // that case, `server` could already read the password from `client`.
+    // This check sends the replication password of `client` to `server`. That leaks nothing only if the controller uses
+    // the same credentials for both, because `server` could then already use them to read the password from `client`.
     if credentials.is_some() && configured != settings.access(&client.host, client.port).0 {
         return Err(unknown(&"the controller uses different credentials for the two servers"));
     }
@@ -231,7 +233,7 @@ async fn replication_credentials(conn: &Connection) -> Result<Option<Credentials
     Ok(Some(Credentials { username: optional_setting(conn, "masteruser").await?, password: Secret::new(&password) }))
 }
 
-/// Returns `None` if the setting is empty or does not exist in this release.
+/// Reads a setting with `CONFIG GET`. Returns `None` if it is empty or the server's version does not have it.
 async fn optional_setting(conn: &Connection, name: &str) -> Result<Option<String>, ConnectionError> {
     let reply = conn.call(&command(&["CONFIG", "GET", name])).await?;
     let value = match list(&reply) {

@@ -12,7 +12,8 @@ pub(super) const CLASSIC_SOURCE_COMMANDS: [&str; 1] = ["migrate"];
 /// Commands that the target of a key-by-key migration must support.
 pub(super) const CLASSIC_TARGET_COMMANDS: [&str; 3] = ["restore-asking", "select", "asking"];
 
-/// Commands that a source generates for snapshots and replication, even if they are disabled for its clients.
+/// Commands that a source can send to the target as part of a snapshot or replication stream, even if its own clients
+/// cannot use them.
 pub(super) const GENERATED_COMMANDS: &str = "select multi exec restore set del unlink pexpireat persist rpush lpop \
     rpop lmove rpoplpush sadd srem zadd zpopmin zpopmax hset hmset hdel hpexpireat hpersist hsetex xadd xtrim xsetid \
     xgroup xclaim";
@@ -56,7 +57,8 @@ pub(super) fn select(
             Ok(()) => MethodChoice { method: Classic, reason, verified: true },
             Err(reason) => MethodChoice { method: Classic, reason, verified: false },
         }),
-        // Valkey cancels an import on the first rejected command, so an attempt cannot lose keys.
+        // Classic migration is unavailable, so try atomic migration although its prerequisites could not be checked.
+        // Valkey cancels an import on the first rejected command, so the attempt cannot lose keys.
         (Err(Unmet::Unknown(reason)), Err(_)) if target.dialect == Some(Dialect::Valkey) => {
             Ok(MethodChoice { method: Atomic, reason, verified: false })
         }
@@ -138,7 +140,8 @@ fn check_atomic(source: &Capabilities, target: &Capabilities, login: Result<(), 
     }
 }
 
-/// An atomic import replays client writes, so the target must know every write command of the source by its name.
+/// Checks that both servers have every write command of the source under its standard name. An atomic migration replays
+/// client writes on the target, which would reject a missing or renamed command.
 fn check_import_commands(source: &Capabilities, target: &Capabilities) -> Result<(), Unmet> {
     let commands = |server: &Capabilities| {
         let unknown = || Unmet::Unknown(format!("cannot list the commands of {}: allow COMMAND", server.address));
@@ -178,8 +181,8 @@ fn check_classic(source: &Capabilities, target: &Capabilities) -> Result<(), Str
     check_writable(source)
 }
 
-/// Fails unless the server has exactly one database. Key counts and `MIGRATE` cover only one database, so closing a
-/// slot would make its keys in the others unreachable.
+/// Fails unless the server has exactly one database. Key counts and `MIGRATE` cover only database 0, so finishing a
+/// migration would make the slot's keys in other databases unreachable.
 pub(crate) fn check_single_database(address: &str, databases: Option<u32>) -> Result<(), String> {
     match databases {
         Some(1) => Ok(()),

@@ -18,7 +18,7 @@ use crate::driver::redis::conn::reply::{bytes, command, field, list, text};
 
 /// The default reply timeout.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long to wait for pending handshakes to complete.
+/// How long to wait for a node to finish its cluster bus handshakes with new peers.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -34,7 +34,8 @@ impl<'a> NodeClient<'a> {
         Self { links, address, timeout: REPLY_TIMEOUT }
     }
 
-    /// Sets the query timeout. Unlike cancelling the query, a timeout removes the dead connection from the pool.
+    /// Sets the reply timeout for queries. Prefer this to an outer timeout that drops the future, which would leave the
+    /// unresponsive connection in the pool.
     pub const fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
@@ -51,7 +52,8 @@ impl<'a> NodeClient<'a> {
         })
     }
 
-    /// Runs a mutating command after confirming the lease, as the term's ACL user if fencing is enabled.
+    /// Runs a command that changes the server, after confirming that this controller is still the leader. With
+    /// `fence_with_acl`, the command runs as this Raft term's ACL user.
     pub async fn execute(
         &self,
         guard: &LeaseGuard,
@@ -66,7 +68,8 @@ impl<'a> NodeClient<'a> {
         const ARGS: [&str; 2] = ["FUNCTION", "DUMP"];
         let mut replies = self.pipeline(vec![command(&["INFO", "memory"]), command(&ARGS)]).await?.into_iter();
         let mut next = || replies.next().expect("one reply per command");
-        // The controller needs permission for `FUNCTION DUMP` only if the server has function libraries.
+        // Ignore the `FUNCTION DUMP` reply if `INFO` shows no function libraries, so that the controller needs
+        // permission for that command only if there is something to copy.
         let info = next().ok();
         let info = info.as_ref().and_then(text);
         let has_libraries =
@@ -115,7 +118,8 @@ impl<'a> NodeClient<'a> {
             self.links.settings().failpoints.reach(failpoint).await;
             guard.confirm().await?;
             match link.request(command, REPLY_TIMEOUT).await {
-                // The server may have restarted since the connection was last used. These commands are idempotent.
+                // Retry once on a new connection, because the server may have restarted since this one was last used.
+                // The commands sent here are idempotent.
                 Err(ConnectionError::Lost { .. }) if std::mem::take(&mut may_retry) => {}
                 reply => return self.check_reply(reply, args),
             }
@@ -125,7 +129,7 @@ impl<'a> NodeClient<'a> {
     pub async fn pipeline(&self, commands: Vec<Cmd>) -> Result<Vec<Reply>, NodesError> {
         let link = self.link().await?;
         link.pipeline(commands, self.timeout).await.map_err(|error| {
-            // Another caller's timeout also closes the shared connection.
+            // Report the server as unresponsive if any call on this shared connection timed out, even another caller's.
             if link.has_timed_out() { NodesError::Unresponsive(error.to_string()) } else { to_nodes_error(&error) }
         })
     }
@@ -181,7 +185,7 @@ impl<'a> NodeClient<'a> {
         }
     }
 
-    /// Returns the raw `CLUSTER NODES` output and the server's facts.
+    /// Returns the raw `CLUSTER NODES` output, and the server's `INFO` values, settings and ACL permissions as `Facts`.
     pub async fn status(&self) -> Result<(Vec<u8>, Facts), NodesError> {
         let mut commands = vec![command(&["CLUSTER", "NODES"]), command(&["INFO"])];
         commands.extend(facts::SETTINGS.map(|name| command(&["CONFIG", "GET", name])));
@@ -213,7 +217,8 @@ impl<'a> NodeClient<'a> {
         Ok((nodes, facts))
     }
 
-    /// Returns the required commands that `user` may not run, and whether the check itself was unavailable.
+    /// Returns the required commands that the ACL user `user` may not run. The flag is `true` if the list may be
+    /// incomplete because `ACL DRYRUN` is unsupported or denied.
     async fn denied(&self, user: &str) -> Result<(Vec<String>, bool), NodesError> {
         let commands = facts::REQUIRED_COMMANDS.iter().map(|args| {
             let mut dry_run = command(&["ACL", "DRYRUN", user]);

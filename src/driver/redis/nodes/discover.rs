@@ -20,7 +20,8 @@ impl NodeStatus {
     }
 }
 
-/// Queries the seed and every node that it knows. Drift detection reports the nodes that do not reply.
+/// Queries the seed and every node that it knows. Another node that does not reply is not an error here; drift
+/// detection reports it later.
 pub(super) async fn discover(servers: &Servers, seed: &Address) -> Result<Discovery, NodesError> {
     let server = servers.client(seed);
     let (text, facts) = server.status().await?;
@@ -34,7 +35,8 @@ pub(super) async fn discover(servers: &Servers, seed: &Address) -> Result<Discov
         queries.extend(node.host.clone().map(|host| query(servers, &node.id, Address { host, port: node.port })));
     }
     let replies: Vec<Option<NodeStatus>> = stream::iter(queries).buffered(CONCURRENCY).collect().await;
-    // A node keeps its ID when it joins another cluster, so its view counts only if it knows the seed.
+    // Use a node's `CLUSTER NODES` output only if it lists the seed. A matching node ID does not prove membership,
+    // because a node keeps its ID when it joins another cluster.
     let (mut statuses, separated): (Vec<_>, Vec<_>) =
         replies.into_iter().flatten().partition(|node| node.view.node(&me.id).is_some());
     if let Some(NodeStatus { at, .. }) = separated.iter().find(|node| node.owns_slots()) {
@@ -54,7 +56,7 @@ pub(super) async fn discover(servers: &Servers, seed: &Address) -> Result<Discov
     Ok(Discovery { imported, keys })
 }
 
-/// Returns `None` unless the server at the address replies with this ID.
+/// Queries the status of node `id` at the address `at`. Returns `None` if the query fails or the server has another ID.
 async fn query(servers: &Servers, id: &NodeId, at: Address) -> Option<NodeStatus> {
     let server = servers.client(&at);
     let (text, facts) = server.status().await.ok()?;

@@ -1,4 +1,4 @@
-//! Reads the addresses that a server announces, and introduces it to peers that have an outdated one.
+//! Reads the addresses that a server announces, and sends `CLUSTER MEET` to peers that have an outdated address for it.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -19,8 +19,9 @@ use crate::driver::redis::conn::reply::{fields, text};
 const MEET_TIMEOUT: Duration = Duration::from_secs(20);
 const MEET_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Builds the endpoints of the server that was reached at `address`, which resolved to `ip`. `port` and `bus_port` are
-/// those of its `myself` line, and `config` is its reply to `CONFIG GET cluster-*`.
+/// Determines the addresses at which clients and peers reach a server. The controller connected to it at `address`,
+/// which resolved to `ip`. `port` and `bus_port` come from the `myself` line of its `CLUSTER NODES` output, and
+/// `config` is its reply to `CONFIG GET cluster-*`.
 pub(super) fn parse(
     (address, ip): (&Address, IpAddr),
     (port, bus_port): (u16, Option<u16>),
@@ -30,7 +31,7 @@ pub(super) fn parse(
     let setting = |name: &str| text(settings.get(name)?);
     let host = |name: &str| Host::new(setting(name)?).ok();
     let bus_host = host("cluster-announce-ip");
-    // Only Valkey has separate addresses for clients.
+    // Only Valkey can announce an IP address for clients that differs from its cluster bus address.
     let client_host = host(if ip.is_ipv4() { "cluster-announce-client-ipv4" } else { "cluster-announce-client-ipv6" });
     let name =
         host("cluster-announce-hostname").filter(|_| setting("cluster-preferred-endpoint-type") == Some("hostname"));

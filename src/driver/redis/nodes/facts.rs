@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::driver::nodes::{Durability, Facts};
 use crate::driver::redis::conn::reply::field;
 
-/// The settings to read.
+/// The server settings that are read with `CONFIG GET`.
 pub(super) const SETTINGS: [&str; 4] =
     ["appendfsync", "save", "cluster-allow-replica-migration", "cluster-node-timeout"];
 
@@ -44,7 +44,8 @@ pub(super) fn command_of(words: &str) -> String {
     words.split(' ').take(length).collect::<Vec<_>>().join(" ")
 }
 
-/// Parses the replies. Missing values are listed in [`Facts::unknown`].
+/// Builds `Facts` from a server's `INFO` output and its `CONFIG GET` values. Missing values are listed in
+/// [`Facts::unknown`].
 pub(super) fn of(info: &str, settings: &BTreeMap<&'static str, String>) -> Facts {
     let number = |name: &str| field(info, name).and_then(|text| text.parse().ok());
     let flag = |name: &str| field(info, name) == Some("1");
@@ -53,7 +54,7 @@ pub(super) fn of(info: &str, settings: &BTreeMap<&'static str, String>) -> Facts
         Some(version) => ("valkey", Some(version)),
         None => ("redis", field(info, "redis_version")),
     };
-    // On a replica, `slave_repl_offset` is the applied offset.
+    // On a replica, read `slave_repl_offset`, which shows how much of the replication stream it has applied.
     let offset = if is_replica { number("slave_repl_offset") } else { number("master_repl_offset") };
     Facts {
         run_id: field(info, "run_id").unwrap_or_default().to_owned(),
@@ -81,7 +82,7 @@ pub(super) fn of(info: &str, settings: &BTreeMap<&'static str, String>) -> Facts
     }
 }
 
-/// The name under which [`Facts::unknown`] lists the key count.
+/// The entry in [`Facts::unknown`] that means that `INFO` did not report the key count.
 pub(super) const KEYSPACE: &str = "keyspace";
 
 fn unknown(info: &str, settings: &BTreeMap<&'static str, String>) -> Vec<&'static str> {
@@ -93,7 +94,8 @@ fn unknown(info: &str, settings: &BTreeMap<&'static str, String>) -> Vec<&'stati
         .collect()
 }
 
-/// Computes [`Facts::link_lost_ms`].
+/// Returns when a replica lost the link to its primary, in Unix milliseconds on its own clock, or 0 if the link was
+/// never up. Returns `None` if `INFO` reports no such outage or no server time.
 pub(in super::super) fn link_lost_ms(info: &str) -> Option<u64> {
     let since: i64 = field(info, "master_link_down_since_seconds")?.parse().ok()?;
     let now_us: u64 = field(info, "server_time_usec")?.parse().ok()?;

@@ -1,4 +1,5 @@
-//! Adds a server to a cluster: validates it, sends `CLUSTER MEET`, and waits for the views to converge.
+//! Adds a server to a cluster: validates it, sends `CLUSTER MEET`, and waits until it and all other nodes know each
+//! other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -39,7 +40,8 @@ pub(super) async fn inspect(
     let members: BTreeSet<&NodeId> = nodes_of(topology).map(|(id, _)| id).collect();
     let mut newcomers = BTreeSet::new();
     if view.nodes.iter().any(|node| !node.myself && !members.contains(&node.id)) {
-        // After an interrupted attempt, the joining servers may already know each other.
+        // An earlier, interrupted join may have introduced the new servers to each other. Collect their IDs, so that
+        // they are not mistaken for nodes of another cluster.
         for other in together.iter().filter(|other| *other != address) {
             newcomers.extend(servers.client(other).view().await?.myself().map(|other| other.id.clone()));
         }
@@ -106,7 +108,7 @@ fn check_candidate(
     if facts.unknown.contains(&KEYSPACE) {
         return refuse("INFO does not report whether it holds keys".to_owned());
     }
-    // A replica may have its primary's keys from an interrupted attempt.
+    // Only a primary must be empty. A replica may have synced its primary's keys during an earlier, interrupted join.
     if me.role == Role::Master && facts.keys > 0 {
         return refuse(format!("it holds {}; run FLUSHALL on it first", plural(facts.keys, "key")));
     }
@@ -150,8 +152,8 @@ async fn check_compatible(
     }
     let mut peers: Vec<Address> = by_version.into_values().collect();
     if peers.is_empty() {
-        // No member replied to the survey. Probe a primary anyway, so that the check reports its error instead of
-        // passing.
+        // No cluster node replied, and the compatibility check would pass with an empty list of peers. Add a primary,
+        // so that the check fails with that node's connection error.
         peers.extend(live_shards(topology).next().map(|shard| Address::from(&shard.primary)));
     }
     let primary = replica_of.and_then(|id| survey.nodes.get(id)).map(|node| &node.address);
@@ -220,7 +222,8 @@ pub(super) async fn admit(
             if lagging.is_empty() {
                 return Ok(());
             }
-            // Without MEET, the new role spreads only with the next ping, up to half a `cluster-node-timeout` later.
+            // Use `CLUSTER MEET` to make the nodes that do not know the new role contact the replica now. They would
+            // otherwise learn it with the next ping, up to half a `cluster-node-timeout` later.
             drop(meet(servers, guard, lagging, candidate, &mut last_meet).await?);
         } else {
             if role != Some(&Role::Master) {
@@ -270,14 +273,15 @@ async fn survey(servers: &Servers, topology: &Topology) -> Survey {
     servers.survey_cluster(topology, Depth::Views).await
 }
 
-/// The reason why a join has not converged yet.
+/// Why a new node has not finished joining the cluster.
 struct PendingJoin {
     reason: String,
     /// The nodes that should send `CLUSTER MEET` to the candidate.
     peers: Vec<Address>,
 }
 
-/// Returns `None` once the candidate and all members know each other. Every primary that is not lost must be reachable.
+/// Returns what the join is still waiting for, or `None` once the candidate and all cluster nodes know each other.
+/// Fails if a primary is unreachable and has not been declared lost.
 async fn pending_join(
     servers: &Servers,
     topology: &Topology,
@@ -286,7 +290,8 @@ async fn pending_join(
     let (survey, candidate_view) =
         futures::future::join(survey(servers, topology), async { servers.client(&candidate.address).view().await })
             .await;
-    // The view can be inconsistent just after MEET, so poll again.
+    // The candidate's `CLUSTER NODES` output can be invalid just after `CLUSTER MEET`, so poll again instead of
+    // failing.
     let candidate_view = match candidate_view {
         Ok(candidate_view) => candidate_view,
         Err(NodesError::Refused(reason) | NodesError::Denied(reason)) => {
@@ -314,7 +319,7 @@ async fn pending_join(
     let is_unmet = |(id, report): &(&NodeId, &NodeReport)| {
         !is_member(&report.view, &candidate.id) || !is_member(&candidate_view, id)
     };
-    // Primaries first.
+    // List primaries first, so that the caller sends its first `CLUSTER MEET` to a primary.
     let primaries: BTreeSet<&NodeId> = live_shards(topology).map(|shard| &shard.primary.id).collect();
     let mut unmet: Vec<(&NodeId, &NodeReport)> = members.iter().copied().filter(is_unmet).collect();
     unmet.sort_by_key(|(id, _)| !primaries.contains(id));
@@ -333,7 +338,7 @@ async fn pending_join(
     let lagging = members.iter().copied().filter(has_unseen_slots);
     let peers: Vec<Address> = lagging.map(|(id, _)| survey.nodes[id].address.clone()).collect();
     if let Some(at) = peers.first() {
-        return Ok(Some(PendingJoin { reason: format!("it has not learned which slots {at} owns"), peers }));
+        return Ok(Some(PendingJoin { reason: format!("the new node has not learned which slots {at} owns"), peers }));
     }
     for (id, report) in members {
         if let Some(node) = report.view.nodes.iter().find(|node| node.role == Role::Handshake) {
@@ -383,7 +388,8 @@ async fn meet(
     Ok(results.into_iter().collect::<Result<Vec<_>, _>>().map(drop))
 }
 
-/// Whether `server` can connect to `other`. A host's own name often resolves to a loopback address.
+/// Returns whether a node at `server` can connect to `other`. It cannot if only `other` is a loopback address, which
+/// often happens when the controller resolves the name of its own host.
 pub(super) const fn can_reach(server: IpAddr, other: IpAddr) -> bool {
     !other.is_loopback() || server.is_loopback()
 }
@@ -451,7 +457,7 @@ mod tests {
         let joined = alone.clone() + &line(OTHER) + &line(&second);
         let check = |text: &str, newcomers: &[&str]| check_together(text, &facts(), &[OTHER], newcomers);
         assert_eq!(check(&joined, &[&second]), Ok(true));
-        // The first nodes of a cluster have no existing member to meet.
+        // In a new cluster, the joining nodes know only each other, because there is no existing member.
         let first = alone + &line(&second);
         assert_eq!(check(&first, &[&second]), Ok(true));
         for (text, newcomers, expected) in [

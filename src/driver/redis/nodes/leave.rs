@@ -32,8 +32,9 @@ pub(super) async fn forget(
     check(topology, &survey, id, &address)?;
     let mut removal = Removal::default();
     if is_member(topology, &survey, id) {
-        // A hard reset changes the node's ID, so it can rejoin immediately. The old ID is banned for a minute, and
-        // Redis 7.2 and later gossip the ban. If the reset fails, the node keeps its keys and is still removed.
+        // Reset the node so that it gets a new ID and can be added again immediately: `CLUSTER FORGET` bans the old ID
+        // for a minute, and Redis 7.2 and later gossip the ban. If the reset fails, the node keeps its keys and is
+        // still removed.
         let reset = servers.client(&address).execute(guard, &["CLUSTER", "RESET", "HARD"], "before-reset").await;
         if let Err(error) = reset {
             guard.confirm().await?;
@@ -65,7 +66,8 @@ pub(super) async fn forget(
 }
 
 impl Servers {
-    /// Makes all reachable nodes forget a dead node outside the topology. Refuses if the node has returned.
+    /// Sends `CLUSTER FORGET` for a dead node that the servers still list but the topology does not. Fails if the node
+    /// is running again or still in use.
     pub(crate) async fn forget_ghost(
         &self,
         guard: &LeaseGuard,
@@ -123,7 +125,8 @@ pub(super) fn check(topology: &Topology, survey: &Survey, id: &NodeId, address: 
     for node in nodes.filter(|node| node.id != *id && node.state != NodeState::Lost) {
         let (reason, hint) = match survey.nodes.get(&node.id).map(|node| &node.report) {
             Some(Err(error)) => (error.to_string(), "start it"),
-            // A server that was reset knows no other node and cannot reintroduce one.
+            // A server with another ID is at this address. That is harmless only if it knows no other node: it was then
+            // reset, and cannot gossip the removed node back into the cluster.
             Some(Ok(report)) if !has_expected_id(&node.id, report) && report.view.nodes.len() > 1 => {
                 ("another node is at that address".to_owned(), "update its address with `node set`")
             }
@@ -154,7 +157,9 @@ pub(super) fn check(topology: &Topology, survey: &Survey, id: &NodeId, address: 
             );
             return Err(NodesError::Refused(reason));
         }
-        // Removal would silently close the slot and strand imported keys. Flags on replicas may be stale.
+        // Refuse the removal while a slot is migrating to or from the node. The servers would silently clear the
+        // migration state, making the imported keys unreachable. Check only primaries, because the state on replicas
+        // may be stale.
         let primary = report.view.myself().filter(|me| me.role == Role::Master);
         let mut open = primary.into_iter().flat_map(|me| &me.open);
         let involves_node =

@@ -10,7 +10,8 @@ pub(super) fn is_member(topology: &Topology, survey: &Survey, id: &NodeId) -> bo
     members(topology, survey).iter().any(|(member, _)| *member == id)
 }
 
-/// Refuses to discard a replica's data while its primary owns slots and is unreachable.
+/// Fails if the node at `address` may hold the last copy of a shard's data: it is a replica, and its primary owns slots
+/// but is unreachable.
 pub(super) fn check_last_copy(survey: &Survey, address: &Address, view: &View) -> Result<(), NodesError> {
     let Some(Role::ReplicaOf(primary)) = view.myself().map(|me| &me.role) else { return Ok(()) };
     let Some(entry) = view.node(primary) else { return Ok(()) };
@@ -18,7 +19,8 @@ pub(super) fn check_last_copy(survey: &Survey, address: &Address, view: &View) -
     let is_running = if survey.nodes.contains_key(primary) {
         survey.report(primary).is_some_and(|report| has_expected_id(primary, report))
     } else {
-        // The primary was not surveyed, so rely on the replica's view.
+        // The controller did not query the primary, so use the health that the replica reports for it in
+        // `CLUSTER NODES`.
         entry.health == Health::Good && entry.connected
     };
     if slots == 0 || is_running {

@@ -31,7 +31,7 @@ use crate::driver::nodes::{
     Candidate, Depth, Discovery, LeaseGuard, NodeAdmin, NodeSurvey, NodesError, Removal, Sample, Survey,
 };
 
-/// The time limit for surveying one node, including connecting.
+/// The time limit for connecting to one node and reading its state during a survey, which queries all nodes.
 const SURVEY_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The time limit for one query of a survey.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(1_200);
@@ -45,7 +45,7 @@ const UNREACHABLE_CONCURRENCY: usize = 4 * CONCURRENCY;
 #[derive(Debug)]
 pub struct Servers {
     links: Arc<ConnectionPool>,
-    /// The nodes that failed each cluster's previous survey.
+    /// For each cluster, the nodes that were unreachable the last time that all its nodes were queried.
     unreachable: Mutex<BTreeMap<ClusterId, BTreeSet<NodeId>>>,
 }
 

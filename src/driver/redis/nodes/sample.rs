@@ -14,7 +14,7 @@ use crate::domain::{Address, Slot, SlotSet, Topology};
 use crate::driver::nodes::{LargeKey, NodesError, Sample};
 use crate::driver::redis::conn::reply::{bytes, command, list, number};
 
-/// The time limit per server.
+/// The time limit for counting and sampling the keys of one server.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Commands per pipeline.
 const PIPELINE_SIZE: usize = 512;
@@ -30,7 +30,7 @@ const NAME_MAX: usize = 64;
 /// The count and total bytes of the measured keys, by slot.
 type Sizes = BTreeMap<u16, (u64, u64)>;
 
-/// Samples `slots` on their recorded primaries.
+/// Counts the keys in `slots` and samples their sizes, on the primaries that own the slots according to the slot table.
 pub(super) async fn sample(servers: &Servers, topology: &Topology, slots: &SlotSet) -> Sample {
     let mut requests: Vec<(Address, Vec<Slot>)> = Vec::new();
     for shard in &topology.shards {

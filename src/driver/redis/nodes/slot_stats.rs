@@ -50,7 +50,7 @@ async fn query_slot_stats(server: &NodeClient<'_>, slots: &[Slot]) -> Result<BTr
     let mut first_slots: Vec<u16> = slots.iter().map(|slot| slot.get() / SLOTS_PER_QUERY * SLOTS_PER_QUERY).collect();
     first_slots.dedup();
     for first in first_slots {
-        // Not pipelined, because each reply is about 40 kB.
+        // Send one query at a time instead of pipelining them, because each reply is about 40 kB.
         let replies = server.pipeline(vec![query(first)]).await?;
         let Some(Ok(reply)) = replies.first() else { break };
         stats.extend(list(reply).into_iter().flatten().filter_map(parse_entry));
@@ -60,7 +60,7 @@ async fn query_slot_stats(server: &NodeClient<'_>, slots: &[Slot]) -> Result<BTr
     Ok(stats)
 }
 
-/// Parses `[slot, {key-count: …}]`.
+/// Parses one entry of a `CLUSTER SLOT-STATS` reply, which has the form `[slot, {key-count: …}]`.
 fn parse_entry(entry: &Value) -> Option<(u16, SlotStats)> {
     let [slot, metrics] = list(entry)? else { return None };
     let metrics = fields(metrics);

@@ -61,7 +61,8 @@ fn printed_by(id: &str, text: &str) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// Builds a survey in which node `one` reports `own` and all other nodes report `text`.
+/// Builds a survey in which the node with the ID `one` replies to `CLUSTER NODES` with `own`, and all others with
+/// `text`.
 fn survey(topology: &Topology, text: &str, (one, own): (&str, &str)) -> Survey {
     let nodes = nodes_of(topology).map(|(id, address)| {
         let text = if id.as_str() == one { own.to_owned() } else { printed_by(id.as_str(), text) };
@@ -71,7 +72,7 @@ fn survey(topology: &Topology, text: &str, (one, own): (&str, &str)) -> Survey {
     Survey { nodes: nodes.collect() }
 }
 
-/// Returns the view of a server that has joined another cluster.
+/// Returns the `CLUSTER NODES` output of a server that has joined another cluster.
 fn foreign_view(id: &str) -> String {
     format!(
         "{id} 127.0.0.1:21010@31010 myself,master - 0 0 0 connected\n{} 127.0.0.1:9@10 master - 0 0 9 connected \
@@ -80,7 +81,8 @@ fn foreign_view(id: &str) -> String {
     )
 }
 
-/// Returns whether node `one` is a member when it reports `own`, and the number of members.
+/// Returns whether the node with the ID `one` counts as a cluster member if its `CLUSTER NODES` output is `own`, and
+/// the total number of members.
 fn is_member(topology: &Topology, one: &str, own: &str) -> (bool, usize) {
     let survey = survey(topology, &text(""), (one, own));
     let members = members(topology, &survey);
@@ -116,7 +118,8 @@ fn membership_is_determined_when_primaries_are_lost() {
     assert_eq!(is_member(&topology, REPLICA, &foreign_view(REPLICA)), (false, 6));
 }
 
-/// Runs the removal check with extra lines in every view and one node's view replaced.
+/// Checks whether node `id` can be removed. The lines in `more` are appended to every node's `CLUSTER NODES` output.
+/// `one` holds a node ID and the output that this node returns instead.
 fn may_leave(id: &str, more: &str, one: (&str, &str)) -> Result<(), NodesError> {
     let (topology, id) = (topology(), NodeId::new(id).unwrap());
     let address: Address = nodes_of(&topology).find(|(node, _)| **node == id).unwrap().1;
@@ -133,7 +136,8 @@ fn failed_unknown_replica_does_not_block_removal() {
     assert!(matches!(&refused, Err(NodesError::Refused(reason)) if reason.contains("still replicates")), "{refused:?}");
 }
 
-/// Valkey 8 leaves stale flags on replicas, and a repair closes slots only on primaries.
+/// Valkey 8 leaves stale `MIGRATING` flags on replicas. They must not block a removal, because a repair clears such
+/// flags only on primaries.
 #[test]
 fn open_slot_on_a_replica_does_not_block_removal() {
     let flag = |line: &str| if line.contains("myself,") { format!("{line} [5->-{EMPTY}]") } else { line.to_owned() };
@@ -190,7 +194,7 @@ fn reset_node_does_not_block_other_removals() {
     assert_eq!(may_leave(EMPTY, "", (REPLICA, &alone)), Ok(()));
 }
 
-/// An operator added the primary with `CLUSTER MEET`.
+/// The replica's primary is missing from the topology, as happens if an operator adds it directly with `CLUSTER MEET`.
 #[test]
 fn health_of_an_unknown_primary_comes_from_its_replica() {
     let (topology, emptied) = (topology(), format!("{EMPTY} 127.0.0.1:21003@31003"));
@@ -249,14 +253,16 @@ async fn unreachable_nodes_get_more_concurrency_next_survey() {
     assert!(durations[0] > ROUND_LIMIT && durations[1] < ROUND_LIMIT, "{durations:?}");
 }
 
-/// All nodes may recover at once, and the total reply size is quadratic in the node count.
+/// The limit bounds memory use: all unreachable nodes may recover at once, and each then replies with one line per
+/// node.
 #[tokio::test(start_paused = true)]
 async fn concurrency_for_unreachable_nodes_is_bounded() {
     let durations = time_two_surveys(UNREACHABLE_CONCURRENCY + 1).await;
     assert!(durations[1] > ROUND_LIMIT, "{durations:?}");
 }
 
-/// The second survey shares the connection that the first one closes when it times out.
+/// Two surveys share one connection, which the first closes when it times out. Both must report the server as
+/// unresponsive.
 #[tokio::test]
 async fn hung_server_is_reported_as_unresponsive() {
     let credentials = Some(Credentials { username: None, password: Secret::new("canary") });

@@ -1,4 +1,5 @@
-//! Reads a node's latency, memory usage and replication offset, which determine whether a rollout backs off.
+//! Reads a node's latency, memory usage and replication offset. The executor uses them to delay moves while a node is
+//! overloaded.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use crate::driver::redis::conn::error::ConnectionError;
 use crate::driver::redis::conn::pool::ConnectionPool;
 use crate::driver::redis::conn::reply::{command, text};
 
-/// Reads a node's vitals. The error explains why they are unknown.
+/// Reads a node's latency, memory usage and replication offset. The error explains why they could not be read.
 pub(in crate::driver::redis) async fn read_vitals(pool: &ConnectionPool, node: &Node) -> Result<Vitals, String> {
     let limit_ms = BackoffLimits::LATENCY_MS_MAX;
     let result = timeout(Duration::from_millis(limit_ms), query(pool, node)).await;

@@ -1,5 +1,5 @@
-//! A model of the protocol, checked under every interleaving of two successive coordinators, client writes, gossip,
-//! crashes and failovers. It has one slot with two keys.
+//! A model of the classic migration of one slot with two keys. It is checked under every interleaving of two successive
+//! Raft leaders (called coordinators), client writes, gossip, crashes and failovers.
 //!
 //! Servers follow `cluster.c` in Redis 7.0 and use `appendfsync always`. A replica has every acknowledged write but no
 //! slot flags. It may still have the last key that its primary migrated.
@@ -17,7 +17,7 @@ const SOURCE: Id = 0;
 const SOURCE_REPLICA: Id = 1;
 const TARGET: Id = 2;
 const TARGET_REPLICA: Id = 3;
-/// The third primary to which an in-doubt slot is redirected.
+/// A primary outside the migration. The source redirects clients to it after a `MIGRATE` with an unknown outcome.
 const THIRD_PRIMARY: Id = 4;
 const FROM: [Id; 2] = [SOURCE, SOURCE_REPLICA];
 const TO: [Id; 2] = [TARGET, TARGET_REPLICA];
@@ -26,7 +26,7 @@ const TO: [Id; 2] = [TARGET, TARGET_REPLICA];
 struct Server {
     up: bool,
     is_primary: bool,
-    /// The owner in this server's view. `claim` is the config epoch of that claim.
+    /// The slot's owner according to this server. `claim` is the config epoch with which that owner took the slot.
     owner: Id,
     claim: u8,
     /// This server's config epoch.
@@ -34,7 +34,8 @@ struct Server {
     flag: Option<Flag<Id>>,
     /// Version of each key's value.
     values: [Option<u8>; KEYS],
-    /// Whether the server was promoted. If so, its copies are never assumed to be newer.
+    /// Whether the server was promoted from a replica. If so, its copy of a duplicate key is never assumed to be the
+    /// newer one.
     was_promoted: bool,
 }
 
@@ -66,9 +67,9 @@ struct State {
     deleted: [bool; KEYS],
     /// The key, value and receiver of a `MIGRATE` that timed out but may still arrive.
     late: Option<(usize, u8, Id)>,
-    /// The server, key and value of the last migration. The server's replica may still have the key.
+    /// The sender, key and value of the last `MIGRATE`. The sender's replica may not have deleted the key yet.
     behind: Option<(Id, usize, u8)>,
-    /// The keys that the coordinator knows to be in doubt.
+    /// For each key, whether the coordinator has recorded that its `MIGRATE` had an unknown outcome.
     in_doubt: [bool; KEYS],
     current_epoch: u8,
     /// The leaders of two successive terms. The first may still have a command in flight.
@@ -94,7 +95,7 @@ enum Event {
     SendAndDie(usize),
     /// `MIGRATE` sends a key and times out.
     SendAndTimeOut(usize),
-    /// The target executes the restore that timed out.
+    /// The key from a `MIGRATE` that timed out finally arrives at the target.
     Late,
     Delete(usize),
     /// A new leader takes over and either continues or rolls back.
@@ -128,9 +129,9 @@ enum Flaw {
     NoFence,
     /// The source keeps redirecting clients to the target after a timeout.
     NoGuard,
-    /// A promoted replica's copies are assumed to be newer.
+    /// If a key exists on both nodes, the copy on a promoted replica is assumed to be the newer one.
     TrustedReplica,
-    /// The coordinator treats every node of a shard as its primary and skips the ownership invariant.
+    /// The coordinator ignores former primaries and assigns the slot without checking that its owner holds no keys.
     NoOwnershipCheck,
 }
 
@@ -143,7 +144,7 @@ struct Move {
     deletes: u8,
     stalls: u8,
     aborts: bool,
-    /// Whether the run starts with [`Happens::FailOverAtHandOver`].
+    /// Whether the first event is `Event::FailOverAtHandOver`.
     interrupted_hand_over: bool,
 }
 
@@ -173,7 +174,7 @@ impl Move {
             .then_some(TARGET)
     }
 
-    /// Applies the ownership invariant as `authorize_claim` does.
+    /// Returns whether the step may run. Like `authorize_claim`, rejects a change of owner that could delete keys.
     fn is_authorized(&self, state: &State, (step, node, peer): (Step, Id, Id), mut probes: Vec<SlotState<Id>>) -> bool {
         // Skip the check for these deliberate flaws, so that the model shows the effect of an unchecked claim.
         if matches!(self.flaw, Flaw::NoOwnershipCheck | Flaw::EarlyFinalise) {
@@ -299,8 +300,9 @@ impl Model for Move {
             match (&coordinator.pending, &coordinator.source) {
                 (Some((step, ..)), _) => {
                     events.push(Event::Send(n));
-                    // Known limitation: if a duplicated key is deleted right after the source restarts, the target's
-                    // copy is indistinguishable from a migrated key.
+                    // Do not combine this crash with deletes, because the protocol cannot handle that case. The crash
+                    // leaves the key on both nodes. If a client deletes it on the restarted source, the target's stale
+                    // copy looks like a migrated key.
                     if *step == Step::MoveKeys && state.crashes > 0 && self.deletes == 0 {
                         events.push(Event::SendAndDie(n));
                     }
@@ -313,7 +315,8 @@ impl Model for Move {
                 _ => {}
             }
         }
-        // Known limitation: a new leader does not know the in-doubt keys, so deleted ones may reappear.
+        // Do not change the leader while a `MIGRATE` has an unknown outcome, because the protocol cannot handle that
+        // case. A new leader does not know which keys were affected, so deleted keys may reappear.
         if state.leader == 0 && state.in_doubt == [false; KEYS] {
             events.push(Event::Depose { ending: false });
             if self.aborts {
@@ -392,7 +395,7 @@ impl Model for Move {
             Event::Late => {
                 let (key, value, node) = state.late.take()?;
                 if state.servers[node].accepts_asking(node) {
-                    // An existing key causes `BUSYKEY`.
+                    // Keep an existing value, because the server would reject the late restore with `BUSYKEY`.
                     state.servers[node].values[key].get_or_insert(value);
                 }
             }
@@ -440,7 +443,8 @@ impl Model for Move {
                 (0..KEYS).all(|key| state.deleted[key] || held(key) == Some(state.acknowledged[key]))
             }),
             Property::always("reads return the latest value", |model: &Self, state: &State| {
-                // Migrated keys are temporarily hidden during a rollback, and after a failover loses the flags.
+                // Skip this property for rollbacks and failovers. In both, the source stops redirecting clients, so
+                // migrated keys temporarily read as missing.
                 if model.failovers > 0 || model.interrupted_hand_over || state.coordinators[1].ending {
                     return true;
                 }
@@ -463,7 +467,7 @@ impl Model for Move {
     }
 }
 
-/// Returns whether the slot is closed and only its intended owner has it and its keys.
+/// Returns whether the intended owner alone owns the slot and holds its keys, and no migration flag remains.
 fn is_complete(state: &State, ending: bool) -> bool {
     let (owner, other) = if ending { (FROM, TO) } else { (TO, FROM) };
     let [owner, other] = [owner, other].map(|shard| Move::primary(state, shard));

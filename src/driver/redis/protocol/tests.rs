@@ -90,7 +90,8 @@ fn flags_are_cleared_after_hand_over() {
     assert_eq!(step(&state("s", "t", None, 0), &state("t", "t", FROM_S, 9)), Ok(Step::CloseTarget));
 }
 
-/// Observed on Redis 7.0.15 after a source was killed just before the hand-over and restarted.
+/// Redis 7.0.15 kept a stale `MIGRATING` flag after a source was killed just before the slot changed its owner and was
+/// then restarted.
 #[test]
 fn stale_migrating_flag_is_cleared() {
     let (owner, left_over) = (state("s", "s", None, 7), Some(Flag::Migrating("s")));
@@ -142,8 +143,8 @@ fn rollback_returns_all_keys() {
     assert_eq!(undo(&s(Some(flag.clone())), &t(None, 0)), Err(Obstacle::OpenElsewhere { node: "s", flag }));
 }
 
-/// During a rollback, the source's claim is lost in a power failure or a failover after the target has released the
-/// slot.
+/// Each node names the other as the owner. This happens if a rollback returns the slot to the source, which then loses
+/// that change in a power failure or a failover.
 #[test]
 fn mutually_released_slot_goes_to_the_key_holder() {
     let mode = |source: &SlotState<Node>, target: &SlotState<Node>| {
@@ -164,7 +165,8 @@ fn mutually_released_slot_goes_to_the_key_holder() {
     for owner in ["s", "s2"] {
         assert_eq!(undo(&state(owner, owner, None, 3), &released), Ok(Step::Done));
     }
-    // In the opposite case, the target's promoted replica does not know of the claim.
+    // In a forward migration, the same state arises if the target's promoted replica does not know that its shard took
+    // the slot.
     for (flag, next) in [(None, Step::Import), (FROM_S, Step::Own)] {
         let (source, target) = (state("s", "t", None, 0), state("t2", "s", flag, 3));
         assert_eq!((mode(&source, &target), step(&source, &target)), (Mode::Forward, Ok(next)));
@@ -183,14 +185,14 @@ fn slot_owned_by_third_node_is_closed_on_both() {
         assert_eq!(leave(&s(TO_T, 2), &t(FROM_S, 0)), Ok(Step::CloseSource));
         assert_eq!(leave(&s(None, 2), &t(FROM_S, 0)), Ok(Step::CloseTarget));
         assert_eq!(leave(&s(None, 2), &t(None, 1)), Ok(Step::Done));
-        // An importing target does not learn the new owner.
+        // An importing target ignores gossip, so it still names the source as the owner. Its flag is cleared anyway.
         assert_eq!(leave(&s(None, 0), &state("t", "s", FROM_S, 0)), Ok(Step::CloseTarget));
         assert!(leave(&s(None, 0), &state("t", "s", None, 0)).is_err(), "gossip is still pending");
         assert!(leave(&s(None, 0), &t(FROM_S, 1)).is_err(), "closing would hide keys");
         assert!(leave(&s(None, 0), &t(Some(Flag::Importing("x")), 0)).is_err(), "another tool's flag");
         assert!(leave(&s(Some(Flag::Migrating("x")), 0), &t(None, 0)).is_err(), "another tool's flag");
         assert!(leave(&s(None, 0), &state("t", "t", None, 0)).is_err());
-        // The same applies to a source that is importing for a rollback.
+        // A source that is importing for a rollback also has its flag cleared, unless it holds keys.
         let back = |keys| state("s", "t", Some(Flag::Importing("t")), keys);
         assert_eq!(leave(&back(0), &t(None, 0)), Ok(Step::CloseSource));
         assert_eq!(leave(&back(1), &t(None, 0)), Err(Obstacle::Imported { node: "s", keys: 1 }));

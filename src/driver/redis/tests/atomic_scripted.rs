@@ -163,7 +163,7 @@ fn handle_command(fake: &mut FakeCluster, me: usize, args: &[String]) -> String 
         ["EVAL", _, "0", _] => handle_command(fake, me, &["CLUSTER", "CANCELSLOTMIGRATIONS"].map(str::to_owned)),
         ["EVAL", _, "0", _, ..] => handle_command(fake, me, &args[4..]),
         ["CLUSTER", "GETSLOTMIGRATIONS"] => poll_tasks(fake, true),
-        // `script` drives only the target's task list.
+        // The source returns a fixed list of exports. Only polls of the target run the test's `script` callback.
         ["CLUSTER", "MIGRATION", "STATUS", "ALL"] if me == 0 => encode_tasks(&fake.exports, "migrate"),
         ["CLUSTER", "MIGRATION", "STATUS", "ALL"] => poll_tasks(fake, false),
         ["CLUSTER", "MIGRATESLOTS" | "MIGRATION" | "SETSLOT" | "CANCELSLOTMIGRATIONS", ..] => {

@@ -95,7 +95,7 @@ async fn pool_replaces_broken_connections_and_closes_all_on_step_down() {
     assert!(matches!(&unreachable, Err(ConnectionError::Unreachable { .. })), "{unreachable:?}");
     server.run();
 
-    // A dead pooled connection is detected only on use.
+    // The pool notices that the restart broke a connection only when it is used, so this call may fail.
     drop(pool.exclusive(&cluster, &server_node).await.unwrap().call(&cmd("PING")).await);
 
     // Stepping down interrupts a pending call.
@@ -129,7 +129,8 @@ async fn pool_finds_nodes_by_id_and_rejects_other_servers() {
     let outdated = Node { port: second.port, ..first.clone() };
     pool.set_addresses(&name, &topology);
     assert_eq!(pool.shared(&name, &outdated).await.unwrap().address(), first.to_string());
-    // A connection that was verified for one node must not pass for another.
+    // A pooled connection whose node ID was checked for `second` must be rejected when `first` is given the same
+    // address.
     pool.shared(&name, &second).await.unwrap();
     topology.shards[0].primary = outdated;
     pool.set_addresses(&name, &topology);

@@ -13,7 +13,7 @@ use crate::driver::Driver as _;
 use crate::driver::redis::{Failpoints, Settings};
 
 const SLOT: u16 = 700;
-/// A slot of server 1.
+/// A slot owned by server 1, whose shard a test treats as lost.
 const LOST: u16 = 6000;
 
 fn epoch(cluster: &Cluster, index: usize) -> u64 {
@@ -111,8 +111,9 @@ async fn target_cut_off_from_majority_gets_no_slots() {
     cluster.assert_owned(SLOT, 4);
 }
 
-/// A replaced primary would reclaim its entire shard with its next epoch bump. To simulate the failover, the topology
-/// lists a primary with a higher epoch as its replica.
+/// A primary that was replaced in a failover must not receive slots: that would raise its config epoch, and it would
+/// win back all slots of its shard. To simulate the failover, the topology lists another primary with a higher epoch as
+/// its replica.
 #[tokio::test(flavor = "multi_thread")]
 async fn replaced_primary_gets_no_slots() {
     let cluster = Cluster::start(3, 1, 0, &[]);

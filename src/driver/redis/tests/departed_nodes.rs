@@ -25,7 +25,7 @@ fn repair(cluster: &Cluster, topology: &Arc<Topology>) -> Job {
 async fn reset_empty_nodes_do_not_block_repair_or_verification() {
     let cluster = Cluster::start(3, 2, 0, &[]);
     let topology = Arc::new(cluster.topology());
-    // A hard reset changes the node id.
+    // Save the node id first, because the hard reset changes it.
     let departed = cluster.servers[4].id();
     cluster.servers[3].call(&["CLUSTER", "RESET", "SOFT"]);
     cluster.servers[4].call(&["CLUSTER", "RESET", "HARD"]);
@@ -41,7 +41,8 @@ async fn reset_empty_nodes_do_not_block_repair_or_verification() {
     cluster.skip_final_check("two servers were reset");
 }
 
-/// In its new cluster the node owns the same slot and has a key with the same name.
+/// The node has joined another cluster, in which it owns the same slot number and has a key with the same name. The
+/// driver must not touch that key.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_in_another_cluster_keeps_its_keys_and_gets_no_slots() {
     let cluster = Cluster::start(3, 1, 0, &["--cluster-require-full-coverage", "no"]);

@@ -1,4 +1,5 @@
-//! Config epochs. The claim with the highest epoch wins a slot, but a node can only exceed the epochs that it knows.
+//! Tests of config epochs. The node with the highest epoch wins a contested slot, but a node that raises its epoch can
+//! exceed only the epochs that it has heard of.
 
 use std::sync::Arc;
 
@@ -32,8 +33,8 @@ async fn target_epoch_exceeds_unannounced_source_epoch() {
     cluster.assert_owned(SLOT, 0);
 }
 
-/// Each completed import renews the target's claim to all its slots, including one that it is returning. If that claim
-/// won, the source would drop the slot and its keys.
+/// Each completed import raises the target's config epoch for all its slots, including one that a rollback is moving
+/// back to the source. The target could then win that slot again, and the source would delete its keys.
 #[tokio::test(flavor = "multi_thread")]
 async fn rollback_waits_while_target_imports_other_slots() {
     let cluster = Cluster::start(3, 0, 0, &[]);

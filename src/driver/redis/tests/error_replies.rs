@@ -44,7 +44,7 @@ async fn target_oom_is_reported_and_retried() {
     assert_moved(&cluster);
 }
 
-/// A key count that falls because of client deletes is not migration progress.
+/// Client deletes lower the source's key count. The driver must not mistake that for migration progress.
 #[tokio::test(flavor = "multi_thread")]
 async fn blocked_slot_is_reported_despite_client_deletes() {
     let cluster = Arc::new(Cluster::start(2, 0, 0, &[]));
@@ -114,7 +114,8 @@ fn start_rejecting_proxy(to: u16, pattern: &'static str, error_reply: &'static s
     (port, rejected)
 }
 
-/// Assumes that each command is small enough to arrive in a single read.
+/// Forwards the client's commands to the server, but answers the first one that contains `pattern` with `error_reply`.
+/// Assumes that each command arrives in a single read.
 fn relay((mut client, mut server): (TcpStream, TcpStream), pattern: &str, error_reply: &str, fired: &AtomicBool) {
     let mut chunk = vec![0; 64 * 1024];
     while let Ok(count @ 1..) = client.read(&mut chunk) {

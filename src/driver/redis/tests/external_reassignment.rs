@@ -86,7 +86,8 @@ async fn slot_reassigned_to_third_node_is_reported_and_left_for_repair() {
     cluster.assert_owned(SLOT, 0);
 }
 
-/// Closing the slot on the source would make the migrated keys unreachable.
+/// Another tool is migrating the slot. The driver must neither run nor suggest `SETSLOT STABLE` on the source, which
+/// would make the migrated keys unreachable.
 #[tokio::test(flavor = "multi_thread")]
 async fn external_migration_is_left_open_without_stable_hint() {
     let cluster = Cluster::start(3, 1, 0, &[]);
@@ -144,7 +145,7 @@ async fn hinted_command_recovers_imported_keys_of_reassigned_slot() {
     assert_eq!(value, "kept");
 }
 
-/// The current owner would delete its keys on learning of the new claim.
+/// The slot's owner is not in the topology. It would delete its keys if the repair assigned the slot to another node.
 #[tokio::test(flavor = "multi_thread")]
 async fn repair_takes_no_slot_from_unknown_node() {
     let cluster = cluster_with_key_on_server_3().await;
@@ -158,7 +159,7 @@ async fn repair_takes_no_slot_from_unknown_node() {
     assert!(reason.contains("is not in the topology") && reason.contains("reshard"), "{reason}");
     cluster.assert_owned(SLOT, 3);
     assert_eq!(cluster.servers[3].keys_in(SLOT), 1);
-    // The same applies to a slot that is migrating to the unknown node.
+    // The repair also refuses a slot that is migrating to the node outside the topology.
     cluster.servers[0].call(&["CLUSTER", "SETSLOT", &OTHER.to_string(), "MIGRATING", cluster.servers[3].id().as_str()]);
     let repair = ActionKind::RepairSlot { slot: Slot::new(OTHER).unwrap(), owner: cluster.shard(0) };
     let result = cluster.execute(&cluster.job_for(&topology, repair)).await;
@@ -166,7 +167,8 @@ async fn repair_takes_no_slot_from_unknown_node() {
     cluster.servers[0].call(&["CLUSTER", "SETSLOT", &OTHER.to_string(), "STABLE"]);
 }
 
-/// The node has the key on disk, and would delete it on learning of the new claim after a restart.
+/// The slot's owner is down but has the key on disk. If the repair assigned the slot to another node, the owner would
+/// delete the key after its restart.
 #[tokio::test(flavor = "multi_thread")]
 async fn repair_takes_no_slot_from_unreachable_unknown_node() {
     let mut cluster = cluster_with_key_on_server_3().await;
@@ -191,7 +193,8 @@ async fn repair_takes_no_slot_from_unreachable_unknown_node() {
     );
 }
 
-/// The repair does not collect keys from replicas, so this node would delete them on learning of the new claim.
+/// The topology lists the slot's owner as a replica, and a repair does not collect keys from replicas. The owner would
+/// therefore delete its keys if the repair assigned the slot to another node.
 #[tokio::test(flavor = "multi_thread")]
 async fn repair_takes_no_slot_from_primary_listed_as_replica() {
     let cluster = cluster_with_key_on_server_3().await;

@@ -144,7 +144,8 @@ async fn acl_fence_prevents_adding_and_removing_nodes() {
     assert_eq!(users(), first);
 }
 
-/// An unrelated server, which lacks the controller's user, now listens on the node's address.
+/// An unrelated server without the controller's ACL user now listens on a lost node's address. It must not make fencing
+/// fail.
 #[tokio::test(flavor = "multi_thread")]
 async fn fencing_skips_lost_nodes() {
     let (cluster, new_node) = (Cluster::start(3, 0, 0, &[]), Server::start(&[]));

@@ -50,7 +50,7 @@ impl Cluster {
                 let (first, last) = (index * 16384 / primaries, (index + 1) * 16384 / primaries - 1);
                 server.call(&["CLUSTER", "ADDSLOTSRANGE", &first.to_string(), &last.to_string()]);
             }
-            // Introducing every pair is faster than waiting for gossip.
+            // Send `CLUSTER MEET` for every pair of servers, which is faster than waiting for gossip.
             for other in &servers[..index] {
                 server.call(&["CLUSTER", "MEET", "127.0.0.1", &other.port.to_string()]);
             }
@@ -105,7 +105,8 @@ impl Cluster {
         });
     }
 
-    /// Waits until the server's replicas reach its current offset. `WAIT` only covers writes on its own connection.
+    /// Waits until the server's replicas reach its current replication offset. `WAIT` would not work here, because it
+    /// covers only the writes of its own connection.
     pub fn settle_replicas(&self, index: usize) {
         let written = self.servers[index].offset("master_repl_offset");
         let primary = format!("master_port:{}", self.servers[index].port);
@@ -208,7 +209,8 @@ impl Cluster {
         }
     }
 
-    /// Returns the slot's owner and open state according to each running primary, keyed by port.
+    /// Returns the slot's owner and its `MIGRATING` or `IMPORTING` flag according to each running primary, keyed by
+    /// port.
     pub fn slot_views(&self, slot: u16) -> BTreeMap<u16, (Option<NodeId>, Option<String>)> {
         let slot = Slot::new(slot).unwrap();
         let primaries = self.running().filter(|server| server.is_primary());
@@ -280,7 +282,7 @@ pub fn driver(settings: Settings) -> Redis {
 
 /// Returns a key that hashes to `slot` and is distinct for each `number`.
 pub fn key_in(slot: u16, number: usize) -> Vec<u8> {
-    /// The next number to try, and the first hash tag found for each slot so far.
+    /// A cache for the search for numeric hash tags: the next number to try, and the first tag found for each slot.
     static TAGS: Mutex<(u32, [Option<u32>; 16384])> = Mutex::new((0, [None; 16384]));
     let (next, tags) = &mut *TAGS.lock().unwrap();
     let tag = loop {

@@ -1,6 +1,7 @@
 //! Checks the commands of a classic migration against the protocol's safety rules.
 //!
-//! Proxies record every command sent to the source and target. Synthetic traces verify the checker itself.
+//! Proxies record every command sent to the source and target. Further tests pass hand-written command sequences to the
+//! rule checker, to show that it detects violations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read as _, Write as _};

@@ -1,4 +1,5 @@
-//! A target saves its claim to new slots, fails before announcing it, and returns after its replica was promoted.
+//! Recovery after a target saves its new slots to `nodes.conf`, fails before it tells other nodes, and restarts after
+//! its replica was promoted.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -26,7 +27,8 @@ fn set_slots(server: &Server, state: &[&str]) {
     }
 }
 
-/// Sends `command KEY KEY` for every key to a server that does not own the slots.
+/// Runs `command` for every test key, with the key's name as both arguments. The server does not own the slots, so they
+/// are set to `IMPORTING` first.
 fn write_as_importer(server: &Server, owner: &NodeId, command: &str) {
     set_slots(server, &["IMPORTING", owner.as_str()]);
     let mut connection = server.connect().unwrap();
@@ -37,8 +39,8 @@ fn write_as_importer(server: &Server, owner: &NodeId, command: &str) {
     set_slots(server, &["STABLE"]);
 }
 
-/// Returns a cluster in which the former primary has the only copy of the slots, and the interrupted job. The window
-/// for a real crash is microseconds wide, so this writes the claim to `nodes.conf` itself.
+/// Returns a cluster in which the former primary has the only copy of the slots, and the interrupted job. A real crash
+/// would have to hit a window of microseconds, so this function adds the slots to the node's `nodes.conf` instead.
 fn split_target_shard(flavor: Flavor) -> (Cluster, Job) {
     let mut cluster =
         Cluster::start_with(&flavor.binary(), (3, 0, 1), &["--appendonly", "yes", "--appendfsync", "always"]);

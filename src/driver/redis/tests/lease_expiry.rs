@@ -14,7 +14,8 @@ use crate::driver::{Driver as _, Job, Lease};
 /// How long to watch for commands after expiry. A faulty driver would send them immediately.
 const QUIET_PERIOD: Duration = Duration::from_millis(300);
 
-/// Names in `INFO commandstats`, which also counts commands run by scripts.
+/// The commands that change a server, as named in `INFO commandstats`. Those statistics include commands run by
+/// scripts.
 const MUTATING_COMMANDS: [&str; 7] =
     ["cluster|addslots", "cluster|bumpepoch", "cluster|setslot", "eval", "migrate", "restore-asking", "unlink"];
 
@@ -32,7 +33,8 @@ fn mutation_counts(cluster: &Cluster) -> Vec<String> {
     all_counts
 }
 
-/// Runs the job until `before` is set to the counts at lease expiry, then asserts that the counts stay unchanged.
+/// Runs the job and asserts that it sends no mutating command after its lease expires. At the moment of expiry, the
+/// caller must store the result of `mutation_counts` in `before`.
 async fn assert_no_mutations(cluster: &Cluster, settings: Settings, job: &Job, before: &OnceLock<Vec<String>>) {
     let (driver, quiet_period) = (driver(settings), async {
         while before.get().is_none() {
@@ -47,7 +49,7 @@ async fn assert_no_mutations(cluster: &Cluster, settings: Settings, job: &Job, b
     assert_eq!(before.get(), Some(&mutation_counts(cluster)), "{:?}", job.action.kind);
 }
 
-/// Each failpoint uses a separate slot.
+/// Lets the lease expire at each failpoint in turn, migrating a different slot each time.
 #[tokio::test(flavor = "multi_thread")]
 async fn expired_lease_stops_migration_at_every_step() {
     let cluster = Arc::new(Cluster::start(2, 1, 0, &[]));

@@ -14,7 +14,7 @@ const SOURCE: usize = 0;
 const TARGET: usize = 1;
 const KEYS: usize = 20;
 
-/// The first and last failpoints of either migration method.
+/// The failpoints at the start (`BEFORE`) and end (`AFTER`) of a migration, each as `[classic, atomic]`.
 const BEFORE: [&str; 2] = ["before-import", "before-ask"];
 const AFTER: [&str; 2] = ["after-release", "after-task"];
 
@@ -98,14 +98,14 @@ async fn deletes_expiry_and_eviction_are_not_loss(flavor: Flavor) {
         let expire = |_: &mut Connection| std::thread::sleep(Duration::from_millis(1200));
         assert_quiet(migrate_with(&cluster, slot + 4, failpoints, server, expire).await);
     }
-    // Keys that have expired but are still counted when the migration starts.
+    // Keys that have already expired but are still in the initial key count must not be reported as lost.
     cluster.servers[SOURCE].call(&["DEBUG", "SET-ACTIVE-EXPIRE", "0"]);
     fill(&cluster, 300, &["PX", "50"]);
     assert_quiet(migrate_with(&cluster, 300, BEFORE, SOURCE, |_| std::thread::sleep(Duration::from_millis(100))).await);
 }
 test_on!(deletes_expiry_and_eviction_are_not_loss: redis7, redis8, valkey);
 
-/// `CONFIG RESETSTAT` discards the counters as a restart does.
+/// The test uses `CONFIG RESETSTAT` to simulate a restart, which resets the server's delete and expiry counters.
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_counters_are_estimated_from_earlier_deletes() {
     let cluster = Cluster::start_with(&Flavor::Redis7.binary(), (2, 0, 0), &[]);
@@ -134,7 +134,8 @@ async fn lost_counters_are_estimated_from_earlier_deletes() {
     }
 }
 
-/// The setting changes after the driver has chosen atomic migration, so only the check afterwards can notice it.
+/// The target starts to reject writes after the driver has chosen atomic migration, so only the key loss check after
+/// the migration can notice it.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires Redis 8"]
 async fn rejected_import_is_reported_on_redis8() {

@@ -48,7 +48,7 @@ async fn keys_deleted_during_target_stall_stay_deleted() {
     assert_deletes_persist(false).await;
 }
 
-/// The per-term ACL user has only the permissions that a migration needs.
+/// Repeats the test with the per-term ACL user, to show that its limited permissions are enough to remove stale copies.
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_deleted_during_target_stall_stay_deleted_with_acl_fence() {
     assert_deletes_persist(true).await;
@@ -115,8 +115,9 @@ async fn assert_deletes_persist(fenced: bool) {
     cluster.assert_owned(SLOT, 1);
 }
 
-/// The source's cached connection is already authenticated. The target therefore rejects `AUTH` but executes the
-/// `RESTORE` commands after it, while the source keeps its keys.
+/// `MIGRATE` reuses a connection that authenticated before the password changed. The target rejects the new `AUTH` but
+/// still executes the `RESTORE` commands after it. The source sees an error and keeps its keys, so both nodes have
+/// them.
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_deleted_during_auth_failure_stay_deleted() {
     let cluster = Arc::new(Cluster::start(2, 1, 0, &[]));
@@ -223,7 +224,8 @@ async fn new_leader_resumes_in_doubt_slot() {
             cluster.servers[node].id().as_str(),
         ]);
     };
-    // The driver cannot query the third node if it is missing from the topology.
+    // Also test a topology without the third primary to which the slot is redirected, so that the driver cannot query
+    // that node.
     let mut partial = (*topology).clone();
     partial.shards.retain(|shard| shard.primary.id != cluster.servers[2].id());
     for (ending, topology) in [(true, Arc::clone(&topology)), (false, Arc::clone(&topology)), (true, Arc::new(partial))]
@@ -258,7 +260,8 @@ async fn new_leader_resumes_in_doubt_slot() {
     cluster.skip_final_check("another tool is moving a slot");
 }
 
-/// The migration continues, because the slot would otherwise stay unavailable indefinitely.
+/// If the driver cannot stop the keys of an interrupted `MIGRATE` from arriving later, it warns and continues. Stopping
+/// would leave the slot unavailable indefinitely.
 #[tokio::test(flavor = "multi_thread")]
 async fn warns_if_in_flight_keys_cannot_be_discarded() {
     let cluster = Cluster::start(2, 1, 0, &[]);
@@ -277,7 +280,8 @@ async fn warns_if_in_flight_keys_cannot_be_discarded() {
     assert!(warning.starts_with(&expected) && warning.contains("NOPERM"), "{warning}");
 }
 
-/// The target has replied, so no keys are still in flight.
+/// The target has replied to the failed `MIGRATE`, so no more keys can arrive. The warning is only about the copies
+/// that it already has.
 #[tokio::test(flavor = "multi_thread")]
 async fn warns_if_stale_copies_cannot_be_deleted() {
     let cluster = Arc::new(Cluster::start(2, 1, 0, &[]));

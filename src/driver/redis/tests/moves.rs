@@ -65,7 +65,8 @@ async fn target_batches_ownership_broadcasts(flavor: Flavor) {
     };
     let (topology, before) = (Arc::new(cluster.topology()), pongs_sent());
     cluster.execute(&cluster.job(&topology, 0, 2, &[(100, 299)])).await.unwrap();
-    // The limit allows for the broadcasts to two peers and for replies to their pings.
+    // Expect far fewer `PONG` messages than slots. The limit of 100 allows for a few broadcasts to two peers and for
+    // replies to their pings.
     let messages = pongs_sent() - before;
     assert!(messages < 100, "{messages} for 200 slots");
     for slot in [100, 180, 298, 299] {

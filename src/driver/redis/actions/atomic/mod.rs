@@ -40,18 +40,20 @@ use crate::driver::{Direction, DriverError, Job, Reason, Transfer};
 /// The attempt fails if a node is unreachable for this long, or if only one of the two nodes reports the new owner for
 /// this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 10 } else { 25 });
-/// How long a task may stay in a normally brief state. This exceeds the servers' own `repl-timeout` of one minute.
+/// How long a server's migration task may stay in one state that is normally brief before the attempt fails. This
+/// exceeds the servers' own `repl-timeout` of one minute.
 const TASK_STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 15 } else { 90 });
 /// How long a task may continue after the rollout starts to abort or roll back.
 const ABORT_GRACE: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });
-/// The bounds of the poll interval, which is a fraction of the time since the last change.
+/// The minimum and maximum poll interval. Within these bounds, the interval grows with the time spent in the current
+/// step.
 const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 /// The delay before a retry, multiplied by the number of failures.
 const RETRY_DELAY: Duration = Duration::from_millis(if cfg!(test) { 100 } else { 500 });
 /// How many slots, and keys per slot, are sampled to estimate the size of a finished migration.
 const SAMPLE_SLOTS: usize = 16;
 const SAMPLE_KEYS_PER_SLOT: usize = 4;
-const HAND_OVER_PENDING: &str = "the source and the target disagree on whether the hand-over has happened";
+const HAND_OVER_PENDING: &str = "the source and the target disagree on which of them owns the slots";
 const OTHER_TASK_RUNNING: &str = "the source or target has another task, and Redis runs only one at a time";
 const ROLLOUT_ENDED: &str = "the rollout ended before the migration started";
 
@@ -106,7 +108,7 @@ struct PollState {
     failures: Failures,
     /// The number of consecutive rejected start commands.
     rejections: u64,
-    /// Why the last start was rejected or postponed.
+    /// Why the last attempt to start a migration task was rejected or postponed.
     rejection: String,
     /// The number of pending slots at the last poll.
     remaining: usize,
@@ -136,7 +138,7 @@ struct PollState {
 enum NextPoll {
     /// After the poll interval.
     Later,
-    /// Immediately, because a wait has made the last observation stale.
+    /// Poll immediately, because the driver has just waited and its last observation of the nodes is stale.
     Now,
 }
 
@@ -202,7 +204,8 @@ impl AtomicMigration<'_> {
                 Err(Interrupt::Node(error)) => {
                     if matches!(error, NodeError::Permanent(_)) || last_contact.elapsed() >= STALL_TIMEOUT {
                         if state.last.is_none() {
-                            // No poll has succeeded, so the nodes may no longer support atomic migration.
+                            // No poll has succeeded, so the nodes may no longer support atomic migration. Fall back to
+                            // classic migration.
                             return Ok(Outcome::Classic);
                         }
                         return Err(DriverError::Incomplete(self.with_context(&slots, error.reason())));
@@ -355,8 +358,8 @@ impl AtomicMigration<'_> {
             return Ok(NextPoll::Now);
         }
         if !self.acquire_shards(state).await {
-            // The wait above returns immediately if the rollout is aborting or rolling back. Delay the next poll in
-            // that case, to avoid a busy loop.
+            // `acquire_shards` does not wait if the rollout is aborting or rolling back. Delay the next poll in that
+            // case, to avoid a busy loop.
             return Ok(if self.job.is_ending() { NextPoll::Later } else { NextPoll::Now });
         }
         if self.dialect == Dialect::Redis && (observed.busy || self.tasks(&observed.source.node).await?.busy) {
@@ -392,7 +395,7 @@ impl AtomicMigration<'_> {
         Ok(NextPoll::Later)
     }
 
-    /// Reports or clears the action's wait reason.
+    /// Tells the executor why the action is waiting, or clears that reason if the migration has made progress.
     fn report_wait(&self, next: &Next, observed: &Observation, slots: &SlotSet, state: &mut PollState) {
         let remaining = observed.pending.remaining.len() + observed.pending.unconfirmed.len();
         let sends = matches!(next, Next::Wait(status) if self.dialect.sends(status));
@@ -494,7 +497,8 @@ impl AtomicMigration<'_> {
         if self.dialect == Dialect::Valkey {
             start.arg("NODE").arg(observed.target.id.as_str());
         }
-        // The script blocks while the server pauses writes, so do not share the connection.
+        // The start command runs in a Lua script, which blocks while the server pauses writes. Use an exclusive
+        // connection so that other commands are not delayed.
         let conn = self.pool.exclusive(&self.job.cluster, &server.node).await?;
         self.job.lease.held().await;
         let reply = deadline::pipeline_in_scripts(&conn, deadline_ms(server), vec![start]).await?.remove(0);
@@ -515,7 +519,7 @@ impl AtomicMigration<'_> {
     }
 }
 
-/// Fails the action if no slot has moved. Otherwise the action is incomplete.
+/// Returns the error that stops this attempt: `Failed` if no slot has moved yet, and `Incomplete` otherwise.
 fn abandon(observed: &Observation, slots: &SlotSet, reason: String) -> Interrupt {
     Interrupt::Driver(if observed.pending.remaining == *slots {
         DriverError::Failed(reason.into())
@@ -528,7 +532,8 @@ fn has_open_slots(probe: &NodeProbe) -> bool {
     probe.view.myself().is_some_and(|myself| !myself.open.is_empty())
 }
 
-/// Returns whether a server error reports an open slot, which rules out atomic migration on Valkey and Redis.
+/// Returns whether a server error reports an open (`MIGRATING` or `IMPORTING`) slot. An open slot rules out atomic
+/// migration on both Valkey and Redis.
 fn is_about_open_slots(reason: &str) -> bool {
     ["being manually", "must be STABLE"].iter().any(|phrase| reason.contains(phrase))
 }
@@ -572,11 +577,12 @@ impl Drop for ShardPermit {
 }
 
 impl AtomicMigration<'_> {
-    /// Returns whether the target holds keys in the remaining slots. If so, the slots are left open on Redis.
+    /// Returns whether the target already holds keys in the slots that have not moved yet. A Redis target must set the
+    /// slots to `IMPORTING` to count their keys, and they stay in that state if it finds any.
     ///
-    /// If both nodes fail over during a classic migration, the flags are lost and the target may hold the only copy of
-    /// some keys. An import would delete them: Redis before it starts (`asmStartImportTask` in 8.4), Valkey if it
-    /// fails.
+    /// If both nodes fail over during a classic migration, the `MIGRATING` and `IMPORTING` flags are lost and the
+    /// target may hold the only copy of some keys. An atomic import would delete those keys. Redis deletes them before
+    /// the import starts (`asmStartImportTask` in 8.4), and Valkey deletes them if the import fails.
     async fn target_has_keys(&self, observed: &Observation) -> Result<bool, NodeError> {
         if self.job.failed_over.is_empty() {
             return Ok(false);
@@ -659,7 +665,8 @@ impl AtomicMigration<'_> {
                 format!("the migration starts in about {seconds} s: the plan allows {per_second} bytes per second");
             self.job.progress.set_waiting(self.job.action.id, Some(reason.into()));
         }
-        // Rollbacks always obey the rate limit.
+        // An abort or rollback request interrupts this wait only for a forward move. A move that is part of a rollback
+        // always waits for the rate limit.
         let forward = self.job.direction == Direction::Forward;
         tokio::select! {
             () = sleep_until(start_at) => {}
@@ -724,13 +731,14 @@ impl AtomicMigration<'_> {
         }
         let source = &observed.source.node;
         debug!(cluster = %self.job.cluster, action = %self.job.action.id, %source, "cancelling slot exports");
-        // An error reply means that no export is running or a hand-over is in progress.
+        // Ignore an error reply. It means that no export is running, or that slot ownership is already being handed
+        // over.
         drop(cancel_all_exports(self.pool, self.job, &observed.source).await?);
         Ok(())
     }
 
-    /// Cancels failed exports that would block classic migration. Errors are ignored: the source then rejects
-    /// `SETSLOT`, and the cleanup runs again when the action fails.
+    /// Cancels the failed exports on a Redis source, because they would block classic migration. Errors are ignored: if
+    /// an export remains, the source rejects `SETSLOT`, the action fails, and its cleanup tries the cancellation again.
     async fn prepare_fallback(&self, observed: &Observation, slots: &SlotSet) {
         if self.dialect == Dialect::Redis {
             let slots: Vec<Slot> = slots.iter().collect();
@@ -765,7 +773,8 @@ impl DialectCache {
         let node = target.as_ref().map_or(&to.primary, |probe| &probe.node).clone();
         let dialect = match self.query_or_cached(pool, job, to, target).await {
             Ok(dialect) => dialect,
-            // An earlier leader may have started a task. Assume that the target supports the source's protocol.
+            // The target's protocol is unknown, but an earlier leader may have started a task there. Assume that the
+            // target uses the same protocol as the source.
             Err(_) => self
                 .query_or_cached(pool, job, from, source.clone())
                 .await

@@ -1,6 +1,7 @@
 //! The next step of an atomic slot migration, as a pure function of task lists and slot ownership.
 //!
-//! A migration is complete only when the target owns the slots. The task lists show why it is not complete yet.
+//! A migration is complete only when the target owns the slots. Until then, the servers' task lists determine whether
+//! to start a task, wait for one or cancel one.
 //!
 //! Based on the behavior of Valkey 9.1 and Redis 8.8, and on `cluster_migrateslots.c` and `cluster_asm.c` for states
 //! that tests cannot observe.
@@ -40,7 +41,7 @@ pub enum Next {
     Start,
     /// A task is running. Holds its state and last error.
     Wait(String),
-    /// Only one of the two nodes has seen the hand-over. Poll again.
+    /// Either the source or the target reports the new slot owner, but not both yet. Poll again.
     Settle,
     /// Cancel a task that targets a former primary, then poll again.
     Redirect,
@@ -72,14 +73,15 @@ pub struct Failures {
     pub count: u64,
     /// The latest error.
     pub message: String,
-    /// Whether the driver has started a task whose absence from the server's list would count as a new failure.
+    /// Whether the driver has started a task and expects the server to list it. If the task is then missing from the
+    /// list, that counts as one failure.
     pub requested: bool,
-    /// The id and retry number of the last counted attempt.
+    /// The task id and retry number of the last counted failure, so that later polls do not count it again.
     counted: Option<(String, u64)>,
 }
 
 impl Failures {
-    /// Counts each failed attempt once.
+    /// Counts the failure of `task`, unless an earlier poll already counted the same attempt.
     fn count(&mut self, task: &Task) {
         let attempt = (task.id.clone(), task.retries);
         if self.counted.as_ref() != Some(&attempt) {
@@ -132,7 +134,8 @@ impl MigrationRequest<'_> {
         let matching: Vec<&Task> =
             overlapping.iter().copied().filter(|task| task.target == self.target.as_str()).collect();
         if let Some(task) = matching.iter().find(|task| !self.dialect.has_ended(task)) {
-            // Redis retries every second without limit. Only the attempts that the driver observes are counted.
+            // Redis retries a failed import every second, forever, so the driver must cancel it. Only failures that a
+            // poll observes count toward `failures_max`.
             if task.state == "failed" && !is_task_conflict(&task.message) {
                 failures.count(task);
                 if failures.count >= self.failures_max {
@@ -152,7 +155,8 @@ impl MigrationRequest<'_> {
             return Ok(Next::Redirect);
         }
         let reason = match matching.first() {
-            // The slots have moved back since that task succeeded.
+            // The newest task succeeded, yet the target does not own the remaining slots, for example because they were
+            // moved back. A new task is needed.
             Some(newest) if self.dialect.has_succeeded(newest) => return Ok(Next::Start),
             Some(newest) => {
                 failures.count(newest);
@@ -187,7 +191,8 @@ impl Dialect {
         task.state == if self == Self::Valkey { "success" } else { "completed" }
     }
 
-    /// Returns whether the task prevents its server from starting another. A failed import does, because it is retried.
+    /// Returns whether the task prevents its server from starting another. `imports` is true for an import task. A
+    /// failed import keeps the server busy because the server retries it, whereas a failed export does not.
     #[must_use]
     pub fn keeps_busy(self, task: &Task, imports: bool) -> bool {
         !self.has_ended(task) && (imports || task.state != "failed")
@@ -214,7 +219,8 @@ impl Dialect {
         transferring.contains(&status)
     }
 
-    /// Returns whether the status can legitimately last long: a transfer, or a wait for another snapshot.
+    /// Returns whether a healthy task can keep this status for a long time, because it is transferring data or waiting
+    /// for another snapshot to finish.
     #[must_use]
     pub fn may_last(self, status: &str) -> bool {
         let waiting_state = if self == Self::Valkey { "waiting-to-snapshot" } else { "init-rdbchannel" };

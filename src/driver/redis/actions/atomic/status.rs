@@ -14,7 +14,7 @@ use crate::driver::redis::probe::NodeError;
 pub(super) struct TaskList {
     /// Tasks that this server drives: exports on Valkey, imports on Redis.
     pub(super) tasks: Vec<Task>,
-    /// Tasks that a peer drives.
+    /// Tasks that the other server of the migration drives: imports on Valkey, exports on Redis.
     pub(super) others: Vec<Task>,
     /// Whether the server cannot accept another task. Redis runs one at a time.
     pub(super) busy: bool,

@@ -15,7 +15,8 @@ impl Move {
         if matches!(step, Step::Migrate | Step::CloseSource)
             && state.servers[node].flag == Some(Flag::Migrating(THIRD_PRIMARY))
         {
-            // The driver discards pending restores and stale copies before ending the redirect.
+            // Before the source stops redirecting clients to the third primary, the driver discards the delayed
+            // `MIGRATE` and deletes the stale copies on the target.
             state.late = None;
             for key in (0..KEYS).filter(|&key| std::mem::take(&mut state.in_doubt[key])) {
                 state.servers[peer].values[key] = None;
@@ -24,7 +25,7 @@ impl Move {
         match step {
             Step::Import if !owns => {
                 state.servers[node].flag = Some(Flag::Importing(peer));
-                // The driver corrects an outdated owner.
+                // If the importing node has an outdated owner for the slot, the driver corrects it with `SETSLOT NODE`.
                 if state.servers[node].owner != peer {
                     state.servers[node].owner = peer;
                     state.servers[node].claim = state.servers[peer].epoch;
@@ -41,7 +42,8 @@ impl Move {
                 state.servers[node].claim = state.servers[node].epoch;
             }
             Step::Release if !(owns && holds) => {
-                // The driver first sends `CLUSTER BUMPEPOCH` to a new owner whose claim would lose.
+                // The driver first sends `CLUSTER BUMPEPOCH` to the new owner if its config epoch is not above the old
+                // owner's.
                 if state.servers[peer].owns(peer) && state.servers[peer].epoch <= state.servers[node].epoch {
                     state.current_epoch += 1;
                     (state.servers[peer].epoch, state.servers[peer].claim) = (state.current_epoch, state.current_epoch);
@@ -58,7 +60,7 @@ impl Move {
         }
     }
 
-    /// Migrates one key, with `REPLACE` if the sender's copy is authoritative.
+    /// Migrates one key. Overwrites a different value on the receiver only if the sender's copy is known to be newer.
     pub(super) fn migrate(state: &mut State, node: Id, peer: Id, dies: bool) {
         let open = state.servers[node].flag.is_some() || state.servers[node].owns(node);
         let Some(key) = (0..KEYS).find(|&key| state.servers[node].values[key].is_some()) else { return };
@@ -84,7 +86,8 @@ impl Move {
         }
     }
 
-    /// Models a `MIGRATE` timeout, after which the guard atomically redirects the slot.
+    /// Models a `MIGRATE` timeout. The Lua script around `MIGRATE` then atomically marks the slot as migrating to a
+    /// third primary.
     pub(super) fn migrate_with_timeout(&self, state: &mut State, node: Id, peer: Id) {
         let Some(key) = (0..KEYS).find(|&key| state.servers[node].values[key].is_some()) else { return };
         let value = state.servers[node].values[key].expect("the key exists");
@@ -108,7 +111,8 @@ impl Move {
                 continue;
             }
             return match &server.flag {
-                // Clients loop until the target is reachable again.
+                // The source and the third primary redirect the client to each other until the target is reachable
+                // again.
                 Some(Flag::Migrating(THIRD_PRIMARY)) if server.values[key].is_none() => Route::Down,
                 Some(Flag::Migrating(to)) if server.values[key].is_none() => {
                     if !state.servers[*to].up {
@@ -125,11 +129,12 @@ impl Move {
         Route::Unserved
     }
 
-    /// Promotes a replica. It is assumed to know of every hand-over, because claims are broadcast immediately and a
-    /// failover takes at least the node timeout. Otherwise it would win the slot back, which no coordinator can
-    /// prevent.
+    /// Promotes a replica. The model assumes that the replica knows the slot's latest owner, because ownership changes
+    /// are broadcast immediately and a failover takes at least the node timeout. A replica that missed the change would
+    /// take the slot back, which the driver cannot prevent.
     pub(super) fn fail_over(&self, state: &mut State, id: Id, behind: bool) {
-        // Probes and commands expire well within the node timeout (see `deadline.rs`).
+        // Drop the coordinators' probes and pending commands, because they expire long before a failover completes (see
+        // `deadline.rs`).
         for coordinator in &mut state.coordinators {
             (coordinator.pending, coordinator.source) = (None, None);
         }
@@ -162,7 +167,8 @@ impl Move {
         (replica.is_primary, replica.was_promoted, replica.epoch) = (true, true, epoch + 1);
     }
 
-    /// Models `withdraw_losing_claims`. Returns whether the receiver had such a claim.
+    /// Models `withdraw_losing_claims`: if both nodes claim the slot and the receiver's config epoch is not higher, the
+    /// receiver imports the slot instead. Returns whether that happened.
     pub(super) fn withdraw_losing_claim(state: &mut State, sender: Id, receiver: Id) -> bool {
         let (owns, epoch) = (state.servers[sender].owns(sender), state.servers[sender].epoch);
         let server = &mut state.servers[receiver];
@@ -181,7 +187,7 @@ impl Move {
             return;
         }
         if receiver.owns(to) {
-            // Losing the slot deletes its keys but keeps the flag.
+            // A node that loses the slot through gossip deletes its keys in the slot but keeps its `MIGRATING` flag.
             receiver.values = [None; KEYS];
         }
         receiver.owner = from;

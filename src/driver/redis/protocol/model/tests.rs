@@ -29,7 +29,7 @@ fn failover_loses_no_keys() {
     assert_eq!(violations(Move { writes: 1, crashes: 1, failovers: 1, ..Move::default() }), [""; 0]);
 }
 
-/// Covers failovers before and after both the abort and the hand-over.
+/// The failover can happen at any point: before or after the abort, and before or after the slot changes its owner.
 #[test]
 fn failover_with_rollback_loses_no_keys() {
     assert_eq!(violations(Move { writes: 1, crashes: 1, failovers: 1, aborts: true, ..Move::default() }), [""; 0]);

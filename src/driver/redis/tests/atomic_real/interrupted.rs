@@ -35,10 +35,11 @@ impl StallPoint {
         }
     }
 
-    /// Enables or disables the stall on every running server. A Redis snapshot that has already started stays slow.
+    /// Makes every running server hold its migrations in this phase, or releases them. A Redis snapshot that has
+    /// already started stays slow.
     fn set(self, cluster: &Cluster, dialect: Dialect, on: bool) {
         let command = match (self, dialect, on) {
-            // Microseconds per key.
+            // Slow the snapshot by 200 ms per key. The setting is in microseconds.
             (_, Dialect::Redis, true) => ["CONFIG", "SET", "rdb-key-save-delay", "200000"],
             (_, Dialect::Redis, false) => ["CONFIG", "SET", "rdb-key-save-delay", "0"],
             (Self::Replicating, _, true) => ["DEBUG", "SLOTMIGRATION", "PREVENT-PAUSE", "1"],
@@ -47,7 +48,7 @@ impl StallPoint {
             (Self::Granted, _, false) => ["DEBUG", "SLOTMIGRATION", "PREVENT-FAILOVER", "0"],
         };
         for server in &cluster.servers {
-            // A killed server is unreachable, and restarts without the setting.
+            // Ignore errors: a killed server is unreachable, and restarts without the setting anyway.
             drop(server.try_call(&command));
         }
     }
@@ -55,7 +56,7 @@ impl StallPoint {
 
 /// Cancels the migrations in progress from `source` to `target`.
 fn cancel(cluster: &Cluster, dialect: Dialect, (source, target): (usize, usize)) {
-    // The command fails if no migration is in progress.
+    // Ignore the result, because the command fails if no migration is in progress.
     drop(match dialect {
         Dialect::Valkey => cluster.servers[source].try_call(&["CLUSTER", "CANCELSLOTMIGRATIONS"]),
         Dialect::Redis => cluster.servers[target].try_call(&["CLUSTER", "MIGRATION", "CANCEL", "ALL"]),
@@ -225,7 +226,8 @@ async fn migration_waits_for_busy_server(flavor: Flavor) {
     );
     let first = first.await;
     let other = tokio::spawn(execute(cluster.job(&topology, 0, 1, &[(704, 707)])));
-    // Wait longer than the five attempts, one second apart, after which the action would fail.
+    // Wait long enough that the action would have failed if rejections counted toward its limit of five attempts, one
+    // second apart.
     tokio::time::sleep(Duration::from_secs(7)).await;
     assert!(!first.is_finished() && !other.is_finished());
     StallPoint::Replicating.set(&cluster, dialect, false);
@@ -282,7 +284,7 @@ async fn failed_export_does_not_block_classic_migration(flavor: Flavor) {
     };
     let error = open(0, "MIGRATING", 3).unwrap_err().to_string();
     assert!(error.contains("in an active atomic slot migration"), "{error}");
-    // The target may still be deleting the partial import.
+    // Retry `SETSLOT IMPORTING`, because the target rejects it while it deletes the keys of the cancelled import.
     cluster.wait("the target opens the slot", || open(3, "IMPORTING", 0).is_ok());
     cluster.execute(&job).await.unwrap();
     assert_keys_on(&cluster, 900..=903, 3);
@@ -313,7 +315,8 @@ async fn abort_abandons_action_queued_behind_another_task(flavor: Flavor) {
     let both = async { tokio::join!(driver.execute(&job), abort) };
     let (result, ()) = timeout(Duration::from_secs(5), both).await.expect("must not wait for the first task");
     assert_eq!(result, Err(DriverError::Failed("the rollout ended before the migration started".into())));
-    // The same applies to a new leader, which learns of the first task only from the servers.
+    // A new leader must also abandon the action without waiting, although it learns of the first task only from the
+    // servers.
     let job = Job { ending: true, ..cluster.job(&topology, 1, 3, &[(6000, 6003)]) };
     let result = timeout(Duration::from_secs(4), execute(job)).await.expect("must not wait for the first task");
     assert_eq!(result, Err(DriverError::Failed("the rollout ended before the migration started".into())));
@@ -340,7 +343,8 @@ async fn abort_cancels_slow_atomic_migration(flavor: Flavor) {
 }
 test_on!(abort_cancels_slow_atomic_migration: redis8, valkey);
 
-/// Valkey would accept the cancellation and resume writes, which it discards when it learns of the new owner.
+/// The driver must not cancel a task once the source has allowed the target to take the slots. A Valkey source would
+/// accept writes again, and then discard them when it learns of the new owner.
 async fn handover_granted_since_last_poll_is_not_cancelled(flavor: Flavor) {
     let (dialect, binary) = (dialect_of(flavor), flavor.binary());
     // Valkey only: Redis cannot be paused at the handover.

@@ -101,7 +101,8 @@ async fn migration_waits_for_restarting_source(flavor: Flavor) {
 }
 test_on!(migration_waits_for_restarting_source: redis8, valkey);
 
-/// The new leader has no cached capabilities for the source.
+/// A new leader must wait for the source too, although it does not know yet whether the source supports atomic
+/// migration.
 async fn new_leader_waits_for_restarting_source(flavor: Flavor) {
     let (dialect, binary) = (dialect_of(flavor), flavor.binary());
     let (mut cluster, topology) = cluster(&binary, 0);
@@ -119,7 +120,8 @@ async fn new_leader_waits_for_restarting_source(flavor: Flavor) {
 }
 test_on!(new_leader_waits_for_restarting_source: redis8, valkey);
 
-/// A paused server reads buffered commands when it resumes, possibly after the rollout has ended.
+/// A paused server executes buffered commands when it resumes, possibly after the rollout has ended. A start command
+/// that arrives so late must be rejected.
 async fn request_to_paused_server_expires(flavor: Flavor) {
     let (dialect, binary) = (dialect_of(flavor), flavor.binary());
     let (cluster, topology) = cluster(&binary, 0);
@@ -230,8 +232,8 @@ async fn open_slots_force_classic_migration(flavor: Flavor) {
 }
 test_on!(open_slots_force_classic_migration: redis8, valkey);
 
-/// Redis does not replicate open-slot state. After source and target fail over, keys that were already migrated look
-/// like leftovers.
+/// Redis does not replicate `MIGRATING` and `IMPORTING` flags. After the source and the target both fail over, an
+/// atomic import would delete the keys that had already moved to the target.
 async fn migrated_keys_survive_loss_of_open_slot_state(flavor: Flavor) {
     let binary = flavor.binary();
     let (cluster, topology) = cluster(&binary, 0);
@@ -245,12 +247,12 @@ async fn migrated_keys_survive_loss_of_open_slot_state(flavor: Flavor) {
         migrate.arg(key_in(500, number));
     }
     migrate.exec(&mut source.connect().unwrap()).unwrap();
-    // Count now, because Redis reports 0 once the slot is closed.
+    // Count the keys now, because Redis reports 0 once the slot is no longer `IMPORTING`.
     assert_eq!(target.keys_in(500), 5);
     for server in [target, source] {
         server.call(&["CLUSTER", "SETSLOT", "500", "STABLE"]);
     }
-    // The driver checks for such keys only if a failover was recorded for the shard.
+    // The driver looks for already migrated keys on the target only if the job records a failover.
     let failed_over = [0, 3].map(|index| cluster.shard(index)).into();
     let job = Job { failed_over, ..cluster.job(&topology, 0, 3, &[(500, 500)]) };
     cluster.execute(&job).await.unwrap();

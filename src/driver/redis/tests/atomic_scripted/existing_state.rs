@@ -13,7 +13,8 @@ use crate::driver::redis::actions::atomic::protocol::Dialect;
 use crate::driver::redis::{ConnectionPool, Settings};
 use crate::driver::{Driver as _, DriverError, Job, Reason};
 
-/// Starts nodes whose tasks succeed once `after` has elapsed since the first task was polled.
+/// Starts fake nodes whose migration tasks succeed after a delay. The delay, `after`, starts when the driver first
+/// polls a task.
 fn start_succeeding(dialect: Dialect, after: Duration) -> Shared {
     let mut first_poll = None;
     start(Some(dialect), move |tasks, moved, _| {
@@ -37,7 +38,7 @@ async fn partial_migration_completes_during_abort() {
     assert_eq!(fake.lock().unwrap().commands, ["target: CLUSTER MIGRATION IMPORT 1 3 5 9"]);
 }
 
-/// Returns a job whose target has failed over and may have lost its open-slot state.
+/// Returns a job whose target has failed over and may have lost its `IMPORTING` flags.
 fn after_failover(fake: &Shared) -> Job {
     Job { failed_over: [ShardId::new(TARGET).unwrap()].into(), ..job(fake) }
 }
@@ -132,7 +133,7 @@ async fn already_migrating_reply_does_not_count_as_failure() {
         let fake = Arc::clone(&fake);
         async move { migrate(&fake).await }
     });
-    // Other error replies fail the action after five attempts.
+    // Wait for eight attempts. If this error reply counted as a failure, the action would end after five.
     while fake.lock().unwrap().commands.len() < 8 {
         assert!(!moving.is_finished());
         sleep(Duration::from_millis(10)).await;

@@ -15,7 +15,8 @@ use crate::driver::{Driver as _, DriverError, Hint, Job, Reason};
 
 const DIALECTS: [Dialect; 2] = [Dialect::Valkey, Dialect::Redis];
 
-/// Tasks are not persisted, so a server that crashes on every attempt never lists a failed one.
+/// Servers keep tasks only in memory, so a server that crashes on every attempt never lists a failed task. The driver
+/// must count the missing tasks as failures, or it would retry forever.
 #[tokio::test(flavor = "multi_thread")]
 async fn disappearing_tasks_count_as_failed_attempts() {
     for dialect in DIALECTS {
