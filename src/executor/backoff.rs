@@ -56,7 +56,7 @@ impl Limit {
 /// A node that exceeds a limit.
 #[derive(Clone, Debug)]
 pub struct Violation {
-    /// The node, the limit, and whether the node replied.
+    /// Identifies the violation across checks: the node, the exceeded limit, and whether the node replied.
     subject: (NodeId, Limit, bool),
     pub cause: Cause,
 }
@@ -91,7 +91,8 @@ pub async fn check_shard(
     let replicas: Vec<&Node> = shard.replicas.iter().filter(|node| node.state != NodeState::Lost).collect();
     let percent = limits.target_memory_percent.filter(|_| is_target).map(u64::from);
     let lag = limits.replica_lag_bytes.filter(|_| !replicas.is_empty()).map(Limit::LagBytes);
-    // The lag limit applies to the primary too, because the lag is unknown without the primary's offset.
+    // Check the lag limit on the primary too: if the primary's replication offset cannot be read, the replicas' lag is
+    // unknown, which counts as a violation.
     let on_primary = [limits.node_latency_ms.map(Limit::LatencyMs), percent.map(Limit::MemoryPercent), lag];
     let mut check = ShardCheck::default();
     if on_primary == [None; 3] {
@@ -116,7 +117,7 @@ pub async fn check_shard(
     check
 }
 
-/// A rollout's wait for a node to recover. Times are milliseconds on a monotonic clock.
+/// The state of a rollout that is waiting for an overloaded node. Times are milliseconds on a monotonic clock.
 #[derive(Debug)]
 pub struct RecoveryWait {
     /// The violation to report.

@@ -26,7 +26,7 @@ pub fn check_health(controller: Controller, prober: Arc<Prober>, mut stop: watch
     })
 }
 
-/// Restarts a cluster's checker when its settings change.
+/// Runs one health checker for each cluster that has probes enabled, and restarts it when the health policy changes.
 async fn run_term(controller: &Controller, prober: &Arc<Prober>, term: u64) {
     let mut tasks = JoinSet::new();
     let mut running = BTreeMap::<ClusterId, (HealthPolicy, AbortHandle)>::new();

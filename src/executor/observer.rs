@@ -1,4 +1,4 @@
-//! Periodically surveys the nodes of every cluster while this member is the leader.
+//! Periodically surveys every cluster while this member is the leader. A survey queries the state of a cluster's nodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +14,8 @@ use super::leadership::run_while_leader;
 use crate::controller::Controller;
 use crate::domain::ClusterName;
 
-/// Limits concurrent node queries across clusters, to bound memory use. A single cluster may exceed it.
+/// The maximum number of nodes that are queried at once across all clusters, to bound memory use. A cluster with more
+/// nodes than this is surveyed on its own.
 const CONCURRENT_NODES_MAX: usize = 1000;
 /// A survey that has run for this long is assumed to be waiting only for unresponsive nodes, and no longer counts
 /// against `CONCURRENT_NODES_MAX`.
@@ -78,7 +79,8 @@ async fn run_term(controller: &Controller, interval: Duration, term: u64) {
                 name
             });
         }
-        // Set no timer for overdue clusters. Their surveys start when another survey finishes.
+        // Set no timer for clusters whose survey is already overdue. They are considered again when a running survey
+        // finishes.
         let next = due.values().copied().filter(|at| *at > now).min().unwrap_or(now + interval).min(now + interval);
         tokio::select! {
             Some(name) = surveys.next() => drop(in_flight.remove(&name)),

@@ -41,7 +41,7 @@ impl SlotRateLimiter {
         self.tokens = self.tokens.saturating_add(slots as u64 * 1000);
     }
 
-    /// Milliseconds until this many slots may begin.
+    /// Returns the milliseconds until the bucket holds enough tokens to move `slots` slots.
     pub fn wait_ms(&self, per_second: Option<u32>, slots: usize) -> u64 {
         let missing = (slots as u64 * 1000).saturating_sub(self.tokens);
         per_second.map_or(0, |per_second| missing.div_ceil(u64::from(per_second.max(1))))
@@ -52,7 +52,7 @@ impl SlotRateLimiter {
 mod tests {
     use super::*;
 
-    /// The caller wakes up `late_ms` after the requested time.
+    /// Simulates a caller that sleeps for `wait_ms` before each action and wakes up `late_ms` too late.
     #[test]
     fn throughput_stays_just_below_the_rate() {
         for (rate, action, late_ms) in [(64_u32, 16_usize, 7_u64), (1, 16, 0), (3, 1, 50), (1000, 64, 1), (10, 10, 3)] {

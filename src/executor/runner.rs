@@ -23,7 +23,7 @@ use crate::driver::{Direction, Driver, DriverError, Job, ProgressReporter};
 /// Base and maximum of the exponential backoff after a failed commit.
 const RETRY_MS: u64 = 100;
 const RETRY_MS_MAX: u64 = 5_000;
-/// Consecutive failed commits after which a rejection blocks the rollout.
+/// After this many consecutive failed commits, the rollout is blocked if the state machine rejected the last one.
 const COMMIT_FAILURES_MAX: u32 = 8;
 /// Initial retry delay of the final verification. It is short because nodes that disagree with the slot table just
 /// after the last move are usually only waiting for gossip.
@@ -44,9 +44,9 @@ const REJOIN_RETRY_MS: u64 = 1_000;
 /// What to wait for before the next step.
 enum WaitFor {
     Nothing,
-    /// A change of the cluster, with an optional timeout in milliseconds.
+    /// Wait until the cluster's replicated state changes, with an optional timeout in milliseconds.
     Change(Option<u64>),
-    /// A delay in milliseconds that changes of the cluster do not shorten.
+    /// Wait for this many milliseconds, even if the cluster's replicated state changes.
     Delay(u64),
 }
 
@@ -133,9 +133,9 @@ impl RolloutRunner {
                 local.observe(rollout, self.now_ms(), self.controller.now());
                 if rollout.is_ending() {
                     self.progress.mark_ending();
-                    // Treat a cause left by a fencing failure or a former leader as reported by this runner, so that
-                    // the scheduler clears it when it no longer applies. A cause about rejected commits stays until a
-                    // commit succeeds.
+                    // `rollout.cause` may have been set by a former leader or after a fencing failure. Copy it to
+                    // `local.reported`, so that the scheduler clears it when it no longer applies. Skip this while
+                    // commits fail, so that a `CommitRejected` cause stays visible.
                     if local.reported.is_none() && self.commit_failures == 0 {
                         local.reported.clone_from(&rollout.cause);
                     }
@@ -177,7 +177,8 @@ impl RolloutRunner {
         }
     }
 
-    /// Passes the node addresses to the driver, and starts the grace period if one has changed.
+    /// Passes the node addresses to the driver. If an address has changed, starts the `REJOIN_MS` grace period, during
+    /// which failures do not count against the retry limits.
     fn update_addresses(&mut self, cluster: &Arc<Cluster>, driver: &dyn Driver, local: &mut LocalProgress) {
         if self.addresses.as_ref().is_some_and(|previous| previous.nodes.is_same(&cluster.nodes)) {
             return;
@@ -192,13 +193,14 @@ impl RolloutRunner {
         }
     }
 
-    /// Returns whether a node may still be rejoining at a new address. An abort or a rollback does not wait for that.
+    /// Returns whether a node's address changed so recently that the node may still be rejoining the cluster. Always
+    /// returns false during an abort or a rollback, which do not wait for such a node.
     fn is_rejoining(&self) -> bool {
         self.now_ms() < self.rejoin_until_ms && !self.progress.is_ending()
     }
 
-    /// Copies the driver's reports into `local`. Call this after recording action results and before scheduling, so
-    /// that the scheduler never sees an action's result without its reports.
+    /// Copies the driver's wait reason, warning and data loss report into `local`. Call this after recording action
+    /// results and before scheduling, so that the scheduler never sees an action's result without its reports.
     fn read_driver_reports(&self, local: &mut LocalProgress) {
         local.waiting =
             self.progress.first_waiting().map(|(id, reason)| reason.to_cause(CauseCode::ActionWaiting).for_action(id));
@@ -214,7 +216,8 @@ impl RolloutRunner {
         Some(DataLossReport { slots, evidence: Cause::new(CauseCode::DataLoss, text).for_action(id) })
     }
 
-    /// Waits as requested, ignoring changes to other clusters.
+    /// Waits for the condition in `wait_for`. `WaitFor::Change` ends when this cluster's state differs from `previous`;
+    /// changes to other clusters do not end it.
     async fn wait(&self, wait_for: WaitFor, previous: &Arc<Cluster>, applied: &mut watch::Receiver<u64>) {
         let wait_ms = match wait_for {
             WaitFor::Nothing => return,
@@ -366,7 +369,8 @@ impl RolloutRunner {
             self.after_commit(step, record, local);
             return WaitFor::Nothing;
         };
-        // The cluster has changed since planning. Defer this action so that the others can proceed.
+        // The state machine refused one action because the cluster has changed since planning. Retry that action later,
+        // so that the others can proceed.
         if let (
             Step::Begin(_) | Step::BeginMerged(_),
             ControlError::Rejected(Rejection::ActionRefused { action, reason }),
@@ -497,7 +501,7 @@ impl RolloutRunner {
             Step::Warn(warning) => Op::Warn { cluster, plan, warning },
             Step::ReportDataLoss(report) => Op::ReportDataLoss { cluster, plan, report },
             Step::Complete => Op::Complete { cluster, plan },
-            Step::Execute(_) | Step::Wait(_) => unreachable!("this step is not a command"),
+            Step::Execute(_) | Step::Wait(_) => unreachable!("`Execute` and `Wait` steps are never submitted to Raft"),
         };
         let op = Op::InTerm { term: self.term, what: Box::new(op) };
         self.controller.submit_in(self.term, &caller, op).await.map(drop)
@@ -526,7 +530,8 @@ impl Drop for RolloutRunner {
     }
 }
 
-/// Submits a data loss report without a term, retrying until the state machine accepts or rejects it.
+/// Submits a data loss report to whichever member is now the leader, retrying until the state machine accepts or
+/// rejects it. The command carries no Raft term, so a leader change does not invalidate it.
 async fn forward_report(controller: Controller, caller: Caller, op: Op) {
     loop {
         match controller.submit(&caller, op.clone()).await {
@@ -540,7 +545,7 @@ async fn forward_report(controller: Controller, caller: Caller, op: Op) {
 /// The result of checking the nodes before a rollout ends.
 enum Verification {
     Passed,
-    /// The failure may be transient. Holds the delay in milliseconds.
+    /// The check failed, but may pass later. Repeat it after this many milliseconds.
     RetryAfter(u64),
     Failed(Cause),
 }
@@ -582,7 +587,7 @@ fn with_merged(record: &PlanRecord, id: ActionId) -> Vec<ActionId> {
     record.rollout.as_ref().map_or_else(|| vec![id], |rollout| rollout.with_merged(&[id]))
 }
 
-/// Returns the action, extended by the slots of the moves that are merged into it.
+/// Returns action `id` of the plan. If other moves were merged into its transfer, the result includes their slots.
 fn merged_action(record: &PlanRecord, id: ActionId) -> Action {
     let planned = |id| record.plan.body.action(id).expect("the action is in the plan");
     let mut action = planned(id).clone();

@@ -55,7 +55,8 @@ impl Circle {
         if index + 1 == self.points.len() { 0 } else { index + 1 }
     }
 
-    /// Yields each arc as (exclusive end, owner) in ascending order up to 2⁶⁴, using only nodes that `include` accepts.
+    /// Splits the hash range `0..2⁶⁴` into arcs, one per ring point plus one that wraps around, and yields them in
+    /// order as `(exclusive end, owner)`. Ignores the points of nodes for which `include` returns false.
     pub fn arcs<'a>(&'a self, include: impl Fn(u16) -> bool + Copy + 'a) -> impl Iterator<Item = (u128, u16)> + 'a {
         let point = |(&point, &node): (&u64, &u16)| (u128::from(point) + 1, node);
         let arcs = self.points.iter().zip(&self.owners).map(point).filter(move |&(_, node)| include(node));
@@ -63,7 +64,8 @@ impl Circle {
         arcs.chain(first.map(|(_, node)| (1 << 64, node)))
     }
 
-    /// Returns the total arc length per node id. The full ring is 2⁶⁴.
+    /// Returns how many of the 2⁶⁴ hash values each node owns, indexed by node id. Ignores the points of nodes for
+    /// which `include` returns false.
     pub fn lengths(&self, include: impl Fn(u16) -> bool + Copy) -> Vec<u128> {
         let mut lengths = vec![0; self.owners.iter().max().map_or(0, |&node| usize::from(node) + 1)];
         let mut start = 0;

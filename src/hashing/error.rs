@@ -3,7 +3,7 @@
 use crate::domain::{Family, Invalid, NodeId};
 use crate::plan::PlanError;
 
-/// The scenario is invalid, or a family does not support it.
+/// Why a comparison failed: the scenario is invalid, or a hash family does not support it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HashingError {
     /// The family requires equal weights.
@@ -16,11 +16,11 @@ pub enum HashingError {
         family: Family,
         /// A node with the higher weight.
         heavier: NodeId,
-        /// Its weight.
+        /// The weight of `heavier`.
         heaviest: u32,
         /// A node with the lower weight.
         lighter: NodeId,
-        /// Its weight.
+        /// The weight of `lighter`.
         lightest: u32,
     },
     /// Jump consistent hashing can remove only the last node in the list.
@@ -31,7 +31,7 @@ pub enum HashingError {
         /// The last node.
         last: NodeId,
     },
-    /// The ring would exceed the point limit.
+    /// The hash ring would have more points (virtual nodes) than allowed.
     #[error("{family} would need {points} points, more than {max}: lower the weights or the points per unit of weight")]
     TooManyPoints {
         /// The family.
@@ -41,7 +41,7 @@ pub enum HashingError {
         /// The limit.
         max: u64,
     },
-    /// The family's table is too small for the nodes.
+    /// The hash family's lookup table is too small for this many nodes.
     #[error("{family} supports at most {capacity} nodes, got {nodes}")]
     CapacityExceeded {
         /// The family.
@@ -54,7 +54,7 @@ pub enum HashingError {
     /// An input value is invalid.
     #[error("{0}")]
     Invalid(#[from] Invalid),
-    /// The planner rejected the event.
+    /// The slot planner could not plan the requested node changes.
     #[error("slots: {0}")]
     Plan(#[from] PlanError),
 }

@@ -1,4 +1,4 @@
-//! Evaluates each family independently, so that callers can run them in parallel, and combines the results.
+//! Evaluates each hash family independently, so that callers can run them in parallel, and combines the results.
 
 use super::build;
 use super::error::HashingError;
@@ -58,13 +58,14 @@ fn lookup_ps(placement: &dyn Placement, keys: &[Key], clock: &dyn Fn() -> u64) -
         std::hint::black_box(placement.place(std::hint::black_box(keys)));
         clock().saturating_sub(started)
     };
-    let best_ns = (0..ROUNDS).map(round).min().expect("some rounds");
-    best_ns * 1000 / u64::try_from(keys.len()).expect("key count is bounded")
+    let best_ns = (0..ROUNDS).map(round).min().expect("at least one round is timed");
+    best_ns * 1000 / u64::try_from(keys.len()).expect("the key count fits in u64")
 }
 
-/// Size of the node list: each name, a terminator and a 16-bit weight.
+/// Returns the size in bytes of the node list that a client needs. Each node takes its name, a terminator byte and a
+/// 16-bit weight.
 fn list_bytes(members: &[Member]) -> u64 {
-    members.iter().map(|member| u64::try_from(member.name().len()).expect("short") + 3).sum()
+    members.iter().map(|member| u64::try_from(member.name().len()).expect("a name's length fits in u64") + 3).sum()
 }
 
 /// Combines the outcomes, given in any order, into a comparison with a recommendation.
@@ -77,7 +78,7 @@ pub fn summarize(scenario: &Scenario, sample: &Sample, mut outcomes: Vec<Outcome
         event: describe(&before, &after),
         before,
         after,
-        keys: u64::try_from(sample.len()).expect("fits in memory"),
+        keys: u64::try_from(sample.len()).expect("the key count fits in u64"),
         requests: sample.requests,
         requests_per_second: scenario.options.requests_per_second,
         slots_per_second: scenario.options.slots_per_second,
@@ -91,7 +92,8 @@ pub fn summarize(scenario: &Scenario, sample: &Sample, mut outcomes: Vec<Outcome
     comparison
 }
 
-/// Computes the reduced χ² of keys per slot, and per shard before the event.
+/// Measures how evenly the sampled keys are spread over the slots, and over the shards before the scaling event. Both
+/// results are reduced χ² statistics, which are near 1 for uniformly random keys.
 fn evenness(scenario: &Scenario, sample: &Sample) -> Evenness {
     let mut counts = vec![0_u64; SLOT_COUNT];
     sample.keys.iter().for_each(|key| counts[usize::from(key.slot)] += 1);
@@ -107,21 +109,25 @@ fn evenness(scenario: &Scenario, sample: &Sample) -> Evenness {
             }
             reduced_chi_squared(&keys, &sizes)
         });
-    Evenness { per_slot: reduced_chi_squared(&counts, &slots).expect("many slots"), per_shard }
+    Evenness {
+        per_slot: reduced_chi_squared(&counts, &slots).expect("χ² is defined because there is more than one slot"),
+        per_shard,
+    }
 }
 
-/// Computes `Σ (count − expected)² / expected / (classes − 1)`, with expected counts proportional to `sizes`. Ignores
-/// classes of size 0.
+/// Computes the reduced χ² statistic, `Σ (count − expected)² / expected / (classes − 1)`. A class is one entry of
+/// `counts`, such as a slot or a shard, and its expected count is proportional to its entry in `sizes`. Ignores classes
+/// of size 0.
 fn reduced_chi_squared(counts: &[u64], sizes: &[u64]) -> Option<Millionths> {
     let total: u128 = counts.iter().map(|&count| u128::from(count)).sum();
     let span: u128 = sizes.iter().map(|&size| u128::from(size)).sum();
     let classes = sizes.iter().filter(|&&size| size > 0).count();
-    let freedom = u128::try_from(classes.checked_sub(1)?).expect("few classes");
+    let freedom = u128::try_from(classes.checked_sub(1)?).expect("the number of slots or shards fits in u128");
     // With e = total·size/span, (c − e)²/e equals (c·span − total·size)² / (total·size·span).
     let term = |(&count, &size): (&u64, &u64)| {
         let (observed, expected) = (u128::from(count) * span, total * u128::from(size));
         let difference = observed.abs_diff(expected);
-        // Use billionths so that truncation does not affect the result.
+        // Compute each term in billionths, to limit the rounding error of the sum, which is reported in millionths.
         difference * difference / (expected * span).max(1) * 1_000_000_000
             + difference * difference % (expected * span).max(1) * 1_000_000_000 / (expected * span).max(1)
     };

@@ -49,7 +49,7 @@ impl Event {
 }
 
 fn unknown(field: &'static str, name: &NodeId, nodes: &[PlacedNode]) -> Invalid {
-    // Suggest the zero-padded name if the user omitted the padding.
+    // If the user omitted the leading zeros, suggest the full name, such as `node-03` for `node-3`.
     let split_number = |text: &str| {
         text.rsplit_once('-').and_then(|(before, digits)| Some((before.to_owned(), digits.parse::<u32>().ok()?)))
     };

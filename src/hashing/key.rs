@@ -25,7 +25,7 @@ impl Key {
         Self { hash: XxHash3_64::oneshot(bytes), ketama: u32::from_le_bytes(*word), slot: Slot::of_key(bytes).get() }
     }
 
-    /// Derives an independent set of hashes for probe `number`. Probe 0 is the key itself.
+    /// Derives new, independent hashes from this key, one set for each `number`. Number 0 returns the key unchanged.
     #[must_use]
     pub fn rehash(self, number: u64) -> Self {
         if number == 0 {
@@ -33,7 +33,7 @@ impl Key {
         }
         let hash = combine(self.hash, number);
         let (low, slot) = (hash & 0xffff_ffff, hash >> 32 & 0x3fff);
-        let fits = "masked to fit";
+        let fits = "the masked hash bits fit in the field's type";
         Self { hash, ketama: u32::try_from(low).expect(fits), slot: u16::try_from(slot).expect(fits) }
     }
 }
@@ -89,5 +89,5 @@ impl SplitMix64 {
 /// Maps a hash to `0..bound` as `hash · bound / 2⁶⁴`.
 #[must_use]
 pub fn scale(hash: u64, bound: u64) -> u64 {
-    u64::try_from((u128::from(hash) * u128::from(bound)) >> 64).expect("below the bound")
+    u64::try_from((u128::from(hash) * u128::from(bound)) >> 64).expect("the scaled hash is less than `bound`")
 }

@@ -1,5 +1,6 @@
-//! Compares the cost of a scaling event across hash families. The module is deterministic and does no I/O. Only
-//! rendezvous and jump use floating point, as their definitions require.
+//! Compares hash families (key placement methods, such as a ring or fixed slots) by the cost of a scaling event
+//! (adding, removing or reweighting nodes). The module is deterministic and does no I/O. Only rendezvous hashing and
+//! jump hashing use floating point, as their definitions require.
 //!
 //! Build a [`Scenario`] and a [`Sample`], call [`evaluate()`] for each family, and pass the outcomes to [`summarize`].
 //! [`chart()`] renders the result as SVG.
@@ -34,21 +35,22 @@ use crate::domain::{Family, Millionths, SlotTable};
 /// Default limit on the number of points in a ring.
 pub const POINTS_MAX: u64 = 1_000_000;
 
-/// Parameters of individual families.
+/// Parameters that apply only to some hash families.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tuning {
-    /// Ring points per unit of weight (vnodes and bounded-load).
+    /// Ring points per unit of node weight, for the `vnodes` and `bounded-load` families.
     pub points: u32,
     /// Maximum number of points in a ring.
     pub points_max: u64,
-    /// Probes per key (multi-probe).
+    /// How many ring positions the `multi-probe` family hashes each key to.
     pub probes: u32,
-    /// Allowed load above a node's share (bounded-load).
+    /// The fraction by which the `bounded-load` family lets a node exceed its fair share of keys.
     pub epsilon: Millionths,
 }
 
 impl Default for Tuning {
-    /// 160 points as in nginx, 21 probes as in the multi-probe paper, and ε = 0.25.
+    /// Uses 160 ring points per unit of weight as nginx does, 21 probes as the multi-probe paper does, and an `epsilon`
+    /// of 0.25.
     fn default() -> Self {
         Self { points: 160, points_max: POINTS_MAX, probes: 21, epsilon: Millionths(250_000) }
     }

@@ -1,12 +1,12 @@
-//! Exact ownership of the entire key space. Sampling would need a very large number of keys to find every node that
-//! receives keys when one of a thousand leaves.
+//! Describes exactly which node owns each part of the key space. A sample is not enough: when one of a thousand nodes
+//! leaves, it would take a very large sample to find every node that receives some of its keys.
 
 use std::collections::BTreeMap;
 
 use super::circle::Circle;
 use super::fixed::ONE;
 
-/// The number of keys that represents the entire key space in the key counts of [`Ownership::Circle`].
+/// The total number of keys that [`Ownership::Circle`] assumes when it records at which point each node becomes full.
 pub const ALL_KEYS: u64 = 1 << 32;
 
 #[derive(Clone, Debug)]
@@ -14,8 +14,8 @@ pub enum Ownership {
     /// The owner of each entry of a lookup table whose entries are equally likely. Two tables can be compared only if
     /// their lengths are equal or coprime.
     Table(Vec<u16>),
-    /// A ring, and for each node id the number of keys after which the node is full and skipped. Unlisted nodes never
-    /// fill.
+    /// A hash ring, and a list indexed by node id for bounded-load hashing. Each entry is the total number of inserted
+    /// keys at which that node becomes full, so that later keys skip it. Nodes without an entry never become full.
     Circle(Circle, Vec<u64>),
     /// Each node's share in units of 2⁻⁶². Every key has its own ranking of the nodes, so the keys of a removed node
     /// spread over all other nodes.
@@ -23,23 +23,25 @@ pub enum Ownership {
 }
 
 impl Ownership {
-    /// Shares in proportion to weight.
+    /// Gives each `(node id, weight)` in `nodes` a share of the key space in proportion to its weight.
     #[must_use]
     pub fn by_weight(nodes: impl Iterator<Item = (u16, u32)> + Clone) -> Self {
         let total: u128 = nodes.clone().map(|(_, weight)| u128::from(weight)).sum();
-        let share = |weight: u32| u64::try_from(ONE * u128::from(weight) / total).expect("at most 1");
+        let share =
+            |weight: u32| u64::try_from(ONE * u128::from(weight) / total).expect("a node's share is at most 2^62");
         Self::Ranked(nodes.filter(|(_, weight)| *weight > 0).map(|(node, weight)| (node, share(weight))).collect())
     }
 
-    /// Calls `visit(relative size, old owner, new owner)` for each part of the key space. `after` must be the same
-    /// family's ownership without `removed`.
+    /// Calls `visit(relative size, old owner, new owner)` for each part of the key space. `self` is the ownership
+    /// before node `removed` leaves, and `after` is the ownership afterwards, under the same hash family.
     pub fn for_each_transfer(&self, after: &Self, removed: u16, mut visit: impl FnMut(u128, u16, u16)) {
         match (self, after) {
             (Self::Table(old), Self::Table(new)) if old.len() == new.len() => {
                 old.iter().zip(new).for_each(|(&from, &to)| visit(1, from, to));
             }
             (Self::Table(old), Self::Table(new)) => {
-                // Remainders modulo coprime lengths are independent, so every pair of entries occurs.
+                // A key's entry is its hash modulo the table length. The two lengths are coprime, so every combination
+                // of an old and a new entry is equally likely.
                 let (old, new) = (count_entries(old), count_entries(new));
                 for (&from, entries) in &old {
                     for (&to, others) in &new {
@@ -68,7 +70,7 @@ impl Ownership {
                     visit(share.saturating_sub(old_share).into(), removed, node);
                 }
             }
-            _ => unreachable!("a family always uses the same variant"),
+            _ => unreachable!("both values come from one hash family, so they are the same `Ownership` variant"),
         }
     }
 }

@@ -5,10 +5,10 @@ use super::key::Key;
 use super::ownership::Ownership;
 use crate::domain::{Family, PlacedNode, Zone};
 
-/// A node of one comparison.
+/// A node in a comparison of hash families, with its numeric id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Index in the sorted names of all nodes before and after the event.
+    /// The node's position in the sorted list of all node names, from both before and after the scaling event.
     pub id: u16,
     /// Name, weight and zone.
     pub node: PlacedNode,
@@ -24,7 +24,7 @@ impl Member {
 
 /// A mapping from keys to node ids.
 pub trait Placement: Send + Sync {
-    /// Returns a key's node. For bounded-load, assumes that no node is full.
+    /// Returns the id of the node that owns `key`. Bounded-load hashing ignores its capacity limits here.
     fn owner(&self, key: &Key) -> u16;
 
     /// Returns the node of each key, inserting the keys in order.
@@ -46,7 +46,8 @@ pub trait Placement: Send + Sync {
         self.with_members(members)
     }
 
-    /// Places `keys` once per client node list. Omits clients for which [`Self::client_view`] fails.
+    /// Returns, for each client, the node to which it sends each key. `clients` lists the nodes that each client knows.
+    /// Omits clients for which [`Self::client_view`] fails.
     fn place_by_clients(&self, clients: &[Vec<Member>], keys: &[Key]) -> Vec<Vec<u16>> {
         clients.iter().filter_map(|known| self.client_view(known).ok()).map(|view| view.place(keys)).collect()
     }
@@ -54,7 +55,8 @@ pub trait Placement: Send + Sync {
     /// Returns exact ownership of the key space, or `None` if it is too costly to compute.
     fn ownership(&self) -> Option<Ownership>;
 
-    /// Visits a key's nodes in preference order until `visit` returns false. Nodes may repeat.
+    /// Visits the key's owner, then the candidates for its replicas in order of preference, until `visit` returns
+    /// false. Nodes may repeat.
     fn walk(&self, key: &Key, visit: &mut dyn FnMut(u16) -> bool) {
         const TRIES: u64 = 4096;
         for number in 0..TRIES {
@@ -69,17 +71,17 @@ pub trait Placement: Send + Sync {
         &[]
     }
 
-    /// Returns the size of a client's lookup structures.
+    /// Returns the size in bytes of a client's lookup structures.
     fn memory_bytes(&self) -> u64;
 
-    /// Returns the size of the state that clients must receive in addition to the node list.
+    /// Returns the size in bytes of the state that clients must receive in addition to the node list.
     fn metadata_bytes(&self) -> u64 {
         0
     }
 }
 
-/// Returns the first `copies` distinct nodes of a key's Dynamo preference list, in distinct zones where possible.
-/// `zones` is indexed by node id, and `zone_count` is the number of distinct zones.
+/// Chooses `copies` distinct nodes to store a key, in distinct zones where possible, like the preference list of
+/// Amazon's Dynamo. `zones` is indexed by node id, and `zone_count` is the number of distinct zones.
 #[must_use]
 pub fn preference(
     placement: &dyn Placement,
@@ -125,5 +127,5 @@ pub fn require_equal_weights(family: Family, members: &[Member]) -> Result<(), H
 }
 
 pub fn bytes_of<T>(slice: &[T]) -> u64 {
-    u64::try_from(size_of_val(slice)).expect("fits in memory")
+    u64::try_from(size_of_val(slice)).expect("a slice's size in bytes fits in u64")
 }

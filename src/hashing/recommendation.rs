@@ -5,15 +5,16 @@ use std::cmp::Reverse;
 use super::scenario::Scenario;
 use crate::domain::{Comparison, Family, FamilyMetrics, Millionths, SLOT_COUNT, ShardId};
 
-/// The smallest difference between the `waste` scores of two families that is significant, in millionths (1 %).
+/// Two hash families' `waste` scores must differ by at least this much to count as different, in millionths (1 %).
 const BAND_MIN: u64 = 10_000;
 /// Memory use is compared in units of this many bytes.
 const MEMORY_GRANULARITY: u64 = 1 << 10;
 
-/// Returns the sampling noise of [`waste`], in millionths. A node's share of random keys deviates by about `sqrt(nodes
-/// / keys)`. The fullest node and the moved keys each contribute twice that.
+/// Returns how much a [`waste`] score can vary by chance between key samples, in millionths. A node's key count has a
+/// relative standard deviation of about `sqrt(nodes / keys)`. The result allows two standard deviations for the fullest
+/// node's load and two for the number of moved keys.
 fn band(comparison: &Comparison) -> u64 {
-    let nodes = u64::try_from(comparison.after.len()).expect("node count is bounded");
+    let nodes = u64::try_from(comparison.after.len()).expect("the node count fits in u64");
     let variance = u128::from(nodes) * 1_000_000_000_000 / u128::from(comparison.keys.max(1));
     BAND_MIN.max(4 * u64::try_from(variance.isqrt()).unwrap_or(u64::MAX / 4))
 }
@@ -28,8 +29,9 @@ pub(super) fn advice(comparison: &Comparison) -> Vec<String> {
     let least_waste = ranked.iter().map(|(_, metrics)| waste(metrics, comparison.keys)).min().unwrap_or(0);
     let least_peak = ranked.iter().map(|(_, metrics)| metrics.misses.peak_per_second).min().unwrap_or(0);
     let band = band(comparison);
-    // Round `waste` down to multiples of the sampling noise, so that a different key sample gives the same ranking.
-    // Break ties by supported events, then peak miss rate, then memory.
+    // Rank the families by `waste`, rounded down to multiples of the sampling noise (`band`) so that chance differences
+    // do not affect the order. Among ties, prefer a family that can remove any node and supports weights, then a low
+    // peak miss rate, then less memory.
     ranked.sort_by_key(|(family, metrics)| {
         let waste = (waste(metrics, comparison.keys) - least_waste) / band;
         let flexibility = (Reverse(family.any_may_leave()), Reverse(family.has_weights()));
@@ -44,11 +46,12 @@ pub(super) fn advice(comparison: &Comparison) -> Vec<String> {
     sentences
 }
 
-/// Returns a note if a shard starts more than 5 % from its share, because rebalancing it inflates the slot moves.
+/// Returns a note for the user if a shard's initial slot count is more than 5 % off its fair share. The `slots` family
+/// then moves extra keys to correct that imbalance, which the other families do not have.
 pub(super) fn imbalance_note(scenario: &Scenario) -> Option<String> {
     let table = scenario.table.as_ref()?;
     let total: u64 = scenario.before.iter().map(|member| u64::from(member.node.weight)).sum();
-    let slots = u64::try_from(SLOT_COUNT).expect("16384 fits");
+    let slots = u64::try_from(SLOT_COUNT).expect("the slot count fits in u64");
     let mut members = scenario.before.iter();
     let is_unbalanced = members.any(|member| {
         let owned =
@@ -114,8 +117,8 @@ fn describe(metrics: &FamilyMetrics, uneven: bool) -> String {
 
 /// Returns whether a single key gets more than one node's share of the requests.
 fn has_hot_key(comparison: &Comparison) -> bool {
-    let nodes =
-        u64::try_from(comparison.after.iter().filter(|node| node.weight > 0).count()).expect("node count is bounded");
+    let nodes = u64::try_from(comparison.after.iter().filter(|node| node.weight > 0).count())
+        .expect("the node count fits in u64");
     comparison.hot.hottest > Millionths::ratio(1, nodes)
 }
 

@@ -27,24 +27,25 @@ impl Sample {
             (key.hash, key.ketama, key.slot, index)
         };
         order.sort_unstable_by_key(identity);
-        // Keep the first of each run of equal keys, then restore trace order.
+        // Record the first position and the number of occurrences of each distinct key, then sort by position.
         let mut firsts: Vec<(u32, u64)> = order
             .chunk_by(|&a, &b| trace[a as usize] == trace[b as usize])
-            .map(|run| (run[0], u64::try_from(run.len()).expect("fits in memory")))
+            .map(|run| (run[0], u64::try_from(run.len()).expect("the key count fits in u64")))
             .collect();
         firsts.sort_unstable();
-        let requests = u64::try_from(trace.len()).expect("fits in memory");
+        let requests = u64::try_from(trace.len()).expect("the key count fits in u64");
         let keys = firsts.iter().map(|&(index, _)| trace[index as usize]).collect();
         Ok(Self { keys, counts: firsts.into_iter().map(|(_, count)| count).collect(), requests })
     }
 
-    /// Builds a sample with one request per key or, if `skewed`, ⌈n/k⌉ requests for the k-th key (Zipf).
+    /// Builds a sample with one request per key. If `skewed`, the k-th of n keys gets ⌈n/k⌉ requests instead, which is
+    /// a Zipf distribution.
     ///
     /// # Errors
     /// As [`Self::of_trace`].
     pub fn of_generated(keys: Vec<Key>, skewed: bool) -> Result<Self, Invalid> {
         check_count(keys.len())?;
-        let count = u64::try_from(keys.len()).expect("fits in memory");
+        let count = u64::try_from(keys.len()).expect("the key count fits in u64");
         let counts: Vec<u64> =
             if skewed { (1..=count).map(|rank| count.div_ceil(rank)).collect() } else { vec![1; keys.len()] };
         let requests = counts.iter().sum();

@@ -6,7 +6,7 @@ use crate::domain::{Family, Invalid, PlacedNode, SlotTable, Weight};
 
 /// Maximum number of nodes before or after the event.
 pub const NODES_MAX: usize = 1024;
-/// Maximum number of stale client views.
+/// Maximum number of simulated clients with an outdated node list.
 pub const VIEWS_MAX: u32 = 64;
 
 /// Parameters of a comparison.
@@ -14,19 +14,19 @@ pub const VIEWS_MAX: u32 = 64;
 pub struct Options {
     /// The families to compare, without duplicates.
     pub families: Vec<Family>,
-    /// Parameters of individual families.
+    /// Parameters that apply only to some hash families.
     pub tuning: Tuning,
     /// Replication factor, including the primary.
     pub copies: u32,
-    /// Number of clients with a stale node list.
+    /// Number of simulated clients that know only some of the nodes.
     pub views: u32,
-    /// Each stale list contains at least `1 / view_part` of the nodes.
+    /// Each simulated client knows at least `1 / view_part` of the nodes.
     pub view_part: u32,
     /// Requests per second of all clients.
     pub requests_per_second: u64,
     /// Slots per second that a rollout moves.
     pub slots_per_second: u64,
-    /// Fan-out of the cache tree for a hot key.
+    /// Children per node in the simulated tree of caches that spreads the requests for a hot key.
     pub arity: u32,
 }
 
@@ -49,7 +49,7 @@ impl Options {
     /// Checks that all values are in range.
     ///
     /// # Errors
-    /// [`Invalid`] naming the value.
+    /// Returns [`Invalid`] with the name of the first invalid option.
     pub fn validate(&self) -> Result<(), Invalid> {
         let within = |field, value: u64, min: u64, max: u64| {
             if (min..=max).contains(&value) {
@@ -90,9 +90,9 @@ pub struct Scenario {
 }
 
 impl Scenario {
-    /// The [`Invalid::what`] of an error in the event as a whole.
+    /// The field name in [`Invalid::what`] when the scaling event itself is invalid, such as when it changes nothing.
     pub const EVENT: &'static str = "event";
-    /// The [`Invalid::what`] of an error in the node list that results from the event.
+    /// The field name in [`Invalid::what`] when the node list after the scaling event is invalid.
     pub const NODES_AFTER: &'static str = "nodes after the event";
 
     /// Validates a scenario. If `table` is given, it must assign every slot to a shard named after a node in `before`.
@@ -118,8 +118,8 @@ impl Scenario {
         names.sort_unstable();
         names.dedup();
         let member = |node: PlacedNode| {
-            let id = names.binary_search(&node.name).expect("every name is listed");
-            Member { id: u16::try_from(id).expect("node count is bounded"), node }
+            let id = names.binary_search(&node.name).expect("`names` contains every node's name");
+            Member { id: u16::try_from(id).expect("the node count fits in u16"), node }
         };
         let node_count = names.len();
         let before = before.into_iter().map(member).collect();

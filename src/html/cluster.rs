@@ -25,7 +25,7 @@ const PLANS_SHOWN: usize = 4;
 pub enum Health {
     /// The driver does not query nodes, or the cluster has none.
     Unmonitored,
-    /// The query has not finished, or has failed for this reason.
+    /// The node query has not finished or has failed. The string explains which, for display.
     Unknown(String),
     Checked(Arc<[DriftItem]>),
     /// The results of a cache cluster's health checks.
@@ -54,7 +54,7 @@ impl Health {
 
 pub struct ClusterSummary {
     pub cluster: ClusterView,
-    /// Newest first.
+    /// The cluster's plans, newest first.
     pub plans: Vec<PlanItem>,
     pub health: Health,
     /// The first failed action of the active rollout. The rollout's state does not show the failure at first, because
@@ -71,7 +71,7 @@ struct Item {
 }
 
 impl ClusterSummary {
-    /// Returns the state and the page of the active rollout.
+    /// Returns the active rollout's state and the URL path of its page.
     fn rollout(&self) -> Option<(&'static str, String)> {
         let path = review_path(&self.cluster.name, self.cluster.active_plan.as_ref()?);
         Some((self.cluster.rollout.as_ref()?.state.as_str(), path + "/rollout"))
@@ -155,7 +155,7 @@ pub struct ClusterPage<'a> {
 
 struct Row<'a> {
     shard: &'a TopologyShard,
-    /// Each node with its badges, primary first.
+    /// The shard's nodes, primary first, each with its status labels, such as `healthy` or `draining`.
     nodes: Vec<(&'a Node, Vec<&'static str>)>,
     slots: u32,
     target: u32,

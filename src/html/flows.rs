@@ -1,4 +1,5 @@
-//! Draws moves as ribbons from sources to targets. A ribbon's width is proportional to its slot count.
+//! Draws slot moves as a Sankey diagram. Source shards are bars on the left, target shards are bars on the right, and
+//! the width of the ribbon between two bars is proportional to the number of slots moved.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -10,7 +11,8 @@ use super::text::Number;
 use crate::domain::ShardId;
 use crate::wire::plan::MoveView;
 
-/// Maximum number of bars per side. The last one combines the remaining shards.
+/// Maximum number of bars on the source or target side of the diagram. If there are more shards, the last bar combines
+/// the rest.
 const BARS_MAX: usize = 8;
 /// Maximum length of a label. Every IPv4 address with a port fits.
 const LABEL_MAX: usize = 21;
@@ -92,7 +94,8 @@ impl Flows {
     }
 }
 
-/// Returns the bars of one side, largest first, and the bar index of each move.
+/// Groups `moves` by the shard that `side` selects: the source or the target. Returns the diagram's bars for these
+/// shards, largest first, and for each move the index of its bar.
 fn group(
     moves: &[MoveView],
     shards: &Shards<'_>,
@@ -120,7 +123,7 @@ fn extent(bars: &[Bar]) -> u64 {
     bars.iter().map(|bar| bar.height + GAP).sum()
 }
 
-/// Stacks the bars around the middle of `height` and returns their positions.
+/// Stacks the bars vertically, centered in a diagram of `height` pixels, and returns the y coordinate of each.
 fn place(bars: &mut [Bar], height: u64) -> Vec<u64> {
     let mut y = (height - extent(bars)) / 2 + GAP / 2;
     for bar in &mut *bars {

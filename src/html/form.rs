@@ -69,7 +69,7 @@ pub(super) struct Field<'a> {
 impl HtmlSafe for Field<'_> {}
 
 impl Field<'_> {
-    /// Sets the input type, or `textarea`.
+    /// Sets the `type` attribute of the `<input>` element. The value `textarea` renders a `<textarea>` instead.
     pub const fn kind(self, kind: &'static str) -> Self {
         Self { kind, ..self }
     }
@@ -84,8 +84,8 @@ impl Field<'_> {
     }
 }
 
-/// A button that submits its form with the operation name `op`, or opens another page. A disabled button only informs
-/// the user; the API enforces the rules.
+/// A button that submits its form with the operation name `op`, or opens another page. Disabling a button is only a
+/// hint to the user; the API itself rejects operations that are not allowed.
 pub(super) struct Button {
     op: &'static str,
     label: &'static str,

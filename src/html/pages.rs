@@ -1,4 +1,4 @@
-//! The page frame, and the pages that need little besides their template.
+//! The layout that surrounds every console page, and the simple pages that consist mostly of a template.
 
 use std::cmp::Reverse;
 
@@ -32,7 +32,7 @@ impl Page {
         Self { live: true, ..self }
     }
 
-    /// Sets the breadcrumbs: the overview, followed by a cluster and a plan if `names` has them.
+    /// Sets the breadcrumb links, starting with the overview page. `names` is `[]`, `[cluster]` or `[cluster, plan]`.
     pub fn under(mut self, names: &[&str]) -> Self {
         let mut path = "/ui".to_owned();
         self.parents.push(("Overview".to_owned(), path.clone()));
@@ -56,7 +56,7 @@ pub struct Layout<'a> {
 }
 
 impl Layout<'_> {
-    /// Returns the label and path of each section, and whether it contains this page.
+    /// Returns the navigation bar's entries as `(label, URL path, whether the current page belongs to it)`.
     fn sections(&self) -> Vec<(&'static str, &'static str, bool)> {
         let mut sections = vec![("Overview", "/ui"), ("Audit", "/ui/audit"), ("Compare", "/ui/compare")];
         if self.user.is_some_and(|user| user.role.may(Permission::Administer) && user.clusters.is_all()) {
@@ -81,7 +81,7 @@ pub struct Export<'a> {
 pub struct NewPlan<'a> {
     pub user: &'a WhoAmI,
     pub form: &'a Form,
-    /// The plan that a proposal would supersede.
+    /// The cluster's open plan, which submitting this form would supersede.
     pub open_plan: Option<&'a PlanItem>,
     pub dry_run: bool,
     pub preview: Option<Review<'a>>,
@@ -113,7 +113,7 @@ pub struct Diff<'a> {
 }
 
 impl Diff<'_> {
-    /// Returns the slot counts, largest difference first.
+    /// Returns each shard's slot count under the two compared plans, starting with the shard that differs most.
     fn counts(&self) -> Vec<&ShardCount> {
         let mut counts: Vec<_> = self.diff.shards.iter().collect();
         counts.sort_by_cached_key(|count| {
@@ -128,7 +128,7 @@ impl Diff<'_> {
 pub struct Audit<'a> {
     pub form: &'a Form,
     pub records: Vec<AuditView>,
-    /// The `before` parameter of the next page.
+    /// The value of the `before` query parameter in the link to older audit records, if there are any.
     pub older: Option<u64>,
 }
 
@@ -168,7 +168,7 @@ pub struct Confirm<'a> {
     pub acks: Vec<(String, String)>,
     /// What blocks or delays the rollout.
     pub cause: Option<&'a CauseView>,
-    /// The path that Cancel leads to.
+    /// The URL path that the Cancel link opens.
     pub back: &'a str,
 }
 

@@ -26,7 +26,7 @@ pub struct Reviewer<'a> {
 #[derive(Clone, Copy)]
 pub enum Mode<'a> {
     Interactive(Reviewer<'a>),
-    /// A dry run inside another page.
+    /// A preview of an unsaved plan, embedded in the page that proposes a new plan.
     Preview,
     /// A file without links or forms, which lists every shard and move.
     Export,
@@ -39,7 +39,7 @@ pub struct Review<'a> {
     pub(super) shards: Shards<'a>,
     /// Maximum number of rows per table.
     pub(super) limit: usize,
-    /// The owners of the unmoved slots, if known.
+    /// The slot table, if available. It supplies the owners of the slots that the plan does not move.
     table: Option<&'a SlotTable>,
     mode: Mode<'a>,
 }
@@ -105,8 +105,9 @@ impl<'a> Review<'a> {
         }
     }
 
-    /// Returns each slot's owner for the slot map. A planned slot belongs to its target if `has_moved` returns true,
-    /// and otherwise to its source. With `dim`, every slot that has not moved is dimmed.
+    /// Returns each slot's owner for the slot map. A slot that the plan moves belongs to its target shard if
+    /// `has_moved` returns true, and otherwise to its source shard. With `dim`, every slot that has not moved is
+    /// dimmed.
     pub(super) fn cells(&self, dim: bool, has_moved: impl Fn(Slot) -> bool) -> Vec<Cell<'a>> {
         let mut cells: Vec<_> = Slot::all().map(|slot| Some((self.table?.owner(slot)?, dim))).collect();
         for entry in &self.plan.moves {
@@ -155,14 +156,14 @@ impl<'a> Review<'a> {
         shards.into_iter().take(self.limit).map(row).collect()
     }
 
-    /// Describes the actions that the slot map cannot show.
+    /// Describes the plan's actions other than slot moves, such as promotions and repairs.
     fn steps(&self) -> BTreeSet<String> {
         let actions =
             self.plan.actions.iter().filter(|action| !matches!(action.kind, ActionKindView::MoveSlots { .. }));
         actions.map(|action| self.shards.action(action)).collect()
     }
 
-    /// Returns the failures, then the warnings.
+    /// Returns the plan checks that did not pass: first the failures, then the warnings.
     fn findings(&self) -> Vec<&CheckView> {
         let mut checks: Vec<_> = self.plan.checks.iter().filter(|check| check.level != CheckLevel::Ok).collect();
         checks.sort_by_key(|check| (check.level != CheckLevel::Fail, !check.needs_ack));
@@ -186,7 +187,7 @@ impl<'a> Review<'a> {
         checks.map(|check| check.name.as_str()).collect::<Vec<_>>().join(", ")
     }
 
-    /// Returns whether a rollback is possible, and why.
+    /// Returns a label that says whether the plan can be rolled back, and a short explanation to show with it.
     fn rollback(&self) -> (&'static str, &'static str) {
         let has = |name: &str| self.plan.checks.iter().any(|check| check.name == name);
         let is_final = |kind: &_| {
@@ -342,7 +343,8 @@ impl<'a> Review<'a> {
     }
 }
 
-/// Rounds the shard's weighted share, which is an integer or a fraction such as `16384/3`.
+/// Returns the shard's fair share of slots, rounded to the nearest integer. `shard.quota` holds the exact share as
+/// text, such as `4096` or `16384/3`.
 fn quota(shard: &ShardChangeView) -> u32 {
     let rounded = || {
         let (numerator, denominator) = shard.quota.split_once('/').unwrap_or((&shard.quota, "1"));

@@ -51,7 +51,8 @@ impl RolloutPage<'_> {
         format!("{}.{}", (tenths / 10).grouped(), tenths % 10)
     }
 
-    /// Formats the controller's estimate. Without one, extrapolates from the average rate.
+    /// Formats the rollout's remaining time. Uses the controller's estimate if there is one, and otherwise extrapolates
+    /// from the average rate so far.
     fn eta(&self) -> String {
         let progress = &self.rollout.progress;
         let remaining = u64::from(progress.slots_total - progress.slots_done);

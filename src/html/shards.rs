@@ -20,7 +20,8 @@ pub struct Shards<'a> {
     /// The address of each node, by node ID.
     nodes: BTreeMap<&'a str, String>,
     classes: BTreeMap<&'a str, &'static str>,
-    /// The legend's label for each role class.
+    /// The `(CSS class, legend label)` of each shard role, such as source or target. Empty if every shard has its own
+    /// colour.
     roles: &'static [(&'static str, &'static str)],
     /// The ID of the highlighted shard, or an empty string if there is none. `None` if the page does not support
     /// selection.
@@ -102,7 +103,7 @@ impl<'a> Shards<'a> {
     /// Renders the shard's colour and name, as a link that toggles its selection if the page supports that.
     pub(super) fn chip(&self, id: &ShardId) -> Markup {
         let (class, name, title) = (self.class(id), escape(self.name(id)), escape(id));
-        // Messages refer to shards by ID, so show an ID that is short enough to read.
+        // Messages refer to shards by ID, so show the ID next to the address, unless the ID is too long.
         let has_alias = id.as_str().len() <= 20 && self.name(id) != id.as_str();
         let alias = if has_alias { format!(r#" <span class="muted wide">{title}</span>"#) } else { String::new() };
         let content = format!(r#"class="chip" title="{title}"><i class="swatch {class}"></i>{name}{alias}"#);
@@ -128,7 +129,8 @@ impl<'a> Shards<'a> {
         legend
     }
 
-    /// Renders slot counts as bars on a scale of `max`, with a tick at `target`.
+    /// Renders a bar for the shard's `slots`, a thinner bar for its count `before` the plan, and a tick mark at its
+    /// `target` count. The full width represents `max` slots.
     pub(super) fn bar(&self, id: &ShardId, before: Option<u32>, slots: u32, target: u32, max: u32) -> Markup {
         let x = |count: u32| u64::from(count) * 148 / u64::from(max.max(1));
         let y = if before.is_some() { 8 } else { 5 };
@@ -150,8 +152,8 @@ impl<'a> Shards<'a> {
         let mut text = String::new();
         for part in message.split_inclusive(is_separator) {
             let word = part.trim_end_matches(is_separator);
-            // A shard is usually named after its first primary. After a failover, that ID refers both to the shard and
-            // to a node that is now a replica. Their addresses differ, so use neither.
+            // A shard's ID is usually the node ID of its first primary. After a failover, the ID could mean the shard
+            // (at the new primary's address) or the old primary. Leave such an ambiguous ID unchanged.
             let name = match (self.primaries.get(word), self.nodes.get(word)) {
                 (Some(primary), Some(node)) if primary != node => None,
                 (primary, node) => primary.or(node),

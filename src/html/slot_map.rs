@@ -29,7 +29,7 @@ struct ShardPath {
 }
 
 impl SlotMap {
-    /// `cells` is indexed by slot.
+    /// Builds the slot map from `cells`, which has one entry per slot, in slot order.
     pub fn new(label: &'static str, cells: &[Cell<'_>], shards: &Shards<'_>) -> Self {
         let mut outlines = BTreeMap::<_, (usize, String, usize)>::new();
         for (y, row) in cells.chunks(SIDE).enumerate() {

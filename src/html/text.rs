@@ -99,7 +99,7 @@ impl ToHtml for Timestamp {
     }
 }
 
-/// Lists the ranges, and collapses a long list.
+/// Renders slot ranges as a comma-separated list. More than three ranges go in a collapsed `<details>` element.
 impl ToHtml for [SlotRange] {
     fn html(&self) -> Markup {
         let list = self.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");

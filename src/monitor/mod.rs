@@ -1,4 +1,5 @@
-//! Reports plan and rollout transitions. Every member logs them, and the leader sends them to the webhook.
+//! Reports transitions, which are the state changes of plans and rollouts. Every member logs them, and the leader sends
+//! them to the webhook.
 
 mod notification;
 mod webhook;
@@ -16,7 +17,8 @@ use crate::controller::{Controller, StateChange, Transition};
 use crate::domain::{Instant, PlanState, RolloutState};
 use crate::executor::run_while_leader;
 
-/// Minimum time between two checks for transitions, so that a busy rollout does not wake this task for every entry.
+/// Minimum time between two checks for plan and rollout state changes, so that a busy rollout does not wake this task
+/// for every Raft log entry.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Reports transitions until `stop` becomes true or its sender is dropped.

@@ -8,14 +8,15 @@ use crate::wire::{CauseView, Timestamp};
 
 /// One webhook message.
 pub(super) struct Notification {
-    /// The `webhook-id`, which is the same on every member.
+    /// The value of the `webhook-id` header. Every member computes the same ID, so the receiver can detect duplicates.
     pub id: String,
     /// The JSON payload.
     pub body: String,
 }
 
 impl Notification {
-    /// Returns `None` for transitions that the webhook does not report.
+    /// Builds the message for a plan that awaits review, or a rollout that is blocked or finished. Returns `None` for
+    /// other state changes.
     pub fn new(transition: &Transition, public_url: &str) -> Option<Self> {
         let Transition { seq, at, by, cluster, plan, slots, change } = transition;
         let subject = format!("{plan} in cluster {cluster}");

@@ -47,7 +47,7 @@ pub struct WebhookConfig {
     pub url: Url,
     /// Signing keys. A message carries one signature per key, so that old and new keys can overlap during a rotation.
     pub keys: Vec<SigningKey>,
-    /// How long to keep retrying a failed delivery, measured from the time of the transition.
+    /// How long to keep retrying a failed delivery, measured from the state change that the notification reports.
     pub retry_period: Duration,
 }
 
@@ -81,8 +81,9 @@ impl Webhook {
         Ok(Self { config, public_url, client: builder.build()? })
     }
 
-    /// Delivers notifications as the leader of `term`, starting after the replicated cursor, which marks the last
-    /// handled transition. If the group has no cursor yet, transitions before `started` are skipped.
+    /// Delivers notifications while this member is the leader of `term`. Resumes after `webhook_cursor`, the replicated
+    /// sequence number of the last state change that was handled. If there is no cursor yet, skips the state changes
+    /// from before `started`.
     pub(super) async fn run(&self, controller: &Controller, term: u64, started: Instant) {
         // Apply all committed entries first, so that the cursor includes the previous leader's last update.
         while controller.linearize().await.is_err() {
@@ -108,7 +109,8 @@ impl Webhook {
         }
     }
 
-    /// Makes one attempt regardless of the notification's age, then retries until the retry period has passed.
+    /// Sends a notification, and retries failures until `retry_period` has passed since `created`. A notification that
+    /// is already older than that still gets one attempt.
     async fn deliver(&self, controller: &Controller, notification: &Notification, created: Instant) {
         let (counters, id) = (controller.counters(), notification.id.as_str());
         let mut delay = RETRY_DELAY_MIN;
@@ -119,7 +121,7 @@ impl Webhook {
                     counters.webhook_delivered.fetch_add(1, Relaxed);
                     return debug!(id, "webhook notification delivered");
                 }
-                // These statuses reject the payload itself, so retrying would only delay later notifications.
+                // HTTP 413 and 422 reject the payload itself, so retrying them would only delay later notifications.
                 Ok(status) => (format!("the receiver responded with {status}"), matches!(status.as_u16(), 413 | 422)),
                 Err(error) => (format!("{:#}", anyhow::Error::new(error.without_url())), false),
             };

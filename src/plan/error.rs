@@ -29,7 +29,7 @@ pub enum PlanError {
         /// The goal or objective that requires it.
         needed_by: &'static str,
     },
-    /// The statistics omit assigned slots.
+    /// The per-slot statistics have no entry for some slots that have an owner.
     #[error(
         "the statistics list {listed} slots but omit {missing} assigned slots, starting at slot {first}; list every \
          assigned slot, using 0 for empty ones"
@@ -42,10 +42,10 @@ pub enum PlanError {
         /// The first omitted slot.
         first: Slot,
     },
-    /// The `bytes` objective was combined with a load goal.
+    /// The `bytes` objective was combined with the `balance_load` goal. Both decide which slots move, so they conflict.
     #[error("the objective `bytes` cannot be combined with the goal balance_load, which selects slots by load")]
     ObjectiveMismatch,
-    /// A load goal cannot satisfy the `min_slots` of a shard with weight 0.
+    /// The `balance_load` goal gives no slots to a shard of weight 0, but the shard's `min_slots` requires some.
     #[error(
         "cannot balance load: {shard} has weight 0 but min_slots {min}; lower min_slots to {pins}, or raise its weight"
     )]
@@ -117,17 +117,17 @@ pub enum PlanError {
         /// Alternative remedies, each sufficient on its own.
         remedies: Vec<Remedy>,
     },
-    /// The shards' minimum slot counts exceed the total.
+    /// The shards' minimum slot counts add up to more slots than exist.
     #[error(
         "min_slots and pins require {required} slots, but only {total} exist ({}); lower them by {} in total{}",
         format_bounds(.bounds), .required - .total, example_suffix(.remedy)
     )]
     TooManyRequired {
-        /// Sum of the lower bounds.
+        /// The sum of the shards' minimum slot counts, which result from `min_slots` and pinned slots.
         required: u32,
         /// The total number of slots.
         total: u32,
-        /// The nonzero lower bounds in descending order.
+        /// Each shard's minimum slot count, largest first. Omits shards whose minimum is 0.
         bounds: Vec<(ShardId, u32)>,
         /// The changes that make the goal feasible.
         remedy: Remedy,
@@ -139,11 +139,11 @@ pub enum PlanError {
         .total - .capacity, example_suffix(.remedy), format_bounds(.bounds)
     )]
     InsufficientCapacity {
-        /// Sum of the upper bounds.
+        /// The sum of the shards' maximum slot counts.
         capacity: u32,
         /// The total number of slots.
         total: u32,
-        /// The upper bounds of the active shards in ascending order.
+        /// Each active shard's maximum slot count, smallest first.
         bounds: Vec<(ShardId, u32)>,
         /// The changes that make the goal feasible.
         remedy: Remedy,
@@ -159,12 +159,12 @@ pub enum PlanError {
         slots: u32,
         /// The total free capacity, in slots.
         capacity: u32,
-        /// Each receiver's free capacity in ascending order.
+        /// How many more slots each remaining shard can take, smallest first.
         bounds: Vec<(ShardId, u32)>,
         /// The changes that make the goal feasible.
         remedy: Remedy,
     },
-    /// A source shard of the original plan was removed or is lost.
+    /// A plan cannot be reverted, because a shard that it took slots from has been removed or is lost.
     #[error("{slots} slots cannot be returned to {shard}, which {reason}; create a balance plan instead")]
     CannotRevert {
         /// The source shard.
@@ -208,14 +208,14 @@ impl PlanError {
         }
     }
 
-    /// Returns the proposal field that the error refers to.
+    /// Returns the name of the field in the plan request that caused the error: `placement` or `goal`.
     #[must_use]
     pub const fn field(&self) -> &'static str {
         if matches!(self, Self::Placement(_)) { "placement" } else { "goal" }
     }
 }
 
-/// Lists at most five shards to keep messages short in large clusters.
+/// Formats `(shard, slot count)` pairs for an error message. Lists at most five, to keep the message short.
 fn format_bounds(bounds: &[(ShardId, u32)]) -> String {
     let shown: Vec<String> = bounds.iter().take(5).map(|(shard, slots)| format!("{shard} {slots}")).collect();
     let rest = bounds.len().saturating_sub(5);
@@ -225,13 +225,13 @@ fn format_bounds(bounds: &[(ShardId, u32)]) -> String {
 /// A shard setting that a remedy can change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Setting {
-    /// Its `min_slots`.
+    /// The shard's `min_slots`.
     MinSlots,
-    /// Its `max_slots`.
+    /// The shard's `max_slots`.
     MaxSlots,
-    /// Its weight.
+    /// The shard's weight.
     Weight,
-    /// Its number of pinned slots.
+    /// The number of slots that are pinned to the shard.
     Pins,
 }
 
@@ -246,8 +246,8 @@ pub struct Change {
     pub to: u32,
 }
 
-/// Changes that together make the goal feasible. No single change can be reduced. Empty if only adding a shard or
-/// cancelling a drain helps.
+/// Suggested changes to shard settings that together make the goal feasible. Each changes its setting no further than
+/// necessary. The list is empty if the only fix is to add a shard or cancel a drain.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Remedy(pub Vec<Change>);
 

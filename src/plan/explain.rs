@@ -1,4 +1,5 @@
-//! Explains a plan's decision for one slot or shard, using the numbers in the plan's certificate.
+//! Explains a plan's decision for one slot or shard, using the numbers that the planner recorded to prove its lower
+//! bound on moves. A shard's *band* is the range of slot counts, or of load, that the goal allows it.
 
 use crate::domain::{
     Action, ActionKind, Band, Goal, HotSlot, LoadReport, Objective, PlacementGoal, Plan, ShardChange, ShardId,
@@ -72,20 +73,20 @@ impl<'a> Explainer<'a> {
     fn transfers(&self, shard: &ShardId) -> Transfers {
         let (mut gives, mut takes) = (0, 0);
         for kind in self.plan.body.actions.iter().map(|action| &action.kind) {
-            let slots = u32::try_from(kind.slots()).expect("at most 16384");
+            let slots = u32::try_from(kind.slots()).expect("a slot count is at most 16384");
             gives += if kind.source() == Some(shard) { slots } else { 0 };
             takes += if kind.target() == Some(shard) { slots } else { 0 };
         }
         Transfers { gives, takes }
     }
 
-    /// Returns `None` unless the plan balances load.
+    /// Returns the plan's load report and its entry for `shard`, or `None` if the plan does not balance load.
     fn load(&self, shard: &ShardId) -> Option<(&'a LoadReport, &'a ShardLoad)> {
         let figures = self.plan.body.figures.load.as_ref()?;
         Some((figures, figures.shards.iter().find(|load| load.shard == *shard)?))
     }
 
-    /// Describes the criterion that selected the slots.
+    /// Returns a phrase that says how the planner chose which slots to move, such as "selected to minimize ranges".
     fn choice(&self) -> String {
         let (figures, summary) = (&self.plan.body.figures, &self.plan.body.summary);
         let bytes = figures.costs.as_ref().filter(|costs| costs.objective == Objective::Bytes);
@@ -188,7 +189,7 @@ impl<'a> Explainer<'a> {
         }
     }
 
-    /// Describes the slots of a shard that is being emptied. Returns `None` for other shards.
+    /// If the plan empties `shard`, returns a phrase such as "all slots of shard-1". Otherwise returns `None`.
     fn all_slots_of(&self, shard: &ShardId) -> Option<String> {
         let change = self.shard(shard)?;
         let emptied =
@@ -201,7 +202,8 @@ impl<'a> Explainer<'a> {
         }
     }
 
-    /// Returns the hot slots, each with a description of its load.
+    /// Returns the hot slots, whose load alone exceeds what any shard may hold, each with a phrase that describes its
+    /// load.
     fn hot_slots(&self) -> impl Iterator<Item = (&'a HotSlot, String)> {
         self.plan.body.figures.load.iter().flat_map(|load| {
             let (metric, tolerance) = (load.metric.as_str(), load.requested.percent());
@@ -212,7 +214,8 @@ impl<'a> Explainer<'a> {
         })
     }
 
-    /// Describes the hot slots that the shard holds or gives away.
+    /// Returns one sentence for each hot slot (a slot with more load than any shard may hold) that `shard` ends up with
+    /// or gives away.
     fn hot(&self, shard: &ShardId) -> Vec<String> {
         let source = |slot| self.plan.body.actions.iter().find(|action| action.kind.affects_slot(slot))?.kind.source();
         let describe = |(hot, description): (&HotSlot, String)| {
@@ -256,7 +259,8 @@ impl<'a> Explainer<'a> {
             lines.push(format!("{owner} keeps {after} of its {before} slots; the slots to move are {}", self.choice()));
         } else {
             lines.push(self.counts(change));
-            // In a load plan, a shard may both give and receive.
+            // The next statement holds only when balancing slot counts. When balancing load, a shard may both give and
+            // receive slots.
             if takes > 0 && self.plan.body.figures.load.is_none() {
                 lines.push("in a minimal plan, no shard both gives and receives slots".to_owned());
             }
@@ -266,7 +270,8 @@ impl<'a> Explainer<'a> {
         lines
     }
 
-    /// Describes the shard's weight, share, band and constraints.
+    /// Describes the shard's weight, its fair share, its allowed range of slots or load, and its `min_slots`,
+    /// `max_slots` and pinned slots.
     fn share(&self, change: &ShardChange) -> String {
         let (id, quota) = (&change.id, change.quota);
         if let Some((figures, load)) = self.load(id) {
@@ -288,7 +293,8 @@ impl<'a> Explainer<'a> {
         text
     }
 
-    /// Describes the shard's distance from its band and how many slots it gives or receives.
+    /// Describes how far the shard starts outside its allowed range of slots or load, and how many slots it gives or
+    /// receives.
     fn counts(&self, change: &ShardChange) -> String {
         let (id, before) = (&change.id, change.before);
         let Transfers { gives, takes } = self.transfers(id);
@@ -324,7 +330,7 @@ impl<'a> Explainer<'a> {
         }
     }
 
-    /// Lists the shard's three largest targets and sources.
+    /// Lists the three shards that `shard` gives the most slots to, and the three that it receives the most from.
     fn partners(&self, shard: &ShardId) -> Vec<String> {
         const SHOWN: usize = 3;
         let moves = self.plan.body.moves();
@@ -385,7 +391,8 @@ impl<'a> Explainer<'a> {
         lines
     }
 
-    /// Describes the lower bound of the entire plan.
+    /// Returns a sentence that compares the plan's total slot moves with the lower bound for its goal. For a revert or
+    /// a repair, the sentence says that the plan ignores balance.
     fn bound(&self) -> String {
         let (summary, certificate) = (&self.plan.body.summary, &self.plan.body.certificate);
         if let Some(reverted) = &self.plan.reverts {
@@ -421,7 +428,7 @@ impl<'a> Explainer<'a> {
         )
     }
 
-    /// Explains why a shard gives or receives more slots than its own band requires.
+    /// Explains why a shard gives or receives more slots than it needs to reach its own allowed range.
     fn extra_moves(&self, change: &ShardChange) -> Option<String> {
         if self.plan.reverts.is_none()
             && let Some((_, load)) = self.load(&change.id)
@@ -453,7 +460,7 @@ impl<'a> Explainer<'a> {
         }
     }
 
-    /// Explains why a shard that is already within its load band gives or receives slots.
+    /// Explains why a shard gives or receives slots although its load is already within its allowed range.
     fn extra_load_moves(&self, change: &ShardChange, load: &ShardLoad) -> Option<String> {
         let Transfers { gives, takes } = self.transfers(&change.id);
         if gives + takes == 0 || !(load.lo..=load.hi).contains(&load.before) {
@@ -478,8 +485,8 @@ impl<'a> Explainer<'a> {
     }
 }
 
-/// Returns the caveat to add to the lower bound of a plan with hot slots: the bound holds only for plans that put those
-/// slots on the same shards.
+/// Returns a phrase that qualifies the lower bound on moves if the plan has hot slots (slots with more load than any
+/// shard may hold). The bound then applies only to plans that put those slots on the same shards.
 fn hot_slot_qualifier(load: Option<&LoadReport>) -> &'static str {
     if load.is_some_and(|load| !load.hot.is_empty()) { " with the same hot slot placement" } else { "" }
 }

@@ -12,9 +12,10 @@ use super::conn::reply::{command, field, text};
 /// Batch sizes are measured in *weight*, an estimate of migration cost. A key weighs 1, plus 1 for each multiple of
 /// this many bytes.
 const BYTES_PER_WEIGHT: u64 = 2048;
-/// The duration of a batch up to this weight is taken as the fixed cost that every batch has.
+/// A batch of at most this weight is so small that its duration measures the fixed overhead of any batch.
 const SMALL_WEIGHT: u64 = 2;
-/// A fixed cost per batch up to this duration is attributed to disk syncs, and can raise the time limit of a batch.
+/// The longest fixed overhead per batch that is attributed to disk syncs. A longer overhead does not raise the time
+/// limit of a batch above `max_block_time`.
 const FLOOR_MAX: Duration = Duration::from_millis(50);
 const WEIGHT_MAX: u64 = 1000;
 /// The maximum weight of a pipeline that has keys from several slots. A larger pipeline would save round trips but
@@ -29,7 +30,7 @@ const WINDOW_MAX: u32 = 64;
 /// For this many initial batches, the batch size is adjusted after every batch instead of once per measurement window.
 const WARMUP_BATCHES: u32 = 16;
 
-/// Returns how many commands of the given cost fit in `max_block_time`, and at least one.
+/// Returns how many commands fit in `max_block_time` if each takes `cost`. The result is at least 1.
 pub(crate) fn pipeline_size(max_block_time: Duration, cost: Duration) -> usize {
     usize::try_from(max_block_time.as_nanos() / cost.as_nanos()).unwrap_or(usize::MAX).max(1)
 }
@@ -41,14 +42,15 @@ pub(crate) const fn weight(bytes: u64) -> u64 {
 
 /// Adapts the batch size so that one batch blocks the source for about `max_block_time`.
 ///
-/// With `appendfsync always`, every batch waits for both servers' disks, which can exceed the limit. Smaller batches
-/// would then only block clients more often, so the limit is raised above that fixed cost.
+/// With `appendfsync always`, every batch waits for disk syncs on the source and the target, which alone can take
+/// longer than `max_block_time`. Smaller batches would then only block clients more often, so the time limit of a batch
+/// is raised above the duration of the syncs.
 #[derive(Clone, Debug)]
 pub(crate) struct BatchSizer {
     max_block_time: Duration,
     /// The current maximum weight of a batch.
     weight: u64,
-    /// The measured time of the smallest batches.
+    /// The fixed overhead of a batch, measured as the duration of the smallest batches.
     floor: Option<Duration>,
     /// Estimates how long batches block the source. `None` before the first batch.
     estimator: Option<BlockTimeEstimator>,
@@ -97,7 +99,7 @@ impl BatchSizer {
         self.estimator.as_ref().is_some_and(|estimator| estimator.has_stats() && estimator.is_due(self.window()))
     }
 
-    /// Records a batch and adjusts the size at the end of a window.
+    /// Records a finished batch. If it completes a measurement window, adjusts the maximum weight of later batches.
     pub(crate) fn record(&mut self, sent: BatchSample, reported: Option<MigrateStats>) {
         let after = self.window();
         if let Some((weight, elapsed)) = self.estimator.get_or_insert_default().record(sent, after, reported) {
@@ -124,7 +126,8 @@ impl BatchSizer {
         if elapsed > limit * 5 / 4 {
             // Reduce the batch size sharply, because every slow batch delays clients.
             let percent = (limit.as_nanos() * 100 / elapsed.as_nanos()).clamp(25, 75);
-            self.weight = weight.min(self.weight) * u64::try_from(percent).expect("at most 75") / 100;
+            self.weight =
+                weight.min(self.weight) * u64::try_from(percent).expect("`percent` is clamped to at most 75") / 100;
         } else {
             let overhead = BATCH_OVERHEAD.min(elapsed / 2).min(limit / 2);
             let (limit, elapsed) = (limit.saturating_sub(overhead), elapsed.saturating_sub(overhead));
@@ -162,8 +165,8 @@ impl ByteRateLimiter {
         }
     }
 
-    /// Reserves `bytes` in arrival order and returns when they may be sent, or `None` if there is no limit. `bytes` may
-    /// exceed `per_second`: the size of a reservation delays only the reservations after it.
+    /// Reserves bandwidth for `bytes`, in call order. Returns the time at which they may be sent, or `None` if there is
+    /// no limit. `bytes` may exceed `per_second`: a large reservation delays only the reservations after it.
     pub(crate) fn reserve(&self, bytes: u64, per_second: Option<u64>) -> Option<Instant> {
         let per_second = per_second.filter(|limit| *limit > 0)?;
         let duration = Duration::from_nanos(
@@ -222,14 +225,14 @@ pub(crate) struct BlockTimeEstimator {
     /// The statistics at the start of the window, if they are available and complete.
     last: Option<MigrateStats>,
     commands: u32,
-    /// The commands in batches that moved keys.
+    /// The number of `MIGRATE` commands in this window, counting only batches that moved keys.
     effective_commands: u32,
     batches: u32,
     weight: u64,
     elapsed: Duration,
     /// The elapsed time of batches that moved keys, excluding round trips.
     observed: Duration,
-    /// The weight and duration of the batch with the lowest time per weight.
+    /// The weight and duration of this window's fastest batch, measured as time per unit of weight.
     best: Option<(u64, Duration)>,
 }
 
@@ -238,7 +241,7 @@ impl BlockTimeEstimator {
         Self { last: stats, ..Self::default() }
     }
 
-    /// Returns whether the next batch completes a window of length `after`.
+    /// Returns whether the measurement window has lasted at least `after`, so that the next batch completes it.
     pub(crate) fn is_due(&self, after: Duration) -> bool {
         self.elapsed >= after
     }
@@ -253,7 +256,8 @@ impl BlockTimeEstimator {
         }
     }
 
-    /// Records a batch. At the end of a window, returns a weight and its estimated block time.
+    /// Records a batch. If it completes a measurement window of length `after`, returns a batch weight and the
+    /// estimated time for which a batch of that weight blocks the source.
     ///
     /// CPU contention delays most batches regardless of their size. The estimate is therefore the time of the fastest
     /// batch or the mean time that the server reports, whichever is lower. It is never below half of the mean, because
@@ -322,8 +326,7 @@ mod tests {
         // At 200 µs per batch plus 5 µs per key, 60 keys fit in the limit of 500 µs.
         assert!((42..=76).contains(&converge(&mut sizer, 200, 5)), "{}", sizer.weight_max());
         assert!((15..=31).contains(&converge(&mut sizer, 0, 20)), "{}", sizer.weight_max());
-        // With twelve keys per slot, each batch holds a whole slot, and two slots once the measurements show that they
-        // fit.
+        // Send whole slots of 12 keys, at 190 µs per slot. The batch size must grow to two slots, which fit in 500 µs.
         let mut sizer = BatchSizer::new(Duration::from_micros(500));
         for _ in 0..20 {
             let slots = (sizer.weight_max() / 12).max(1);
@@ -460,7 +463,7 @@ mod tests {
         assert_eq!(estimator.record(sent(30, 1000), after, None), None);
         assert!(estimator.is_due(after));
         assert_eq!(estimator.record(sent(20, 1000), after, stats(104, 5300)), Some((20, 200 * US)), "mean of three");
-        // The fastest batch lowers the estimate to no less than half of the mean.
+        // One unusually fast batch cannot lower the estimate below half of the mean time that the server reports.
         assert_eq!(estimator.record(sent(20, 2000), after, None), None);
         assert_eq!(estimator.record(sent(20, 150), US, stats(108, 9000)), Some((20, 925 * US)));
         // Another client runs `MIGRATE`, then the statistics are reset, then they are usable again.

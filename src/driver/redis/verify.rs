@@ -23,8 +23,8 @@ pub(crate) async fn verify(pool: &ConnectionPool, topology: &Topology) -> Result
             Ok(probe) => probes.push(probe),
             // A shard without slots may have been removed or turned into replicas.
             Err(_) if topology.table.count_of(&shard.id) == 0 => {}
-            // Tolerate an unreachable lost shard. A repair of open slots must be able to finish before a later plan
-            // reassigns that shard's slots.
+            // Tolerate an unreachable shard whose nodes are all marked as lost. Otherwise, a plan that repairs open
+            // slots could not finish, and it must run before the plan that reassigns the lost shard's slots.
             Err(_) if members(shard).all(|node| node.state == NodeState::Lost) => is_covered = false,
             Err(error) => return Err(error),
         }

@@ -1,4 +1,4 @@
-//! Chooses the cause to report while a rollout is delayed or blocked.
+//! Chooses a rollout's cause: the message that tells the operator why the rollout is delayed or blocked.
 //!
 //! One cause is reported at a time and kept while it applies. Otherwise, two causes could keep replacing each other,
 //! with a Raft commit each time.
@@ -27,13 +27,14 @@ impl Scheduler<'_> {
         }
     }
 
-    /// Reports a waiting action once, and clears the cause when the wait is over.
+    /// Returns the step that records what the rollout is waiting for, or that clears this cause when the wait is over.
+    /// Returns `None` if the recorded cause needs no change.
     fn report_wait(&self, local: &LocalProgress) -> Option<Step> {
         match self.rollout.state {
             RolloutState::Running | RolloutState::Paused => {
                 let backoff = local.recovery_wait.as_ref().map(|wait| &wait.violation.cause);
-                // A paused rollout cannot become blocked, so report partly applied actions as a wait. They still affect
-                // clients.
+                // Partly applied actions normally block the rollout, but a paused rollout cannot become blocked. They
+                // still affect clients, so report them as something that the rollout is waiting for.
                 let mut candidates = local.waiting.iter().chain(local.incomplete.values()).chain(backoff);
                 match &self.rollout.cause {
                     Some(current) if candidates.clone().any(|cause| is_reported(cause, current)) => None,
@@ -52,8 +53,8 @@ impl Scheduler<'_> {
         }
     }
 
-    /// Reports the oldest action in flight once it has run for [`SLOW_MOVER_MS`]. This is the only sign that an
-    /// external mover has crashed.
+    /// Reports the oldest action in flight once it has run for [`SLOW_MOVER_MS`]. With the `manual` driver, such a
+    /// delay is the only sign that the mover (the external program that moves the data) has crashed.
     pub(super) fn report_slow_mover(
         &self,
         local: &mut LocalProgress,
@@ -79,7 +80,7 @@ impl Scheduler<'_> {
         Cause::new(CauseCode::MoverSlow, message).for_action(id).with_hint(hint)
     }
 
-    /// Builds the cause for a rollout that is blocked by failed actions, from the first of them.
+    /// Explains why failed actions block the rollout, using the error of `first`, the first failed action in the plan.
     pub(super) fn failure_cause(&self, first: &Action) -> Cause {
         let error = self.rollout.actions[&first.id].error.clone();
         let error = error.unwrap_or_else(|| Cause::new(CauseCode::ActionFailed, "unknown error"));

@@ -41,7 +41,7 @@ pub(super) struct ConcurrencyLimits<'a> {
     /// Shards with slot moves that a rollback must revert before it reverts the shard's promotion.
     moved: BTreeSet<&'a ShardId>,
     roles: RoleOrder<'a>,
-    /// Whether the nodes are still being introduced to each other. Other repairs need a working cluster bus.
+    /// Whether a `CLUSTER MEET` repair is unfinished. Other actions wait for it, because they need a connected cluster.
     meeting: bool,
 }
 
@@ -115,8 +115,8 @@ impl<'a> ConcurrencyLimits<'a> {
         let full = |counts: &BTreeMap<&ShardId, u32>, shard: Option<&ShardId>, max: u32| {
             shard.is_some_and(|shard| counts.get(shard).is_some_and(|count| *count >= max))
         };
-        // A server must not export and import at the same time. Each import bumps its config epoch, which renews its
-        // claim on the slots that it is exporting.
+        // A server must not export and import slots at the same time. Each import bumps its config epoch, so its
+        // outdated claim on a slot that it has just exported could override the claim of the new owner.
         let opposite_direction = self.has_live_nodes
             && (from.is_some_and(|from| self.incoming.contains_key(from))
                 || to.is_some_and(|to| self.outgoing.contains_key(to)));

@@ -10,8 +10,8 @@ use crate::driver::Transfer;
 
 /// The intended duration of a transfer. A pause or an abort waits for the transfers in flight.
 const TARGET_DURATION: Duration = Duration::from_secs(5);
-/// Minimum byte budget of a transfer, however low the measured throughput is. The duration of a smaller transfer
-/// consists mostly of fixed costs.
+/// The size limit that is derived from the measured throughput is never lower than this. A smaller transfer would spend
+/// most of its time on fixed costs, such as the fork.
 const BYTES_MIN: u64 = 16 << 20;
 /// Maximum slots in a merged transfer. This equals the largest action that a plan may have, so merging never gives a
 /// driver a larger job than a plan could.
@@ -25,7 +25,7 @@ pub struct MergeCandidates<'a> {
 }
 
 impl<'a> MergeCandidates<'a> {
-    /// Finds the moves that can join `first`, which is about to begin.
+    /// Finds the moves that can run in the same transfer as action `first`, which is about to begin.
     ///
     /// Moves are merged only if the previous job between the same shards was atomic and passed the key loss check. This
     /// call removes the record of that job from `local`, so each success allows one merge.
@@ -48,7 +48,8 @@ impl<'a> MergeCandidates<'a> {
                 slots_left -= slots;
                 actions.push(action);
             } else if other == route || other.0 == route.1 {
-                // Stop merging, so that later moves do not run ahead of this one, which may free memory on the target.
+                // This move either cannot join the transfer, or moves slots off the target and so frees memory there.
+                // Stop merging, so that later moves do not overtake it.
                 break;
             }
         }

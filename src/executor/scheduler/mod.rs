@@ -20,7 +20,8 @@ use crate::domain::{
 
 /// Maximum slots per Raft entry, unless a single action has more.
 const BATCH_SLOTS_MAX: usize = 64;
-/// Maximum sleep while waiting for a time window, because the wall clock may be adjusted.
+/// The longest sleep while the rollout waits for one of the plan's time windows to open. The scheduler then reads the
+/// wall clock again, in case it was adjusted.
 const WINDOW_POLL_MS: u64 = 30_000;
 
 /// What the runner should do next.
@@ -30,13 +31,15 @@ pub enum Step {
     Execute(Vec<ActionId>),
     /// Commit the intent to execute these actions.
     Begin(Vec<ActionId>),
-    /// Commit the intent to execute these moves as one job. Later steps name only the first.
+    /// Commit the intent to execute these moves in one driver call. Later steps identify the whole group by the ID of
+    /// its first move.
     BeginMerged(Vec<ActionId>),
     /// Commit that these actions succeeded.
     Finish(Vec<ActionId>),
     /// Commit that this action failed.
     Fail(ActionId, Cause),
-    /// Block the rollout. During an abort or a rollback, this only sets the cause.
+    /// Block the rollout. During an abort or a rollback, this records the cause but does not change the rollout's
+    /// state.
     Block(Cause),
     /// Set or clear what the rollout is waiting for.
     SetCause(Option<Cause>),
@@ -54,8 +57,8 @@ pub enum Step {
 
 /// Returns the next step of the plan's rollout.
 ///
-/// `executor_driven` is false if external movers begin and finish the actions. `now_ms` is the monotonic clock, and
-/// `now` is the wall clock for the plan's time windows.
+/// `executor_driven` is false if external programs begin and finish the actions, as with the `manual` driver. `now_ms`
+/// is the monotonic clock, and `now` is the wall clock for the plan's time windows.
 pub fn next_step(
     record: &PlanRecord,
     driver: DriverKind,
@@ -64,8 +67,8 @@ pub fn next_step(
     now_ms: u64,
     now: Instant,
 ) -> Step {
-    // Do nothing after a restore, because the recorded progress may be days old. Leaving actions in flight is safe: all
-    // keys of a partly migrated slot remain accessible.
+    // Do not continue a rollout that was restored from a backup, because its recorded progress may be days old. Leaving
+    // actions in flight is safe: all keys of a partly migrated slot remain accessible.
     let Some(rollout) = record.rollout.as_ref().filter(|rollout| !rollout.state.is_final() && !rollout.restored) else {
         return Step::Wait(None);
     };
@@ -139,7 +142,7 @@ struct Scheduler<'a> {
 }
 
 impl Scheduler<'_> {
-    /// Commits failed actions and the driver's request to abort.
+    /// Returns the step that commits a failed action or the driver's request to abort, if there is one.
     fn handle_failures(&self, local: &LocalProgress) -> Option<Step> {
         if let Some((id, cause)) = local.failed.first_key_value() {
             return Some(Step::Fail(*id, cause.clone()));
@@ -154,7 +157,8 @@ impl Scheduler<'_> {
         local.abort.clone().filter(|_| self.rollout.state.after(RolloutVerb::Abort).is_some()).map(Step::Abort)
     }
 
-    /// Calls the driver for actions in flight, or commits their success.
+    /// Returns the step that passes actions in flight to the driver, or that commits those which the driver has
+    /// finished.
     fn advance_in_flight(
         &self,
         driver: DriverKind,
@@ -207,7 +211,8 @@ impl Scheduler<'_> {
             }
             let reverting = eligible_state.is_some();
             let deferred = local.deferred.get(id).map(|(deferred, _)| deferred);
-            // Reverting an assignment would return the slots to an owner that is gone, so a retry can never succeed.
+            // Do not retry a failed revert of `AssignSlots`. It can never succeed, because the slots have no previous
+            // owner to return to.
             if reverting
                 && self.has_live_nodes
                 && deferred.is_some()

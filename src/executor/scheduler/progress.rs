@@ -12,14 +12,14 @@ use crate::executor::rate_limit::SlotRateLimiter;
 pub const ATTEMPTS_MAX: u32 = 5;
 /// Base of the exponential backoff after a transient error.
 const RETRY_MS: u64 = 250;
-/// Base and maximum of the exponential backoff for deferred actions.
+/// Base and maximum of the exponential backoff for deferred actions: those that could not begin or be reverted.
 const DEFER_MS: u64 = 1_000;
 const DEFER_MS_MAX: u64 = 30_000;
 /// Maximum retry delay for partly applied actions. It is short because partly migrated slots affect clients, and these
 /// retries add no audit records.
 const INCOMPLETE_MS_MAX: u64 = 5_000;
-/// Average time between retries across all actions that keep failing to revert. Each retry adds two records to the
-/// audit log, which has a limited size.
+/// Actions that keep failing to revert are retried so that, together, they average one retry per this interval. Each
+/// retry adds two records to the audit log, which has a limited size.
 const DEFER_SPACING_MS: u64 = 10_000;
 
 /// The part of a rollout's progress that is not replicated. Times are milliseconds on a monotonic clock.
@@ -32,7 +32,7 @@ pub struct LocalProgress {
     pub executing: BTreeSet<ActionId>,
     /// Actions whose success is not committed yet, with the time they finished.
     pub executed: BTreeMap<ActionId, u64>,
-    /// Actions in flight that are waiting for another driver call.
+    /// Actions in flight whose last driver call failed and will be retried.
     pub retries: BTreeMap<ActionId, Backoff>,
     /// Actions whose failure is not committed yet.
     pub failed: BTreeMap<ActionId, Cause>,
@@ -97,7 +97,8 @@ impl LocalProgress {
         }
     }
 
-    /// Reconciles with the replicated record. The wall clock `now` is only used for the age of newly observed actions.
+    /// Updates the local progress to match the replicated `rollout`, dropping entries that no longer apply. The wall
+    /// clock `now` is only used to compute how long newly seen actions have been in flight.
     pub fn observe(&mut self, rollout: &Rollout, now_ms: u64, now: Instant) {
         let in_flight: BTreeMap<ActionId, Instant> =
             rollout.in_flight().map(|id| (id, rollout.actions[&id].since)).collect();
@@ -108,7 +109,8 @@ impl LocalProgress {
         self.incomplete.retain(|id, _| in_flight.contains_key(id));
         let forward = rollout.state == RolloutState::Running;
         if self.deferred.keys().any(|id| rollout.state_of(*id) == Some(ActionState::Reverted)) {
-            // One deferred action was reverted, so the obstacle may be gone for the others too.
+            // A revert that failed earlier has now succeeded. The problem may be fixed, so retry the other deferred
+            // actions immediately.
             for (retry, _) in self.deferred.values_mut() {
                 retry.not_before_ms = retry.not_before_ms.min(now_ms);
             }
@@ -120,7 +122,8 @@ impl LocalProgress {
         });
         let state_changed = self.last_state.replace(rollout.state) != Some(rollout.state);
         if state_changed {
-            // A state change clears the cause, so it must be reported again if it still applies.
+            // The state machine clears `rollout.cause` when the rollout changes state, so the cause must be reported
+            // again if it still applies.
             self.reported = None;
             self.recovery_wait = None;
             // The servers may have changed during a pause, so do not merge moves on the basis of earlier transfers.
@@ -130,7 +133,7 @@ impl LocalProgress {
         if rollout.is_ending() {
             self.abort = None;
         }
-        // The operator has resumed the rollout, so earlier obstacles no longer count.
+        // The operator has resumed the rollout, so forget the errors that blocked it and retry deferred actions.
         if state_changed && rollout.state == RolloutState::Running {
             self.block = None;
             self.deferred.clear();

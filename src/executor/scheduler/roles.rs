@@ -13,7 +13,7 @@ use crate::domain::{ActionId, ActionKind, ActionState, NodeId, PlanBody, Rollout
 pub(super) struct RoleOrder<'a> {
     /// Nodes that have not finished joining their new shard.
     join_pending: BTreeSet<&'a NodeId>,
-    /// Nodes whose move has begun and has not been reverted.
+    /// Nodes whose move to another shard has begun and has not been reverted.
     join_started: BTreeSet<&'a NodeId>,
     /// Primaries that have not been demoted yet.
     demotion_pending: BTreeSet<&'a NodeId>,
@@ -21,7 +21,7 @@ pub(super) struct RoleOrder<'a> {
     promotion_started: BTreeSet<&'a NodeId>,
     /// Shards that will promote an existing replica. New replicas wait for that promotion.
     failover_pending: BTreeSet<&'a ShardId>,
-    /// The wave of each node that changes shard.
+    /// For each node that moves to another shard, the index of the plan wave that moves it.
     waves: BTreeMap<&'a NodeId, usize>,
     /// The first wave with a node in `join_pending`.
     first_pending_wave: Option<usize>,
@@ -86,7 +86,8 @@ impl<'a> RoleOrder<'a> {
     }
 }
 
-/// Returns the wave of each action that precedes the first slot move. All role changes are among them.
+/// Maps each action before the plan's first slot move to the index of its wave. These actions include all promotions
+/// and replica moves.
 fn leading_waves(body: &PlanBody) -> BTreeMap<ActionId, usize> {
     let moves_slots = |id: &ActionId| body.action(*id).is_some_and(|action| action.kind.slots() > 0);
     let leading = body.waves.iter().take_while(|wave| !wave.first().is_some_and(moves_slots));
@@ -104,7 +105,7 @@ mod tests {
         allowed_in_waves(&[], kinds, states)
     }
 
-    /// Like `allowed`, with the action numbers of each wave.
+    /// Like `allowed`, but groups the actions into waves. Each element of `waves` lists the action IDs of one wave.
     fn allowed_in_waves(
         waves: &[&[u32]],
         kinds: &[ActionKind],

@@ -84,7 +84,7 @@ fn set_state(record: &mut PlanRecord, state: RolloutState) {
     record.rollout.as_mut().unwrap().state = state;
 }
 
-/// Reconciles the local progress and returns the next step.
+/// Updates `local` from the replicated record, then returns the scheduler's next step at `now_ms`.
 fn step(record: &PlanRecord, local: &mut LocalProgress, now_ms: u64) -> Step {
     local.observe(record.rollout.as_ref().unwrap(), now_ms, record.plan.created_at.plus_ms(now_ms));
     next_step(record, DriverKind::Manual, true, local, now_ms, Instant(0))
@@ -220,7 +220,8 @@ fn blocked_only_when_nothing_else_can_proceed() {
     assert!(matches!(step(&record, &mut local, 0), Step::Block(_)));
 }
 
-/// Independent actions proceed first. The rollout blocks when the retries are exhausted.
+/// While a rejected promotion is retried, actions that do not depend on it proceed. The rollout blocks when the retries
+/// are exhausted.
 #[test]
 fn rejected_action_delays_only_its_dependents() {
     let rejection = failure(1, "the primary changed").with_hint("plan create");
@@ -265,7 +266,7 @@ fn driver_abort_does_not_interrupt_a_later_rollback() {
     step(&record, &mut local, 0);
     set_state(&mut record, RolloutState::RollingBack);
     assert_eq!(step(&record, &mut local, 0), Step::Begin(ids([1])));
-    // The same applies to an action that was in flight when the rollback began.
+    // An abort request that arrives during the rollback, from an action that was already in flight, is ignored too.
     local.abort = Some(cause);
     assert_eq!(step(&record, &mut local, 0), Step::Begin(ids([1])));
 }
@@ -409,7 +410,7 @@ fn at_most_64_slots_are_repaired_at_a_time() {
     let mut local = LocalProgress::new(0);
     local.executing.extend(ids(4..=64));
     assert_eq!(step(&record, &mut local), Step::Begin(ids(65..=67)));
-    // The limit is lower in large clusters, where each survey needs more memory.
+    // The concurrency limit is lower in large clusters, where querying every primary needs more memory.
     assert_eq!(
         [(3, 6), (100, 200), (500, 1000), (4000, 8000)].map(|(all, nodes)| surveys_max(all, nodes)),
         [64, 64, 4, 1]
@@ -567,7 +568,7 @@ fn rollback_clears_its_cause_when_the_wait_is_over() {
     assert_eq!(step(&record, &mut local, 0), Step::Wait(None));
 }
 
-/// Like `step`, for a cluster with external movers.
+/// Like `step`, but external programs (movers) begin and finish the actions instead of the executor.
 fn mover_step(record: &PlanRecord, local: &mut LocalProgress, now_ms: u64) -> Step {
     let now = record.plan.created_at.plus_ms(now_ms);
     local.observe(record.rollout.as_ref().unwrap(), now_ms, now);
@@ -605,7 +606,7 @@ fn slow_mover_is_reported_until_its_action_finishes() {
     record.rollout.as_mut().unwrap().cause = Some(reported);
     assert_eq!(mover_step(&record, &mut local, 60_000), Step::Wait(None), "only one cause is reported");
 
-    // The action fails and another mover begins it between two steps.
+    // Between two scheduler steps, action 1 fails and a different external mover, `north`, begins it again.
     begin_as_mover(&mut record, 1, "north", 60_000);
     let Step::SetCause(Some(reported)) = mover_step(&record, &mut local, 61_000) else {
         panic!("no cause was reported")

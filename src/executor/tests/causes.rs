@@ -1,4 +1,4 @@
-//! The cause and the reason of a paused, aborted or rolled back rollout.
+//! Tests the system's cause and the operator's reason that are shown for a paused, aborted or rolled back rollout.
 
 use super::failures::FencingDriver;
 use super::*;
@@ -37,7 +37,7 @@ async fn abort_resets_the_verification_retry_count() {
     driver.set_closed(transient("node-c has slot 0 open"));
     let fixture = Fixture::start(Arc::new(driver.clone()), 4, |_| {}).await;
     fixture.until("all done", |cluster| done_count(cluster) == 10).await;
-    // Use up more verification attempts than an abort is allowed.
+    // Let the final verification fail more often than the retry limit of an abort. The abort must start a new count.
     sleep(Duration::from_secs(1)).await;
     fixture.steer(SteerVerb::Abort, &[]).await;
     // Let at least one of the abort's own verifications fail.

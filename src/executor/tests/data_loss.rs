@@ -8,7 +8,8 @@ fn report_loss(job: &Job) {
     job.report_data_loss(&slots, "7 keys are missing");
 }
 
-/// Starts a rollout that runs one action at a time. The listed calls report data loss and then succeed.
+/// Starts a rollout that runs one action at a time. For each `(action ID, direction)` in `lossy`, the driver reports
+/// data loss and then succeeds.
 async fn start_lossy(lossy: &'static [(u32, Direction)]) -> (Fixture, Scripted) {
     let driver = scripted_redis(move |job, _| {
         if lossy.contains(&(job.action.id.0, job.direction)) {

@@ -329,7 +329,7 @@ async fn driver_receives_acknowledgements_by_name() {
     assert_eq!(*received.lock().unwrap(), [["big-key", "data-loss"]]);
 }
 
-/// A failover after planning has promoted a different replica.
+/// The planned promotion is rejected, because a failover after planning has already promoted a different replica.
 #[tokio::test]
 async fn rejected_promotion_does_not_delay_other_shards() {
     let group = InMemoryGroup::new();

@@ -1,4 +1,4 @@
-//! Executor tests with an in-memory group and a scripted driver. Timing assertions also hold on slow machines.
+//! Executor tests with an in-memory Raft group and a scripted driver. Timing assertions also hold on slow machines.
 
 mod causes;
 mod data_loss;
@@ -130,7 +130,7 @@ impl Fixture {
     }
 }
 
-/// Matches a rollout by its state, its reason and the text of its cause.
+/// Returns a predicate that checks the rollout's state, the reason that the operator gave, and the text of its cause.
 fn has_status(
     state: RolloutState,
     reason: Option<&'static str>,
@@ -150,7 +150,7 @@ fn scripted_redis(
     Scripted::new(DriverKind::Redis, script)
 }
 
-/// Returns a scripted driver of kind `manual` that the executor calls itself.
+/// Returns a scripted driver of kind `manual`. Unlike with the real `manual` driver, the executor runs its actions.
 fn scripted(
     script: impl Fn(&Job, usize) -> BoxFuture<'static, Result<(), DriverError>> + Send + Sync + 'static,
 ) -> Scripted {
@@ -161,7 +161,7 @@ fn ready(result: Result<(), DriverError>) -> BoxFuture<'static, Result<(), Drive
     Box::pin(std::future::ready(result))
 }
 
-/// A driver that waits for a permit per call.
+/// Returns a driver and a semaphore. Each driver call waits until the test adds a permit to the semaphore.
 fn gated() -> (Scripted, Arc<Semaphore>) {
     let gate = Arc::new(Semaphore::new(0));
     let driver = scripted({
@@ -200,7 +200,7 @@ async fn rate_limit_is_never_exceeded() {
     let mut total = 0;
     for (at, actions) in fixture.committed(true) {
         total += actions.len() * slots;
-        let elapsed_ms = at - started + 5; // two clocks, rounded to milliseconds
+        let elapsed_ms = at - started + 5; // Allow 5 ms for rounding differences between the two clocks.
         assert!(total as u64 * 1000 <= u64::from(rate) * elapsed_ms, "{total} slots after {elapsed_ms} ms");
     }
     assert_eq!(total, 40);
@@ -237,7 +237,8 @@ async fn limits_hold_per_source_and_target() {
     })
     .await;
     for left in (0..10).rev() {
-        // Three actions are in flight until fewer remain: two from shard `a` and one from `b`, or the reverse.
+        // Expect three actions in flight, or all remaining ones if fewer are left. The concurrency limits allow two
+        // from one source shard and one from the other.
         let max = (left + 1).min(3);
         let in_flight =
             |cluster: &Cluster| cluster.active_plan().unwrap().rollout.as_ref().unwrap().in_flight().count();

@@ -30,7 +30,7 @@ pub(super) fn curves(svg: &mut Svg, comparison: &Comparison, top: i64) {
     svg.line("grid", (PANEL.0, bottom), (PANEL.1, bottom));
     svg.text("dim", Anchor::End, (PANEL.0 - 10, bottom + 5), "0");
     for decade in 0..=height.decades {
-        let value = 10_u64.pow(u32::try_from(decade).expect("decade count is bounded"));
+        let value = 10_u64.pow(u32::try_from(decade).expect("the axis spans at most 20 powers of ten"));
         let y = height.of(value * 1000);
         svg.line("grid", (PANEL.0, y), (PANEL.1, y));
         svg.text("dim", Anchor::End, (PANEL.0 - 10, y + 5), &group_digits(value));
@@ -78,7 +78,8 @@ fn legend(svg: &mut Svg, comparison: &Comparison, groups: &[Group], top: i64) {
     }
 }
 
-/// Sorts curves by descending peak and adds each to the first group whose first curve is close to it.
+/// Groups nearly identical miss curves, so that they can share a color. In descending order of peak miss rate, each
+/// curve joins the first group whose leading curve is close to it.
 fn groups(comparison: &Comparison) -> Vec<Group<'_>> {
     let results =
         comparison.outcomes.iter().filter_map(|outcome| Some((outcome.family, outcome.figures.as_ref().ok()?)));
@@ -94,7 +95,7 @@ fn groups(comparison: &Comparison) -> Vec<Group<'_>> {
     groups
 }
 
-/// Returns whether the curves differ by at most 1/8, or one miss, at every step.
+/// Returns whether, at every time step, the two miss counts differ by at most one miss or 1/8 of the larger count.
 fn are_near(one: &MissCurve, other: &MissCurve) -> bool {
     one.misses.iter().zip(&other.misses).all(|(&a, &b)| a.abs_diff(b) <= (a.max(b) / 8).max(1))
 }
@@ -109,8 +110,9 @@ struct LogAxis {
 impl LogAxis {
     fn of(self, thousandths: u64) -> i64 {
         let above = if thousandths <= 1000 { thousandths } else { log10_thousandths(thousandths) - 2000 };
-        let height = u64::try_from(HEIGHT).expect("positive");
-        self.bottom - i64::try_from(above * height / ((self.decades + 1) * 1000)).expect("within the panel")
+        let height = u64::try_from(HEIGHT).expect("the panel height is positive");
+        self.bottom
+            - i64::try_from(above * height / ((self.decades + 1) * 1000)).expect("the y offset is within the panel")
     }
 }
 

@@ -38,7 +38,7 @@ text{fill:#ececec}.dim{fill:#b4b4b4}.paper{fill:#161616}.band{fill:#222}.grid{st
 /// Renders a comparison as a self-contained SVG document.
 #[must_use]
 pub fn chart(comparison: &Comparison) -> String {
-    let rows = i64::try_from(comparison.outcomes.len()).expect("few families");
+    let rows = i64::try_from(comparison.outcomes.len()).expect("the number of hash families fits in i64");
     let bottom = TOP + rows * ROW;
     let curves_top = bottom + 130;
     let height = curves_top + curves::TOTAL_HEIGHT;
@@ -98,9 +98,9 @@ pub(super) struct Scale {
 
 impl Scale {
     pub(super) fn at(self, value: u64) -> i64 {
-        let width = u128::try_from(self.to - self.from).expect("from <= to");
+        let width = u128::try_from(self.to - self.from).expect("a scale's first pixel is not after its last");
         let offset = u128::from(value.min(self.top)) * width / u128::from(self.top.max(1));
-        self.from + i64::try_from(offset).expect("within the span")
+        self.from + i64::try_from(offset).expect("the pixel offset is at most the scale's width")
     }
 }
 
@@ -147,7 +147,7 @@ fn moves(svg: &mut Svg, comparison: &Comparison, bottom: i64) {
         svg.rect("moved", LEFT.0, y + 5, needed - LEFT.0, ROW - 10);
         svg.rect("above", needed, y + 5, end - needed, ROW - 10);
         let decimals = if moved < 100_000 { 2 } else { 1 };
-        // Keep the label clear of the minimum line.
+        // If the label would overlap the dashed line that marks the minimum moves, place it to the right of that line.
         let x = if (end - 2..end + 60).contains(&line) { line + 6 } else { end + 6 };
         svg.text("value", Anchor::Start, (x, y + 17), &format!("{} %", percent(moved, decimals)));
     }

@@ -6,16 +6,18 @@ use crate::hashing::key::{Key, combine, scale};
 use crate::hashing::ownership::Ownership;
 use crate::hashing::placement::{Member, Placement, bytes_of, require_equal_weights};
 
-/// The paper's arrays, sized for the maximum number of buckets.
+/// The state of `AnchorHash`. Each node occupies one bucket, and the arrays have room for the maximum number of
+/// buckets. The capital letters below are the names of the arrays in the paper.
 #[derive(Clone, Debug)]
 pub struct Anchor {
-    /// `A`: 0 for a working bucket, otherwise the size of the working set just after its removal.
+    /// `A`: for each bucket, 0 if it is in use. Otherwise, the number of buckets that were in use just after its
+    /// removal.
     size_after: Vec<u32>,
     /// `W`: the list of buckets, starting with those in use (the working set).
     working: Vec<u32>,
     /// `L`: each bucket's index in `W`.
     location: Vec<u32>,
-    /// `K`: the bucket that replaced this one in `W`.
+    /// `K`: for each removed bucket, the bucket that took its position in `working`.
     successor: Vec<u32>,
     /// `R`: the stack of removed buckets.
     removed: Vec<u32>,
@@ -28,8 +30,9 @@ impl Anchor {
     /// Assigns buckets in list order. Capacity is twice the node count, at least 64, rounded up to a power of 2.
     pub fn new(members: &[Member]) -> Result<Self, HashingError> {
         require_equal_weights(Family::Anchor, members)?;
-        let capacity = u32::try_from((2 * members.len()).next_power_of_two().max(64)).expect("node count is bounded");
-        let count = u32::try_from(members.len()).expect("node count is bounded");
+        let capacity =
+            u32::try_from((2 * members.len()).next_power_of_two().max(64)).expect("the node count fits in u32");
+        let count = u32::try_from(members.len()).expect("the node count fits in u32");
         let buckets: Vec<u32> = (0..capacity).collect();
         let mut nodes: Vec<u16> = members.iter().map(|member| member.id).collect();
         nodes.resize(capacity as usize, u16::MAX);
@@ -46,7 +49,7 @@ impl Anchor {
 
     /// Assigns the most recently removed bucket to `node`.
     fn add(&mut self, node: u16) {
-        let bucket = self.removed.pop().expect("the caller checked the capacity");
+        let bucket = self.removed.pop().expect("the caller checked that a bucket is free");
         let b = bucket as usize;
         self.size_after[b] = 0;
         let last = self.working[self.count as usize];
@@ -72,7 +75,7 @@ impl Anchor {
 impl Placement for Anchor {
     fn owner(&self, key: &Key) -> u16 {
         let capacity = self.nodes.len() as u64;
-        let index = |hash, bound: u64| usize::try_from(scale(hash, bound)).expect("below the capacity");
+        let index = |hash, bound: u64| usize::try_from(scale(hash, bound)).expect("a bucket index fits in usize");
         let mut bucket = index(key.hash, capacity);
         while self.size_after[bucket] > 0 {
             let after = self.size_after[bucket];
@@ -98,7 +101,7 @@ impl Placement for Anchor {
         if nodes > capacity {
             return Err(HashingError::CapacityExceeded { family: Family::Anchor, capacity, nodes });
         }
-        // Add before removing, because the working set must never be empty.
+        // Add nodes before removing any, because `AnchorHash` needs at least one bucket in use at all times.
         for node in joining {
             after.add(node);
         }

@@ -32,15 +32,16 @@ impl BoundedLoad {
 
     /// Returns each node's capacity: `⌈(1 + ε) · keys · w / Σw⌉`.
     fn capacities(&self, keys: usize) -> Vec<u64> {
-        let keys = u128::try_from(keys).expect("fits in memory");
+        let keys = u128::try_from(keys).expect("the key count fits in u128");
         let total: u128 = self.weights.iter().map(|&weight| u128::from(weight)).sum();
         let factor = u128::from(Millionths::ONE.0 + self.tuning.epsilon.0);
         let max = |&weight: &u32| (factor * keys * u128::from(weight)).div_ceil(total * 1_000_000);
         self.weights.iter().map(|weight| u64::try_from(max(weight)).unwrap_or(u64::MAX)).collect()
     }
 
-    /// Returns how many of [`ALL_KEYS`] uniform keys are inserted before each node is full, or `u64::MAX` if it never
-    /// fills. Returns `None` if the computation exceeds [`FILL_WORK`].
+    /// Models the insertion of [`ALL_KEYS`] uniformly distributed keys. Returns, for each node, the total number of
+    /// keys inserted when that node reaches its capacity, or `u64::MAX` if it never does. Returns `None` if the
+    /// computation would visit more than [`FILL_WORK`] ring points.
     fn full_at(&self) -> Option<Vec<u64>> {
         let total: u128 = self.weights.iter().map(|&weight| u128::from(weight)).sum();
         let unit = (u128::from(ALL_KEYS) << 64) / (total * 1_000_000);
@@ -58,7 +59,7 @@ impl BoundedLoad {
                 return Some(full_at);
             }
             loads.iter_mut().zip(&flows).for_each(|(loads, flow)| *loads += flow * wait);
-            time = u64::try_from(until).expect("below all keys");
+            time = u64::try_from(until).expect("`until` is below `ALL_KEYS`, so it fits in u64");
             full_at[next] = time;
         }
         None
@@ -70,7 +71,8 @@ impl Placement for BoundedLoad {
         self.circle.owner(key.hash)
     }
 
-    /// The result depends on key order. Use the same order before and after an event.
+    /// Assigns each key to the first node on the ring that still has capacity. The result depends on the order of
+    /// `keys`, so pass the same order before and after a scaling event.
     fn place(&self, keys: &[Key]) -> Vec<u16> {
         let mut capacity = self.capacities(keys.len());
         let place = |key: &Key| {
@@ -99,10 +101,10 @@ impl Placement for BoundedLoad {
 
     fn memory_bytes(&self) -> u64 {
         // A lookup also needs each node's current load.
-        self.circle.bytes() + 8 * u64::try_from(self.weights.len()).expect("node count is bounded")
+        self.circle.bytes() + 8 * u64::try_from(self.weights.len()).expect("the node count fits in u64")
     }
 
     fn metadata_bytes(&self) -> u64 {
-        8 * u64::try_from(self.weights.len()).expect("node count is bounded")
+        8 * u64::try_from(self.weights.len()).expect("the node count fits in u64")
     }
 }

@@ -14,7 +14,7 @@ pub fn bucket(mut key: u64, buckets: u32) -> u32 {
     while next < f64::from(buckets) {
         last = truncate(next);
         key = key.wrapping_mul(2_862_933_555_777_941_757).wrapping_add(1);
-        let draw = u32::try_from((key >> 33) + 1).expect("at most 2^31");
+        let draw = u32::try_from((key >> 33) + 1).expect("a 31-bit number plus 1 fits in u32");
         next = (f64::from(last) + 1.0) * (SCALE / f64::from(draw));
     }
     last
@@ -42,7 +42,7 @@ impl Jump {
 
 impl Placement for Jump {
     fn owner(&self, key: &Key) -> u16 {
-        let buckets = u32::try_from(self.nodes.len()).expect("node count is bounded");
+        let buckets = u32::try_from(self.nodes.len()).expect("the node count fits in u32");
         self.nodes[bucket(key.hash, buckets) as usize]
     }
 
@@ -56,7 +56,8 @@ impl Placement for Jump {
         Ok(Box::new(Self::new(members)?))
     }
 
-    /// A client with a partial node list renumbers the buckets.
+    /// Builds the placement of a client that knows only `members`. The client numbers these nodes from 0, so any node
+    /// may be missing, not only the last.
     fn client_view(&self, members: &[Member]) -> Result<Box<dyn Placement>, HashingError> {
         Ok(Box::new(Self::new(members)?))
     }

@@ -10,10 +10,11 @@ use crate::hashing::key::Key;
 use crate::hashing::ownership::Ownership;
 use crate::hashing::placement::{Member, Placement};
 
-/// Number of digests for a node of mean weight.
+/// The number of MD5 digests for a node of average weight. Each digest yields four ring points.
 const DIGESTS: u64 = 40;
 
-/// A 32-bit ring. Each node has `⌊40 · n · w / Σw⌋` digests of `name-number`, read as four little-endian words.
+/// A ring of 32-bit points. Among `n` nodes, a node of weight `w` gets `⌊40 · n · w / Σw⌋` MD5 digests, of the strings
+/// `<name>-0`, `<name>-1` and so on. Each digest is split into four little-endian points.
 #[derive(Clone, Debug)]
 pub struct Ketama {
     circle: Circle,
@@ -32,7 +33,7 @@ impl Ketama {
 
     /// Builds the ring from (id, name, weight) tuples.
     pub fn of(nodes: &[(u16, &str, u32)]) -> Result<Self, HashingError> {
-        let count = u64::try_from(nodes.len()).expect("node count is bounded");
+        let count = u64::try_from(nodes.len()).expect("the node count fits in u64");
         let total: u64 = nodes.iter().map(|(_, _, weight)| u64::from(*weight)).sum();
         let max = count * DIGESTS * 4;
         if max > POINTS_MAX {

@@ -9,9 +9,9 @@ use crate::hashing::key::{Key, point, scale};
 use crate::hashing::ownership::Ownership;
 use crate::hashing::placement::{Member, Placement, bytes_of};
 
-/// The table size of the paper's small table.
+/// The number of lookup table entries for up to 655 nodes, from the Maglev paper.
 pub const SMALL_TABLE: u32 = 65_537;
-/// The table size of the paper's large table, for more than 655 nodes.
+/// The number of lookup table entries for more than 655 nodes, from the Maglev paper.
 pub const LARGE_TABLE: u32 = 655_373;
 
 #[derive(Clone, Debug)]
@@ -19,7 +19,7 @@ pub struct Maglev {
     entries: Vec<u16>,
 }
 
-/// A node's permutation and weight.
+/// A node's weight and its permutation: the order in which it tries to claim entries of the lookup table.
 #[derive(Clone, Copy, Debug)]
 pub struct Backend {
     /// The first table index of the node's permutation, in `0..size`.
@@ -52,7 +52,7 @@ impl Maglev {
 }
 
 fn below(hash: u64, bound: u32) -> u32 {
-    u32::try_from(scale(hash, bound.into())).expect("below the bound")
+    u32::try_from(scale(hash, bound.into())).expect("the scaled hash is less than `bound`")
 }
 
 /// Fills a prime-sized table. In each round a node claims its next free entry; lighter nodes skip rounds in proportion
@@ -63,7 +63,7 @@ pub fn fill(backends: &[Backend], size: u32) -> Vec<u16> {
     let mut entries = vec![FREE; size as usize];
     let mut next: Vec<u32> = backends.iter().map(|backend| backend.offset).collect();
     let mut taken = vec![0_u64; backends.len()];
-    let heaviest = backends.iter().map(|backend| u64::from(backend.weight)).max().expect("there is a node");
+    let heaviest = backends.iter().map(|backend| u64::from(backend.weight)).max().expect("`backends` is not empty");
     // A node claims its n-th entry in round ⌈n · heaviest / weight⌉, so at most one per round.
     let round_of = |index: usize, nth: u64| (nth * heaviest).div_ceil(backends[index].weight.into());
     // Index nodes by their next round, because with skewed weights most nodes skip most rounds.
@@ -73,7 +73,7 @@ pub fn fill(backends: &[Backend], size: u32) -> Vec<u16> {
     }
     let mut filled = 0;
     loop {
-        let (_, mut nodes) = rounds.pop_first().expect("every node has a next round");
+        let (_, mut nodes) = rounds.pop_first().expect("the queue is never empty: each node is queued again");
         nodes.sort_unstable();
         for index in nodes {
             let backend = &backends[index];
@@ -97,8 +97,8 @@ pub fn fill(backends: &[Backend], size: u32) -> Vec<u16> {
 
 impl Placement for Maglev {
     fn owner(&self, key: &Key) -> u16 {
-        let size = u64::try_from(self.entries.len()).expect("fits in memory");
-        self.entries[usize::try_from(key.hash % size).expect("below the size")]
+        let size = u64::try_from(self.entries.len()).expect("the table size fits in u64");
+        self.entries[usize::try_from(key.hash % size).expect("a table index fits in usize")]
     }
 
     fn with_members(&self, members: &[Member]) -> Result<Box<dyn Placement>, HashingError> {

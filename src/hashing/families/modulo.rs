@@ -20,8 +20,8 @@ impl Modulo {
 
 impl Placement for Modulo {
     fn owner(&self, key: &Key) -> u16 {
-        let count = u64::try_from(self.nodes.len()).expect("node count is bounded");
-        self.nodes[usize::try_from(key.hash % count).expect("below the number of nodes")]
+        let count = u64::try_from(self.nodes.len()).expect("the node count fits in u64");
+        self.nodes[usize::try_from(key.hash % count).expect("a node index fits in usize")]
     }
 
     fn with_members(&self, members: &[Member]) -> Result<Box<dyn Placement>, HashingError> {

@@ -27,7 +27,7 @@ impl MultiProbe {
 impl Placement for MultiProbe {
     fn owner(&self, key: &Key) -> u16 {
         let probe = |number| self.circle.distance(key.rehash(number).hash);
-        (0..u64::from(self.probes)).map(probe).min().expect("at least one probe").1
+        (0..u64::from(self.probes)).map(probe).min().expect("`probes` is at least 1").1
     }
 
     fn with_members(&self, members: &[Member]) -> Result<Box<dyn Placement>, HashingError> {
@@ -35,14 +35,16 @@ impl Placement for MultiProbe {
     }
 
     fn walk(&self, key: &Key, visit: &mut dyn FnMut(u16) -> bool) {
-        // Continue clockwise from the closest probe.
+        // Visit the nodes clockwise, starting from the hash position (probe) that determines the key's owner.
         let probe = |number| (self.circle.distance(key.rehash(number).hash), number);
-        let closest = (0..u64::from(self.probes)).map(probe).min().expect("at least one probe").1;
+        let closest = (0..u64::from(self.probes)).map(probe).min().expect("`probes` is at least 1").1;
         let _ = self.circle.clockwise(key.rehash(closest).hash).all(visit);
     }
 
-    /// The closest of k probes is farther than x from its point with probability S(x)^k, where S(x) = Σ max(arc − x,
-    /// 0). A probe at distance x is equally likely to belong to any node with a longer arc.
+    /// Computes each node's expected share of the keys. A node's arc is the fraction of the ring that ends at its
+    /// point. One probe is farther than `x` from the next point with probability `S(x) = Σ max(arc − x, 0)`, so all `k`
+    /// probes are with probability `S(x)^k`. If the closest probe is at distance `x`, every node whose arc is longer
+    /// than `x` is equally likely to own the key.
     fn ownership(&self) -> Option<Ownership> {
         if self.probes == 1 {
             return Some(Ownership::Circle(self.circle.clone(), Vec::new()));
@@ -53,12 +55,12 @@ impl Placement for MultiProbe {
         let (mut reached, mut beyond, mut probability, mut share) = (0, 1_u128 << 64, ONE, 0);
         let shares = (0..arcs.len()).map(|index| {
             let (arc, node) = arcs[index];
-            let longer = u128::try_from(arcs.len() - index).expect("node count is bounded");
+            let longer = u128::try_from(arcs.len() - index).expect("the node count fits in u128");
             beyond -= longer * (arc - reached);
             let farther = power(beyond >> 2, self.probes.into());
             share += (probability - farther) / longer;
             (reached, probability) = (arc, farther);
-            (node, u64::try_from(share).expect("at most 1"))
+            (node, u64::try_from(share).expect("a node's share is at most 2^62"))
         });
         Some(Ownership::Ranked(shares.collect()))
     }

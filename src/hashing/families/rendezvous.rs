@@ -1,5 +1,6 @@
-//! Rendezvous hashing (Thaler and Ravishankar 1996): the node with the highest score −w / ln(h) wins. `libm` gives the
-//! same logarithm on all platforms.
+//! Rendezvous hashing (Thaler and Ravishankar 1996). A key belongs to the node with the highest score `−w / ln(h)`,
+//! where `w` is the node's weight and `h` is a hash of the key and the node in (0, 1). The logarithm comes from `libm`,
+//! so that it is the same on all platforms.
 
 use std::cmp::Ordering;
 
@@ -68,7 +69,7 @@ impl Candidate {
 impl Placement for Rendezvous {
     fn owner(&self, key: &Key) -> u16 {
         let mut nodes = self.candidates.iter();
-        let mut best = nodes.next().expect("some node has a weight");
+        let mut best = nodes.next().expect("at least one node has a weight above 0");
         if self.equal_weights {
             // With equal weights the score increases with the hash, so skip the logarithm.
             let mut highest = best.hash_of(key);
@@ -93,7 +94,8 @@ impl Placement for Rendezvous {
         Ok(Box::new(Self::new(members)))
     }
 
-    /// Scores each node once per key and shares the result among all clients.
+    /// Returns the owner of each key for each client, given the nodes that the client knows. To save time, each node's
+    /// score for a key is computed once for all clients.
     fn place_by_clients(&self, clients: &[Vec<Member>], keys: &[Key]) -> Vec<Vec<u16>> {
         let knows = |node: &Candidate| -> Vec<usize> {
             let knows_it = |known: &[Member]| known.iter().any(|member| member.id == node.id);

@@ -8,7 +8,7 @@ use crate::hashing::key::{Key, point};
 use crate::hashing::ownership::Ownership;
 use crate::hashing::placement::{Member, Placement, require_equal_weights};
 
-/// Has one point per node, or `tuning.points` per unit of weight.
+/// A hash ring. Each node has `tuning.points` points per unit of weight, or a single point if `tuning` is `None`.
 #[derive(Clone, Debug)]
 pub struct Ring {
     circle: Circle,
@@ -29,7 +29,8 @@ impl Ring {
     }
 }
 
-/// Each point is the hash of the node name, seeded with the point's index.
+/// Builds a ring with `tuning.points` points per unit of node weight. Each point is the hash of the node name, seeded
+/// with the point's index.
 pub fn weighted_circle(family: Family, members: &[Member], tuning: Tuning) -> Result<Circle, HashingError> {
     let point_count = |member: &Member| u64::from(member.node.weight) * u64::from(tuning.points);
     let points: u64 = members.iter().map(point_count).sum();

@@ -21,7 +21,8 @@ pub struct Slots {
 }
 
 impl Slots {
-    /// Uses `table`, whose shards must be named after the members, or plans a balanced table.
+    /// Creates a placement from `table`, whose shard IDs must be the names of `members`. Without a table, plans a
+    /// balanced one.
     pub fn new(members: &[Member], table: Option<&SlotTable>) -> Result<Self, HashingError> {
         match table {
             None => Self::rebalance(&SlotTable::new(), members),
@@ -51,7 +52,7 @@ impl Slots {
         let mut applied = after.clone();
         for action in &body.actions {
             for &range in action.kind.ranges() {
-                applied.assign(range, action.kind.target()).expect("the planner names shards of the table");
+                applied.assign(range, action.kind.target()).expect("every target shard is in the slot table");
                 if action.kind.source().is_some() {
                     moved.extend(range.slots().map(Slot::get));
                 }
@@ -76,7 +77,7 @@ impl Slots {
 fn owner_ids(table: &SlotTable, members: &[Member]) -> Vec<u16> {
     let number_of = |id: &ShardId| {
         let member = members.iter().find(|member| member.name() == id.as_str());
-        member.expect("the table has the members' shards").id
+        member.expect("every shard in the slot table is named after a member").id
     };
     let by_index: Vec<u16> = table.shards().iter().map(number_of).collect();
     table.owners().iter().map(|&owner| by_index[usize::from(owner)]).collect()
@@ -91,7 +92,8 @@ impl Placement for Slots {
         Ok(Box::new(Self::rebalance(&self.table, members)?))
     }
 
-    /// Visits the owner and then the following shards by id, because replication is per shard rather than per slot.
+    /// Visits the key's owner, then the other shards in id order, wrapping around. All keys of a shard get the same
+    /// order, because replication is per shard rather than per slot.
     fn walk(&self, key: &Key, visit: &mut dyn FnMut(u16) -> bool) {
         let owner = self.owner(key);
         let first = self.active.partition_point(|&id| id < owner);
@@ -111,9 +113,9 @@ impl Placement for Slots {
         bytes_of(&self.owners)
     }
 
-    /// Each range takes three 16-bit values: first slot, last slot and owner.
+    /// Returns the size of the slot table. Each slot range takes three 16-bit values: first slot, last slot and owner.
     fn metadata_bytes(&self) -> u64 {
-        6 * u64::try_from(self.table.range_count()).expect("at most one range per slot")
+        6 * u64::try_from(self.table.range_count()).expect("a table has at most 16384 slot ranges")
     }
 }
 

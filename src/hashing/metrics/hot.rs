@@ -11,7 +11,7 @@ const KEYS_MAX: usize = 64;
 /// Simulated requests per node, enough that noise does not determine the busiest node.
 const REQUESTS_PER_NODE: u64 = 200;
 
-/// Simulates the sample's hottest keys on the nodes after the event.
+/// Simulates requests for the sample's most requested keys, using the nodes that exist after the scaling event.
 pub fn analyze(scenario: &Scenario, sample: &Sample) -> HotKeys {
     let nodes = scenario.after.iter().filter(|member| member.node.weight > 0).count();
     let hot = hottest(sample, nodes);
@@ -23,9 +23,10 @@ pub fn analyze(scenario: &Scenario, sample: &Sample) -> HotKeys {
     result
 }
 
-/// Returns the keys that each exceed one node's share of requests, hottest first, or else the single hottest key.
+/// Returns the keys that each receive more than `1 / nodes` of all requests, with their request counts, highest first.
+/// If there are none, returns the most requested key.
 fn hottest(sample: &Sample, nodes: usize) -> Vec<(Key, u64)> {
-    let nodes = u64::try_from(nodes).expect("node count is bounded");
+    let nodes = u64::try_from(nodes).expect("the node count fits in u64");
     let is_hot = |count: u64| u128::from(count) * u128::from(nodes) > u128::from(sample.requests);
     let mut hot: Vec<(u64, usize)> = sample
         .counts
@@ -43,10 +44,11 @@ fn hottest(sample: &Sample, nodes: usize) -> Vec<(Key, u64)> {
     hot.into_iter().map(|(count, index)| (sample.keys[index], count)).collect()
 }
 
-/// Simulates requests in proportion to `counts`, with one tree per key over the members of non-zero weight.
+/// Simulates requests for `keys`, in proportion to `counts`. Each key has its own tree of caches, built from the
+/// members of non-zero weight, with `arity` children per tree node.
 pub fn simulate(members: &[Member], arity: u32, keys: &[Key], counts: &[u64]) -> HotKeys {
     let nodes = members.iter().filter(|member| member.node.weight > 0).count();
-    let positions = u32::try_from(nodes).expect("node count is bounded");
+    let positions = u32::try_from(nodes).expect("the node count fits in u32");
     let tree = Tree::new(positions, arity).expect("node count and arity were validated");
     let requests = u64::from(positions) * REQUESTS_PER_NODE;
     let mut simulation = Simulation { tree, nodes, requests: draw(counts, requests), keys };
@@ -56,7 +58,7 @@ pub fn simulate(members: &[Member], arity: u32, keys: &[Key], counts: &[u64]) ->
     };
     HotKeys {
         hottest: Millionths(0),
-        keys: u32::try_from(keys.len()).expect("key count is bounded"),
+        keys: u32::try_from(keys.len()).expect("the key count fits in u32"),
         arity,
         requests,
         owner_alone: peak_load(simulation.owner_alone()),
@@ -67,13 +69,13 @@ pub fn simulate(members: &[Member], arity: u32, keys: &[Key], counts: &[u64]) ->
     }
 }
 
-/// Returns the load that the busiest node should stay within, in millionths of a fair share. The limit is twice the bit
-/// length of `nodes`: logarithmic, with a margin for noise.
+/// Returns the expected upper bound on the busiest node's load, in millionths of the average load per node. The bound
+/// is `2 · (⌊log₂ nodes⌋ + 1)` times the average, where the factor 2 allows for random variation.
 fn bound(nodes: u32) -> u64 {
     2_000_000 * u64::from(nodes.ilog2() + 1)
 }
 
-/// Draws the key index of each request.
+/// Picks a random key for each of `requests` requests, weighted by `counts`. Returns indexes into `counts`.
 fn draw(counts: &[u64], requests: u64) -> Vec<usize> {
     let mut ends = Vec::with_capacity(counts.len());
     let mut total = 0;
@@ -95,8 +97,8 @@ struct Simulation<'a> {
 impl Simulation<'_> {
     fn node(&self, key: usize, position: u32) -> usize {
         let hash = combine(self.keys[key].hash, u64::from(position));
-        usize::try_from(scale(hash, u64::try_from(self.nodes).expect("node count is bounded")))
-            .expect("below the number of nodes")
+        usize::try_from(scale(hash, u64::try_from(self.nodes).expect("the node count fits in u64")))
+            .expect("a node index fits in usize")
     }
 
     fn owner_alone(&self) -> Vec<u64> {
@@ -105,7 +107,8 @@ impl Simulation<'_> {
         loads
     }
 
-    /// A node without the key forwards one request to its parent. The response fills each cache on the path.
+    /// Returns the requests per node if a node that lacks the key fetches it once from its parent in the tree. The
+    /// response fills each cache on the path.
     fn nodes_climb(&mut self) -> Vec<u64> {
         let (mut loads, mut cached) = (vec![0; self.nodes], self.only_owners());
         self.for_each_request(|simulation, key, leaf| {
@@ -151,9 +154,9 @@ impl Simulation<'_> {
 
     /// Calls `visit` for each request with its key and a random leaf.
     fn for_each_request(&self, mut visit: impl FnMut(&Self, usize, u32)) {
-        let mut rng = SplitMix64::seeded(self.requests.len().try_into().expect("fits in memory"));
+        let mut rng = SplitMix64::seeded(self.requests.len().try_into().expect("the request count fits in u64"));
         for &key in &self.requests {
-            let number = u32::try_from(rng.below(self.tree.leaves().into())).expect("below the number of leaves");
+            let number = u32::try_from(rng.below(self.tree.leaves().into())).expect("a leaf index fits in u32");
             visit(self, key, self.tree.leaf(number));
         }
     }

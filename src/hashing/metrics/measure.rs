@@ -1,4 +1,4 @@
-//! Per-family metrics: moved keys, balance, stale views and replica placement.
+//! Metrics for one hash family: moved keys, balance, the effect of outdated client node lists, and replica placement.
 
 use crate::domain::{Balance, Millionths, ReplicaMetrics, ViewMetrics, Zone};
 use crate::hashing::key::{Key, SplitMix64, synthetic_keys};
@@ -10,10 +10,11 @@ use crate::hashing::scenario::Scenario;
 const VIEW_KEYS_PER_NODE: usize = 400;
 const VIEW_KEYS_MIN: usize = 10_000;
 const VIEW_WORK: usize = 4_000_000;
-/// Sample size for replica placement.
+/// The number of sampled keys on which replica placement and lookup time are measured.
 pub const COPY_KEYS: usize = 2_000;
 
-/// Counts keys per node id, or requests if `counts` is given.
+/// Returns the number of keys on each node, indexed by node id. If `counts` gives the requests per key, returns the
+/// number of requests instead.
 pub fn tally(owners: &[u16], counts: Option<&[u64]>, node_count: usize) -> Vec<u64> {
     let mut tally = vec![0; node_count];
     match counts {
@@ -23,7 +24,7 @@ pub fn tally(owners: &[u16], counts: Option<&[u64]>, node_count: usize) -> Vec<u
     tally
 }
 
-/// Returns the load of each node of non-zero weight relative to its share, in millionths.
+/// Returns each node's count in `tally` divided by its fair share by weight, in millionths. Omits nodes of weight 0.
 fn loads(members: &[Member], tally: &[u64]) -> Vec<u64> {
     let total: u64 = tally.iter().sum();
     let weights: u64 = members.iter().map(|member| u64::from(member.node.weight)).sum();
@@ -41,10 +42,10 @@ pub fn heaviest(members: &[Member], tally: &[u64]) -> Millionths {
 
 pub fn balance(members: &[Member], tally: &[u64]) -> Balance {
     let loads = loads(members, tally);
-    let count = u128::try_from(loads.len()).expect("node count is bounded");
+    let count = u128::try_from(loads.len()).expect("the node count fits in u128");
     let squares: u128 = loads.iter().map(|&load| u128::from(load.abs_diff(Millionths::ONE.0)).pow(2)).sum();
-    let variation = u64::try_from((squares / count).isqrt()).expect("a root of a square");
-    let bound = |bound: Option<&u64>| Millionths(*bound.expect("some node has a weight"));
+    let variation = u64::try_from((squares / count).isqrt()).expect("the square root of a u128 fits in u64");
+    let bound = |bound: Option<&u64>| Millionths(*bound.expect("at least one node has a weight above 0"));
     Balance {
         heaviest: bound(loads.iter().max()),
         lightest: bound(loads.iter().min()),
@@ -52,7 +53,8 @@ pub fn balance(members: &[Member], tally: &[u64]) -> Balance {
     }
 }
 
-/// Returns the number of moved keys, and how many of them moved between two unchanged nodes.
+/// Returns the number of keys whose owner changed, and how many of those moved between two nodes that the scaling event
+/// neither added, removed nor reweighted.
 pub fn moves(scenario: &Scenario, before: &[u16], after: &[u16]) -> (u64, u64) {
     let weight = |members: &[Member], id: usize| {
         members.iter().find(|member| usize::from(member.id) == id).map(|member| member.node.weight)
@@ -71,7 +73,8 @@ pub fn moves(scenario: &Scenario, before: &[u16], after: &[u16]) -> (u64, u64) {
     (moved, stray)
 }
 
-/// Returns the minimum number of keys that must move for balance: the total decrease in the nodes' shares.
+/// Returns the minimum number of keys that must move to keep the nodes balanced. Each node whose fair share shrinks
+/// must give up the difference.
 pub fn least_moves(scenario: &Scenario, keys: usize) -> u64 {
     let total = |members: &[Member]| members.iter().map(|member| u128::from(member.node.weight)).sum::<u128>();
     let (before, after) = (total(&scenario.before), total(&scenario.after));
@@ -82,8 +85,8 @@ pub fn least_moves(scenario: &Scenario, keys: usize) -> u64 {
     };
     let shrunk: u128 = scenario.before.iter().map(shrinks).sum();
     let denominator = before * after;
-    let keys = u128::try_from(keys).expect("fits in memory");
-    u64::try_from((keys * shrunk + denominator / 2) / denominator).expect("at most all keys")
+    let keys = u128::try_from(keys).expect("the key count fits in u128");
+    u64::try_from((keys * shrunk + denominator / 2) / denominator).expect("the number of moved keys fits in u64")
 }
 
 /// Simulates clients that each know a random subset of at least `1 / view_part` of the nodes. Measures how many nodes a
@@ -104,14 +107,14 @@ pub fn views(scenario: &Scenario, placement: &dyn Placement) -> ViewMetrics {
         of_key.extend(owners.iter().map(|owners| owners[index]));
         of_key.sort_unstable();
         of_key.dedup();
-        let spread = u32::try_from(of_key.len()).expect("view count is bounded");
+        let spread = u32::try_from(of_key.len()).expect("a key is sent to at most one node per client");
         max = max.max(spread);
         total += u64::from(spread);
         for &node in &of_key {
             halves[index % 2][usize::from(node)] += 1;
         }
     }
-    let count = u64::try_from(keys.len()).expect("key count is bounded");
+    let count = u64::try_from(keys.len()).expect("the key count fits in u64");
     ViewMetrics {
         spread_max: max,
         spread_mean: Millionths::ratio(total, count),
@@ -119,8 +122,9 @@ pub fn views(scenario: &Scenario, placement: &dyn Placement) -> ViewMetrics {
     }
 }
 
-/// Estimates the maximum relative load. One half of the keys selects the node and the other measures it, which avoids
-/// the upward bias of taking the maximum of many noisy counts.
+/// Estimates how many keys the busiest node is sent, relative to its fair share. `halves` holds the counts per node for
+/// two halves of the keys. The busiest node is chosen from one half and measured on the other, because the plain
+/// maximum of many noisy counts would be too high.
 fn max_view_load(members: &[Member], halves: &[Vec<u64>; 2], keys: u64) -> Millionths {
     let weights: u64 = members.iter().map(|member| u64::from(member.node.weight)).sum();
     let load = |half: &[u64], member: &Member| {
@@ -133,9 +137,10 @@ fn max_view_load(members: &[Member], halves: &[Vec<u64>; 2], keys: u64) -> Milli
     Millionths(u64::midpoint(chosen(&halves[0], &halves[1]), chosen(&halves[1], &halves[0])))
 }
 
-/// Picks at least `1 / part` of the members, in order, including one of non-zero weight.
+/// Returns one client's partial node list: a random subset of at least `1 / part` of `members`, in their original
+/// order. Returns all members if the subset has only nodes of weight 0.
 fn view(members: &[Member], part: u32, rng: &mut SplitMix64) -> Vec<Member> {
-    let count = u64::try_from(members.len()).expect("node count is bounded");
+    let count = u64::try_from(members.len()).expect("the node count fits in u64");
     let least = count.div_ceil(part.into());
     let size = least + rng.below(count - least + 1);
     let mut order: Vec<(u64, usize)> = (0..members.len()).map(|index| (rng.next(), index)).collect();
@@ -147,7 +152,8 @@ fn view(members: &[Member], part: u32, rng: &mut SplitMix64) -> Vec<Member> {
     if known.iter().any(|member| member.node.weight > 0) { known } else { members.to_vec() }
 }
 
-/// Measures how replicas spread over nodes and zones, and how many the event moves.
+/// Measures how often a key's copies are on distinct nodes and in distinct zones, and the fraction of copies that the
+/// scaling event moves.
 pub fn copies(scenario: &Scenario, before: &dyn Placement, after: &dyn Placement, keys: &[Key]) -> ReplicaMetrics {
     let side = |members: &[Member]| {
         let mut zones: Vec<Option<Zone>> = vec![None; scenario.node_count];
@@ -172,12 +178,12 @@ pub fn copies(scenario: &Scenario, before: &dyn Placement, after: &dyn Placement
         zones.dedup();
         in_zones += u64::from(zones.len() >= new.0.min(new.1));
         let fresh = new_nodes.iter().filter(|node| !old_nodes.contains(node)).count();
-        moved += u64::try_from(fresh).expect("replica count is bounded");
-        placed += u64::try_from(new_nodes.len()).expect("replica count is bounded");
+        moved += u64::try_from(fresh).expect("the replica count fits in u64");
+        placed += u64::try_from(new_nodes.len()).expect("the replica count fits in u64");
     }
-    let count = u64::try_from(keys.len()).expect("key count is bounded");
+    let count = u64::try_from(keys.len()).expect("the key count fits in u64");
     ReplicaMetrics {
-        copies: u32::try_from(new.0).expect("replica count is bounded"),
+        copies: u32::try_from(new.0).expect("the replica count fits in u32"),
         distinct_nodes: Millionths::ratio(apart, count),
         distinct_zones: (new.1 > 0).then(|| Millionths::ratio(in_zones, count)),
         moved: Millionths::ratio(moved, placed),

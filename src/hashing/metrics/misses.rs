@@ -1,7 +1,7 @@
 //! Expected cache misses over time after keys change node.
 //!
-//! Requests are drawn from the trace, so a key with c of T requests is still cold after r requests with probability (1
-//! − c/T)^r.
+//! A moved key misses once, on its first request at the new node. Requests are drawn at random from the sample. If a
+//! key has `c` of the sample's `T` requests, it is still uncached after `r` requests with probability `(1 − c/T)^r`.
 
 use std::collections::BTreeMap;
 
@@ -15,15 +15,16 @@ pub const STEPS: u32 = 40;
 /// Returns the length of one time step, which all miss curves share. A curve covers 1.5 to 4 times the duration of a
 /// minimal rollout (closer to 4 if the cache warms slowly), but at least 10 s and at most one day.
 pub fn step_ms(scenario: &Scenario, sample: &Sample, least_keys: u64) -> u64 {
-    let keys = u128::try_from(sample.len()).expect("fits in memory");
+    let keys = u128::try_from(sample.len()).expect("the key count fits in u128");
     let slots = u128::from(least_keys) * 16_384 / keys;
     let rollout_ms = slots * 1000 / u128::from(scenario.options.slots_per_second);
     let pass_ms = u128::from(sample.requests) * 1000 / u128::from(scenario.options.requests_per_second);
     let horizon = pass_ms.clamp(rollout_ms * 3 / 2, rollout_ms * 4).clamp(10_000, 86_400_000);
-    u64::try_from(horizon / u128::from(STEPS)).expect("at most a day")
+    u64::try_from(horizon / u128::from(STEPS)).expect("a time step is at most one day, so it fits in u64")
 }
 
-/// Computes one family's curve. `moved_slots` is in migration order, and empty if all keys move at once.
+/// Computes one hash family's expected cache misses per time step. `before` and `after` hold each key's node.
+/// `moved_slots` is in migration order, and empty if all keys move at once.
 pub fn curve(
     scenario: &Scenario,
     sample: &Sample,
@@ -40,12 +41,14 @@ pub fn curve(
         *groups.entry((sample.counts[index], start)).or_default() += 1;
     }
     let until = |step: u64| step * scenario.options.requests_per_second * step_ms / 1000;
-    // Rounding gives some steps one extra request.
+    // The number of requests per time step may be fractional. Round it down, and record in `has_more` which steps get
+    // one extra request.
     let per_step = until(1);
     let has_more: Vec<bool> = (0..u64::from(STEPS)).map(|step| until(step + 1) - until(step) > per_step).collect();
     let mut expected = vec![0_u128; STEPS as usize];
     let (mut cached_count, mut decay, mut total_decay) = (0, [0; 2], 0);
-    // Count each key over a full-length window after its move, so that late moves do not lower the total.
+    // For `total`, count each key's misses over `STEPS` time steps from its own move, even past the end of the curve.
+    // Otherwise, a family that moves keys later would appear to cause fewer misses.
     let mut total = 0;
     for ((count, start), keys) in groups {
         if count != cached_count {
@@ -62,7 +65,7 @@ pub fn curve(
         }
     }
     let half = ONE / 2;
-    let round = |misses: u128| u64::try_from((misses + half) >> BITS).expect("at most all keys");
+    let round = |misses: u128| u64::try_from((misses + half) >> BITS).expect("the number of misses fits in u64");
     let peak = expected.iter().copied().max().unwrap_or(0);
     MissCurve {
         step_ms,
@@ -72,7 +75,7 @@ pub fn curve(
     }
 }
 
-/// Returns the step in which each slot moves.
+/// Returns the time step of the miss curve in which each slot moves, indexed by slot, or `None` if no slot moves.
 fn starts(moved_slots: &[u16], slots_per_second: u64, step_ms: u64) -> Option<Vec<u32>> {
     if moved_slots.is_empty() {
         return None;
@@ -85,7 +88,7 @@ fn starts(moved_slots: &[u16], slots_per_second: u64, step_ms: u64) -> Option<Ve
     Some(starts)
 }
 
-/// `(1 − count/total)^requests` in fixed point.
+/// Returns the fixed-point probability that none of `requests` requests asks for a key: `(1 − count/total)^requests`.
 fn cold_probability(count: u64, total: u64, requests: u64) -> u128 {
     power((u128::from(total - count) << BITS) / u128::from(total), requests)
 }

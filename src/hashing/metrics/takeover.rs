@@ -1,5 +1,5 @@
-//! Measures how many nodes take over the keys of a removed node, and the largest factor by which one of them grows.
-//! Uses the entire key space instead of a sample.
+//! Measures how many nodes take over the keys of a removed node, and the largest factor by which such a node's key
+//! count grows. Uses the entire key space instead of a sample.
 
 use std::cmp::Reverse;
 
@@ -11,7 +11,8 @@ use crate::hashing::scenario::Scenario;
 /// The maximum number of nodes whose removal is simulated, in addition to the last node in the list.
 const REMOVALS: usize = 4;
 
-/// Returns the worst of several removals, or `None` if no node can be removed or ownership is too costly to compute.
+/// Simulates the removal of several nodes, one at a time, and returns the case in which a remaining node grows most.
+/// Returns `None` if no node can be removed or exact key ownership is too costly to compute.
 pub fn takeover(scenario: &Scenario, before: &dyn Placement) -> Option<Takeover> {
     let members = &scenario.before;
     let old = before.ownership()?;
@@ -30,7 +31,8 @@ pub fn takeover(scenario: &Scenario, before: &dyn Placement) -> Option<Takeover>
     found.max_by_key(|takeover| (takeover.receiver_growth, Reverse(takeover.receivers)))
 }
 
-/// Returns `None` if the removed node owned no keys.
+/// Compares key ownership before (`old`) and after (`new`) the removal of a node. Returns how many nodes receive its
+/// keys and their largest growth factor, or `None` if it owned no keys.
 fn measure_removal(old: &Ownership, new: &Ownership, removed: u16, node_count: usize) -> Option<Takeover> {
     let (mut old_sizes, mut new_sizes, mut gains_keys) =
         (vec![0_u128; node_count], vec![0_u128; node_count], vec![false; node_count]);
@@ -45,7 +47,7 @@ fn measure_removal(old: &Ownership, new: &Ownership, removed: u16, node_count: u
         Some(Millionths(u64::try_from(ratio).unwrap_or(u64::MAX)))
     };
     (!receivers.is_empty()).then(|| Takeover {
-        receivers: u32::try_from(receivers.len()).expect("node count is bounded"),
+        receivers: u32::try_from(receivers.len()).expect("the node count fits in u32"),
         receiver_growth: receivers.iter().filter_map(growth).max(),
     })
 }

@@ -1,4 +1,4 @@
-//! Values from papers, documentation and other implementations.
+//! Checks the hash families against reference values from papers, documentation and other implementations.
 
 use md5::{Digest as _, Md5};
 use serde_json::Value;
@@ -19,7 +19,8 @@ fn slots_as_keys() -> Vec<Key> {
     (0..16384).map(numbered).collect()
 }
 
-/// The expected values follow from the closed form.
+/// Going from `n` to `n + 1` nodes, slot `s` stays in place only if `s % n == s % (n + 1)`. The expected counts follow
+/// from that.
 #[test]
 fn modulo_moves_nearly_every_slot() {
     let by_modulo = |members: &[Member]| placed(Family::Modulo, members);
@@ -37,7 +38,7 @@ fn modulo_moves_nearly_every_slot() {
     assert_eq!(15_639, moved(&*by_modulo(&all[..20]), &*by_modulo(&without(22, 4)), &slots), "20: add 2, drain 1");
     let steps = (4..20).map(|n| moved(&*by_modulo(&all[..n]), &*by_modulo(&all[..=n]), &slots));
     assert_eq!(237_241, steps.sum::<usize>(), "4→20 one at a time");
-    // Doubling the nodes moves half of the slots, excluding the last 4.
+    // Going from 10 to 20 nodes moves 10 of every 20 slots: half of the first 16380. The last 4 slots stay in place.
     assert_eq!(8190, moved(&*by_modulo(&all[..10]), &*by_modulo(&equal(20)), &slots), "10→20");
 }
 
@@ -71,7 +72,7 @@ fn moved_fractions_match_the_swift_documentation() {
     let shifted = ids.iter().filter(|&&id| before.owner(id % IDS) != after.owner(id % IDS)).count();
     assert!((share(shifted) - 0.490_170_7).abs() < 0.004, "{shifted}");
 
-    // 1000 virtual nodes, of which the new node takes nine from the first nine nodes.
+    // There are 1000 virtual nodes. The new node takes nine of them, one from each of the first nine nodes.
     let owner = |vnode: u64, after: bool| if after && vnode < 9 { 100 } else { u16::try_from(vnode % 100).unwrap() };
     let vnodes = |after| Circle::new((0..1000).map(|v| (v * (IDS / 1000), owner(v, after))).collect());
     let (before, after) = (vnodes(false), vnodes(true));
@@ -95,8 +96,9 @@ fn jump_agrees_with_other_implementations() {
     }
 }
 
-/// The paper reports a standard error of 7.64e-9 at 1000 buckets. The algorithm draws 31 bits, so the exact bucket
-/// probabilities can be computed. Their standard error is 2.44e-7, still far below that of any ring.
+/// The jump hash paper reports a standard error of 7.64e-9 for the sizes of 1000 buckets. The algorithm uses 31-bit
+/// random numbers, so this test can compute each bucket's exact probability. It finds a standard error of 2.44e-7,
+/// which is higher than reported but still far below that of a hash ring.
 #[test]
 fn jump_bucket_probabilities_are_uniform() {
     const DRAWS: u64 = 1 << 31;
@@ -117,8 +119,8 @@ fn jump_bucket_probabilities_are_uniform() {
     assert!((2.4e-7..2.5e-7).contains(&error), "{error:e}");
 }
 
-/// Lamping and Veach measured standard errors of 0.9979, 0.3150, 0.09968 and 0.03158 for n = 1000 nodes with v = 1, 10,
-/// 100 and 1000 points each. The closed form is √((n−1)/(n·v+1)).
+/// For a ring of n = 1000 nodes with v = 1, 10, 100 and 1000 points each, Lamping and Veach measured the standard error
+/// of the nodes' key shares as 0.9979, 0.3150, 0.09968 and 0.03158. In theory, it is √((n−1)/(n·v+1)).
 #[test]
 fn ring_standard_error_matches_the_closed_form() {
     for (points, measured, rings) in [(1_u32, 0.998, 24), (10, 0.315, 24), (100, 0.0997, 6), (1000, 0.0316, 1)] {
@@ -146,7 +148,7 @@ fn arc_error(points: u32, ring: u32) -> f64 {
     (arcs.iter().map(|arc| (arc - 1.0).powi(2)).sum::<f64>() / 1000.0).sqrt()
 }
 
-/// The paper's worked example, table 1.
+/// Reproduces the example in table 1 of the Maglev paper.
 #[test]
 fn maglev_fills_the_table_of_the_paper() {
     let backend = |id: u16, offset, skip| Backend { offset, skip, weight: 1, id };
@@ -199,10 +201,11 @@ fn maglev_nodes_take_turns_by_weight() {
     assert_eq!(expected, counts);
 }
 
-/// Figure 12 of the Maglev paper: with 1000 backends, a ring and rendezvous need 29.7 % and 49.5 % spare capacity at
-/// table size 65537, and 10.3 % and 12.3 % at 655373. The tolerance is 50 % because these are single samples and the
-/// paper does not describe its ring; ours has two points per table entry. `benches/hashing.rs` covers rendezvous on the
-/// large table, which takes 655 million hashes.
+/// Figure 12 of the Maglev paper shows how far the fullest of 1000 nodes exceeds the mean load. With 65537 table
+/// entries, a ring exceeds it by 29.7 % and rendezvous hashing by 49.5 %. With 655373 entries, the figures are 10.3 %
+/// and 12.3 %. This test allows a relative error of 50 %, because these are single samples and the paper does not
+/// describe its ring; ours has two points per table entry. `benches/hashing.rs` covers rendezvous hashing on the large
+/// table, which takes 655 million hashes.
 #[test]
 fn overprovisioning_matches_the_maglev_paper() {
     let all = equal(1000);
@@ -235,14 +238,16 @@ fn overprovisioning_matches_the_maglev_paper() {
     assert!(counts.iter().all(|count| (65..=66).contains(count)), "every backend has ⌊M/n⌋ or ⌈M/n⌉");
 }
 
-/// Appleton and O'Reilly: 1 + 1/ε probes give a peak load of 1 + ε, so 21 probes give 1.05.
+/// According to Appleton and O'Reilly, with 1 + 1/ε probes per key the fullest node has 1 + ε times the mean load. For
+/// 21 probes, that is 1.05.
 #[test]
 fn multi_probe_peak_load_matches_the_paper() {
     for (probes, bound) in [(21, 1.05), (6, 1.2)] {
         let all = equal(50);
         let placement = build(Family::MultiProbe, &all, Tuning { probes, ..Tuning::default() }, None).unwrap();
         let peak = peak(&*placement, &keys(200_000), 50);
-        // The bound is a mean over rings and sampling noise is 1.6 %, so allow 0.05.
+        // Allow 0.05 above the paper's bound, which is an average over many rings. This test builds a single ring, and
+        // its key sample adds 1.6 % of noise.
         assert!(peak < bound + 0.05, "{probes} probes: {peak}");
         assert!(peak > 1.0 + (bound - 1.0) / 4.0, "{probes} probes: {peak} is too good to be true");
     }
@@ -306,7 +311,7 @@ fn bounded_load_keeps_its_bound() {
             assert!(peak <= limit, "{peak} above {limit}");
             assert!(peak > limit - 0.001, "with one point per node, some node should reach the limit: {peak}");
         }
-        // A plain modulo would move ten elevenths of 100 000.
+        // For comparison, modulo hashing would move about 91 000 of the 100 000 keys.
         let moved = moved(&before, &after, &keys);
         assert!(moved < 60_000, "ε {epsilon}: {moved}");
     }

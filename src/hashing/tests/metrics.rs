@@ -33,7 +33,8 @@ fn scaling_from_10_to_11_matches_expected_metrics() {
     let slots = metrics_of(&comparison, Family::Slots);
     // The slots family moves 1489 of 16384 slots.
     assert!(slots.keys_moved.abs_diff(9088) < 300 && slots.stray_moves == 0, "{slots:?}");
-    // Memory: 2 bytes per slot. Metadata: 15 ranges of 6 bytes, and 11 nodes of 7 + 3 bytes.
+    // The lookup table takes 2 bytes per slot. The metadata has 15 slot ranges of 6 bytes each, and 11 nodes of 10
+    // bytes each: 7 for the name, 1 for a terminator and 2 for the weight.
     assert_eq!((32_768, 15 * 6 + 11 * 10), (slots.memory_bytes, slots.metadata_bytes));
     for family in Family::ALL {
         let metrics = metrics_of(&comparison, family);
@@ -41,7 +42,8 @@ fn scaling_from_10_to_11_matches_expected_metrics() {
         assert!(metrics.views.spread_mean >= Millionths::ONE && metrics.views.spread_max >= 1);
         assert_eq!(Millionths::ONE, metrics.copies.distinct_nodes, "{family}");
     }
-    // On a plain ring one node receives all keys. The other families spread them over the remaining nine.
+    // When one of ten nodes leaves a plain ring, a single node receives all its keys. The other families checked here
+    // spread them over the remaining nine.
     let ring = metrics_of(&comparison, Family::Ring).takeover.unwrap();
     assert_eq!(1, ring.receivers);
     for family in [Family::VirtualNodes, Family::Rendezvous, Family::Anchor, Family::Slots] {
@@ -52,7 +54,7 @@ fn scaling_from_10_to_11_matches_expected_metrics() {
             "{family}"
         );
     }
-    // Modulo is not consistent, so stale views spread a key much further.
+    // Clients with different node lists send the same key to more nodes with modulo than with consistent hashing.
     let spread = |family| metrics_of(&comparison, family).views.spread_mean;
     assert!(spread(Family::Modulo) > Millionths(spread(Family::VirtualNodes).0 * 3 / 2));
     assert!(comparison.advice.last().unwrap().starts_with("Recommendation: "), "{:?}", comparison.advice);
@@ -95,7 +97,8 @@ fn moves_between_nodes_that_did_not_change_are_strays() {
     assert!(comparison.advice[0].contains("Event not supported by: ring."), "{:?}", comparison.advice);
 }
 
-/// With uniform requests, the miss rate at time s is rate · moved/keys · e^(−rate·s/keys).
+/// If all keys are requested equally often, the miss rate after `s` seconds is `rate · moved/keys · e^(−rate·s/keys)`,
+/// where `rate` is the number of requests per second.
 #[test]
 fn miss_rate_decays_exponentially() {
     let scenario = grow(10, 11);
@@ -113,7 +116,8 @@ fn miss_rate_decays_exponentially() {
     let total = |misses: &[u64]| misses.iter().sum::<u64>();
     let moved = metrics_of(&comparison, Family::Slots).keys_moved;
     assert!(total(&slots.misses) <= moved);
-    // Every moved key is counted over the same window, so all families miss the same fraction.
+    // The total counts each key's misses for the same length of time after its move, so every family has the same
+    // number of misses per moved key.
     let part = |misses: u64, moved: u64| misses as f64 / moved as f64;
     let expected = part(metrics.misses.total, metrics.keys_moved);
     assert!((part(slots.total, moved) / expected - 1.0).abs() < 0.001, "{} of {moved}, {expected}", slots.total);
@@ -136,7 +140,8 @@ fn repeated_keys_are_requests() {
     );
     let modulo = metrics_of(&comparison, Family::Modulo);
     assert!(modulo.heaviest_requests > Millionths(5_000_000), "one node of eleven serves half: {modulo:?}");
-    // 101 of 200 requests on one of 11 nodes is 5.56 shares, plus that node's other keys.
+    // The hot key gets 101 of 200 requests, which is 5.56 times the fair share of one of 11 nodes. The other keys on
+    // its node add a little more.
     let last = comparison.advice.last().unwrap();
     let shares: Vec<f64> = last.split("fullest node and ").skip(1).map(|text| text[..4].parse().unwrap()).collect();
     assert!(shares.len() == 2 && shares.iter().all(|share| (5.56..7.0).contains(share)), "{last}");

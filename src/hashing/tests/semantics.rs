@@ -16,7 +16,8 @@ fn the_owner_is_the_first_point_at_or_after_the_key() {
     }
 }
 
-/// A joining machine takes (predecessor, itself] from its clockwise successor, and nothing else changes.
+/// A new node takes the hashes between the previous ring point (exclusive) and its own point (inclusive) from the next
+/// node clockwise. No other hash changes owner.
 #[test]
 fn new_node_takes_keys_from_its_successor() {
     let before = Circle::new(vec![(10, 0), (30, 2)]);
@@ -93,7 +94,8 @@ fn ring_families_never_use_crc() {
     }
 }
 
-/// Modulo, Maglev, bounded-load and weighted ketama are the only families that are not monotone.
+/// A hash family is monotone if adding a node moves keys only to that node. All families are monotone except modulo,
+/// Maglev, bounded-load and weighted ketama.
 #[test]
 fn monotone_families_move_keys_only_to_the_new_node() {
     let all = equal(12);
@@ -157,7 +159,7 @@ fn unsupported_events_name_the_nodes() {
     assert!(placed(Family::Jump, &all).with_members(&all[..3]).is_ok(), "the last node can be removed");
 }
 
-/// Dynamo: the first R distinct nodes clockwise, in distinct zones where possible.
+/// As in Amazon's Dynamo, a key's copies go to the first distinct nodes clockwise, in distinct zones where possible.
 #[test]
 fn preference_list_uses_distinct_nodes_and_zones() {
     let circle_zones = ["x", "x", "x", "y", "y", "z"].map(|zone| Some(Zone::new(zone).unwrap()));

@@ -1,4 +1,5 @@
-//! Checks takeover and stale-view metrics against sampled and hand-computed values.
+//! Checks two metrics against sampled and hand-computed values: which nodes take over a removed node's keys, and the
+//! load that results when clients have outdated node lists.
 
 use super::*;
 use crate::domain::{Millionths, ShardId, Slot, SlotRange, SlotTable, Takeover};
@@ -17,7 +18,8 @@ fn found(scenario: &Scenario, family: Family, tuning: Tuning) -> Option<Takeover
     takeover(scenario, &*build(family, &scenario.before, tuning, scenario.table.as_ref()).unwrap())
 }
 
-/// Removes each node in turn and returns the worst receiver count and growth, measured by counting keys.
+/// Removes each node in turn and counts where its `keys` go. For the worst removal, returns the number of nodes that
+/// receive keys and the largest factor by which one of them grows.
 fn sample_takeover(scenario: &Scenario, family: Family, tuning: Tuning, keys: &[Key]) -> (usize, f64) {
     let before = build(family, &scenario.before, tuning, None).unwrap();
     let old = before.place(keys);
@@ -41,7 +43,7 @@ fn sample_takeover(scenario: &Scenario, family: Family, tuning: Tuning, keys: &[
 #[test]
 fn exact_takeover_matches_sampling() {
     let keys = keys(40_000);
-    // Few points and a tight bound make bounded-load nodes overflow.
+    // Use few ring points and a small `epsilon`, so that some nodes reach their capacity under bounded-load hashing.
     let tuning = Tuning { points: 20, epsilon: Millionths(50_000), ..Tuning::default() };
     let mut uneven = numbered(4, 4).unwrap();
     uneven.iter_mut().zip([2, 3, 1, 4]).for_each(|(node, weight)| node.weight = weight);
@@ -57,8 +59,8 @@ fn exact_takeover_matches_sampling() {
     }
 }
 
-/// Each of 1000 nodes owns 16 or 17 slots, so a removal has that many receivers, which grow from 16 to 17 slots. With
-/// ranking or modulo, all 999 other nodes grow by 1/999.
+/// With fixed slots, each of 1000 nodes owns 16 or 17 slots. A removed node's slots each go to a different node, which
+/// grows from 16 to 17 slots. With modulo or rendezvous-style hashing, all 999 other nodes grow by 1/999.
 #[test]
 fn all_receivers_are_found_among_1000_nodes() {
     let scenario = scenario(numbered(1000, 1000).unwrap(), Options::default(), None);
@@ -76,7 +78,7 @@ fn all_receivers_are_found_among_1000_nodes() {
     // On a plain ring each node has one point, so a single successor receives all of its keys.
     let ring = found(Family::Ring);
     assert!(ring.receivers == 1 && ring.receiver_growth > Some(Millionths(2_000_000)), "{ring:?}");
-    // 160 points have up to 160 distinct successors.
+    // The removed node has 160 ring points, so at most 160 nodes receive its keys.
     let vnodes = found(Family::VirtualNodes);
     assert!((130..=160).contains(&vnodes.receivers), "{vnodes:?}");
 }
@@ -122,15 +124,16 @@ fn complete_views_give_each_node_its_share() {
     }
 }
 
-/// Each key orders the nodes randomly, and a client picks the first that it knows. For a node known to the client set
-/// M, load = n · Σ (−1)^(|S|+1) / |nodes known to any client in S| over the non-empty subsets S of M. For these 10
-/// clients and 200 nodes, an independent calculation gives a maximum of 3.447.
+/// In rendezvous hashing, each key ranks the n nodes randomly, and a client picks the first node that it knows. Let M
+/// be the set of clients that know a given node. By inclusion-exclusion over the non-empty subsets S of M, that node's
+/// load relative to its fair share is `n · Σ (−1)^(|S|+1) / |nodes known to any client in S|`. For these 10 clients and
+/// 200 nodes, an independent calculation gives a maximum load of 3.447.
 #[test]
 fn stale_view_load_matches_the_closed_form() {
     let scenario = scenario(numbered(199, 199).unwrap(), Options::default(), None);
     let found = views(&scenario, &*placed(Family::Rendezvous, &scenario.after));
     assert!(found.load_max.0.abs_diff(3_447_000) < 170_000, "{found:?}");
-    // Summing over all nodes gives the mean number of owners per key.
+    // The mean number of nodes that a key is sent to equals the mean of the nodes' relative loads.
     assert!(found.spread_mean.0.abs_diff(2_838_700) < 20_000, "{found:?}");
 }
 

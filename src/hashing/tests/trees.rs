@@ -1,4 +1,4 @@
-//! With random cache trees, no node serves more than a logarithmic multiple of its share, for any set of hot keys.
+//! Checks that caching hot keys in random trees of n nodes keeps each node's load within O(log n) times its fair share.
 
 use proptest::prelude::*;
 
@@ -20,7 +20,7 @@ fn a_tree_is_complete() {
     assert!(Tree::new(0, 2).is_err() && Tree::new(2, 1).is_err() && Tree::new(16_385, 2).is_err());
 }
 
-/// One hot key over 100 nodes.
+/// Simulates a burst of requests for one key that only its owner, one of 100 nodes, has cached.
 #[test]
 fn only_node_forwarding_absorbs_a_cold_burst() {
     let hot = simulate(&equal(100), 4, &keys(1), &[1]);

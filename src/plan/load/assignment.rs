@@ -12,8 +12,8 @@ use crate::plan::model::index::IndexedInput;
 /// How many other shards to try as the donor or receiver of a move before giving up on a shard.
 const PARTNERS_MAX: usize = 24;
 
-/// Slot owners with derived loads, counts and queues. All changes go through [`Self::transfer`], which keeps them
-/// consistent.
+/// The working state of the load search: each slot's owner, each shard's load and slot count, and priority queues of
+/// shards. All changes go through [`Self::transfer`], which keeps them consistent.
 pub(crate) struct Assignment<'a> {
     pub indexed: &'a IndexedInput<'a>,
     pub loads: &'a [u64],
@@ -21,21 +21,23 @@ pub(crate) struct Assignment<'a> {
     pub owner: Vec<u16>,
     pub load: Vec<u64>,
     pub count: Vec<u32>,
-    /// Marks the hot slots, which stay on the shards chosen by [`LoadBands`].
+    /// For each slot, whether it is hot: its load alone exceeds what any shard may hold. Hot slots stay on the shards
+    /// that [`LoadBands`] chose for them.
     pub hot: Vec<bool>,
     /// The unpinned slots that each shard owned in the input and still owns, as ascending `(load, slot)` pairs.
     pub own: Vec<Vec<(u64, u16)>>,
-    /// Each shard's movable received slots, in the same form.
+    /// The slots that each shard has received during the search, except hot ones, as ascending `(load, slot)` pairs.
     pub received: Vec<Vec<(u64, u16)>>,
-    /// `(excess, shard)` for overloaded shards.
+    /// The overloaded shards, as `(load above the allowed maximum, shard)`.
     over: SortedVec<(u64, usize)>,
-    /// `(deficit, shard)` for underloaded shards.
+    /// The underloaded shards, as `(load below the allowed minimum, shard)`.
     under: SortedVec<(u64, usize)>,
     /// `(free capacity, shard)` for shards that can receive a slot.
     capacities: SortedVec<(u64, usize)>,
-    /// `(load, shard)` of the largest slot that each shard can give.
+    /// `(slot load, shard)` for the largest slot that each shard can give away without becoming underloaded.
     offers: SortedVec<(u64, usize)>,
-    /// Each shard's current key in the four queues above, or 0 if absent.
+    /// For each shard, the load under which it is listed in `over`, `under`, `capacities` and `offers`, in that order.
+    /// 0 means that it is not in that queue.
     queue_keys: Vec<[u64; 4]>,
     /// The undo log of `(slot, previous owner)` entries.
     pub journal: Vec<(u16, u16)>,
@@ -91,7 +93,7 @@ impl<'a> Assignment<'a> {
         assignment
     }
 
-    /// Whether the shard has a share of the load. Other shards are being emptied.
+    /// Whether the shard's weight is above 0. Shards of weight 0 are being emptied.
     pub fn is_weighted(&self, shard: usize) -> bool {
         self.indexed.bounds[shard].weight > 0
     }
@@ -102,13 +104,13 @@ impl<'a> Assignment<'a> {
         self.own[owner].binary_search(&(self.loads[usize::from(slot)], slot)).is_ok()
     }
 
-    /// Returns the load that the shard can give within its band, or `None` if it cannot give a slot.
+    /// Returns how much load the shard can give away without becoming underloaded, or `None` if it cannot give a slot.
     pub fn may_give(&self, shard: usize) -> Option<u64> {
         let may = self.is_weighted(shard) && self.count[shard] > self.indexed.bounds[shard].lb;
         may.then(|| self.load[shard].checked_sub(self.bands.lo[shard])).flatten()
     }
 
-    /// Returns the load that the shard can receive within its band, or `None` if it cannot receive a slot.
+    /// Returns how much load the shard can receive without becoming overloaded, or `None` if it cannot receive a slot.
     pub fn may_take(&self, shard: usize) -> Option<u64> {
         let may = self.is_weighted(shard) && self.count[shard] < self.indexed.bounds[shard].ub;
         may.then(|| self.bands.hi[shard].checked_sub(self.load[shard])).flatten()
@@ -122,7 +124,7 @@ impl<'a> Assignment<'a> {
         self.bands.lo[shard].saturating_sub(self.load[shard])
     }
 
-    /// Updates the shard's entries in the queues.
+    /// Updates the shard's entries in the queues `over`, `under`, `capacities` and `offers` after its slots changed.
     fn refresh(&mut self, shard: usize) {
         if !self.is_weighted(shard) {
             return;
@@ -148,7 +150,8 @@ impl<'a> Assignment<'a> {
         slots[..end].last().copied().filter(|(load, _)| *load > 0)
     }
 
-    /// Returns the shard's unmoved slot with a load in `need..=most` that is closest to `wanted`.
+    /// Among the shard's unmoved slots with a load in `need..=most`, returns the `(load, slot)` whose load is closest
+    /// to `wanted`.
     fn nearest(&self, shard: usize, need: u64, most: u64, wanted: u64) -> Option<(u64, u16)> {
         let slots = &self.own[shard];
         let end = slots.partition_point(|(load, _)| *load < wanted);
@@ -179,7 +182,7 @@ impl<'a> Assignment<'a> {
         }
         self.load[to] += load;
         self.count[to] += 1;
-        self.owner[index] = u16::try_from(to).expect("at most 16384 shards");
+        self.owner[index] = u16::try_from(to).expect("a shard index fits in u16");
         let is_at_origin = self.indexed.owners[index] == self.owner[index];
         let stays = if is_at_origin { self.indexed.pinned.contains(Slot::at(index)) } else { self.hot[index] };
         if !stays {
@@ -202,7 +205,8 @@ impl<'a> Assignment<'a> {
         }
     }
 
-    /// Returns the lexicographic cost: slot count violations, load outside the bands, then moved slots.
+    /// Returns a tuple for comparing assignments, where lower is better: the number of slots by which shards violate
+    /// their slot count limits, the total load outside the allowed ranges, and the number of moved slots.
     pub fn cost(&self) -> (u32, u64, usize) {
         let wrong = |(shard, &count): (usize, &u32)| {
             let bounds = &self.indexed.bounds[shard];
@@ -213,29 +217,31 @@ impl<'a> Assignment<'a> {
         (slots, sum(&self.over) + sum(&self.under), self.moved.len())
     }
 
-    /// Whether all load bands and slot count bounds are met.
+    /// Whether every shard is within its allowed load range and its slot count limits.
     pub fn is_feasible(&self) -> bool {
         let (slots, outside, _) = self.cost();
         slots == 0 && outside == 0
     }
 
-    /// Counts the moves, excluding assignments of unassigned slots.
+    /// Counts the slots that moved from one shard to another. Slots that had no owner in the input do not count.
     pub fn moves(&self) -> u32 {
-        u32::try_from(self.moved.len()).expect("at most 16384") - self.indexed.unassigned
+        u32::try_from(self.moved.len()).expect("a slot count is at most 16384") - self.indexed.unassigned
     }
 
     pub fn is_optimal(&self, bound: u32) -> bool {
         self.is_feasible() && self.moves() <= bound
     }
 
-    /// Returns the slot's original owner, if that shard is weighted and its band can hold the slot.
+    /// Returns the shard that owned the slot in the input, if the slot could move back: the shard's weight is above 0,
+    /// and the slot alone does not exceed the shard's maximum load.
     pub fn origin(&self, slot: u16) -> Option<usize> {
         let (before, load) = (self.indexed.owners[usize::from(slot)], self.loads[usize::from(slot)]);
         let has_capacity = |shard: &usize| self.is_weighted(*shard) && load <= self.bands.hi[*shard];
         Some(usize::from(before)).filter(|shard| before != self.indexed.no_owner && has_capacity(shard))
     }
 
-    /// Whether `max_slots` leaves capacity beyond the shard's pinned and received slots.
+    /// Whether `max_slots` would let the shard take another slot if it gave away all the movable slots that it started
+    /// with.
     fn may_have_others(&self, shard: usize) -> bool {
         (self.count[shard] as usize - self.own[shard].len()) < self.indexed.bounds[shard].ub as usize
     }
@@ -255,7 +261,7 @@ impl<'a> Assignment<'a> {
         let open: Vec<usize> =
             (0..self.load.len()).filter(|&i| self.is_weighted(i) && self.may_have_others(i)).collect();
         let least = open.iter().map(|&shard| self.bands.hi[shard]).min().unwrap_or(0);
-        // Each shard's capacity if it shed all of its movable slots.
+        // Compute how much load each shard could receive if it gave away all of its movable slots.
         let mut capacities = vec![0; self.load.len()];
         for &shard in &open {
             let offers: u64 = self.own[shard].iter().map(|(load, _)| load).sum();
@@ -279,8 +285,9 @@ impl<'a> Assignment<'a> {
         }
     }
 
-    /// Places unassigned slots and those of shards being emptied with the longest-processing-time rule (Graham, 1969):
-    /// hottest first, each to the shard farthest below its share.
+    /// Finds owners for unassigned slots and for the slots of shards that are being emptied. In descending order of
+    /// load, each slot goes to the shard that is farthest below its fair share. This is the longest-processing-time
+    /// rule (Graham, 1969).
     pub fn place_orphans(&mut self) {
         let no_owner = self.indexed.no_owner;
         let is_orphan = |&(slot, &owner): &(u16, &u16)| match owner {
@@ -291,7 +298,7 @@ impl<'a> Assignment<'a> {
         };
         let mut orphans: Vec<u16> = (0_u16..).zip(&self.owner).filter(is_orphan).map(|(slot, _)| slot).collect();
         orphans.sort_by_key(|&slot| std::cmp::Reverse(self.loads[usize::from(slot)]));
-        // Satisfy `min_slots` with the coldest slots first.
+        // First give the slots with the least load to shards that are below their `min_slots`.
         for (shard, bounds) in self.indexed.bounds.iter().enumerate() {
             while self.count[shard] < bounds.lb
                 && let Some(slot) = orphans.pop()
@@ -310,7 +317,8 @@ impl<'a> Assignment<'a> {
         let open = (0..self.load.len()).filter(|&shard| has_capacity(self, shard));
         let mut queue: std::collections::BinaryHeap<_> = open.map(|shard| key(self, shard)).collect();
         for slot in orphans {
-            let (_, _, std::cmp::Reverse(to)) = queue.pop().expect("feasible bounds have capacity for every slot");
+            let (_, _, std::cmp::Reverse(to)) =
+                queue.pop().expect("the slot limits were validated, so some shard has room");
             self.transfer(slot, to);
             if has_capacity(self, to) {
                 queue.push(key(self, to));
@@ -318,7 +326,8 @@ impl<'a> Assignment<'a> {
         }
     }
 
-    /// Moves slots greedily, overloaded shards first, until each shard is within its load band or no move helps it.
+    /// Moves slots greedily, overloaded shards first, until each shard is within its allowed load range or no move
+    /// brings it closer.
     pub fn level(&mut self) {
         let mut stuck = BTreeSet::new();
         loop {
@@ -332,7 +341,7 @@ impl<'a> Assignment<'a> {
             match (found, over.or(under)) {
                 (Some((slot, to)), _) => self.transfer(slot, to),
                 (None, Some(entry)) => drop(stuck.insert(entry)),
-                (None, None) => unreachable!("the loop returns when no shard is out of band"),
+                (None, None) => unreachable!("the loop has already returned if no shard is left to balance"),
             }
         }
     }
@@ -347,7 +356,8 @@ impl<'a> Assignment<'a> {
         underloaded.chain(with_capacity).filter(|to| *to != from).find_map(|to| Some((self.find_slot(from, to)?, to)))
     }
 
-    /// Finds the largest slot that brings both `from` and an underloaded shard into their bands.
+    /// Finds the largest slot of `from` whose move brings both `from` and an underloaded receiver into their allowed
+    /// load ranges. Returns `(slot, receiver)`.
     fn find_move_fixing_both(&self, from: usize) -> Option<(u16, usize)> {
         let (need, most) = (self.excess(from), self.may_give(from)?);
         let slots = &self.own[from];
@@ -368,8 +378,8 @@ impl<'a> Assignment<'a> {
         donors.find_map(|from| Some((self.find_slot(from, to)?, to)))
     }
 
-    /// Selects a slot to move from `from` to `to`. Prefers one that brings both shards into their load bands and close
-    /// to their shares, and otherwise takes the largest slot that fits.
+    /// Selects a slot to move from shard `from` to shard `to`. Prefers one that brings both into their allowed load
+    /// ranges and close to their fair shares. Otherwise takes the largest slot that `from` can spare and `to` can hold.
     fn find_slot(&self, from: usize, to: usize) -> Option<u16> {
         let most = self.may_give(from)?.min(self.may_take(to)?);
         let need = self.excess(from).max(self.deficit(to));

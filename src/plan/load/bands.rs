@@ -9,25 +9,27 @@ const MILLION: u128 = 1_000_000;
 
 /// The allowed load range of each shard.
 ///
-/// If pinned load or a hot slot exceeds a shard's band, the shard's share is clamped to that load and the other shards
-/// divide the remainder. A shard being emptied keeps only its pinned load.
+/// A shard may be forced above its range by its pinned slots, or by a *hot* slot, whose load alone is too large for any
+/// shard. Such a shard is *clamped*: its share is set to that load, and the other shards divide the rest. A shard that
+/// is being emptied keeps only the load of its pinned slots.
 #[derive(Clone)]
 pub(crate) struct LoadBands {
     pub lo: Vec<u64>,
     pub hi: Vec<u64>,
-    /// The share, rounded down.
+    /// Each shard's fair share of the load, rounded down.
     pub mid: Vec<u64>,
-    /// `(slot, shard)` for each hot slot, by descending load. The shard is the highest-weight one that needs the fewest
-    /// moves to hold the slot.
+    /// The hot slots and the shards chosen to hold them, as `(slot, shard)` in descending order of load. Among the
+    /// available shards of the highest weight, each slot goes to the one for which this takes the fewest moves.
     pub hot: Vec<(u16, u16)>,
-    /// Each shard's pinned load.
+    /// The total load of each shard's pinned slots.
     pinned: Vec<u64>,
-    /// `nums[i] / unit` is the share of shard `i` by weight, before it is clamped to pinned load or a hot slot.
+    /// `nums[i] / unit` is the load that shard `i` should have by weight alone, ignoring its pinned and hot slots.
     nums: Vec<u128>,
     unit: u128,
 }
 
-/// The total load and weight of the shards that are not yet clamped.
+/// The load that remains to be divided by weight, and the total weight of the shards that divide it. Excludes the
+/// `clamped` shards, whose share is already fixed by pinned or hot slots.
 struct Remainder {
     load: u128,
     weight: u128,
@@ -35,7 +37,8 @@ struct Remainder {
 }
 
 impl Remainder {
-    /// Whether `load` exceeds `(1 + ε)·share` and is at least one load unit above the share for `weight`.
+    /// Whether `load` is too much for a shard of this `weight`: it exceeds the shard's share of the remaining load by
+    /// more than the tolerance (`ppm`, in parts per million), and by at least 1.
     fn exceeds(&self, load: u64, weight: u32, ppm: u128) -> bool {
         let (has, share) = (u128::from(load) * self.weight, self.load * u128::from(weight));
         has >= share + self.weight && has * MILLION > share * (MILLION + ppm)
@@ -66,14 +69,16 @@ impl LoadBands {
         let mut hot = Vec::new();
         let mut hottest = ranking.slots.iter().copied().filter(|&s| !indexed.pinned.contains(Slot::at(usize::from(s))));
         let mut next = hottest.next();
-        // A shard's base load changes only when it is clamped, so both shard lists can be computed once.
+        // `with_pins` and `candidates` depend on `base`, but need computing only once: the loop changes `base[i]` only
+        // when it fixes the share of shard `i`, and skips that shard afterwards.
         let mut with_pins: Vec<usize> = (0..shards).filter(|&i| base[i] > 0).collect();
         let pins = pin_counts(indexed);
         // Count the slots that no shard needs to reach its minimum slot count. Placing a hot slot uses up one of them,
         // unless that slot counts toward the `min_slots` of the shard that gets it.
         let mut spare = indexed.total - indexed.bounds.iter().map(|bounds| bounds.lb).sum::<u32>();
         let has_capacity = |i: usize, spare: u32| indexed.bounds[i].ub.min(indexed.bounds[i].lb + spare) > pins[i];
-        // The holder of a hot slot must give away its other loaded slots.
+        // Count each shard's slots with non-zero load. A shard that gets a hot slot must give these away, so prefer
+        // shards that have few.
         let others: Vec<usize> = (0..shards).map(|i| ranking.loaded(i)).collect();
         let mut candidates: Vec<usize> = (0..shards).collect();
         candidates.sort_by_key(|&i| (std::cmp::Reverse(weight(i)), others[i], base[i], i));
@@ -98,7 +103,7 @@ impl LoadBands {
             let holder = if stays { owner } else { first };
             spare -= u32::from(pins[holder] == indexed.bounds[holder].lb);
             base[holder] += load;
-            hot.push((slot, u16::try_from(holder).expect("at most 16384 shards")));
+            hot.push((slot, u16::try_from(holder).expect("a shard index fits in u16")));
             rest.clamp(holder, base[holder], weight(holder));
             next = hottest.next();
         }
@@ -107,12 +112,13 @@ impl LoadBands {
         bands
     }
 
-    /// Widens the shares by the tolerance. An unclamped band always includes the share rounded down and up.
+    /// Sets each shard's allowed range `lo..=hi` to its share plus or minus the tolerance `ppm`. The range includes at
+    /// least the two integers nearest to the share. If pinned or hot slots fix a shard's share, only `hi` is raised.
     fn widen(&mut self, indexed: &IndexedInput<'_>, rest: &Remainder, ppm: u128) {
         if rest.weight == 0 {
             return;
         }
-        let number = |load: u128| u64::try_from(load).expect("at most twice the total");
+        let number = |load: u128| u64::try_from(load).expect("a load limit is at most twice the total load");
         let band = |weight: u32| {
             let share = rest.load * u128::from(weight);
             let (floor, ceil) = (share / rest.weight, share.div_ceil(rest.weight));
@@ -120,7 +126,7 @@ impl LoadBands {
             let hi = (share * (MILLION + ppm) / (rest.weight * MILLION)).max(ceil);
             (number(floor), number(lo), number(hi))
         };
-        // Reuse the previous band, because adjacent shards usually have equal weights.
+        // Cache the last computed range with its weight, because consecutive shards usually have equal weights.
         let mut last = (0, (0, 0, 0));
         for (i, bounds) in indexed.bounds.iter().enumerate().filter(|(_, bounds)| bounds.weight > 0) {
             if rest.clamped[i] {
@@ -134,7 +140,7 @@ impl LoadBands {
         }
     }
 
-    /// Whether every band is contained in the corresponding band of `other`.
+    /// Whether each shard's allowed load range lies within its range in `other`.
     pub fn are_within(&self, other: &Self) -> bool {
         let all = |inner: &[u64], outer: &[u64]| inner.iter().zip(outer).all(|(inner, outer)| inner <= outer);
         all(&other.lo, &self.lo) && all(&self.hi, &other.hi)
@@ -142,8 +148,9 @@ impl LoadBands {
 
     /// Returns a lower bound on the tolerance that any assignment can reach.
     ///
-    /// By the pigeonhole principle, either two of the `j` hottest slots share a shard, or one is on a shard with at
-    /// most the `j`-th largest share. Their excess also leaves the other shards short, and pinned load cannot move.
+    /// The result is the largest of three unavoidable deviations. First, pinned slots may overload their shard. Second,
+    /// for any `j`, either two of the `j` largest slots are on the same shard, or one is on a shard with at most the
+    /// `j`-th largest share. Third, the load by which those slots overload their shards is missing from the others.
     pub fn floor(&self, indexed: &IndexedInput<'_>, loads: &[u64], ranking: &Ranking) -> Tolerance {
         let (nums, unit) = (&self.nums, self.unit);
         let above = |load: u128, num: u128| match num {
@@ -170,7 +177,8 @@ impl LoadBands {
         Tolerance(u32::try_from(ppm).unwrap_or(u32::MAX))
     }
 
-    /// Returns the largest relative deviation from a weighted share, rounded up, and the index of that shard.
+    /// Finds the shard whose entry in `loads` deviates most from its fair share by weight. Returns the relative
+    /// deviation, rounded up, and the shard's index.
     pub fn farthest(&self, loads: &[u64]) -> (Tolerance, usize) {
         let mut farthest = (Tolerance(0), 0);
         for (i, (&load, &num)) in loads.iter().zip(&self.nums).enumerate().filter(|(_, (_, num))| **num > 0) {
@@ -192,13 +200,14 @@ fn pin_counts(indexed: &IndexedInput<'_>) -> Vec<u32> {
     pins
 }
 
-/// Treats a deviation below one load unit as zero, because loads are integers.
+/// Returns `deviation`, or 0 if it is less than `unit`, which represents a load of 1. Loads are integers, so such a
+/// small deviation from a fractional share cannot be avoided.
 fn gap(deviation: u128, unit: u128) -> u128 {
     if deviation < unit { 0 } else { deviation }
 }
 
-/// Returns how far below their shares, in parts per million, the shards that hold none of the `j` hottest slots must
-/// end. The result is the maximum over all `j`.
+/// Returns the unavoidable underload, in parts per million of a shard's share. If the `j` largest slots have more load
+/// than the `j` largest shares together, the other shards lack the difference. The result is the maximum over all `j`.
 fn shortfall(largest: &[u128], hottest: impl Iterator<Item = u128>, unit: u128) -> u128 {
     let smallest = largest.last().expect("at least one shard has a share") / unit;
     let (mut others, mut above, mut most) = (largest.iter().sum::<u128>(), 0_i128, 0);
@@ -206,7 +215,7 @@ fn shortfall(largest: &[u128], hottest: impl Iterator<Item = u128>, unit: u128) 
         others -= share;
         above += (load * unit).cast_signed() - share.cast_signed();
         let ppm = above.max(0).cast_unsigned() * MILLION / others;
-        // Deviations below one load unit count as zero.
+        // Ignore a shortfall that amounts to a load of less than 1 on the smallest shard.
         if ppm * smallest >= MILLION {
             most = most.max(ppm);
         }

@@ -1,5 +1,5 @@
-//! Reduces the range count of a load plan. If slots have similar loads, contiguous ranges balance as well as scattered
-//! slots and keep the topology small.
+//! Reduces the number of slot ranges that a load-balancing plan leaves. If slots have similar loads, moving contiguous
+//! ranges balances as well as moving scattered slots, and keeps the topology small.
 
 use super::assignment::Assignment;
 use super::bands::LoadBands;
@@ -8,8 +8,9 @@ use crate::plan::model::index::IndexedInput;
 use crate::plan::ranges::runs::Transfers;
 use crate::plan::{ranges, schedule};
 
-/// Lays out the slot counts of `after` in contiguous ranges, keeping its hot slots in place. Returns that layout if it
-/// has fewer ranges and no more load outside the bands, otherwise `after`. The move count never increases.
+/// Tries to reach the same slot count per shard as the planned owners `after` by moving contiguous ranges. Hot slots
+/// keep their planned owners. Returns the new owners if they form fewer ranges and leave no more load outside the
+/// shards' allowed load ranges, and otherwise returns `after`. The move count never increases.
 pub(super) fn owners(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBands, after: Vec<u16>) -> Vec<u16> {
     let (mut initial, mut stays) = (indexed.owners.clone(), indexed.pinned.clone());
     for &(slot, _) in &bands.hot {

@@ -12,26 +12,27 @@ use crate::domain::{LoadCost, LoadMetric, Slot};
 use crate::plan::model::index::IndexedInput;
 use crate::plan::schedule;
 
-/// How much more data than the baseline a plan may move.
+/// To leave fewer slot ranges, a plan may move this much more data than the plan with the fewest moves.
 const EXTRA_DATA_PERCENT: u64 = 10;
 
-/// Discard a candidate if more than this many shards are outside their load bands. Fixing them would be too slow,
-/// because each swap scans the entire table.
+/// Discard a candidate assignment if more than this many shards are outside their allowed load ranges. Fixing them by
+/// swapping slots would be too slow, because each swap scans the entire slot table.
 const UNBALANCED_MAX: usize = 128;
 
-/// Returns the cost of changing the slot owners to `after`.
+/// Returns how many slots, keys and bytes move if the slot owners change to `after`, and how many slot ranges result.
 pub(super) fn cost(indexed: &IndexedInput<'_>, after: &[u16]) -> LoadCost {
     let moves = indexed.owners.iter().zip(after).filter(|(from, to)| from != to && **from != indexed.no_owner);
     LoadCost {
-        slots: u32::try_from(moves.count()).expect("at most 16384"),
+        slots: u32::try_from(moves.count()).expect("a slot count is at most 16384"),
         ranges: schedule::ranges(after, indexed.no_owner),
         keys: schedule::moved(indexed, after, LoadMetric::Keys),
         bytes: schedule::moved(indexed, after, LoadMetric::Bytes),
     }
 }
 
-/// Returns slot owners with fewer ranges than `baseline`, or `baseline` itself if no candidate is worth its cost. No
-/// shard ends farther from its band than in `baseline`, and hot slots have the same owners.
+/// Returns slot owners that form fewer slot ranges than `baseline`, the assignment with the fewest moves. Returns
+/// `baseline` itself if every alternative adds too many moves or too much data. No shard ends farther from its allowed
+/// load range than in `baseline`, and hot slots have the same owners.
 pub(super) fn owners(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBands, baseline: &[u16]) -> Vec<u16> {
     let targets = Assignment::loads(indexed, loads, baseline);
     let mut bands = bands.clone();
@@ -46,8 +47,9 @@ pub(super) fn owners(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBand
     let score = |cost: LoadCost| cost.ranges as usize * MOVES_PER_RANGE + cost.slots as usize;
     let limit = cost(indexed, baseline);
     let (mut best, mut best_score) = (baseline.to_vec(), score(limit));
-    // Each candidate keeps more of the baseline's largest moves than the one before. Large slots are hard to fit into
-    // contiguous ranges, and they transfer much load per move.
+    // Each candidate copies the baseline's moves for the `kept` largest moved slots (0% to 75% of them), and moves the
+    // remaining load in contiguous ranges. Large slots are worth moving individually: they are hard to fit into a
+    // range, and they transfer much load per move.
     let mut sizes = [0, 1, 4, 16, 64, 128, 192].map(|part| (moved.len() * part).div_ceil(256)).to_vec();
     sizes.dedup();
     for kept in sizes {
@@ -76,7 +78,8 @@ pub(super) fn owners(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBand
     best
 }
 
-/// Moves and swaps single slots until `owners` satisfies the bands and slot bounds. Returns `None` if that fails.
+/// Starting from `owners`, moves and swaps single slots until every shard is within its allowed load range and its slot
+/// count limits. Returns the new owners, or `None` if that fails.
 fn complete(indexed: &IndexedInput<'_>, loads: &[u64], bands: &LoadBands, owners: &[u16]) -> Option<Vec<u16>> {
     let mut counts = vec![0; indexed.shards.len() + 1];
     for &owner in owners {

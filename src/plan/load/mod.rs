@@ -2,10 +2,10 @@
 //!
 //! Minimizing the moves is NP-hard, so the plan reports a proven lower bound next to its heuristic result:
 //!
-//! 1. [`bands`] computes each shard's allowed load. A *hot slot* has more load than any remaining band allows.
-//! 2. [`bound`] computes the lower bound.
-//! 3. [`search`] finds an assignment.
-//! 4. [`compact`] reduces its range count without adding moves.
+//! 1. [`bands`] computes each shard's allowed load. A *hot slot* has more load than any available shard may hold.
+//! 2. [`bound`] computes the lower bound on slot moves.
+//! 3. [`search`] finds an assignment of slots to shards.
+//! 4. [`compact`] reduces the number of slot ranges without adding moves.
 //! 5. [`contiguous`] finds an alternative with more moves and fewer ranges. The objective selects one of the two.
 //! 6. [`order`] orders the moves.
 
@@ -72,8 +72,8 @@ pub(super) fn plan(
     figures.costs = costs;
     body.figures.curve = tolerance_curve::sample(|wide| {
         let narrow = LoadBands::new(indexed, loads, &ranking, wide);
-        // A lower bound on moves also holds for any stricter goal, so reuse it if every shard's allowed load range lies
-        // within the requested one.
+        // If the allowed load ranges at this tolerance lie within those of the requested goal, this goal is at least as
+        // strict. The lower bound on moves that was proven for the requested goal then applies here too.
         let known = if wide <= tolerance && narrow.are_within(&bands) { proven.moves } else { 0 };
         Bound::fast(indexed, loads, &ranking, &narrow).max(known)
     });
@@ -96,7 +96,7 @@ fn check_unweighted_shards(indexed: &IndexedInput<'_>) -> Result<(), PlanError> 
         indexed.shards.iter().zip(&indexed.bounds).enumerate().filter(|(_, (_, b))| b.weight == 0)
     {
         let pins = indexed.pinned.iter().filter(|slot| usize::from(indexed.owners[slot.index()]) == i).count();
-        let pins = u32::try_from(pins).expect("at most 16384");
+        let pins = u32::try_from(pins).expect("a slot count is at most 16384");
         if bounds.lb > pins {
             return Err(PlanError::NoShareOfLoad { shard: shard.id.clone(), min: bounds.lb, pins });
         }
@@ -141,7 +141,8 @@ fn figures(
         costs: LoadCosts::default(),
         shards: (0..indexed.shards.len()).map(shard).collect(),
     };
-    // `reached` is measured against the shares by weight, not the bands, which pins and hot slots may have shifted.
+    // `reached` is the largest deviation of any shard from its fair share by weight. It can exceed the tolerance even
+    // if all shards are within their allowed ranges, because pinned and hot slots shift those ranges.
     if reached > tolerance {
         figures.unreached = Some(unreached_reason(indexed, &figures, farthest));
     }

@@ -10,7 +10,8 @@ use crate::plan::model::gain::Urgency;
 use crate::plan::model::index::IndexedInput;
 use crate::plan::schedule::actions::{Step, pairs};
 
-/// Returns the ordered steps from the current owners to `after`.
+/// Splits the moves from the current slot owners to `after` into steps of at most `slots_per_step` slots, and returns
+/// the steps in execution order.
 pub(super) fn steps(
     indexed: &IndexedInput<'_>,
     loads: &[u64],
@@ -29,10 +30,10 @@ pub(super) fn steps(
     let mut ordered = Vec::new();
     while let Some((cached, Reverse(pair))) = queue.pop() {
         let steps = &mut pairs[pair];
-        let step = steps.last().expect("queued pairs have a remaining step");
+        let step = steps.last().expect("a source and target pair is queued only while it has steps left");
         let current = gain(&load, step);
-        // A step's gain decreases as the loads approach the shares. If it has decreased since the step was queued,
-        // requeue the step, because another may now be better.
+        // A step's gain (how much it reduces the imbalance) falls as other steps balance its shards. If the gain has
+        // fallen since the step was queued, requeue the step, because another may now be better.
         if current < cached {
             queue.push((current, Reverse(pair)));
             continue;
@@ -42,7 +43,7 @@ pub(super) fn steps(
             load[usize::from(step.from)] -= amount;
         }
         load[usize::from(step.to)] += amount;
-        ordered.push(steps.pop().expect("checked above"));
+        ordered.push(steps.pop().expect("`steps.last()` returned a step above"));
         if let Some(next) = steps.last() {
             queue.push((gain(&load, next), Reverse(pair)));
         }
@@ -54,7 +55,8 @@ fn amount(loads: &[u64], step: &Step) -> u64 {
     step.sub_ranges.iter().flat_map(|&(first, last)| &loads[first as usize..=last as usize]).sum()
 }
 
-/// The source's urgency, then the reduction in Σ(load − share)²/weight per unit of load moved.
+/// The priority of a step; higher runs first. Compares how urgently slots must leave the source shard, and then how
+/// much the step reduces the imbalance Σ(load − share)²/weight per unit of load moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Gain(Urgency, i128);
 
@@ -63,8 +65,9 @@ impl Gain {
         let moved = i128::from(amount(loads, step));
         let deviation = |shard: usize| i128::from(load[shard]) - i128::from(bands.mid[shard]);
         let weight = |shard: usize| i128::from(indexed.bounds[shard].weight.max(1));
-        // Moving load `a` changes a squared deviation `d²` by `a·(2d ± a)`; the factor `a` is divided out. Deviations
-        // are below 2^54, so the products cannot overflow.
+        // Let `d` be a shard's load minus its share. Moving load `a` raises the target's `d²` by `a·(2d + a)` and
+        // lowers the source's by `a·(2d − a)`. The gain is per unit of load, so `cost` and `saved` omit the factor `a`.
+        // Deviations are below 2^54, so the products cannot overflow.
         let to = usize::from(step.to);
         let cost = 2 * deviation(to) + moved;
         if step.from == indexed.no_owner {

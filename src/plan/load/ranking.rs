@@ -11,7 +11,7 @@ pub(crate) struct Ranking {
     pub slots: Vec<u16>,
     /// The unpinned slots of each shard. The last entry holds unassigned slots.
     pub movable: Vec<Vec<u16>>,
-    /// Prefix sums of the loads in `movable`, starting at 0.
+    /// `sums[shard][k]` is the total load of the first `k` slots in `movable[shard]`.
     pub sums: Vec<Vec<u64>>,
     /// Each shard's total load. The last entry is the unassigned load.
     pub load: Vec<u64>,

@@ -155,7 +155,7 @@ fn heal_after_first_batch(cluster: &Arc<Cluster>, partitioned: &Arc<AtomicBool>,
     Settings { failpoints, ..Settings::default() }
 }
 
-/// Returns [`key_in`] for each number.
+/// Returns one key name in `slot` for each of `numbers`. The names match those that [`key_in`] generates.
 pub(super) fn names(slot: u16, numbers: Range<usize>) -> Vec<Vec<u8>> {
     let mut tag = key_in(slot, 0);
     tag.pop();
@@ -187,8 +187,9 @@ pub(super) fn repair(cluster: &Cluster, topology: &Arc<Topology>, slot: u16, own
     cluster.job_for(topology, kind)
 }
 
-/// Both owners accept writes, and the partition heals during the repair. A node that still claims the slot with the
-/// lower epoch then deletes its keys. Each node is the table owner in one iteration.
+/// Two partitioned nodes claim the same slot and accept writes. The partition heals during the repair, at which point
+/// Redis deletes the slot's keys on a node that still claims it with the lower config epoch. The test runs once with
+/// each node as the owner in the slot table.
 #[tokio::test(flavor = "multi_thread")]
 async fn repair_merges_keys_of_two_owners() {
     let cluster = Arc::new(Cluster::start(3, 0, 0, &[]));
@@ -230,7 +231,8 @@ async fn repair_merges_keys_of_three_owners() {
     assert_slot_intact(&cluster, SLOT, 0, KEYS + 10);
 }
 
-/// Only an operator can choose a value, so both must survive after the partition heals.
+/// Two nodes hold different values for one key. Only an operator can choose between them, so both values must survive
+/// after the partition heals.
 #[tokio::test(flavor = "multi_thread")]
 async fn repair_keeps_conflicting_values_until_resolved() {
     let cluster = Cluster::start(3, 0, 0, &[]);
@@ -293,7 +295,8 @@ async fn repair_keeps_keys_of_node_whose_slots_are_all_contested() {
     }
 }
 
-/// The node may already have been replaced by a replica, which its claim could override.
+/// An isolated primary may already have been replaced by its replica. If it claimed a slot, it could override the new
+/// primary's slot ownership.
 #[tokio::test(flavor = "multi_thread")]
 async fn isolated_node_claims_no_slot_during_repair() {
     let cluster = Cluster::start(3, 0, 0, &[]);
@@ -312,8 +315,8 @@ async fn isolated_node_claims_no_slot_during_repair() {
     cluster.assert_owned(SLOT, 1);
 }
 
-/// Every node both gains and loses slots. Each gain renews its claim to all its slots, including those that it does not
-/// yet know it has lost.
+/// Every node both gains and loses slots. A node that gains a slot announces all its slots again, including those that
+/// have moved to another node without its knowledge.
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_repairs_in_a_cycle_keep_keys() {
     const EACH: u16 = 6;
@@ -370,7 +373,7 @@ async fn aborted_slots_keep_their_keys_when_moved_again(flavor: Flavor) {
     let failpoints = Failpoints::new(move |failpoint| {
         if failpoint == "before-own" {
             once.call_once(|| {
-                // Taking an empty slot triggers the announcement. The slot is returned below.
+                // Claiming an empty slot makes the source announce its slots. The test gives that slot back later.
                 let (source, third) = (&shared.servers[0], shared.servers[2].id());
                 source.call(&["CLUSTER", "SETSLOT", "16000", "IMPORTING", third.as_str()]);
                 source.call(&["CLUSTER", "SETSLOT", "16000", "NODE", source.id().as_str()]);

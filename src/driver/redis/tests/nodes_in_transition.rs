@@ -27,7 +27,8 @@ fn known_nodes(server: &Server) -> BTreeSet<String> {
     server.text(&["CLUSTER", "NODES"]).lines().map(|line| line.split(' ').next().unwrap().to_owned()).collect()
 }
 
-/// The node still has its keys, and would drop them on learning that its slots were reassigned.
+/// A node that is loading its dataset still has its keys, and would drop them on learning that its slots were
+/// reassigned.
 #[tokio::test(flavor = "multi_thread")]
 async fn slots_of_loading_node_are_not_reassigned() {
     let cluster = Cluster::start(3, 0, 0, &["--loading-process-events-interval-bytes", "1024"]);

@@ -1,4 +1,5 @@
-//! Repairs return slots that another tool has partly migrated to the table owner, with all their keys.
+//! Repairs of slots that another tool has partly migrated. A repair returns the slot and all its keys to the owner that
+//! the slot table names.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,7 +45,7 @@ async fn repair_keeps_imported_keys_of_node_losing_its_last_slot() {
     let failpoints = Failpoints::new(move |failpoint| {
         let (shared, owner) = (Arc::clone(&shared), owner.clone());
         Box::pin(async move {
-            // After the first batch, delay the remaining keys until the node has lost its last slot, which is empty.
+            // After the first batch of keys, pause the repair until server 3 has lost `SLOT`, its last slot.
             let owns = || shared.servers[3].view().owner(Slot::at(SLOT.into())).is_none_or(|node| node.id != owner);
             while failpoint == "in-drain" && owns() {
                 sleep(Duration::from_millis(20)).await;
@@ -73,7 +74,8 @@ async fn repair_returns_oversized_keys() {
     assert_eq!([0, 1].map(|index: usize| cluster.servers[index].keys_in(SLOT)), [2, 0]);
 }
 
-/// The owner closes the slot to receive the keys. If it stayed closed, the remaining keys would read as missing.
+/// The owner clears the slot's `MIGRATING` state to take the keys back. A blocked repair must restore that state, or
+/// clients would not find the keys that are still on the importing node.
 #[tokio::test(flavor = "multi_thread")]
 async fn blocked_repair_keeps_remaining_keys_readable() {
     const KEYS: usize = 20;
@@ -122,7 +124,7 @@ async fn repair_finds_leftover_keys_in_closed_slot(flavor: Flavor) {
         matches!(&result, Err(DriverError::Pause(reason)) if reason.contains("has keys in slot 701")),
         "{result:?}"
     );
-    // The slot is unassigned, and the table owner has none of its keys.
+    // No node claims the slot, and its owner in the slot table has none of its keys.
     cluster.execute(&repair(&cluster, &topology, OTHER, 0)).await.unwrap();
     assert_slot_intact(&cluster, OTHER, 0, 10);
 }

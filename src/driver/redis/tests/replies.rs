@@ -90,7 +90,7 @@ async fn equal_duplicates_are_merged_and_conflicts_are_reported() {
     cluster.assert_owned(701, 1);
 }
 
-/// The driver must detect the difference with `PTTL`, because Redis 6 has no `PEXPIRETIME`.
+/// The driver must compare the TTLs of the two copies with `PTTL`, because Redis 6 has no `PEXPIRETIME`.
 #[tokio::test(flavor = "multi_thread")]
 async fn equal_values_with_different_ttls_conflict() {
     let cluster = Cluster::start(2, 1, 0, &[]);
@@ -350,7 +350,7 @@ async fn big_key_requires_acknowledgement() {
     assert_eq!(cluster.servers[1].keys_in(SLOT), 11);
 }
 
-/// Returns settings that pause `victim` once at `failpoint`, for longer than a probe stays valid.
+/// Returns settings that suspend server `victim` once at `failpoint`, until the driver's last probe of it has expired.
 fn pause_at(cluster: &Arc<Cluster>, failpoint: &'static str, victim: usize) -> Settings {
     let shared = Arc::clone(cluster);
     once_at(failpoint, move || {
@@ -416,7 +416,8 @@ async fn rollback_keeps_imported_keys_of_target_losing_its_last_slot() {
     assert_eq!(kept, Some(7));
 }
 
-/// Keys on the target are unreachable while their slot is closed on the source.
+/// Once a rollback clears a slot's `MIGRATING` state on the source, clients cannot reach the keys on the target until
+/// they have moved back.
 #[tokio::test(flavor = "multi_thread")]
 async fn rollback_closes_only_a_few_slots_at_a_time() {
     let cluster = Arc::new(Cluster::start(2, 1, 0, &[]));

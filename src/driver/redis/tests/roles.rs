@@ -112,7 +112,8 @@ async fn unassigned_and_lost_slots_are_assigned(flavor: Flavor) {
 }
 test_on!(unassigned_and_lost_slots_are_assigned: redis7, redis8, valkey);
 
-/// If the slots were reassigned, the returned replica would follow the new owner and drop the last copy of the data.
+/// A replica of a lost shard comes back online. If the shard's slots were then reassigned, the replica would follow
+/// their new owner and drop the last copy of the data.
 async fn lost_slots_are_not_reassigned_after_replica_returns(flavor: Flavor) {
     let mut cluster = Cluster::start_with(&flavor.binary(), (3, 0, 1), &["--cluster-replica-no-failover", "yes"]);
     let topology = Arc::new(cluster.topology());
@@ -135,7 +136,8 @@ async fn lost_slots_are_not_reassigned_after_replica_returns(flavor: Flavor) {
 }
 test_on!(lost_slots_are_not_reassigned_after_replica_returns: redis7, redis8, valkey);
 
-/// After a failed action the topology still lists the replica in its original shard, so the node must match that.
+/// After a failed reassignment, the topology still lists the replica in its original shard, so the driver must attach
+/// it to that shard again.
 async fn abort_reverts_replica_that_cannot_sync(flavor: Flavor) {
     let cluster = Cluster::start_with(&flavor.binary(), (3, 0, 1), &[]);
     let topology = Arc::new(cluster.topology());
@@ -306,7 +308,7 @@ async fn acl_fence_rejects_deposed_leader(flavor: Flavor) {
     assert!(clients.contains("user=slotkeeper-live-t4"), "{clients}");
     new.fence(&cluster.name, &topology, &lease(5)).await.unwrap();
     new.execute(&job(901, 901)).await.unwrap();
-    // The old leader can neither migrate slots nor recreate its user.
+    // The old leader can neither migrate slots nor recreate the ACL user of its Raft term.
     let result = old.execute(&job(902, 902)).await;
     assert!(result.is_err(), "{result:?}");
     cluster.assert_owned(902, 0);
@@ -314,7 +316,7 @@ async fn acl_fence_rejects_deposed_leader(flavor: Flavor) {
     assert!(matches!(result, Err(DriverError::Retry(_))), "{result:?}");
     let users = format!("{:?}", cluster.servers[0].call(&["ACL", "USERS"]));
     assert!(!users.contains("t4"), "{users}");
-    // The current leader recreates its user on a server that lost it in a restart.
+    // The current leader recreates its ACL user on a server that lost the user in a restart.
     cluster.servers[1].kill();
     cluster.servers[1].run();
     cluster.servers[1].call(&["ACL", "SETUSER", "admin", "on", ">canary", "~*", "&*", "+@all"]);
@@ -328,7 +330,8 @@ test_on!(acl_fence_rejects_deposed_leader: redis7, redis8, valkey);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn term_user_is_recreated_after_restart_during_migration() {
-    // The admin user is in the configuration and survives a restart. The term's user does not.
+    // The `admin` ACL user is in the server configuration and survives a restart. The ACL user that the leader creates
+    // for its Raft term does not.
     let args = "--appendonly yes --appendfsync always --user admin on >canary ~* &* +@all";
     let args: Vec<&str> = args.split(' ').collect();
     for victim in [0, 1] {

@@ -44,7 +44,8 @@ fn is_key_conflict(result: &Result<(), DriverError>) -> bool {
     matches!(result, Err(DriverError::Incomplete(reason)) if reason.contains("different values"))
 }
 
-/// Migrating and rolling back the unaffected slots on every retry would make their keys briefly unreachable each time.
+/// A key conflict blocks one slot of the job. If every retry migrated the job's other slots and rolled them back again,
+/// their keys would be briefly unreachable each time.
 #[tokio::test(flavor = "multi_thread")]
 async fn retry_does_not_migrate_rolled_back_slots_again() {
     const OTHER: u16 = SLOT + 1;
@@ -76,7 +77,8 @@ async fn retry_does_not_migrate_rolled_back_slots_again() {
     }
 }
 
-/// Both writes were acknowledged, so the source's copy does not win even with `appendfsync always`.
+/// The source and the target each acknowledged a write to the same key. The driver must not overwrite the target's copy
+/// with the source's, even with `appendfsync always`.
 #[tokio::test(flavor = "multi_thread")]
 async fn key_recreated_while_slot_was_closed_is_a_conflict() {
     for ending in [false, true] {
@@ -121,12 +123,13 @@ async fn rollback_recovers_target_importing_from_dead_primary() {
     cluster.settle();
 }
 
-/// Reporting a failure would leave the slot assigned to a node that no longer has it.
+/// If the action reported a failure, the slot table would keep assigning the slot to the source, which no longer has
+/// it.
 #[tokio::test(flavor = "multi_thread")]
 async fn action_succeeds_if_source_becomes_replica_during_rollback() {
     let cluster = Arc::new(Cluster::start(2, 1, 0, &[]));
     let topology = Arc::new(cluster.topology());
-    // A source with one slot.
+    // Give server 2, the source of the migration below, exactly one slot.
     cluster.execute(&cluster.job(&topology, 0, 2, &[(SLOT, SLOT)])).await.unwrap();
     cluster.assert_owned(SLOT, 2);
     let [source, target] = [2, 1].map(|index: usize| &cluster.servers[index]);

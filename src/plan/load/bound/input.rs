@@ -1,4 +1,4 @@
-//! The input of all lower bounds: how far each shard is from its band (its allowed load range).
+//! The input for computing lower bounds on slot moves: how far each shard is from its allowed load range.
 
 use crate::plan::load::bands::LoadBands;
 use crate::plan::load::ranking::Ranking;
@@ -8,10 +8,10 @@ pub(crate) struct BoundInput<'a> {
     pub indexed: &'a IndexedInput<'a>,
     pub loads: &'a [u64],
     pub ranking: &'a Ranking,
-    /// The load above the band (`excess`) or below it (`deficit`).
+    /// How far each shard's load is above its allowed maximum (`excess`) or below its allowed minimum (`deficit`).
     pub excess: Vec<u64>,
     pub deficit: Vec<u64>,
-    /// The load that a shard can give (`spare_load`) or receive (`capacity`) without leaving its band.
+    /// How much load each shard can give (`spare_load`) or receive (`capacity`) without leaving its allowed range.
     pub spare_load: Vec<u64>,
     pub capacity: Vec<u64>,
 }

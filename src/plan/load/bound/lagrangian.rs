@@ -1,15 +1,17 @@
-//! Lagrangian relaxation of the constraint that each departing slot has exactly one receiver (Fisher, 1981).
+//! A lower bound on slot moves by Lagrangian relaxation (Fisher, 1981). It drops the constraint that each slot which
+//! leaves a shard arrives at exactly one other, so that each shard can be optimized on its own.
 //!
-//! The multipliers are slot prices: a donor is charged `1 + price` and a receiver is credited `price`. In any real plan
-//! the charges sum to the number of moves. Minimizing each shard's charge independently therefore gives a lower bound
-//! for *any* prices.
+//! Each slot gets a *price*, its Lagrange multiplier. A shard's *charge* is `1 + price` for each slot that it gives
+//! away, minus `price` for each slot that it receives. In any real plan the prices cancel, so the charges sum to the
+//! number of moves. The sum of the shards' minimum charges is therefore a lower bound for *any* prices.
 //!
 //! A slot's price is the number of slots that a receiver must give away to make room for it. The bound is computed for
 //! the cheapest, the second cheapest and the third cheapest receiver. With the cheapest alone, one empty shard would
 //! give every large slot a price of 0.
 //!
-//! Each shard's subproblem enumerates the subsets of its four largest priced slots, sheds further slots largest first
-//! at a charge of 1, and fills the free capacity by solving a 0/1 knapsack problem over all priced slots.
+//! To find a shard's minimum charge, the code tries giving away each subset of its four largest slots with a non-zero
+//! price. It then gives away further slots, largest first, at a charge of 1 each. Finally, it fills the free capacity
+//! with the slots of the highest total price, which is a 0/1 knapsack problem.
 
 use super::input::BoundInput;
 
@@ -18,15 +20,16 @@ use super::input::BoundInput;
 const PARTS: usize = 1024;
 const PRICED_FROM: u64 = 32;
 
-/// Maximum number of slots per shard whose subsets are enumerated.
+/// The search tries giving away every subset of up to this many of a shard's largest slots.
 const LARGE_SLOTS_MAX: usize = 4;
 const PRICE_MAX: usize = 2000;
 
-/// The number of price vectors to try. Vector `n` uses each slot's `n`-th cheapest receiver.
+/// How many sets of slot prices to try. Set `n` assumes that each slot goes to the receiver that needs the `n`-th
+/// fewest moves to make room for it.
 const RECEIVERS: usize = 3;
 
-/// Returns each shard's charge (its contribution to the lower bound) under the prices that give the highest total. A
-/// negative charge becomes 0, and the difference is deducted from the other shards in index order.
+/// Returns each shard's contribution to the lower bound on moves, using the slot prices that give the highest bound.
+/// Negative contributions are raised to 0 and others are lowered to compensate, so the sum stays a valid bound.
 pub(crate) fn charges(input: &BoundInput<'_>) -> Vec<u32> {
     let relaxation = Relaxation::new(input);
     let (mut best, mut most) = (Vec::new(), i64::MIN);
@@ -46,13 +49,13 @@ pub(crate) fn charges(input: &BoundInput<'_>) -> Vec<u32> {
     let left = |charge: i64| {
         let off = charge.max(0).min(gained);
         gained -= off;
-        u32::try_from(charge.max(0) - off).expect("at most 2001 for each slot")
+        u32::try_from(charge.max(0) - off).expect("a shard's bound fits in u32: each slot adds at most 2001 moves")
     };
     best.into_iter().map(left).collect()
 }
 
-/// Caches solutions for subproblems that differ in one shard's load. The price levels rarely change, so usually only
-/// that shard's charge must be recomputed.
+/// Speeds up computing the lower bound for inputs that differ only in one shard's load. Such a change rarely affects
+/// the slot prices, so usually only that shard's contribution must be recomputed.
 pub(crate) struct ChargeCache {
     levels: Levels,
     solution: Vec<Solution>,
@@ -65,7 +68,8 @@ impl ChargeCache {
         Self { levels: relaxation.levels, solution }
     }
 
-    /// Returns the bound after the load of `shard` changed, and the number of priced slots as a measure of work.
+    /// Returns the lower bound on moves after the load of `shard` changed. Also returns the number of slots with a
+    /// non-zero price, which estimates how much computation the call took.
     pub fn total_after_change(&self, input: &BoundInput<'_>, shard: usize) -> (u32, usize) {
         let relaxation = Relaxation::new(input);
         let is_unchanged = relaxation.levels == self.levels;
@@ -84,12 +88,13 @@ impl ChargeCache {
     }
 }
 
-/// The solution of the relaxation for one price vector.
+/// Each shard's contribution to the lower bound (`charges`) for one set of slot prices, with intermediate results.
 struct Solution {
     charges: Vec<i64>,
-    /// The nonzero prices of each shard's slots, by descending load.
+    /// For each shard, the prices of its slots, largest slot first. A price is the number of extra moves that the
+    /// slot's receiver needs to make room. Prices of 0 are omitted.
     prices: Vec<Vec<i64>>,
-    /// The knapsack table: the highest total price for each capacity.
+    /// `gains[c]` is the highest total price of any set of slots whose load fits in `c` units of `Relaxation::part`.
     gains: Vec<i64>,
 }
 
@@ -99,12 +104,13 @@ impl Solution {
     }
 }
 
-/// Entry `k` lists the receivers with the most room after they give away `k` extra slots, as `(free capacity, shard)`.
+/// Entry `k` lists the shards that would have the most free capacity after giving away their `k` largest slots, beyond
+/// those that they must give away anyway. Each element is `(free capacity, shard)`.
 type Levels = Vec<Vec<(i64, usize)>>;
 
 struct Relaxation<'a> {
     input: &'a BoundInput<'a>,
-    /// The load of one knapsack unit.
+    /// The unit in which the knapsack table measures load: about `1 / PARTS` of the highest load allowed on any shard.
     part: u64,
     levels: Levels,
 }
@@ -119,7 +125,7 @@ impl<'a> Relaxation<'a> {
         relaxation
     }
 
-    /// Returns the shard's load minus its band maximum.
+    /// Returns the shard's load minus its maximum allowed load. The result is negative if the shard has free capacity.
     fn above(&self, shard: usize) -> i64 {
         signed(self.input.excess[shard]) - signed(self.input.capacity[shard])
     }
@@ -151,7 +157,8 @@ impl<'a> Relaxation<'a> {
         levels
     }
 
-    /// Returns the nonzero prices of the shard's slots at their `nth` cheapest receiver, by descending load.
+    /// Returns the price of each of the shard's slots, largest slot first: how many extra slots the `nth` best receiver
+    /// (counting from 0) must give away to make room for it. Omits prices of 0.
     fn prices(&self, shard: usize, nth: usize) -> Vec<i64> {
         let price = |load: u64| {
             let too_small = |top: &Vec<(i64, usize)>| {
@@ -180,7 +187,8 @@ impl<'a> Relaxation<'a> {
         }
     }
 
-    /// Solves the 0/1 knapsack problem for every capacity by dynamic programming.
+    /// Returns, for each capacity in `0..=PARTS`, the highest total price of any set of slots that fits in it. This is
+    /// the 0/1 knapsack problem, solved by dynamic programming.
     fn gains(&self, prices: &[Vec<i64>]) -> Vec<i64> {
         let mut slots: Vec<(usize, i64)> = Vec::new();
         for (ranked, prices) in self.input.ranking.movable.iter().zip(prices) {
@@ -192,7 +200,8 @@ impl<'a> Relaxation<'a> {
         slots.sort_unstable_by(|a, b| b.cmp(a));
         let mut gains = vec![0_i64; PARTS + 1];
         for group in slots.chunk_by(|a, b| a.0 == b.0) {
-            // At most `PARTS / size` slots of one size can fit.
+            // At most `PARTS / size` slots of the same size fit in the knapsack, so consider only that many, highest
+            // price first.
             for &(parts, price) in group.iter().take(PARTS / group[0].0) {
                 for capacity in (parts..=PARTS).rev() {
                     gains[capacity] = gains[capacity].max(gains[capacity - parts] + price);
@@ -220,8 +229,9 @@ impl<'a> Relaxation<'a> {
                 let capacity = u64::try_from(signed(sums[given]) - missing_load).unwrap_or(0) / self.part;
                 gains[usize::try_from(capacity).map_or(PARTS, |capacity| capacity.min(PARTS))]
             };
-            // The credit for received slots is highest if the shard gives away all of its own. The loop stops once even
-            // that credit cannot bring the charge below `least`.
+            // `most` is the highest total price of the slots that the shard could receive, reached when it gives away
+            // all of its remaining slots. Stop the loop once even subtracting `most` cannot beat the best result so
+            // far, `least`.
             let most = gain(slots.len());
             for given in first.min(slots.len())..=slots.len() {
                 let charge = charge + signed((given - large) as u64);
@@ -235,7 +245,7 @@ impl<'a> Relaxation<'a> {
     }
 }
 
-/// Cannot fail, because the total load is below 2^53.
+/// Converts a load to `i64`. This cannot fail, because the total load is below 2^53.
 fn signed(load: u64) -> i64 {
-    i64::try_from(load).expect("below 2^54")
+    i64::try_from(load).expect("a load is below 2^54, so it fits in i64")
 }

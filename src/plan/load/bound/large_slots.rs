@@ -1,10 +1,12 @@
-//! Raises the lower bound for an overloaded shard by treating its largest priced slots as indivisible. The parent
-//! module defines *price*, *charge* and *part*.
+//! Tightens the lower bound on the moves of an overloaded shard. The basic bound pretends that slots can be split; this
+//! one keeps the shard's largest slots whole. A slot's *price* is the number of extra moves that its receiver needs to
+//! make room. The parent module defines *charge* and *part*.
 //!
-//! The bound is the minimum over all subsets of those slots. Each moved slot is charged `1 + price`, and parts of the
-//! other slots cover any remaining excess. The shard may fill the freed capacity with other shards' priced slots, so
-//! the fractional knapsack optimum of that credit is subtracted. For the empty subset, the prices already guarantee
-//! that receiving slots gains nothing.
+//! The code tries giving away each subset of those large slots, and takes the lowest charge. Each slot in the subset
+//! costs `1 + price`. If the shard is still overloaded, it gives away parts of its other slots at a cost of 1 each. The
+//! shard may then have room to receive slots, which earns their prices, so the highest possible earnings (a fractional
+//! knapsack problem) are subtracted. The empty subset skips this step: the parent module proves that receiving slots
+//! gains nothing in that case.
 
 use super::input::BoundInput;
 use super::prices::{Item, PricedDepartures, parts};
@@ -12,7 +14,8 @@ use super::prices::{Item, PricedDepartures, parts};
 /// Maximum number of slots per shard that are treated as indivisible.
 const LARGE_SLOTS_MAX: usize = 4;
 
-/// All priced slots, by descending price per unit of load.
+/// The slots whose receiver needs extra moves to make room, in descending order of those moves (`price`) per unit of
+/// load.
 pub(crate) struct Offers(Vec<Item>);
 
 impl Offers {
@@ -23,7 +26,8 @@ impl Offers {
         Self(offers)
     }
 
-    /// Returns a lower bound on the shard's charge, or 0 if it is not overloaded or has no large priced slot.
+    /// Returns the shard's contribution to the lower bound on moves. Returns 0 if the shard is not overloaded, or if
+    /// its largest slot has a price of 0, meaning that it forces no extra move on a receiver.
     pub fn least(&self, leaving: &PricedDepartures, input: &BoundInput<'_>, shard: usize) -> u32 {
         let (items, excess) = (&leaving.items[shard], input.excess[shard]);
         let large = items.iter().take(LARGE_SLOTS_MAX).take_while(|item| item.price > 0).count();
@@ -37,21 +41,22 @@ impl Offers {
             let (charge, load) = removed
                 .fold((0, 0), |(charge, load), (_, item)| (charge + i64::from(item.price) + 1, load + item.load));
             let (covering, gap) = cover(&rest, excess.saturating_sub(load))?;
-            let charge = charge + i64::try_from(covering).expect("at most 16384 slots");
+            let charge = charge + i64::try_from(covering).expect("the number of parts fits in i64");
             if load == 0 {
                 return Some(charge);
             }
             let (profit, rounded) = self.profit(shard, gap.max(load.saturating_sub(excess)), &rest[covering..]);
-            // The last part that covers the excess may be larger than necessary, so round the credit up to keep the
-            // bound valid.
+            // If the shard gave away parts of slots (`covering > 0`), the last part may have freed more room than
+            // needed. Round `profit` up in that case, so that the result remains a lower bound.
             Some(charge - profit - i64::from(rounded && covering > 0))
         };
         let least = (0..1_u32 << large.len()).filter_map(charge).min();
         u32::try_from(least.unwrap_or(0)).unwrap_or(0)
     }
 
-    /// Returns the most that the shard can gain by receiving slots: their total price, minus 1 for each part that it
-    /// gives away to make room. The result is that gain rounded down, and whether it had a fractional part.
+    /// Returns how much the shard can lower its contribution to the bound by receiving slots. It earns each received
+    /// slot's price. It has `gap` free capacity, and pays 1 for each load in `parts` that it gives away to make more
+    /// room. The result is `(net gain rounded down, whether it was rounded)`.
     fn profit(&self, shard: usize, gap: u64, parts: &[u64]) -> (i64, bool) {
         let mut offers = self.0.iter().filter(|item| usize::from(item.owner) != shard);
         let mut steps = (gap > 0).then_some((gap, 0_u32)).into_iter().chain(parts.iter().map(|&part| (part, 1)));
@@ -75,18 +80,20 @@ impl Offers {
                 space = step.map_or(0, |step| step.0);
             }
         }
-        // At most one of the current offer and step is partly consumed.
+        // Account for the fraction of the last slot received (`offer`) or of the last room freed (`step`). At most one
+        // of the two is partly used.
         let (taken, load) =
             offer.map_or((0, 1), |item| (u128::from(item.price) * u128::from(item.load - left), item.load));
         let (given, size) = step.map_or((0, 1), |(size, cost)| (u128::from(cost) * u128::from(size - space), size));
         let (load, size) = (u128::from(load), u128::from(size.max(1)));
-        let number = |amount: u128| i64::try_from(amount).expect("at most a price");
+        let number = |amount: u128| i64::try_from(amount).expect("the amount is at most one slot's price, a u32");
         let profit = integer_part + number(taken / load) - number(given.div_ceil(size));
         (profit, taken % load > 0 || given % size > 0)
     }
 }
 
-/// Returns the length of the shortest prefix of `parts` that covers `load`, and the overshoot.
+/// Returns how many leading entries of `parts` it takes to add up to at least `load`, and by how much their sum exceeds
+/// `load`. Returns `None` if all of them are not enough.
 fn cover(parts: &[u64], load: u64) -> Option<(usize, u64)> {
     let (mut sum, mut count) = (0, 0);
     while sum < load {

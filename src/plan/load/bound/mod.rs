@@ -1,21 +1,23 @@
 //! Lower bounds on the number of moves that bring every shard into its band (its allowed load range).
 //!
-//! Every move is one departure and one arrival. The two are bounded separately (`shed` and `fill`), and the larger
-//! total is used.
+//! In every move, a slot leaves one shard (a departure) and arrives at another (an arrival). This module computes one
+//! lower bound on departures (`shed`) and one on arrivals (`fill`), and uses the larger.
 //!
 //! # Covering bound
 //!
-//! With `k` moves, a shard sheds at most the load of its `k` largest slots. Each overloaded shard must cover its
-//! excess. Together, the donors must cover the total deficit without dropping below their bands. Arrivals are
-//! symmetric, using the largest slots of other owners and each receiver's free capacity.
+//! With `k` moves, a shard loses at most the load of its `k` largest slots. Each overloaded shard must give away enough
+//! slots to get down to its maximum load. Together, the shards must also give away enough to fill all underloaded
+//! shards, without dropping below their own minimum loads. Arrivals are counted in the same way, using the largest
+//! slots of other shards and each receiver's free capacity.
 //!
 //! # Prices
 //!
-//! A slot that fits on no shard forces its receiver to shed other slots. Its *price* is the minimum number of such
-//! moves over all receivers. The donor is *charged* `1 + price` and the receiver `−price`, so the charges still sum to
-//! the number of moves.
+//! If no shard has room for a slot, its receiver must give away other slots. The slot's *price* is the fewest such
+//! extra moves that any receiver needs. The bound attributes those moves to the shard that gives the slot away: its
+//! move count, or *charge*, rises by `1 + price`, and the receiver's falls by `price`. The charges of all shards still
+//! sum to the number of moves.
 //!
-//! Receiving priced slots never lowers a shard's charge:
+//! The bound can ignore the slots that a shard receives, because they never lower its minimum charge. Proof:
 //!
 //! 1. Let `F(v)` be the minimum charge for shedding load `v` with divisible slots. `F` is convex, and 0 for `v ≤ 0`.
 //! 2. Consider a shard with free capacity `r` that receives slots `I` of load `l(I)` and sheds a net load `v ≥ −r`. Its
@@ -24,12 +26,13 @@
 //!    For an overloaded shard, `v` is at least its excess and the increments start there.
 //! 4. Raising prices raises `F` and all of its increments, so prices from an earlier iteration remain valid.
 //!
-//! Charges are integers and may be rounded up. A slot of price `p` is modelled as `p + 1` equal *parts*, rounded up,
-//! with a charge of 1 each; this never overestimates `F`. Arrival prices are symmetric: they count the extra moves that
-//! refill a donor which a departure leaves below its band.
+//! Charges are integers, so a fractional bound may be rounded up. The code splits a slot of price `p` into `p + 1`
+//! *parts* of equal load, rounded up, and charges 1 for moving each part. This never overestimates `F`. The bound on
+//! arrivals has its own prices: the extra moves that refill a shard which becomes underloaded by giving the slot away.
 //!
-//! [`large_slots`] and [`lagrangian`] give further departure bounds. No bound assumes a particular owner for hot slots
-//! beyond what the bands imply. Moves forced by `min_slots` and `max_slots` count only in the unpriced bound.
+//! [`large_slots`] and [`lagrangian`] give further bounds on departures. The bounds depend on the placement of hot
+//! slots only through the allowed load ranges. Moves forced by `min_slots` and `max_slots` are counted only by the
+//! covering bound without prices.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -52,18 +55,21 @@ pub(crate) struct Bound {
     pub shed: Vec<u32>,
     /// Each shard's contribution to the lower bound on the number of slots that arrive, including unassigned slots.
     pub fill: Vec<u32>,
-    /// `max(Σ shed, Σ fill − unassigned)`.
+    /// The lower bound on slot moves: the larger of the sum of `shed`, and the sum of `fill` minus the number of
+    /// unassigned slots.
     pub moves: u32,
 }
 
 impl Bound {
-    /// Uses only the covering and Lagrangian bounds. About three times faster than [`Self::of`] and nearly as tight.
+    /// Returns a lower bound on moves that can be slightly below that of [`Self::of`], but is about three times faster
+    /// to compute. It uses only the covering bound (see the module documentation) and the Lagrangian bound.
     pub fn fast(indexed: &IndexedInput<'_>, loads: &[u64], ranking: &Ranking, bands: &LoadBands) -> u32 {
         let input = BoundInput::new(indexed, loads, ranking, bands);
         input.least_moves(&larger(input.plain_shed(), lagrangian::charges(&input)), &input.plain_fill())
     }
 
-    /// Omits arrival prices, which rarely raise the bound. About twice as fast as [`Self::of`].
+    /// Returns a lower bound on moves about twice as fast as [`Self::of`]. It ignores the extra moves that refill a
+    /// shard after it gives away a large slot, which rarely raise the bound.
     pub fn without_arrivals(indexed: &IndexedInput<'_>, loads: &[u64], ranking: &Ranking, bands: &LoadBands) -> u32 {
         let input = BoundInput::new(indexed, loads, ranking, bands);
         input.least_moves(&input.best_shed(), &input.plain_fill())
@@ -90,17 +96,19 @@ impl BoundInput<'_> {
         shed.iter().sum::<u32>().max(fill.iter().sum::<u32>().saturating_sub(self.indexed.unassigned))
     }
 
-    /// Returns the per-shard bound on departing slots with all prices at 0. Includes moves forced by `max_slots`.
+    /// Returns each shard's part of a simple lower bound on outgoing slots. Counts the moves that `max_slots` forces,
+    /// but not those that make room on a receiver.
     fn plain_shed(&self) -> Vec<u32> {
         self.shed(&PlainDepartures(self), |i| self.indexed.counts[i].saturating_sub(self.indexed.bounds[i].ub))
     }
 
-    /// Returns the per-shard bound on arriving slots with all prices at 0. Includes moves forced by `min_slots`.
+    /// Returns each shard's part of a simple lower bound on incoming slots. Counts the moves that `min_slots` forces,
+    /// but not those that refill a source shard.
     fn plain_fill(&self) -> Vec<u32> {
         self.fill(&PlainArrivals(self), |i| self.indexed.bounds[i].lb.saturating_sub(self.indexed.counts[i]))
     }
 
-    /// Returns the tightest departure bound.
+    /// Computes several lower bounds on the number of outgoing slots, and returns each shard's part of the highest one.
     fn best_shed(&self) -> Vec<u32> {
         let shed = larger(self.plain_shed(), lagrangian::charges(self));
         let mut leaving = PricedDepartures::new(self);
@@ -127,8 +135,9 @@ impl BoundInput<'_> {
     }
 }
 
-/// Solves the covering problem greedily and returns the part count per shard. Shard `i` needs at least `least(i)` parts
-/// totalling `own[i]`. All shards together must cover `need`, with shard `i` contributing at most `most[i]`.
+/// Selects as few `parts` (slots or fractions of slots, each costing one move) as possible, largest first, and returns
+/// the number selected per shard. Shard `i` needs at least `least(i)` parts, with a total load of at least `own[i]`.
+/// The load selected on all shards must reach `need`, counting at most `most[i]` for shard `i`.
 fn fewest(parts: &impl Parts, own: &[u64], most: &[u64], need: u64, least: impl Fn(usize) -> u32) -> Vec<u32> {
     struct Selection {
         count: u32,

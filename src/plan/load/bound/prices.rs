@@ -6,22 +6,23 @@ use std::cmp::Reverse;
 use super::input::BoundInput;
 use crate::domain::Slot;
 
-/// Caps arrival prices. Departure prices are capped at the largest movable slot count of any receiver, clamped to
-/// `PRICE_MAX..=LEAVING_PRICE_MAX`.
+/// The most extra moves that are counted for refilling a slot's source shard. For making room on a slot's receiver, the
+/// limit is the most movable slots that any receiver has, clamped to `PRICE_MAX..=LEAVING_PRICE_MAX`.
 const PRICE_MAX: usize = 40;
 const LEAVING_PRICE_MAX: usize = 2000;
 
-/// How many times prices are computed, since they depend on each other. Every round gives a valid bound, and prices
-/// change little after the second.
+/// How many times the slot prices are computed, because one slot's price depends on the others'. Every round gives a
+/// valid lower bound, and prices change little after the second.
 const ROUNDS: u32 = 2;
 
-/// The parts available to each shard, by descending load.
+/// Lists the parts that each shard can give or receive, largest load first. A part is a slot or a fraction of a slot,
+/// and counts as one move.
 pub(crate) trait Parts {
-    /// Returns the load of the part at cursor `at` and the next cursor.
+    /// Returns the load of the shard's next part, starting at position `at`, and the position to pass to the next call.
     fn next(&self, shard: usize, at: usize) -> Option<(u64, usize)>;
 }
 
-/// A view of each shard's movable slots at price 0.
+/// The slots that each shard could give away, each counted as exactly one move.
 pub(crate) struct PlainDepartures<'a>(pub &'a BoundInput<'a>);
 
 impl Parts for PlainDepartures<'_> {
@@ -31,7 +32,7 @@ impl Parts for PlainDepartures<'_> {
     }
 }
 
-/// A view of the slots that each shard could receive, at price 0.
+/// The slots that each shard could receive, each counted as exactly one move.
 pub(crate) struct PlainArrivals<'a>(pub &'a BoundInput<'a>);
 
 impl Parts for PlainArrivals<'_> {
@@ -47,7 +48,7 @@ impl Parts for PlainArrivals<'_> {
     }
 }
 
-/// A movable slot.
+/// A movable slot. `price` is the number of extra moves that moving it forces.
 #[derive(Clone, Copy)]
 pub(crate) struct Item {
     pub load: u64,
@@ -63,7 +64,8 @@ impl Item {
     }
 }
 
-/// Movable slots with departure prices, grouped by owner.
+/// The movable slots, grouped by owner. Each slot's price is the number of extra moves that make room for it on a
+/// receiver.
 pub(crate) struct PricedDepartures {
     pub items: Vec<Vec<Item>>,
     parts: Vec<Vec<u64>>,
@@ -77,12 +79,14 @@ impl PricedDepartures {
         Self { items, parts }
     }
 
-    /// Returns the charge for emptying the shard.
+    /// Returns the number of moves attributed to emptying the shard: one per slot, plus the extra moves that each
+    /// forces.
     pub fn all(&self, shard: usize) -> u32 {
         self.items[shard].iter().map(|item| item.price + 1).sum()
     }
 
-    /// Computes the prices and returns whether any is nonzero.
+    /// Sets each slot's price, the number of extra moves that make room for it on a receiver. Returns whether any price
+    /// is above 0.
     pub fn price(&mut self, input: &BoundInput<'_>) -> bool {
         let mut any = false;
         for _ in 0..ROUNDS {
@@ -94,7 +98,7 @@ impl PricedDepartures {
                 let mut costlier = false;
                 for item in items.iter_mut().take_while(|item| item.load >= levels[0].1.max(1)) {
                     let price = levels.partition_point(|level| level.of(item.owner) <= item.load);
-                    let price = u32::try_from(price).expect("prices are capped").max(item.price);
+                    let price = u32::try_from(price).expect("a slot's price fits in u32").max(item.price);
                     costlier |= price > item.price;
                     item.price = price;
                 }
@@ -107,10 +111,11 @@ impl PricedDepartures {
         any
     }
 
-    /// Returns the load thresholds for prices 1, 2 and so on.
+    /// Returns a list whose entry `k` holds the slot load from which every receiver needs at least `k + 1` extra moves
+    /// to make room for the slot.
     fn levels(&self, input: &BoundInput<'_>) -> Vec<Level> {
         let largest = self.items.iter().filter_map(|items| items.first()).map(|item| item.load).max().unwrap_or(0);
-        // Skip the parts that an overloaded shard must shed in any case.
+        // An overloaded receiver must give away its excess load anyway, so do not count those moves as extra.
         let receiver = |i: usize| {
             let (mut spare, mut at) = (input.capacity[i], 0);
             let mut covered = 0;
@@ -129,7 +134,7 @@ impl PricedDepartures {
         for _ in 0..most.clamp(PRICE_MAX, LEAVING_PRICE_MAX) {
             let mut level = Level(0, 0, None);
             for (shard, load, at) in &mut receivers {
-                // Capacity stops growing once a shard has shed all of its parts.
+                // Each extra move frees the load of the shard's next part, until it has no parts left to give away.
                 let parts = &self.parts[*shard];
                 *load += parts.get(*at).copied().unwrap_or(u64::from(*at == parts.len()));
                 *at += 1;
@@ -150,7 +155,8 @@ impl Parts for PricedDepartures {
     }
 }
 
-/// The highest and second-highest load threshold of any receiver for one price, and the receiver with the highest.
+/// Each receiver has a threshold: the slot load from which it needs a given number of extra moves to make room. This
+/// holds `(highest threshold, second-highest threshold, receiver with the highest)`.
 struct Level(u64, u64, Option<usize>);
 
 impl Level {
@@ -168,7 +174,7 @@ impl Level {
     }
 }
 
-/// Movable slots with arrival prices.
+/// The movable slots. Each slot's price is the number of extra moves that refill its owner after the slot leaves.
 pub(crate) struct PricedArrivals {
     items: Vec<Item>,
     parts: Vec<(u64, u16)>,
@@ -192,7 +198,8 @@ impl PricedArrivals {
         }
     }
 
-    /// Computes the prices and returns whether any is nonzero.
+    /// Sets each slot's price, the number of extra moves that refill its owner after it leaves. Returns whether any
+    /// price is above 0.
     pub fn price(&mut self, input: &BoundInput<'_>) -> bool {
         let mut any = false;
         for _ in 0..ROUNDS {
@@ -205,11 +212,12 @@ impl PricedArrivals {
                     continue;
                 };
                 let owner = usize::from(item.owner);
-                // Items are sorted, so an owner's first slot is its largest.
+                // `self.items` is sorted by descending load, so the first slot seen for an owner is its largest. The
+                // thresholds computed for that slot also cover the owner's other slots.
                 let levels = levels[owner]
                     .get_or_insert_with(|| self.levels(owner, spare_load, input.deficit[owner], item.load));
                 let price = levels.partition_point(|level| *level <= item.load);
-                prices.push((index, u32::try_from(price).expect("prices are capped")));
+                prices.push((index, u32::try_from(price).expect("a slot's price fits in u32")));
             }
             let mut costlier = false;
             for (index, price) in prices {
@@ -226,10 +234,11 @@ impl PricedArrivals {
         any
     }
 
-    /// Returns the load thresholds at which slots of `owner` have prices 1, 2 and so on.
+    /// Returns a list whose entry `k` is the slot load from which `owner` needs at least `k + 1` extra moves to get
+    /// back to its minimum load after giving the slot away.
     fn levels(&self, owner: usize, spare_load: u64, deficit: u64, largest: u64) -> Vec<u64> {
         let (mut levels, mut load, mut at) = (Vec::new(), spare_load, 0);
-        // Skip the parts that an underloaded shard must receive in any case.
+        // An underloaded shard must receive its `deficit` anyway, so do not count those moves as extra.
         let mut covered = 0;
         while covered < deficit
             && let Some((part, next)) = self.next(owner, at)
@@ -259,7 +268,7 @@ impl BoundInput<'_> {
     }
 }
 
-/// Returns the parts of `items` by descending load.
+/// Splits the load of each slot in `items` into `price + 1` equal parts, and returns all parts, largest first.
 pub(crate) fn parts(items: &[Item]) -> Vec<u64> {
     let mut parts: Vec<u64> = items.iter().flat_map(|item| item.parts()).collect();
     if items.iter().any(|item| item.price > 0) {

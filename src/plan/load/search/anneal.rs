@@ -1,8 +1,8 @@
-//! Simulated annealing (Kirkpatrick, Gelatt and Vecchi, 1983) for assignments that use more moves than the lower bound
-//! or leave a shard outside its *band* (its allowed load range).
+//! Improves a slot assignment by simulated annealing (Kirkpatrick, Gelatt and Vecchi, 1983). It runs if the assignment
+//! uses more moves than the lower bound, or leaves a shard outside its *band* (its allowed load range).
 //!
-//! Each round anneals the owners of the large slots, then levels the small slots greedily. A round that worsens the
-//! assignment is reverted. The seed and step counts are fixed, so results are deterministic.
+//! Each round randomly reassigns the large slots, then moves small slots greedily to fix the remaining imbalance. A
+//! round that worsens the assignment is reverted. The seed and step counts are fixed, so results are deterministic.
 
 use std::ops::RangeInclusive;
 
@@ -13,17 +13,19 @@ use crate::plan::load::ranking::Ranking;
 use crate::plan::load::sets::SparseSet;
 
 struct Round {
-    /// The number of proposed changes.
+    /// How many random moves or swaps the round tries.
     steps: usize,
-    /// A slot is large if its load is at least the mean band width divided by this value.
+    /// Decides which slots are large enough for this round to reassign: those with a load of at least `1 / part` of the
+    /// mean width of the shards' allowed load ranges.
     part: u64,
-    /// The initial temperature, on the scale of [`MOVE`].
+    /// The initial annealing temperature, in cost units where one slot move costs [`MOVE`]. A higher temperature
+    /// accepts more changes that worsen the assignment.
     temperature: i64,
     /// Whether to start from the original owners instead of the best assignment so far.
     restart: bool,
 }
 
-/// The initial rounds. 100,000 steps take about 10 ms.
+/// The annealing rounds that run first. 100,000 steps take about 10 ms.
 const ROUNDS: [Round; 5] = [
     Round { steps: 200_000, part: 1, temperature: 700, restart: true },
     Round { steps: 100_000, part: 1, temperature: 350, restart: false },
@@ -32,8 +34,8 @@ const ROUNDS: [Round; 5] = [
     restart_round(4, 300),
 ];
 
-/// The rounds that repeat after [`ROUNDS`]. The lower the temperature, the higher the penalty for a shard outside its
-/// band.
+/// The annealing rounds that run in a cycle after [`ROUNDS`]. A round with a lower temperature penalizes load outside a
+/// shard's allowed range more heavily.
 const RESTART_ROUNDS: [Round; 11] = [
     restart_round(1, 300),
     restart_round(4, 100),
@@ -48,12 +50,14 @@ const RESTART_ROUNDS: [Round; 11] = [
     restart_round(2, 500),
 ];
 
-/// Restarts escape a poor local minimum more reliably than longer runs do.
+/// Returns a round that starts again from the original slot owners. Restarting escapes a poor local minimum more
+/// reliably than annealing for longer does.
 const fn restart_round(part: u64, temperature: i64) -> Round {
     Round { steps: 400_000, part, temperature, restart: true }
 }
 
-/// The maximum number of rounds while any shard is outside its band. It is low because there may be no solution.
+/// The maximum number of annealing rounds while any shard is outside its allowed load range. The limit is low because
+/// there may be no solution.
 const ROUNDS_WHEN_INFEASIBLE: usize = 8;
 
 /// The maximum number of rounds while the move count is more than 10% above the lower bound.
@@ -64,7 +68,7 @@ const ROUNDS_MAX: usize = 49;
 const ROUNDS_WHEN_FEW: usize = ROUNDS_WHEN_INFEASIBLE + 2;
 const FEW_MOVES: u32 = 10;
 
-/// The schedule for more than [`FULL_SEARCH_SHARDS_MAX`] shards.
+/// The annealing rounds for clusters with more than [`FULL_SEARCH_SHARDS_MAX`] shards.
 const WITH_MANY_SHARDS: [Round; 2] = [
     Round { steps: 100_000, part: 1, temperature: 500, restart: false },
     Round { steps: 200_000, part: 1, temperature: 700, restart: true },
@@ -74,29 +78,31 @@ const WITH_MANY_SHARDS_WHEN_HOT: [Round; 1] = [Round { steps: 50_000, part: 1, t
 /// The maximum number of rounds once the move count is within 10% of the lower bound.
 const ROUNDS_WHEN_NEAR: usize = 3;
 
-/// The only round that runs if there are hot slots. The lower bound is then too weak to tell when to stop.
+/// The only annealing round that runs if some slot has more load than any shard may hold. The lower bound on moves is
+/// then too far below the optimum to show whether more rounds would help.
 const WHEN_HOT: [Round; 1] = [Round { steps: 100_000, part: 1, temperature: 700, restart: true }];
 
-/// A round runs at most this many steps per slot, which shortens it on small tables.
+/// An annealing round runs at most this many steps per slot in the table, so that small tables finish quickly.
 const STEPS_PER_SLOT: usize = 500;
 
-/// A round has this many stages. Each removes `1 / COOLING` of the temperature, so the round ends at about a tenth of
-/// its initial temperature.
+/// An annealing round cools in `STAGES` stages. Each lowers the temperature by `1 / COOLING` of its current value, so
+/// the round ends at about a tenth of its initial temperature.
 const STAGES: usize = 32;
 const COOLING: i64 = 14;
 
-/// The fixed-point scale of the temperature.
+/// The temperature is stored multiplied by this factor, so that integer division loses little precision during cooling.
 const TEMPERATURE_SCALE: i64 = 256;
 
-/// Scales the penalty for an excess or deficit of load that small slots cannot correct. At this temperature, each
-/// quarter of the mean band width costs as much as one move. The penalty grows as the temperature falls.
+/// Sets the penalty for load outside a shard's allowed range that moving small slots cannot correct. At this
+/// temperature, being off by a quarter of the mean width of the allowed ranges costs as much as one move. The penalty
+/// grows as the temperature falls.
 const REFERENCE_TEMPERATURE: i64 = 700;
 
-/// The number of slots sampled when searching for a swap partner.
+/// How many random slots `fixing_swap` examines when it looks for a slot to swap with.
 const TRIES: usize = 4;
 
-/// Anneals until the move count reaches the lower bound or the rounds run out. The lower bound may itself be too low,
-/// so branch and bound tries to raise `proven` between rounds.
+/// Runs annealing rounds until the assignment's move count reaches the lower bound `proven`, or no rounds are left. The
+/// bound may be below the true minimum, so a branch-and-bound search tries to raise it between rounds.
 pub(crate) fn improve(assignment: &mut Assignment<'_>, ranking: &Ranking, proven: &mut ProvenBound) {
     let shards =
         (0_u16..).take(assignment.load.len()).filter(|&shard| assignment.is_weighted(usize::from(shard))).collect();
@@ -146,7 +152,7 @@ pub(crate) fn improve(assignment: &mut Assignment<'_>, ranking: &Ranking, proven
     }
 }
 
-/// Returns the smallest bound that puts the plan within 10% of optimal.
+/// Returns how high the lower bound must be to prove that the assignment's move count is within 10% of the minimum.
 fn acceptable_bound(assignment: &Assignment<'_>) -> u32 {
     (10 * assignment.moves()).div_ceil(11)
 }
@@ -168,7 +174,8 @@ struct Search {
 }
 
 impl Search {
-    /// Runs one round with the Metropolis acceptance rule and returns the final owners.
+    /// Runs one annealing round and returns the final slot owners. A change that does not raise the cost is always
+    /// accepted; other changes are accepted with a probability that falls with the temperature (the Metropolis rule).
     fn anneal(&mut self, mut candidate: Candidate, round: &Round) -> Vec<u16> {
         let steps = round.steps.min(STEPS_PER_SLOT * candidate.moved.limit()) / STAGES;
         let mut temperature = round.temperature * TEMPERATURE_SCALE;
@@ -198,7 +205,7 @@ impl Search {
     }
 
     fn below(&mut self, n: usize) -> usize {
-        usize::try_from(((self.next() >> 32) * n as u64) >> 32).expect("below n")
+        usize::try_from(((self.next() >> 32) * n as u64) >> 32).expect("the random number is less than `n`")
     }
 
     fn one_of(&mut self, list: &[u16]) -> Option<u16> {
@@ -210,7 +217,8 @@ impl Search {
         self.shards.get(at).map(|&shard| usize::from(shard))
     }
 
-    /// Returns approximately `-log₂(U) · MOVE` for uniform `U` in (0, 1).
+    /// Returns a random factor that, scaled by the temperature, limits how much an accepted change may raise the cost.
+    /// It is approximately `-log₂(U) · MOVE` for uniform `U` in (0, 1).
     fn acceptance_threshold(&mut self) -> i64 {
         let bits = self.next() | 1;
         let zeros = bits.leading_zeros();
@@ -218,7 +226,8 @@ impl Search {
         (i64::from(zeros) + 1) * MOVE - fraction.cast_signed()
     }
 
-    /// Proposes a change. If `step` is even, first tries a swap that brings a shard into its band.
+    /// Proposes a random slot move or swap. On even steps, first looks for a swap that brings a shard into its allowed
+    /// load range.
     fn change(&mut self, candidate: &Candidate, step: usize) -> Option<Change> {
         if step.is_multiple_of(2)
             && let Some(change) = self.fixing_swap(candidate)
@@ -232,8 +241,9 @@ impl Search {
         }
     }
 
-    /// Picks a shard outside its band and a slot that moved to or from it. Proposes to swap that slot so that the shard
-    /// enters its band, either with another moved slot or with an unmoved slot of the same original owner.
+    /// Proposes a swap that brings a randomly chosen shard into its allowed load range. The first slot is one that has
+    /// moved to or from that shard. The second is either another moved slot, or an unmoved slot of the first slot's
+    /// original owner.
     fn fixing_swap(&mut self, candidate: &Candidate) -> Option<Change> {
         let shard = usize::from(self.one_of(candidate.fixable.entries())?);
         let slot = self.one_of(&candidate.slots[shard].moves)?;
@@ -245,7 +255,7 @@ impl Search {
             (state.lo - state.load, state.hi - state.load)
         };
         let (load, is_here) = (candidate.load(slot), candidate.owner(slot) == shard);
-        // The partner's load must differ by `least..=most`.
+        // To bring the shard into its allowed range, the loads of the two swapped slots must differ by `least..=most`.
         let smaller = is_here == is_above;
         let fitting =
             if smaller { load.saturating_sub(most)..=load.checked_sub(least)? } else { load + least..=load + most };
@@ -262,7 +272,8 @@ impl Search {
         Some(if smaller { candidate.swap_slots(slot, other) } else { candidate.swap_slots(other, slot) })
     }
 
-    /// Moves an unmoved slot, with a bias toward larger slots and out-of-band shards.
+    /// Proposes moving a random slot away from its original owner. Favors larger slots, and shards that are outside
+    /// their allowed load range.
     fn random_move(&mut self, candidate: &Candidate) -> Option<Change> {
         let (mut from, mut to) = (self.random_shard()?, self.random_shard()?);
         if self.below(4) > 0
@@ -275,59 +286,66 @@ impl Search {
         (from != to && candidate.is_at_origin(slot)).then(|| candidate.move_slot(slot, to, 1))
     }
 
-    /// Sends an already moved slot to a different shard.
+    /// Proposes sending a slot that has already moved to a different target shard.
     fn random_redirect(&mut self, candidate: &Candidate) -> Option<Change> {
         let (slot, to) = (self.one_of(candidate.moved.entries())?, self.random_shard()?);
         (to != candidate.owner(slot) && candidate.return_shard(slot) != Some(to))
             .then(|| candidate.move_slot(slot, to, 0))
     }
 
-    /// Returns a moved slot to its original owner.
+    /// Proposes returning a moved slot to its original owner.
     fn random_revert(&mut self, candidate: &Candidate) -> Option<Change> {
         let slot = self.one_of(candidate.moved.entries())?;
         Some(candidate.move_slot(slot, candidate.return_shard(slot)?, -1))
     }
 }
 
-/// The fixed-point cost of one move.
+/// The annealing cost of one slot move. Costs are scaled by this value so that integers can express fractions of a
+/// move.
 const MOVE: i64 = 1 << 10;
 
-/// Caps a shard's cost so that sums cannot overflow.
+/// Caps the cost of a shard's remaining imbalance in `Candidate::count`, so that the sum over all shards cannot
+/// overflow.
 const PART_MAX: u64 = 1 << 36;
 
-/// The fixed extra cost of a shard whose load is outside its band.
+/// A constant that is added to the cost of each shard whose load is outside its allowed range.
 const OUT_OF_BAND_PENALTY: i64 = MOVE / 8;
 
-/// Of the total costs of overloaded and of underloaded shards, the larger counts in full and the smaller is divided by
-/// this value. One move can often reduce both, but not every donor has a slot that suits every receiver.
+/// The cost of imbalance is summed separately for overloaded and for underloaded shards. One move often helps both an
+/// overloaded and an underloaded shard, so the smaller sum is divided by this value before the two are added. It is not
+/// dropped entirely, because a slot that suits both shards does not always exist.
 const MINOR_SIDE_DIVISOR: i64 = 4;
 
 /// The annealing state: owners for the large slots, and an estimate of the resulting move count.
 ///
-/// The load of a small slot is less than the width of a band, so small slots can be moved greedily afterwards without
-/// overshooting the band. The estimate only counts how many such moves each shard needs.
+/// A slot is small if its load is less than the width of a shard's allowed load range, so that moving it cannot jump
+/// over the range. Small slots are moved greedily after annealing; this state only estimates how many such moves each
+/// shard needs.
 struct Candidate {
     slot_states: Vec<SlotState>,
     shards: Vec<ShardState>,
     slots: Vec<ShardSlots>,
     /// Slots that are not at their original owner.
     moved: SparseSet,
-    /// The shards whose load is outside their band.
+    /// The shards whose load is outside their allowed range.
     outside: SparseSet,
     /// The shards in `outside` that are the source or target of a move.
     fixable: SparseSet,
-    /// The total cost of the shards above and below their bands.
+    /// The estimated cost of the moves that would fix all overloaded shards (`above`) and all underloaded ones
+    /// (`below`).
     above: i64,
     below: i64,
-    /// Prefix sums of all small slot loads, largest first, up to the largest possible deficit.
+    /// `small[k]` is the total load of the `k` largest small slots on any shard. The list ends once it reaches the most
+    /// load that a shard could lack.
     small: Vec<u64>,
-    /// Once a shard has run out of small slots, each `grain` of its remaining excess or deficit counts as one move.
+    /// If the small slots are not enough to bring a shard into its allowed range, each `grain` of load by which it is
+    /// still off counts as one more move.
     grain: u64,
-    /// The mean band width.
+    /// The mean width (`hi - lo`) of the shards' allowed load ranges.
     width: u64,
 }
 
-/// Stored as one struct so that a random slot access touches one cache line.
+/// One slot's load and owners. They are kept in one struct so that looking up a random slot touches one cache line.
 struct SlotState {
     load: u64,
     owner: u16,
@@ -337,19 +355,20 @@ struct SlotState {
 
 const NO_SHARD: u16 = u16::MAX;
 
-/// Stored separately from [`ShardSlots`] so that all shards fit in the CPU cache.
+/// One shard's load and its allowed range `lo..=hi`. Every step reads these, so they are stored separately from
+/// [`ShardSlots`] to fit in the CPU cache.
 struct ShardState {
     load: u64,
     lo: u64,
     hi: u64,
-    /// The estimated cost of reaching the band. Negative if the shard is below it.
+    /// The estimated cost of the moves that bring `load` into `lo..=hi`, negated if the shard is underloaded.
     cost: i64,
 }
 
 struct ShardSlots {
     /// The large slots that the shard originally owned, by descending load.
     own: Vec<u16>,
-    /// Prefix sums of its small slot loads, largest first.
+    /// `small[k]` is the total load of the `k` largest of this shard's small slots.
     small: Vec<u64>,
     /// The slots moved from or to the shard.
     moves: Vec<u16>,
@@ -360,7 +379,7 @@ struct Change {
     from: usize,
     to: usize,
     load: u64,
-    /// The change in the number of moves.
+    /// How the plan's move count changes if this is applied: -1, 0 or 1.
     moves: i64,
     slot: u16,
     /// The second slot of a swap.
@@ -368,7 +387,8 @@ struct Change {
 }
 
 impl Candidate {
-    /// Copies `assignment`. A slot is large if it has moved or its load is at least `1 / part` of the mean band width.
+    /// Builds the annealing state from `assignment`. Annealing reassigns only the large slots: those that have already
+    /// moved, or whose load is at least `1 / part` of the mean width of the allowed load ranges.
     fn new(assignment: &Assignment<'_>, ranking: &Ranking, part: u64) -> Self {
         let (loads, bands, count) = (assignment.loads, assignment.bands, assignment.load.len());
         let open = (0..count).filter(|&i| assignment.is_weighted(i));
@@ -429,7 +449,8 @@ impl Candidate {
         candidate
     }
 
-    /// Sets `grain` to `1 / parts` of the band width and recomputes the costs of the shards in `open`.
+    /// Sets `grain`, the imbalance that costs as much as one move, to `self.width / parts`. Then recomputes the costs
+    /// of the shards in `open`.
     fn set_granularity(&mut self, parts: i64, open: &[u16]) {
         self.grain = (self.width / parts.unsigned_abs().max(1)).max(1);
         for &shard in open {
@@ -458,7 +479,8 @@ impl Candidate {
         Some(self.slot_states[usize::from(slot)].origin).filter(|origin| *origin != NO_SHARD).map(usize::from)
     }
 
-    /// Returns an unmoved large slot of `shard` with a load in `fitting`, skipping up to `after` larger matches.
+    /// Returns one of the shard's unmoved large slots with a load in `fitting`: the match at index `after` in
+    /// descending order of load, or the last match if there are fewer.
     fn between(&self, shard: usize, fitting: &RangeInclusive<u64>, after: usize) -> Option<u16> {
         let own = &self.slots[shard].own;
         let start = own.partition_point(|&slot| self.load(slot) > *fitting.end());
@@ -487,13 +509,14 @@ impl Candidate {
         }
     }
 
-    /// Returns the cost of covering `load` with the slots whose prefix sums are `sums`.
+    /// Estimates the cost of correcting an imbalance of `load` by moving small slots, largest first. `sums[k]` is the
+    /// total load of the `k` largest. The last slot counts as a fraction of a move.
     fn count(&self, sums: &[u64], load: u64) -> i64 {
         let full_slots = sums.partition_point(|sum| *sum < load) - 1;
         let slot = sums.get(full_slots + 1).map_or(self.grain, |sum| sum - sums[full_slots]);
         let part = (load - sums[full_slots]).saturating_mul(MOVE.unsigned_abs()) / slot;
         OUT_OF_BAND_PENALTY
-            + MOVE * i64::try_from(full_slots).expect("at most 16384")
+            + MOVE * i64::try_from(full_slots).expect("a slot count is at most 16384")
             + i64::try_from(part.min(PART_MAX)).expect("PART_MAX fits in i64")
     }
 
@@ -526,7 +549,8 @@ impl Candidate {
     fn transfer(&mut self, slot: u16, to: usize) {
         let (from, origin) = (self.owner(slot), self.return_shard(slot));
         for (shard, is_in) in [(from, false), (to, true)] {
-            // A moved slot is listed at both its origin and its owner. An unmoved slot is not listed.
+            // A moved slot is in the `moves` lists of both its original and its current owner. An unmoved slot is in no
+            // such list.
             if Some(shard) == origin {
                 self.list(shard, slot, !is_in);
                 self.moved.set(slot, !is_in);
@@ -534,7 +558,7 @@ impl Candidate {
                 self.list(shard, slot, is_in);
             }
         }
-        self.slot_states[usize::from(slot)].owner = u16::try_from(to).expect("at most 16384 shards");
+        self.slot_states[usize::from(slot)].owner = u16::try_from(to).expect("a shard index fits in u16");
     }
 
     fn list(&mut self, shard: usize, slot: u16, is_in: bool) {
@@ -553,7 +577,7 @@ impl Candidate {
         self.below += before.min(0) - cost.min(0);
         self.shards[shard].cost = cost;
         let has_moves = !self.slots[shard].moves.is_empty();
-        let shard = u16::try_from(shard).expect("at most 16384 shards");
+        let shard = u16::try_from(shard).expect("a shard index fits in u16");
         self.outside.set(shard, cost != 0);
         self.fixable.set(shard, cost != 0 && has_moves);
     }
@@ -564,6 +588,6 @@ fn prefix_sums(loads: impl Iterator<Item = u64>) -> Vec<u64> {
         *sum += load;
         Some(*sum)
     };
-    // Empty slots cannot cover any load.
+    // Skip slots without load, because moving them cannot correct an imbalance.
     std::iter::once(0).chain(loads.filter(|load| *load > 0).scan(0, add)).collect()
 }

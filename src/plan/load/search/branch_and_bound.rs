@@ -1,8 +1,9 @@
-//! Tightens the lower bound by best-first branch and bound (Land and Doig, 1960).
+//! Raises the lower bound on slot moves by best-first branch and bound (Land and Doig, 1960).
 //!
-//! Each subproblem, or *case*, fixes the owners of the hottest slots. The other bounds treat load as divisible, so they
-//! are least accurate for these slots. Invariant: the queued cases cover every feasible assignment up to symmetry, so
-//! the lowest of their bounds holds for every plan.
+//! The bounds in the `bound` module treat load as divisible, so they are least accurate for the largest slots. This
+//! search therefore tries each possible owner for those slots, and computes a bound for each resulting subproblem, or
+//! *case*. The queued cases always cover every feasible assignment, apart from swaps of identical slots, so the lowest
+//! of their bounds holds for every plan.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -15,8 +16,9 @@ use crate::plan::load::bound::lagrangian::ChargeCache;
 use crate::plan::load::ranking::Ranking;
 use crate::plan::model::index::IndexedInput;
 
-/// The base work budget, in units of about 0.5 µs. A case costs one unit per shard and priced slot, plus the costs
-/// below. Counting work instead of time keeps results deterministic.
+/// The default work budget of a search, in units of about 0.5 µs. Each subproblem uses one unit per shard, one per slot
+/// that forces extra moves on its receiver, and the `*_COST` amounts below. Counting work instead of time keeps results
+/// deterministic.
 pub(crate) const EFFORT: usize = 200_000;
 const FULL_BOUND_COST: usize = 2_500;
 const CLONE_COST: usize = 60;
@@ -29,7 +31,7 @@ const CASES_MAX: u32 = 4000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ProvenBound {
     pub moves: u32,
-    /// The number of cases needed for the proof.
+    /// The number of branch-and-bound subproblems that were explored to prove `moves`.
     pub cases: u32,
 }
 
@@ -38,12 +40,12 @@ pub(crate) struct ProvenBound {
 struct Table<'a> {
     indexed: IndexedInput<'a>,
     ranking: Ranking,
-    /// The number of fixed slots that changed owner.
+    /// How many of the slots that this subproblem has placed are on a different shard than in the input.
     moved: u32,
 }
 
 impl Table<'_> {
-    /// Makes a slot immovable, removes its load and returns its owner.
+    /// Pins `slot`, subtracts its load from its current owner, and returns that owner.
     fn remove_slot(&mut self, slot: u16, load: u64) -> u16 {
         let from = self.indexed.owners[usize::from(slot)];
         self.indexed.pinned.insert(Slot::at(usize::from(slot)));
@@ -64,18 +66,19 @@ impl Table<'_> {
     }
 }
 
-/// A search node: the owners of the hottest slots and the resulting bound. The lowest bound is popped first.
+/// A subproblem in the search queue: the owners chosen for the largest slots, and the lower bound on moves that follows
+/// from them. The case with the lowest bound is explored first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Case {
     moves: Reverse<u32>,
-    /// False while only the cheaper Lagrangian bound has been computed.
+    /// Whether `moves` includes the slower `Bound::without_arrivals`. A new case has only the fast Lagrangian bound.
     has_full_bound: bool,
     owners: Vec<u16>,
 }
 
 impl ProvenBound {
-    /// Raises the bound until it reaches `enough` or `budget` is spent. `assignment` must be feasible; its move count
-    /// caps the bound.
+    /// Raises this lower bound until it reaches `enough` moves or `budget` units of work are spent. `assignment` must
+    /// be a feasible solution, so the bound never exceeds its move count.
     pub fn tighten(&mut self, assignment: &Assignment<'_>, ranking: &Ranking, enough: u32, budget: usize) {
         let (indexed, loads, bands, found) =
             (assignment.indexed, assignment.loads, assignment.bands, assignment.moves());
@@ -107,7 +110,8 @@ impl ProvenBound {
             }
             let from = table.remove_slot(slot, load(slot));
             let cache = ChargeCache::new(&BoundInput::new(&table.indexed, loads, &table.ranking, bands));
-            // Symmetry breaking: slots with equal load and owner are interchangeable, so assign them in shard order.
+            // Slots with the same load and original owner are interchangeable. To avoid exploring equivalent cases,
+            // give this slot no lower shard index than the previous such slot.
             let before = case.owners.len().checked_sub(1).map(|at| hottest[at]);
             let is_symmetric =
                 |before: &u16| load(*before) == load(slot) && indexed.owners[usize::from(*before)] == from;
@@ -121,7 +125,8 @@ impl ProvenBound {
                 }
                 table.ranking.load[usize::from(owner)] += load(slot);
                 let moved = table.moved + u32::from(from != owner && from != indexed.no_owner);
-                // The Lagrangian bound is the cheapest, and usually the tightest for large slots.
+                // Compute only the Lagrangian bound for now. It is the fastest lower bound, and usually the highest
+                // when slots are large.
                 let input = BoundInput::new(&table.indexed, loads, &table.ranking, bands);
                 let (quick, priced) = cache.total_after_change(&input, usize::from(owner));
                 table.ranking.load[usize::from(owner)] -= load(slot);

@@ -10,11 +10,12 @@ const SLOTS_TRIED: usize = 4;
 const RECEIVERS_TRIED: usize = 3;
 const SHARDS_TRIED: usize = 4;
 
-/// Skip `eject` if more than this many shards are outside their load bands.
+/// `eject` does nothing if more than this many shards are outside their allowed load ranges.
 const STUCK_MAX: usize = 100;
 const EJECTIONS_MAX: u32 = 40;
 
-/// Uses swaps and redirected moves to fix shards that no single move can bring into their band.
+/// Fixes shards that no single move can bring into their allowed load range, by swapping two slots or by changing the
+/// target of a planned move.
 pub(crate) fn swaps(assignment: &mut Assignment<'_>) {
     let (over, under) = assignment.outside();
     for shard in over {
@@ -42,7 +43,8 @@ fn exchange(assignment: &mut Assignment<'_>, from: usize, gives: u16, takes: u16
     assignment.transfer(takes, from);
 }
 
-/// Finds the largest moved slot that can be redirected to `to`, which adds no move.
+/// Finds the largest slot that is already planned to move and could go to shard `to` instead. Changing its target does
+/// not increase the move count.
 fn reroute(assignment: &Assignment<'_>, to: usize) -> Option<u16> {
     let capacity = assignment.may_take(to)?;
     let moved = assignment.moved.iter().map(|&slot| (slot, usize::from(assignment.owner[usize::from(slot)])));
@@ -62,11 +64,11 @@ pub(crate) fn is_fixed(assignment: &Assignment<'_>, slot: u16) -> bool {
 }
 
 /// Tries ejection chains: moves a slot from an overloaded shard to a receiver that has no room for it, then rebalances
-/// greedily so that the receiver gives other slots away. Keeps a chain only if it lowers the cost.
+/// greedily so that the receiver gives other slots away. Keeps those moves only if they lower `Assignment::cost`.
 pub(crate) fn eject(assignment: &mut Assignment<'_>) {
     let (over, under) = assignment.outside();
-    // Trying a chain is slow in large clusters, and when many shards are outside their bands (a sign that the slots are
-    // too large for the tolerance). Leave those cases to annealing.
+    // `eject_once` is slow in large clusters, and when many shards are outside their allowed load ranges (a sign that
+    // the slots are too large for the tolerance). Leave those cases to simulated annealing.
     if over.len() + under.len() <= STUCK_MAX && assignment.load.len() <= FULL_SEARCH_SHARDS_MAX {
         for _ in 0..EJECTIONS_MAX {
             if !eject_once(assignment) {
@@ -76,7 +78,8 @@ pub(crate) fn eject(assignment: &mut Assignment<'_>) {
     }
 }
 
-/// Returns the receivers with the least load left after shedding their own movable slots.
+/// Returns up to `RECEIVERS_TRIED` shards, other than `except`, that could make room for a large slot: those with the
+/// least load left if they gave away all the movable slots that they started with.
 fn least_constrained(assignment: &Assignment<'_>, except: usize) -> Vec<usize> {
     let open = |to: &usize| *to != except && assignment.may_take(*to).is_some();
     let stays = |to: usize| assignment.load[to] - assignment.own[to].iter().map(|(load, _)| load).sum::<u64>();
@@ -85,7 +88,8 @@ fn least_constrained(assignment: &Assignment<'_>, except: usize) -> Vec<usize> {
     receivers.into_iter().take(RECEIVERS_TRIED).map(|(_, to)| to).collect()
 }
 
-/// Finds the first overloaded shard for which an ejection chain lowers the cost, and applies its best chain.
+/// Tries forcing a large slot of an overloaded shard onto another shard and then rebalancing. Applies the best attempt
+/// for the first shard where this improves the assignment. Returns whether anything changed.
 fn eject_once(assignment: &mut Assignment<'_>) -> bool {
     for from in assignment.outside().0.into_iter().take(SHARDS_TRIED) {
         let received =
@@ -115,8 +119,9 @@ fn eject_once(assignment: &mut Assignment<'_>) -> bool {
     false
 }
 
-/// Finds the swap that helps `shard` most per added move without pushing its partner out of band. Returns
-/// `(larger slot, smaller slot, partner)`. `shard` owns the larger slot if `sheds` is set.
+/// Finds a slot swap between `shard` and a partner shard. Picks the one that corrects the most of `shard`'s imbalance
+/// per added move, without pushing the partner out of its allowed load range. Returns
+/// `(larger slot, smaller slot, partner)`. If `sheds` is set, `shard` is overloaded and owns the larger slot.
 fn swap(assignment: &Assignment<'_>, shard: usize, sheds: bool) -> Option<(u16, u16, usize)> {
     let (need, ours) = if sheds {
         (assignment.excess(shard), assignment.load[shard].checked_sub(assignment.bands.lo[shard])?)
@@ -136,9 +141,10 @@ fn swap(assignment: &Assignment<'_>, shard: usize, sheds: bool) -> Option<(u16, 
         };
         let most = ours.min(theirs);
         let (large, small) = if sheds { (shard, partner) } else { (partner, shard) };
-        // Double a swap's score for each of its slots that has already moved, because redirecting such a slot adds no
-        // move. This matters for a shard at `min_slots` or `max_slots`, which needs many swaps. Without the bonus,
-        // drained slots would stay at their first receiver and force other slots to move.
+        // Double a swap's score for each of its slots that has already moved, because changing such a slot's target
+        // adds no move. This matters for a shard at `min_slots` or `max_slots`, which needs many swaps. Without the
+        // bonus, slots from a draining shard would keep the first target chosen for them, and other slots would move
+        // instead.
         let options = [
             (&assignment.own[large], &assignment.own[small], 1),
             (&assignment.own[large], &assignment.received[small], 2),
@@ -160,12 +166,14 @@ fn swap(assignment: &Assignment<'_>, shard: usize, sheds: bool) -> Option<(u16, 
     best.map(|(_, larger, smaller, partner)| (larger, smaller, partner))
 }
 
-/// Finds the pair with the largest load difference up to `most`. Both lists must be ascending.
+/// Picks one slot from `large` and one from `small` so that the first's load exceeds the second's by as much as
+/// possible, up to `most`. Returns `(difference, first slot, second slot)`. Both lists hold `(load, slot)` pairs in
+/// ascending order.
 fn difference(large: &[(u64, u16)], small: &[(u64, u16)], most: u64) -> Option<(u64, u16, u16)> {
     let mut best: Option<(u64, u16, u16)> = None;
     let mut at = 0;
     for &(load, slot) in large {
-        // Advance to the smallest partner within `most` of this load.
+        // Skip the slots in `small` whose load is more than `most` below `load`.
         while at < small.len() && small[at].0 + most < load {
             at += 1;
         }
@@ -177,8 +185,8 @@ fn difference(large: &[(u64, u16)], small: &[(u64, u16)], most: u64) -> Option<(
     best
 }
 
-/// Enforces `min_slots` and `max_slots` by moving the coldest slots, then restores the load balance with swaps, which
-/// preserve the counts.
+/// Enforces `min_slots` and `max_slots` by moving the slots with the least load. Then restores the load balance with
+/// swaps, which do not change any shard's slot count.
 pub(crate) fn counts(assignment: &mut Assignment<'_>) {
     let before = assignment.journal.len();
     let bounds = &assignment.indexed.bounds;
@@ -187,14 +195,15 @@ pub(crate) fn counts(assignment: &mut Assignment<'_>) {
             && let Some((_, slot)) = coldest(assignment, shard)
         {
             let open = (0..bounds.len()).filter(|&to| assignment.count[to] < bounds[to].ub);
-            // Prefer a shard below `min_slots`, then the most free capacity, then the lowest relative load.
+            // Choose the receiver: prefer a shard below `min_slots`, then the one with the most free capacity, then the
+            // one with the lowest load relative to its fair share.
             let full =
                 |to: usize| u128::from(assignment.load[to]) * 1_000_000 / u128::from(assignment.bands.mid[to].max(1));
             let capacity = |to: usize| assignment.bands.hi[to].saturating_sub(assignment.load[to]);
             let priority = |to: usize| (assignment.count[to] < bounds[to].lb, capacity(to), Reverse(full(to)));
             let to = open
                 .max_by_key(|&to| (priority(to), Reverse(to)))
-                .expect("feasible bounds have capacity for every slot");
+                .expect("the slot limits were validated, so some shard has room");
             assignment.transfer(slot, to);
         }
     }
@@ -210,7 +219,8 @@ pub(crate) fn counts(assignment: &mut Assignment<'_>) {
     }
 }
 
-/// Returns the shard's coldest movable slot, using received slots only if it has no others.
+/// Returns the shard's movable slot with the least load, as `(load, slot)`. Considers slots that the shard received
+/// during the search only if it has no others.
 fn coldest(assignment: &Assignment<'_>, shard: usize) -> Option<(u64, u16)> {
     let received = || {
         let here =
@@ -220,7 +230,7 @@ fn coldest(assignment: &Assignment<'_>, shard: usize) -> Option<(u64, u16)> {
     assignment.own[shard].first().copied().or_else(received)
 }
 
-/// Reverts moves that neither the donor nor the receiver needs, smallest first.
+/// Undoes each move whose source can take the slot back and whose target can spare it, starting with the smallest slot.
 pub(crate) fn revert_redundant(assignment: &mut Assignment<'_>) {
     let mut moved = returnable(assignment);
     moved.sort_by_key(|&(slot, _)| (assignment.loads[usize::from(slot)], slot));
@@ -234,7 +244,8 @@ pub(crate) fn revert_redundant(assignment: &mut Assignment<'_>) {
     }
 }
 
-/// Replaces each moved slot with the donor's coldest slot that keeps both shards in band. The move count is unchanged.
+/// Reduces the load that the plan moves without changing its move count. Replaces each moved slot with the smallest
+/// slot of the same source shard that keeps the source and the target within their allowed load ranges.
 pub(crate) fn minimize_moved_load(assignment: &mut Assignment<'_>) {
     let mut moved = returnable(assignment);
     moved.sort_by_key(|&(slot, _)| (Reverse(assignment.loads[usize::from(slot)]), slot));
