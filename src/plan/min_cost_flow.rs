@@ -92,7 +92,8 @@ impl Network {
     /// Raises the potentials so that shortest paths have zero reduced cost. Returns false if the sink is unreachable.
     fn update_potentials(&mut self, source: usize, sink: usize) -> bool {
         let mut distances = vec![UNREACHABLE; self.nodes];
-        // Most reduced costs are zero, so nodes at the current distance bypass the heap.
+        // Most reduced costs are zero, so many nodes are equally distant. Keep the nodes at the current distance on the
+        // `near` stack, which is faster than the heap.
         let (mut near, mut queue) = (vec![source], BinaryHeap::new());
         let mut distance = 0;
         distances[source] = 0;
@@ -146,7 +147,8 @@ impl Network {
         levels
     }
 
-    /// Augments along the level graph until it is blocked or `demand` is met.
+    /// Sends flow along paths of increasing `levels` until no such path remains or `demand` is met. Returns the amount
+    /// sent.
     fn blocking_flow(&mut self, source: usize, sink: usize, demand: u32, levels: &mut [u32]) -> u32 {
         let mut current_arc = self.first.clone();
         let (mut path, mut at, mut sent): (Vec<usize>, usize, u32) = (Vec::new(), source, 0);

@@ -64,7 +64,7 @@ pub struct Input<'a> {
     pub statistics: Option<&'a Statistics>,
 }
 
-/// Plans the slot moves that reach `goal` and groups them into waves.
+/// Plans the slot moves that reach `goal` and groups them into waves (sets of actions that can run concurrently).
 ///
 /// Goals based on slot counts use the minimum number of moves. [`Goal::BalanceLoad`] is heuristic and reports a lower
 /// bound. Reassigning a lost shard's slot counts as a move; assigning an unassigned slot does not. Actions that reduce
@@ -77,7 +77,8 @@ pub fn plan(input: &Input<'_>, goal: Goal, limits: &Limits) -> Result<PlanBody, 
     plan_for(input, goal, Objective::Ranges, limits)
 }
 
-/// Like [`plan`], but selects slots for `objective`. Only for a load goal does this affect the number of moves.
+/// Like [`plan`], but `objective` decides which slots move. The objective changes the number of moves only if `goal`
+/// balances load.
 ///
 /// # Errors
 /// As for [`plan`]. [`Objective::Bytes`] also requires byte statistics and cannot be combined with a load goal.
@@ -85,8 +86,9 @@ pub fn plan_for(input: &Input<'_>, goal: Goal, objective: Objective, limits: &Li
     plan_with_history(input, goal, objective, limits, &OwnerHistory::default())
 }
 
-/// Like [`plan_for`], but returns slots to their previous owners where that adds no move. This takes priority over the
-/// range count. [`Objective::Bytes`] and load goals ignore `history`.
+/// Like [`plan_for`], but prefers to move slots back to their previous owners in `history`, as long as that needs no
+/// extra move. It does so even if the table ends with more slot ranges. [`Objective::Bytes`] and load goals ignore
+/// `history`.
 ///
 /// # Errors
 /// As for [`plan_for`].

@@ -18,7 +18,7 @@ const WAVE_SLOTS_MAX: usize = 64;
 /// Returns [`PlanError`] if the input, limits or shard bounds are invalid.
 ///
 /// # Panics
-/// Panics if an entry names an unknown shard, or an assigned slot and a shard other than its owner.
+/// Panics if `slots` names an unknown shard, or maps an assigned slot to a shard other than its current owner.
 pub fn repair(input: &Input<'_>, slots: &BTreeMap<Slot, ShardId>, limits: &Limits) -> Result<PlanBody, PlanError> {
     limits.validate().map_err(PlanError::Limits)?;
     let indexed = IndexedInput::new(input)?;

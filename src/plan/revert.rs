@@ -1,4 +1,5 @@
-//! Reverts a plan's moves, and prepends actions that move no slots to a plan.
+//! Builds plans that undo another plan's slot moves. Also inserts other actions, such as failovers, at the start of a
+//! plan.
 
 use super::model::goal::TargetCounts;
 use super::model::index::IndexedInput;
@@ -6,10 +7,12 @@ use super::model::targets::Bands;
 use super::{Input, PlanError, schedule};
 use crate::domain::{Action, ActionId, ActionKind, Limits, PlanBody, ShardId, Slot};
 
-/// Plans the return of each slot that `original` moved and that its target still owns.
+/// Plans moving the slots of `original` back to their source shards. Skips slots that their target shard does not
+/// currently own.
 ///
-/// Pinned slots and `AssignSlots` actions are not reverted. The certificate's bands equal the resulting counts. Verify
-/// the result with [`check_revert`](super::check_revert).
+/// Pinned slots and `AssignSlots` actions are not reverted. A revert has no balance goal, so the plan records each
+/// shard's resulting slot count as both its minimum and its maximum. Verify the result with
+/// [`check_revert`](super::check_revert).
 ///
 /// # Errors
 /// Returns [`PlanError::CannotRevert`] if a source was removed or is lost, and other variants if the input, limits or
@@ -52,7 +55,7 @@ pub fn revert(input: &Input<'_>, original: &PlanBody, limits: &Limits) -> Result
 
 /// Returns the index of `shard` if it can receive its slots back.
 fn source_index(input: &Input<'_>, shard: &ShardId, slots: usize) -> Result<u16, PlanError> {
-    let slots = u32::try_from(slots).expect("at most 16384");
+    let slots = u32::try_from(slots).expect("a slot count is at most 16384");
     let error = |reason| PlanError::CannotRevert { shard: shard.clone(), slots, reason };
     let index = input.table.index_of(shard).ok_or_else(|| error("is no longer in the cluster"))?;
     if input.lost.contains(shard) { Err(error("is lost")) } else { Ok(index) }
@@ -74,8 +77,8 @@ pub fn with_leading_actions(body: PlanBody, leading: Vec<ActionKind>) -> PlanBod
 #[must_use]
 pub fn with_leading_waves(mut body: PlanBody, leading: Vec<Vec<ActionKind>>) -> PlanBody {
     for kinds in leading.into_iter().rev().filter(|kinds| !kinds.is_empty()) {
-        assert!(kinds.iter().all(|kind| kind.slots() == 0), "leading actions move no slots");
-        let shift = u32::try_from(kinds.len()).expect("at most one action per node");
+        assert!(kinds.iter().all(|kind| kind.slots() == 0), "cannot prepend an action that moves slots");
+        let shift = u32::try_from(kinds.len()).expect("the number of actions in a wave fits in u32");
         for action in &mut body.actions {
             action.id.0 += shift;
         }

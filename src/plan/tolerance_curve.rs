@@ -7,7 +7,8 @@ use crate::domain::{CurvePoint, Goal, Tolerance};
 pub(super) const TOLERANCES: [u32; 14] =
     [0, 5_000, 10_000, 20_000, 30_000, 50_000, 75_000, 100_000, 150_000, 200_000, 300_000, 500_000, 750_000, 1_000_000];
 
-/// Returns the curve for goals that balance slot counts. It is empty for other goals and for a balanced table.
+/// Returns the minimum number of moves at each sampled tolerance. The result is empty if the table is already balanced
+/// or `goal` does not balance slot counts.
 pub(super) fn of(goal: Goal, indexed: &IndexedInput<'_>) -> Vec<CurvePoint> {
     if matches!(goal, Goal::DrainOnly | Goal::BalanceLoad { .. }) {
         return Vec::new();
@@ -19,7 +20,7 @@ pub(super) fn of(goal: Goal, indexed: &IndexedInput<'_>) -> Vec<CurvePoint> {
     sample(|tolerance| moves(indexed, &outside, tolerance))
 }
 
-/// Samples `moves` up to the first tolerance that needs no move.
+/// Calls `moves` for each of `TOLERANCES` in ascending order, stopping after the first that needs no move.
 pub(super) fn sample(moves: impl Fn(Tolerance) -> u32) -> Vec<CurvePoint> {
     let mut curve: Vec<CurvePoint> = Vec::new();
     for tolerance in TOLERANCES.map(Tolerance) {
@@ -29,8 +30,9 @@ pub(super) fn sample(moves: impl Fn(Tolerance) -> u32) -> Vec<CurvePoint> {
             break;
         }
     }
-    // Make the curve non-increasing: a lower bound for one tolerance also holds for all smaller tolerances. The bounds
-    // of a load goal need this correction, because hot slots change the shares at small tolerances.
+    // Ensure that the move count never rises with the tolerance. Raising the earlier points is valid, because a lower
+    // bound for one tolerance also holds for all smaller ones. Load goals need this, because the tolerance determines
+    // which slots are too hot to balance, and thus each shard's target load.
     let mut wider = 0;
     for point in curve.iter_mut().rev() {
         wider = point.moves.max(wider);
@@ -39,7 +41,8 @@ pub(super) fn sample(moves: impl Fn(Tolerance) -> u32) -> Vec<CurvePoint> {
     if curve.len() == 1 && curve[0].moves == 0 { Vec::new() } else { curve }
 }
 
-/// Equals `Bands::tolerant(..).lower_bound(..).moves`, but uses 64-bit arithmetic and visits only `outside`.
+/// Returns the minimum number of moves that meets `tolerance`. This is a faster form of
+/// `Bands::tolerant(..).lower_bound(..).moves` that visits only the unbalanced shards, listed in `outside`.
 fn moves(indexed: &IndexedInput<'_>, outside: &[usize], tolerance: Tolerance) -> u32 {
     const MILLION: i64 = 1_000_000;
     let (shares, ppm) = (&indexed.shares, i64::from(tolerance.0));
@@ -50,12 +53,12 @@ fn moves(indexed: &IndexedInput<'_>, outside: &[usize], tolerance: Tolerance) ->
         // Cannot overflow: there are at most 16384 slots and 16384 shards of weight 10000.
         if count > shares.ceil(shard) {
             let wide = num / MILLION * (MILLION + ppm) + num % MILLION * (MILLION + ppm) / MILLION;
-            let wide = u32::try_from(wide / unit).expect("at most twice the total");
+            let wide = u32::try_from(wide / unit).expect("a slot limit is at most twice the total slot count");
             let hi = if bounds.weight == 0 { shares.floor(shard) } else { wide.max(shares.ceil(shard)).min(bounds.ub) };
             surplus += count.saturating_sub(hi);
         } else {
             let narrow = num / MILLION * (MILLION - ppm) + (num % MILLION * (MILLION - ppm) + MILLION - 1) / MILLION;
-            let narrow = u32::try_from((narrow + unit - 1) / unit).expect("at most the total");
+            let narrow = u32::try_from((narrow + unit - 1) / unit).expect("a minimum slot count is at most 16384");
             let lo =
                 if bounds.weight == 0 { shares.floor(shard) } else { narrow.min(shares.floor(shard)).max(bounds.lb) };
             deficit += lo.saturating_sub(count);

@@ -1,4 +1,5 @@
-//! The history of changed slots and shards, used to build deltas.
+//! Records which slots and shards changed between published topology versions, so that a client can be sent a delta
+//! instead of the full topology.
 //!
 //! Only slot ranges and shard IDs are stored. A delta takes their values from the newest topology.
 
@@ -9,12 +10,12 @@ use crate::domain::{
     ShardId, Slot, SlotRange, SlotSet, SlotTable, Topology, TopologyShard, UNASSIGNED, Version, ranges_of,
 };
 
-/// Maximum number of publications in the history.
+/// The maximum number of topology versions whose changes are kept.
 const HISTORY_MAX: usize = 1024;
 /// Maximum total number of ranges and shards in the history.
 const ENTRIES_MAX: usize = 16_384;
 
-/// The difference between two consecutive publications.
+/// The difference between two topology versions that this member published consecutively.
 #[derive(Debug)]
 struct Change {
     /// The earlier version.
@@ -66,7 +67,8 @@ fn changed_slots(previous: &SlotTable, current: &SlotTable) -> Vec<SlotRange> {
 }
 
 impl Changes {
-    /// Returns the history extended by one publication. A different cluster ID or generation resets it.
+    /// Returns a copy of the history with the changes from `previous` to `current` appended. Returns an empty history
+    /// if their cluster IDs or generations differ.
     pub fn with_publication(&self, previous: &Topology, current: &Topology) -> Self {
         if previous.cluster_id != current.cluster_id || previous.version.generation != current.version.generation {
             return Self::default();
@@ -84,8 +86,9 @@ impl Changes {
 
     /// Returns the slots and shards that may have changed since `version`, or `None` if it is not in the history.
     ///
-    /// This member may have skipped a version that another member published. A delta from an earlier version is no
-    /// substitute: it would miss a change that the skipped version contains and a later version reverted.
+    /// The version must match exactly. A client may have a version that another member published and this member
+    /// skipped. A delta from an earlier version would be wrong for that client: it would not undo a change that the
+    /// skipped version made and a later version reverted.
     pub fn since(&self, version: Version) -> Option<(SlotSet, BTreeSet<ShardId>)> {
         let first = self.history.binary_search_by_key(&version, |change| change.base).ok()?;
         let (mut slots, mut shards) = (SlotSet::new(), BTreeSet::new());

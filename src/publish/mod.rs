@@ -1,4 +1,5 @@
-//! Renders each topology version once and wakes the long polls waiting for it. Rendering runs outside Raft apply.
+//! Serializes each topology version once and wakes the long polls waiting for it. Serialization runs outside the Raft
+//! state machine, so it does not delay applying entries.
 
 mod changes;
 
@@ -28,7 +29,8 @@ pub struct Snapshot {
     /// The rendered [`wire::TopologyBody`].
     pub full: Rendered,
     changes: Changes,
-    /// Cached deltas by base epoch. `None` means that the client needs the full topology.
+    /// Cached deltas to this version, keyed by the epoch that the client has. `None` means that the client needs the
+    /// full topology.
     deltas: Mutex<BTreeMap<Epoch, Option<Arc<Rendered>>>>,
 }
 
@@ -52,8 +54,8 @@ pub struct Rendered {
 /// Maximum cached deltas per snapshot. Polling clients are usually only a few epochs behind.
 const DELTAS_MAX: usize = 64;
 
-/// Headers that the server sets per response. They are inserted in advance so that the cloned map does not have to
-/// grow.
+/// Headers whose values the server sets for each response. The pre-rendered header map includes them with empty values,
+/// so that each response's copy of the map does not have to grow.
 pub const PLACEHOLDER_HEADERS: [HeaderName; 4] = [ROLE, LEADER, STALE_MS, HeaderName::from_static("x-request-id")];
 
 /// The responding member's Raft role.
@@ -124,12 +126,12 @@ impl Rendered {
 }
 
 fn to_json(body: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(body).expect("the bodies of a topology have string keys only")
+    serde_json::to_vec(body).expect("a topology serializes to JSON because all of its map keys are strings")
 }
 
 fn headers(topology: &Topology, etag: &str, body: &[u8]) -> HeaderMap {
     let mut headers = HeaderMap::with_capacity(16);
-    let text = |value: &str| HeaderValue::from_str(value).expect("names and tags are ASCII");
+    let text = |value: &str| HeaderValue::from_str(value).expect("cluster IDs and entity tags are ASCII");
     headers.insert(CONTENT_LENGTH, body.len().into());
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     headers.insert(ETAG, text(etag));
@@ -145,7 +147,7 @@ fn headers(topology: &Topology, etag: &str, body: &[u8]) -> HeaderMap {
 /// Derives a strong entity tag from the content, so that it is stable across members and restarts.
 fn entity_tag(bytes: &[u8]) -> String {
     let hash = Sha256::digest(bytes);
-    let prefix = u128::from_be_bytes(*hash.first_chunk().expect("32 bytes"));
+    let prefix = u128::from_be_bytes(*hash.first_chunk().expect("a SHA-256 hash is longer than 16 bytes"));
     format!("\"{prefix:032x}\"")
 }
 
@@ -155,7 +157,7 @@ pub struct Publisher {
     inner: Arc<Inner>,
 }
 
-/// One channel per cluster. Dropping a sender wakes its waiters.
+/// A watch channel with the newest snapshot of each cluster. Dropping a sender wakes that cluster's long polls.
 type Channels = BTreeMap<ClusterName, watch::Sender<Arc<Snapshot>>>;
 
 struct Inner {

@@ -217,7 +217,7 @@ fn deltas_from_published_versions_yield_the_newest() {
     let mut deltas = 0;
     for step in 0..300 {
         let next = mutate(&all.last().unwrap().0, &mut rng);
-        // Some versions are published by other members only.
+        // Skip every third version, as if only other members had published it.
         let is_published = step % 3 > 0;
         if is_published {
             publisher.publish(&name(), next.clone());

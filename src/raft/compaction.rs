@@ -20,7 +20,7 @@ use super::types::{LogId, Types};
 use crate::domain::MemberId;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Entries are retained only for followers that responded within this time.
+/// The leader delays purging the log for a lagging follower only if that follower responded within this time.
 const ACTIVE_WINDOW: Duration = Duration::from_secs(5);
 /// For a lagging follower, the leader retains at most these multiples of `entries_kept` and `log_bytes`.
 const MAX_RETENTION_FACTOR: u64 = 20;
@@ -81,7 +81,8 @@ pub(crate) async fn run(core: Core, outgoing: Arc<OutgoingSnapshots>, store: Sto
     }
 }
 
-/// The matched index of each active follower, counting a snapshot in transit as received.
+/// Returns the highest replicated log index of each follower that responded recently. A snapshot that is still being
+/// sent counts as received.
 fn followers(metrics: &RaftMetrics<Types>, outgoing: &OutgoingSnapshots) -> BTreeMap<MemberId, u64> {
     let is_active = |id: &MemberId| {
         let last = metrics.heartbeat.as_ref().and_then(|times| times.get(id)?.as_ref());
@@ -123,7 +124,7 @@ struct LogPositions {
 }
 
 impl LogPositions {
-    /// The last index that this member no longer needs.
+    /// Returns the highest log index that can be purged if followers are not considered.
     fn local_purge_limit(&self) -> u64 {
         self.snapshot.saturating_sub(self.retained).min(self.previous)
     }

@@ -24,7 +24,7 @@ pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(20);
 pub struct Config {
     /// The data directory. Only one process can use it at a time.
     pub data_dir: PathBuf,
-    /// Defaults to the ID of `peer_address` in `initial_members`, or to 1 if that is empty.
+    /// This member's ID. Defaults to the ID of `peer_address` in `initial_members`, or to 1 if that map is empty.
     pub member_id: Option<MemberId>,
     /// Peer addresses (`host:port`) of a new group, identical on each member. Empty for a single member.
     pub initial_members: BTreeMap<MemberId, String>,
@@ -36,12 +36,12 @@ pub struct Config {
     pub tls: Option<Arc<Tls>>,
     /// Called with the extensions of each authenticated peer request, before its body is read.
     pub on_authenticated: fn(&Extensions),
-    /// The group to join. Ignored if the store already has an identity.
+    /// The existing group to join. Ignored if the data directory already belongs to a member.
     pub join: Option<Join>,
     /// The highest command version that this member tells its peers it supports. Only tests set a value other than
     /// [`COMMAND_VERSION`].
     pub level: u16,
-    /// Timing and snapshots.
+    /// Raft timeouts, snapshot frequency and log retention.
     pub tuning: Tuning,
     /// Called on an unrecoverable error, such as a failed store write or a violated invariant.
     pub on_fatal: FatalHook,
@@ -58,7 +58,7 @@ pub struct Join {
     pub members: BTreeMap<MemberId, String>,
 }
 
-/// Timing and snapshots; see `docs/decisions` for how the values were found.
+/// Raft timeouts, snapshot frequency and log retention. `docs/decisions` explains the default values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tuning {
     /// Heartbeat interval. A follower must be able to complete an fsync within three quarters of this interval.
@@ -67,9 +67,10 @@ pub struct Tuning {
     pub election_min_ms: u64,
     /// Maximum election timeout.
     pub election_max_ms: u64,
-    /// Entries between snapshots.
+    /// The number of new log entries that triggers a snapshot.
     pub snapshot_every: u64,
-    /// Entries retained before the latest snapshot, for lagging followers.
+    /// The number of log entries to keep although the latest snapshot covers them, so that lagging followers can catch
+    /// up without a snapshot.
     pub entries_kept: u64,
     /// Log size limit in bytes. A snapshot is taken early if the entries since the last snapshot exceed this size. It
     /// also caps the total size of the entries that `entries_kept` retains.

@@ -71,7 +71,7 @@ mod tests {
         assert!(done && close(elapsed, 1500), "{elapsed:?}");
         let (done, elapsed) = run_with_timeout(extending(LONG)).await;
         assert!(!done && close(elapsed, 2000), "{elapsed:?}");
-        // An extension must not leak to a later or concurrent future on the same thread.
+        // Calling `extend_timeout` must not extend the timeout of a later or concurrent future on the same thread.
         extend_timeout(LONG);
         let ((first, _), (second, elapsed)) =
             tokio::join!(run_with_timeout(extending(ms(1500))), run_with_timeout(pending()));

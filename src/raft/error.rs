@@ -14,7 +14,7 @@ pub enum OpenError {
     Directory {
         /// The directory or a file in it.
         path: PathBuf,
-        /// The I/O error. It is part of the message, so it is not also reported as the source.
+        /// The I/O error. The message already includes it, so `Error::source` does not return it again.
         cause: std::io::Error,
     },
     /// Another process uses the data directory.
@@ -23,7 +23,7 @@ pub enum OpenError {
         /// The directory.
         path: PathBuf,
     },
-    /// A newer version wrote the store.
+    /// The store was written by a newer version of slotkeeper.
     #[error("{} has schema version {found}; this version supports up to {known}", path.display())]
     NewerSchema {
         /// The database.

@@ -18,10 +18,10 @@ use super::store::codec::{BASE_LEVEL, required_level};
 use super::types::Types;
 use crate::domain::MemberId;
 
-/// The sender's feature level.
+/// The header that carries the sender's feature level: the highest command version that it supports.
 pub(crate) const LEVEL_HEADER: &str = "x-slotkeeper-level";
 
-/// Feature levels of this member and its peers.
+/// The highest command version (feature level) that this member and each of its peers support.
 pub(crate) struct FeatureLevels {
     own: u16,
     peers: Mutex<BTreeMap<MemberId, u16>>,
@@ -36,13 +36,14 @@ impl FeatureLevels {
         self.own
     }
 
-    /// Records the level in a peer's response.
+    /// Records the highest command version that `member` supports, from the headers of its response.
     pub(crate) fn record(&self, member: MemberId, headers: &HeaderMap) {
         let level = headers.get(LEVEL_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
         self.peers.lock().unwrap_or_else(PoisonError::into_inner).insert(member, level.unwrap_or(BASE_LEVEL));
     }
 
-    /// The minimum level of all voters and learners. A member that has not responded yet counts as the base level.
+    /// Returns the highest command version that all voters and learners support. A member that has not responded yet is
+    /// assumed to support only `BASE_LEVEL`.
     pub(crate) fn group_level(&self, core: &Core) -> u16 {
         let metrics = core.metrics();
         let metrics = metrics.borrow_watched();

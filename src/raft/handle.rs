@@ -55,7 +55,7 @@ pub(crate) struct Inner {
     pub(crate) leader_calls: LeaderCallHandler,
     leader_term: LeaderTerm,
     recovered: watch::Sender<bool>,
-    /// Indexed by [`Freshness`].
+    /// One batcher of read index requests for each [`Freshness`] variant, indexed by its discriminant.
     read_batchers: [Arc<ReadIndexBatcher>; 2],
     stopping: AtomicBool,
     tasks: Mutex<Vec<JoinHandle<()>>>,
@@ -207,7 +207,8 @@ impl Raft {
     }
 
     fn leader_status_from(&self, metrics: &RaftMetrics<Types>) -> LeaderStatus {
-        // A leadership transfer voids the lease: the new leader may already have committed entries.
+        // Ignore the leader lease once a leadership transfer has started: the new leader may already have committed
+        // entries.
         let is_transferred = self.inner.leader_term.is_transferred(metrics.current_term);
         let lease_ms = if is_transferred { 0 } else { self.inner.core.config().election_timeout_max };
         let is_leader = metrics.state == ServerState::Leader;
@@ -220,8 +221,8 @@ impl Raft {
                 ServerState::Learner => "learner",
                 ServerState::Follower | ServerState::Shutdown => "follower",
             },
-            // `unconfirmed` is `None` on a follower, and on a new leader that no quorum has acknowledged yet. Both fall
-            // back to the messages that they last received from a leader.
+            // `unconfirmed` is `None` on a follower, and on a new leader that no quorum has acknowledged yet. In those
+            // cases, measure both times from the messages that this member last received from a leader.
             stale_ms: unconfirmed.or_else(|| self.inner.contact.age(self.inner.applied_state.index()).map(millis)),
             silent_ms: unconfirmed.or_else(|| self.inner.contact.silence().map(millis)),
             recovered: *self.inner.recovered.borrow(),
@@ -325,7 +326,8 @@ impl Raft {
         }
     }
 
-    /// Returns a read index that was requested after this call started.
+    /// Returns a read index from the leader. Concurrent callers share one request, but never one sent before their
+    /// call, because its index could miss a recent write.
     async fn read_index(&self, freshness: Freshness) -> Result<ReadIndex, RaftError> {
         let raft = self.clone();
         let fetch = move || {
@@ -390,12 +392,13 @@ impl Raft {
         self.inner.auth.identity.member_id
     }
 
-    /// Registers the handler for [`Self::call_leader`]. Later calls have no effect.
+    /// Registers the handler for [`Self::call_leader`]. Only the first registration takes effect.
     pub fn set_leader_call_handler(&self, handler: LeaderCallFn) {
         self.inner.leader_calls.set(handler);
     }
 
-    /// Runs `request` on the leader. `time_limit` applies if the request is forwarded.
+    /// Passes `request` to the handler registered on the leader and returns its response. `time_limit` applies only if
+    /// the leader is another member.
     ///
     /// # Errors
     /// Returns [`RaftError::NoLeader`] if no leader completed it, or [`RaftError::Timeout`] if the outcome is unknown.
@@ -437,7 +440,8 @@ impl Raft {
                         .await
                 }
                 Some(to) => {
-                    // Let the leader's own timeout fire first.
+                    // Wait longer than the leader's own timeout, so that its response arrives even if the change times
+                    // out.
                     let wait = time_limit + Duration::from_millis(500);
                     let result = self.inner.peers.forward((to.0, &to.1), "change-group", &change, wait).await;
                     result.unwrap_or_else(|error| match error {
@@ -465,7 +469,8 @@ impl Raft {
         }
     }
 
-    /// Lists members by ID with the leader's view of their progress. Falls back to the local view without a leader.
+    /// Lists the members in ID order, with their replication progress as the leader sees it. Uses this member's own
+    /// view if no leader responds.
     pub async fn group_members(&self) -> Vec<MemberStatus> {
         let local = list(&self.metrics());
         match self.leader() {

@@ -11,10 +11,10 @@ use crate::domain::MemberId;
 /// Number of recent boot IDs sent to peers. A peer that missed this many restarts of a member cannot tell the member's
 /// store from a copy.
 const RECENT_MAX: usize = 64;
-/// Placeholder boot ID for a permanently rejected store.
+/// Replaces the boot ID in a peer's record to mark that the peer's store is permanently rejected.
 const BANNED: &str = "barred";
 
-/// The boot count and recent boot IDs of a store, newest first.
+/// How many times a process has started on this store, and the random IDs of the most recent starts, newest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BootHistory {
     count: u64,
@@ -27,7 +27,7 @@ impl BootHistory {
         Self { count: self.count + 1, recent }
     }
 
-    /// Formats the header value, for example `3:5f0c…,11a9…`.
+    /// Formats the history as the header value `count:id,id,…`, for example `3:5f0c…,11a9…`.
     pub(crate) fn header(&self) -> String {
         format!("{}:{}", self.count, self.recent.join(","))
     }
@@ -59,7 +59,7 @@ pub(crate) struct LogWatermark {
 }
 
 impl LogWatermark {
-    /// Formats the header value, for example `120/340`.
+    /// Formats the header value `at_start/durable`, for example `120/340`.
     pub(crate) fn header(self) -> String {
         format!("{}/{}", self.at_start, self.durable)
     }
@@ -70,7 +70,9 @@ impl LogWatermark {
     }
 }
 
-/// The last known identity of a peer, encoded as `store`, `store/count/boot` or `store/count/boot/index`.
+/// The last known identity of a peer, encoded as `store`, `store/count/boot` or `store/count/boot/index`. These are the
+/// random ID of the peer's store, its number of process starts, the ID of its latest start, and the highest log index
+/// that it reported as durable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PeerRecord<'a> {
     store: &'a str,
@@ -100,14 +102,15 @@ impl<'a> PeerRecord<'a> {
         Self { store, boot, durable }
     }
 
-    /// Returns the updated record, or `None` if the watermark did not advance.
+    /// Returns the peer record `known` with its durable log index raised to `watermark.durable`, or `None` if that
+    /// index is not higher than the recorded one.
     pub(crate) fn advance(known: &'a str, watermark: LogWatermark) -> Option<String> {
         let Self { store, boot, durable } = Self::parse(known);
         let (count, boot) = boot.filter(|_| watermark.durable > durable)?;
         Some(format!("{store}/{count}/{boot}/{}", watermark.durable))
     }
 
-    /// Returns a record that rejects all future boots of the store.
+    /// Returns the peer record `known` marked as banned, so that the peer's store is rejected even after a restart.
     pub(crate) fn banned(known: &'a str) -> String {
         format!("{}/{}/{BANNED}", Self::parse(known).store, u64::MAX)
     }
@@ -122,7 +125,7 @@ pub(crate) fn compare_identity(
 ) -> Verdict {
     let durable = known.map_or(0, |known| PeerRecord::parse(known).durable);
     let later = || match boots.and_then(|boots| Some((boots.count, boots.newest()?))) {
-        // The store lost entries that an earlier boot reported as durable.
+        // The peer's log is missing entries that it reported as durable before it restarted.
         Some(_) if watermark.is_some_and(|watermark| watermark.at_start < durable) => Verdict::StaleStore,
         Some((count, newest)) => {
             let durable = durable.max(watermark.map_or(0, |watermark| watermark.durable));
@@ -154,7 +157,7 @@ pub(crate) struct Identity {
     /// A random ID generated when the store is created. It lets peers detect a member that lost its disk and restarted
     /// under its old member ID.
     pub(crate) incarnation: String,
-    /// The group was created by recovery, so its ID does not derive from the initial members.
+    /// Whether the group was created by disaster recovery. If so, its ID is not derived from `--initial-members`.
     #[serde(default)]
     pub(crate) restored: bool,
     /// The member joined an existing group and must never initialize one.
@@ -257,7 +260,8 @@ mod tests {
         assert_eq!(later(39), Verdict::StaleStore);
         assert_eq!(later(40), Verdict::Later("s/2/b/40".into()));
         assert_eq!(later(90), Verdict::Later("s/2/b/90".into()));
-        // The watermark is optional, and advancing it does not lift a ban.
+        // A peer that reports no log progress is accepted. A banned peer stays banned even if it reports a higher
+        // durable index.
         assert_eq!(compare_identity(Some(&known), "s", Some(&second)), Verdict::Later("s/2/b/40".into()));
         let banned = PeerRecord::banned(&known);
         assert_eq!(

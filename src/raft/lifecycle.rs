@@ -54,10 +54,10 @@ pub(crate) async fn initialize_group(core: Core, bootstrap_members: BTreeMap<Mem
     }
 }
 
-/// Exchanges identities and log watermarks with all peers, forever.
+/// Periodically exchanges store identities and durable log indexes with all peers. Never returns.
 ///
-/// A replaced or rolled-back store can be detected only by peers that recorded its earlier identity. A rejected member
-/// also learns of its rejection this way.
+/// Every pair of members does this, because only a peer that recorded a store's earlier identity can detect that the
+/// store was replaced or rolled back. The responses also tell this member if its own store is rejected.
 pub(crate) async fn run_handshakes(
     peers: PeerClient,
     core: Core,
@@ -104,7 +104,7 @@ impl UnreachablePeers {
                     tracing::info!("member {id} at {address} is reachable again");
                 }
             }
-            // The peer client handles rejections.
+            // A peer that rejects the handshake is reachable, and `PeerClient` has already handled the rejection.
             Err(PeerError::Refused { .. }) => {}
             Err(error) => {
                 let (since, logged) = self.0.entry(id).or_insert_with(|| (Instant::now(), false));
@@ -131,7 +131,8 @@ pub(crate) async fn watch_removal(
         if applied_state.read(|state, _| state.members.removed.contains(&id)) && !still_member() {
             return auth.on_removed(&format!("member {id} was removed from the group")).await;
         }
-        // Metrics can lag behind the applied entry, so also check on a timer.
+        // Also recheck on a timer, because the membership in the Raft metrics can update after the last entry is
+        // applied.
         if let Ok(Err(_)) = timeout(HANDSHAKE_INTERVAL, applied.changed()).await {
             return;
         }

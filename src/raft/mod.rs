@@ -54,7 +54,8 @@ pub const COMMAND_MAX_BYTES: usize = 16 << 20;
 /// After this long without contact, the leader is presumed lost. This is over three default election timeouts.
 pub const LEADER_SILENCE_MAX_MS: u64 = 2_000;
 
-/// Log targets at which openraft warns about every failed request. This module logs each peer outage once instead.
+/// The `tracing` targets under which openraft warns about every failed peer request. These warnings are redundant,
+/// because this module logs each peer outage once.
 pub const REPEATING_TARGETS: [&str; 3] =
     ["openraft::core::heartbeat", "openraft::replication", "openraft::engine::handler::replication_handler"];
 
@@ -85,12 +86,12 @@ pub enum RaftError {
         /// The encoded size.
         bytes: usize,
     },
-    /// A member of the group is too old for the command; nothing was submitted.
+    /// A member runs a slotkeeper version that does not support the command; nothing was submitted.
     #[error("the command requires feature level {needs}, but the group is at level {group}; upgrade all members")]
     UnsupportedLevel {
-        /// Level of the command.
+        /// The version of the command.
         needs: u16,
-        /// The lowest level of any member.
+        /// The highest command version that all members support.
         group: u16,
     },
     /// Raft has stopped and the process is about to exit.
@@ -115,7 +116,7 @@ pub struct Status {
     pub committed: u64,
     /// Index of the last applied entry.
     pub applied: u64,
-    /// Every member and its peer address, ascending.
+    /// Every member and its peer address, sorted by member ID.
     pub members: Vec<(MemberId, String)>,
     /// The voting members.
     pub voters: BTreeSet<MemberId>,

@@ -56,7 +56,8 @@ impl Config {
         Ok(id)
     }
 
-    /// A member that joined an existing group never initializes one.
+    /// Collects the membership information needed at startup. A member that joined an existing group gets no initial
+    /// members, so that it never initializes a new group.
     fn bootstrap(&self, identity: &Identity) -> Bootstrap {
         let join = self.join.iter().flat_map(|join| &join.members);
         Bootstrap {
@@ -94,7 +95,7 @@ impl Config {
             election_timeout_min: tuning.election_min_ms,
             election_timeout_max: tuning.election_max_ms,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(tuning.snapshot_every),
-            // The `compaction` module decides when to purge.
+            // Disable openraft's automatic log purging. The `compaction` module decides when to purge.
             max_in_snapshot_log_to_keep: u64::MAX,
             replication_lag_threshold: 2 * tuning.snapshot_every,
             max_payload_entries: 512,

@@ -26,7 +26,7 @@ impl SparseSet {
     pub fn set(&mut self, entry: u16, is_in: bool) {
         let at = self.at[usize::from(entry)];
         if is_in && at == ABSENT {
-            self.at[usize::from(entry)] = u16::try_from(self.entries.len()).expect("at most 16384");
+            self.at[usize::from(entry)] = u16::try_from(self.entries.len()).expect("the set has at most 16384 entries");
             self.entries.push(entry);
         } else if !is_in && at != ABSENT {
             self.entries.swap_remove(usize::from(at));
@@ -59,7 +59,7 @@ impl<T: Ord + Copy> SortedVec<T> {
         }
     }
 
-    /// Replaces an entry, shifting only the elements between the two positions.
+    /// Replaces `before` with `now`, shifting only the elements between their sorted positions.
     pub fn replace(&mut self, before: T, now: T) {
         let Ok(from) = self.0.binary_search(&before) else { return self.insert(now) };
         let to = self.0.partition_point(|entry| *entry < now);

@@ -1,5 +1,6 @@
-//! Transfers load in contiguous ranges. Each sweep visits a slot once and considers at most three receivers for it, so
-//! it takes O(slots · log shards) time. The result can leave shards outside their bands.
+//! Balances load by moving contiguous slot ranges. Each pass over the table (a *sweep*) visits a slot once and
+//! considers at most three target shards for it, so it takes O(slots · log shards) time. The result can leave shards
+//! outside their load limits.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -10,15 +11,17 @@ use super::bands::LoadBands;
 use crate::domain::owner_runs;
 use crate::plan::model::index::IndexedInput;
 
-/// A plan may move this many extra slots to end with one slot range fewer. This is the default size of one action.
+/// The cost of one slot range in the final table, in slot moves: a plan may move this many extra slots to avoid one
+/// range. The value equals the default number of slots per action.
 pub(super) const MOVES_PER_RANGE: usize = 64;
 
-/// A shard above its target load is a donor, and a shard below it is a receiver.
+/// The working state for balancing load with contiguous slot ranges. A shard above its target load is a *donor*, and a
+/// shard below it is a *receiver*.
 pub(super) struct Sweep<'a> {
     indexed: &'a IndexedInput<'a>,
     loads: &'a [u64],
     bands: &'a LoadBands,
-    /// Marks the slots that keep their entry in `owners`.
+    /// For each slot, whether its entry in `owners` must not change.
     fixed: &'a [bool],
     pub owners: Vec<u16>,
     load: Vec<u64>,
@@ -48,7 +51,8 @@ impl<'a> Sweep<'a> {
         Self { indexed, loads, bands, fixed, owners, load, count, surplus, demand, receivers: BTreeSet::new() }
     }
 
-    /// Moves each shard's load toward its entry in `targets`, which must be within its band.
+    /// Moves slots to bring each shard's load toward its entry in `targets`. Each target must be within the shard's
+    /// load limits.
     pub fn run(&mut self, targets: &[u64]) {
         // Slots are indivisible, so the first pass can leave shards outside their load bands. Two more passes correct
         // that by aiming at each shard's maximum and then its minimum load.
@@ -62,13 +66,13 @@ impl<'a> Sweep<'a> {
         }
     }
 
-    /// Counts the shards that are outside their bands.
+    /// Counts the shards whose load is below their minimum or above their maximum.
     pub fn unbalanced(&self) -> usize {
         (0..self.load.len()).filter(|&i| !(self.bands.lo[i]..=self.bands.hi[i]).contains(&self.load[i])).count()
     }
 
-    /// Offers the donors' slots to receivers, shortest ranges first, which reduces existing fragmentation. Unless
-    /// `may_split` is set, a receiver takes only slots next to those that it already owns.
+    /// Offers the slots of overloaded shards to underloaded ones. Starts with the shortest slot ranges, which reduces
+    /// existing fragmentation. Unless `may_split` is set, a shard takes only slots next to those that it already owns.
     fn sweep(&mut self, may_split: bool) {
         let mut runs: Vec<_> = owner_runs(&self.owners).collect();
         runs.sort_by_key(|(_, run)| run.len());
@@ -89,11 +93,11 @@ impl<'a> Sweep<'a> {
         }
     }
 
-    /// Chooses the first slot that the donor gives from the range `run`: at either end, or where load per slot is
-    /// highest.
+    /// Chooses where in the slot range `run` shard `from` starts giving slots away: at either end, or where the fewest
+    /// consecutive slots cover its excess load.
     fn start(&self, from: usize, run: &Range<usize>) -> usize {
-        // Penalize a start that creates a new range. Next to another donor the penalty is halved, because one new range
-        // can take slots from both.
+        // Penalize a starting slot that would add a range to the table. If the adjacent shard also gives slots away,
+        // the penalty is halved, because one new range can hold slots from both shards.
         let penalty = |neighbor: usize| match self.owner(neighbor) {
             Some(shard) if self.demand[shard] > 0 => 0,
             Some(shard) if self.is_donor(shard) => MOVES_PER_RANGE / 2,
@@ -118,7 +122,8 @@ impl<'a> Sweep<'a> {
         best.1
     }
 
-    /// Gives the slot to the owner of an adjacent slot, or else to the receiver with the largest demand.
+    /// Tries to give the slot to the owner of an adjacent slot. Failing that, and if `may_split` is set, tries the
+    /// shard that is furthest below its target load.
     fn offer(&mut self, slot: usize, from: usize, may_split: bool) {
         let load = self.loads[slot];
         let largest = self.receivers.last().filter(|_| may_split).map(|&(_, Reverse(shard))| shard);
@@ -132,14 +137,14 @@ impl<'a> Sweep<'a> {
                 self.count[to] += 1;
                 self.surplus[from] = self.surplus[from].saturating_sub(load);
                 self.set_demand(to, self.demand[to].saturating_sub(load));
-                self.owners[slot] = u16::try_from(to).expect("at most 16384 shards");
+                self.owners[slot] = u16::try_from(to).expect("a shard index fits in u16");
                 return;
             }
         }
     }
 
-    /// Whether the donor can give `load`. A donor within its band stops at the first slot that it cannot give, because
-    /// skipping a slot adds two ranges.
+    /// Whether `shard` can give away a slot with this `load`. If it cannot, and it is no longer above its maximum load,
+    /// clears its surplus so that it stops giving. Skipping the slot and continuing would add two slot ranges.
     fn check_donor(&mut self, shard: usize, load: u64) -> bool {
         if self.must_empty(shard) {
             return true;
@@ -151,7 +156,8 @@ impl<'a> Sweep<'a> {
         fits && self.surplus[shard] > 0
     }
 
-    /// Like [`Self::check_donor`], for a receiver.
+    /// Whether `shard` can take a slot with this `load`. If it cannot, and it has reached its minimum load, clears its
+    /// demand so that it stops taking slots.
     fn check_receiver(&mut self, shard: usize, load: u64) -> bool {
         let fits = self.load[shard] + load <= self.bands.hi[shard];
         if self.load[shard] >= self.bands.lo[shard] && (!fits || load / 2 > self.demand[shard]) {
@@ -177,7 +183,7 @@ impl<'a> Sweep<'a> {
         self.surplus[shard] > 0 || self.must_empty(shard)
     }
 
-    /// Whether `shard` has no share of the load or stands for the unassigned slots.
+    /// Whether `shard` should give up all of its slots: it has weight 0 or is the pseudo-owner of unassigned slots.
     fn must_empty(&self, shard: usize) -> bool {
         self.indexed.bounds.get(shard).is_none_or(|bounds| bounds.weight == 0)
     }

@@ -22,7 +22,7 @@ impl Rng {
     }
 }
 
-/// Owner `shards.len()` means unassigned.
+/// A slot table that is small enough for exhaustive search. In `owners`, `shards.len()` marks an unassigned slot.
 struct SmallTable {
     shards: Vec<Shard>,
     bounds: Vec<Bounds>,
@@ -116,7 +116,8 @@ impl SmallTable {
         u32::try_from(moved.count()).unwrap()
     }
 
-    /// Returns the best tolerance, in ppm, over all assignments that respect the pins.
+    /// Returns the smallest load tolerance, in parts per million, that any assignment meets without moving pinned
+    /// slots.
     fn nearest(&self) -> u128 {
         let (total, weights) = (self.loads.iter().sum::<u64>(), self.bounds.iter().map(|b| u64::from(b.weight)));
         let (weights, unit): (Vec<u64>, u64) = (weights.clone().collect(), weights.sum());
@@ -140,7 +141,7 @@ impl SmallTable {
         every.filter(|after| keeps(after)).map(farthest).min().unwrap()
     }
 
-    /// Whether `after` satisfies the bands, slot bounds and pins.
+    /// Whether the slot owners in `after` satisfy every shard's load limits, slot count limits and pins.
     fn is_feasible(&self, indexed: &IndexedInput<'_>, bands: &LoadBands, after: &[u16]) -> bool {
         let loads = Assignment::loads(indexed, &self.loads, after);
         let count = |shard: usize| u32::try_from(after.iter().filter(|&&o| usize::from(o) == shard).count()).unwrap();
@@ -195,7 +196,7 @@ fn slot_that_fits_only_one_shard_is_placed_first() {
     assert_eq!((table.fewest(&indexed, &bands), table.moves(&after)), (Some(1), 1));
 }
 
-/// Moving any one of the first four slots reaches the bands.
+/// Moving any one of the first four slots balances the shards, so the search must pick the one with the least load.
 #[test]
 fn coldest_sufficient_slot_is_moved() {
     let table = SmallTable::of(&[1, 1], &[0, 0, 0, 0, 0, 1, 1], &[50, 30, 25, 20, 15, 30, 30], Tolerance(200_000));
@@ -239,17 +240,21 @@ fn load_search_and_bound_are_near_exhaustive_optimum() {
             missed += 1;
         }
     }
-    // Measured: reachable 3273, missed 65, fewest 3186, worst 2, exact 3001.
-    assert!(reachable > 3000 && missed * 25 < reachable, "{missed} of {reachable} are not reached");
+    // When the thresholds below were chosen, the counters were: `reachable` 3273, `missed` 65, `fewest` 3186, `worst` 2
+    // and `exact` 3001.
+    assert!(
+        reachable > 3000 && missed * 25 < reachable,
+        "the search failed on {missed} of {reachable} solvable tables"
+    );
     assert!(
         fewest * 100 > (reachable - missed) * 98 && worst <= 2,
-        "{fewest} with the fewest moves, {worst} above at worst"
+        "{fewest} plans are minimal, and the worst plan has {worst} extra moves"
     );
     assert!(exact * 100 > reachable * 91, "the bound is exact on {exact} of {reachable}");
 }
 
-/// The floor is only a lower bound on the reachable tolerance. Deciding whether an assignment attains it is as hard as
-/// bin packing.
+/// The tolerance floor is a lower bound on the load tolerance that any assignment can meet. The test does not require
+/// it to be exact, because deciding whether an assignment attains it is as hard as bin packing.
 #[test]
 fn no_assignment_beats_the_tolerance_floor() {
     let mut rng = Rng(7);

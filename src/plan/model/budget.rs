@@ -1,4 +1,4 @@
-//! Finds the best slot counts within a move budget.
+//! Finds the most balanced slot count for each shard when the number of moves is limited.
 //!
 //! The goal is to minimize, in order of priority, the slots left on lost shards, the slots left on shards being
 //! emptied, and the imbalance. This objective is a sum of convex per-shard terms, so repeatedly making the best single
@@ -11,7 +11,8 @@ use std::collections::binary_heap::PeekMut;
 use super::gain::Urgency;
 use super::index::IndexedInput;
 
-/// The gain from adding or removing one slot, ordered by urgency and then by `num / den`.
+/// How much adding or removing one slot on a shard improves the balance. Ordered by `urgency` and then by the fraction
+/// `num / den`.
 ///
 /// Share denominators are at most 1.7·10^8, so numerators stay below 10^13 and cross products fit in 64 bits.
 #[derive(Clone, Copy, Debug)]
@@ -42,7 +43,7 @@ impl PartialEq for MarginalGain {
 impl Eq for MarginalGain {}
 
 impl MarginalGain {
-    /// Whether this removal, paired with the addition `taken`, improves the objective.
+    /// Whether a move is worthwhile, given the gain `self` at its source shard and the gain `taken` at its target.
     const fn gains_with(&self, taken: &Self) -> bool {
         !matches!(self.urgency, Urgency::Balance) || self.num * taken.den + taken.num * self.den > 0
     }
@@ -51,7 +52,8 @@ impl MarginalGain {
 /// Returns the best counts reachable with at most `moves` moves. Assigning an unassigned slot is free.
 pub(crate) fn counts(indexed: &IndexedInput<'_>, moves: u32) -> Vec<u32> {
     let mut counts = indexed.counts.clone();
-    // Ties favour the lower shard id: it gives last and receives first.
+    // Among shards with equal gains, the one with the lowest id is the last to give a slot and the first to receive
+    // one.
     let shards = 0..counts.len();
     let mut donors: BinaryHeap<(MarginalGain, usize)> =
         shards.clone().filter_map(|shard| Some((indexed.removal_gain(shard, counts[shard])?, shard))).collect();
@@ -89,7 +91,7 @@ impl IndexedInput<'_> {
         }
     }
 
-    /// Returns the gain from removing one of `count` slots, or `None` if the shard is at its minimum.
+    /// Returns the gain from removing a slot from a shard that owns `count`, or `None` if it is at its minimum count.
     fn removal_gain(&self, shard: usize, count: u32) -> Option<MarginalGain> {
         let num = 2 * self.shares.deviation(shard, count) - self.shares.unit;
         (count > self.bounds[shard].lb).then(|| MarginalGain {
@@ -99,7 +101,7 @@ impl IndexedInput<'_> {
         })
     }
 
-    /// Returns the gain from adding a slot to `count`, or `None` if the shard is at its maximum.
+    /// Returns the gain from adding a slot to a shard that owns `count`, or `None` if it is at its maximum count.
     fn addition_gain(&self, shard: usize, count: u32) -> Option<MarginalGain> {
         let num = -2 * self.shares.deviation(shard, count) - self.shares.unit;
         (count < self.bounds[shard].ub).then(|| MarginalGain {
@@ -109,7 +111,8 @@ impl IndexedInput<'_> {
         })
     }
 
-    /// Treats weight 0 as 1, because such a shard can still need slots to reach `min_slots`.
+    /// Returns the shard's weight for use as a divisor. Weight 0 becomes 1, because such a shard can still need slots
+    /// to reach `min_slots`.
     fn weight(&self, shard: usize) -> i64 {
         self.bounds[shard].weight.max(1).into()
     }

@@ -1,4 +1,5 @@
-//! Checks that the shards' slot bounds are satisfiable, and computes a minimal remedy if they are not.
+//! Checks that the shards' slot count limits can all be met. If not, computes a *remedy*: a minimal set of changes to
+//! shard settings that the error suggests to the user.
 
 use super::quota::Bounds;
 use crate::domain::{SLOT_COUNT, Shard, ShardState, Weight};
@@ -6,8 +7,8 @@ use crate::plan::PlanError;
 use crate::plan::error::{Change, Remedy, Setting};
 
 impl Remedy {
-    /// Lowers `min_slots` by `excess` in total, largest reduction first. Pins alone cannot exceed the total, because
-    /// pinned slots are already owned.
+    /// Suggests lowering the shards' `min_slots` by `excess` in total, starting with the shard that allows the largest
+    /// reduction. No slot has to be unpinned, because there cannot be more pinned slots than slots in the table.
     pub(crate) fn lower_min_slots(shards: &[Shard], bounds: &[Bounds], pins: &[u32], excess: u32) -> Self {
         let free = |i: usize| match shards[i].min_slots {
             Some(min) if shards[i].state == ShardState::Active => {
@@ -32,14 +33,16 @@ impl Remedy {
         Self(changes)
     }
 
-    /// Raises `max_slots` of the highest-weight active shard by `missing`. `ub` gives the current upper bounds.
+    /// Suggests raising `max_slots` of the highest-weight active shard by `missing` slots. `ub` returns a shard's
+    /// current maximum slot count.
     pub(crate) fn raise_max_slots(shards: &[Shard], ub: impl Fn(usize) -> u32, missing: u32) -> Self {
         let grows = |i: &usize| shards[*i].state == ShardState::Active && shards[*i].weight.get() > 0;
         let heaviest = (0..shards.len()).filter(grows).max_by_key(|&i| (shards[i].weight.get(), std::cmp::Reverse(i)));
         heaviest.map_or_else(Self::default, |i| Self::one(&shards[i].id, Setting::MaxSlots, ub(i) + missing))
     }
 
-    /// Gives one active shard a weight of 1, and raises its `max_slots` if the `unplaced` slots require it.
+    /// Suggests giving one active shard a weight of 1, and raising its `max_slots` if it could not otherwise take
+    /// `unplaced` more slots.
     pub(crate) fn raise_weight(shards: &[Shard], owned: impl Fn(usize) -> u32, unplaced: u32) -> Self {
         let active = (0..shards.len()).filter(|&i| shards[i].state == ShardState::Active);
         let largest = active.max_by_key(|&i| (shards[i].max_slots.unwrap_or(u16::MAX), std::cmp::Reverse(i)));
@@ -53,8 +56,8 @@ impl Remedy {
     }
 }
 
-/// Extends the remedies for a single shard's conflict so that they also resolve all other conflicts. Keeps the
-/// alternatives with the fewest changes.
+/// If `error` reports conflicting settings on one shard, extends each suggested fix until the settings of all shards
+/// can be met. Keeps only the fixes with the fewest changes.
 pub(crate) fn complete_remedies(mut error: PlanError, shards: &[Shard], pins: &[u32]) -> PlanError {
     if let PlanError::MinAboveMax { remedies, .. } | PlanError::PinsAboveMax { remedies, .. } = &mut error {
         let mut candidates: Vec<Remedy> =
@@ -79,7 +82,7 @@ fn complete(mut remedy: Remedy, shards: &[Shard], pins: &[u32]) -> Option<Remedy
     None
 }
 
-/// Checks feasibility with `changes` applied.
+/// Checks whether all slot count limits could be met after applying `changes` to the shard settings.
 fn check_changes(changes: &[Change], shards: &[Shard], pins: &[u32]) -> Result<(), PlanError> {
     let (mut shards, mut pins) = (shards.to_vec(), pins.to_vec());
     for Change { shard, setting, to } in changes {
@@ -95,7 +98,8 @@ fn check_changes(changes: &[Change], shards: &[Shard], pins: &[u32]) -> Result<(
     feasible_bounds(&shards, &pins).map(drop)
 }
 
-/// Drops redundant changes and shrinks the others by binary search.
+/// Removes unnecessary setting changes from `remedy`. For each remaining change, a binary search finds the sufficient
+/// value that is closest to the current setting.
 fn minimize(mut remedy: Remedy, shards: &[Shard], pins: &[u32]) -> Remedy {
     let mut at = 0;
     while at < remedy.0.len() {
@@ -123,15 +127,16 @@ fn minimize(mut remedy: Remedy, shards: &[Shard], pins: &[u32]) -> Remedy {
     remedy
 }
 
-/// Returns each shard's bounds given its number of pinned slots, or the first conflict.
+/// Returns each shard's minimum and maximum slot count, given its number of pinned slots in `pins`. Fails on the first
+/// setting that cannot be met.
 pub(crate) fn feasible_bounds(shards: &[Shard], pins: &[u32]) -> Result<Vec<Bounds>, PlanError> {
     let bounds = shards.iter().zip(pins).map(|(shard, &pins)| bounds_of(shard, pins)).collect::<Result<Vec<_>, _>>()?;
-    check_feasible(shards, &bounds, pins, u32::try_from(SLOT_COUNT).expect("16384"))?;
+    check_feasible(shards, &bounds, pins, u32::try_from(SLOT_COUNT).expect("SLOT_COUNT fits in u32"))?;
     Ok(bounds)
 }
 
 fn bounds_of(shard: &Shard, pins: u32) -> Result<Bounds, PlanError> {
-    let total = u32::try_from(SLOT_COUNT).expect("16384");
+    let total = u32::try_from(SLOT_COUNT).expect("SLOT_COUNT fits in u32");
     let max = shard.max_slots.map(u32::from);
     if let Some(max) = max.filter(|&max| pins > max) {
         let remedies =

@@ -14,14 +14,15 @@ pub(crate) enum Urgency {
     Unserved,
 }
 
-/// Every weight is at least 1. `urgency` has an extra last entry for unassigned slots.
+/// The per-shard values needed to rank moves. Every weight is at least 1. `urgency` has an extra last entry for
+/// unassigned slots.
 pub(crate) struct GainInput<'a> {
     pub shares: &'a Shares,
     pub weights: &'a [u32],
     pub urgency: &'a [Urgency],
 }
 
-/// Tracks the gain of each shard pair as slots are transferred.
+/// Tracks, for each (source, target) shard pair, the gain: how much moving one more slot would improve the balance.
 pub(crate) trait Gains {
     type Gain: Copy + Ord;
 
@@ -30,7 +31,8 @@ pub(crate) trait Gains {
 
     fn transfer(&mut self, from: u16, to: u16, slots: u32);
 
-    /// Whether a queued gain is still accurate enough to keep its queue position.
+    /// Whether a shard pair that entered the priority queue with the gain `cached` may keep its position now that its
+    /// gain is `current`.
     fn is_fresh(cached: Self::Gain, current: Self::Gain) -> bool;
 }
 
@@ -69,7 +71,8 @@ impl Gains for ExactGains<'_> {
     }
 }
 
-/// An exact gain, `num / den`. Share denominators are at most 1.7·10^8, so numerators stay below 10^18.
+/// The balance improvement from one move, as the exact fraction `num / den`. It cannot overflow: the denominator of a
+/// shard's share is at most 1.7·10^8, so `num` stays below 10^18.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Gain {
     urgency: Urgency,
@@ -99,8 +102,9 @@ impl PartialEq for Gain {
 
 impl Eq for Gain {}
 
-/// Fixed-point gains for large plans. A shard pair keeps its queue position until its gain drops by one eighth. With
-/// exact gains, every step would requeue all pairs that involve its shards.
+/// Approximates move gains with fixed-point numbers to speed up large plans. A shard pair keeps its position in the
+/// priority queue until its gain drops by one eighth. With exact gains, every transfer would requeue all pairs that
+/// have the same source or target.
 ///
 /// The gain of a pair is `saved[source] - cost[target]`.
 pub(crate) struct ApproximateGains<'a> {
@@ -109,7 +113,8 @@ pub(crate) struct ApproximateGains<'a> {
     cost: Vec<i64>,
 }
 
-/// Deviations stay below 2^43, so a scaled gain is less than half of `URGENCY_STEP`.
+/// The scale factor of fixed-point gains. `Shares::deviation` stays below 2^43, so a scaled gain is less than half of
+/// `URGENCY_STEP` and never outweighs a difference in urgency.
 const FIXED_POINT: i64 = 1 << 9;
 const URGENCY_STEP: i64 = 1 << 56;
 

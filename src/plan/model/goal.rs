@@ -8,7 +8,8 @@ use crate::domain::{Goal, Tolerance};
 use crate::plan::PlanError;
 use crate::plan::error::Remedy;
 
-/// The slot counts that a plan must reach, and the acceptable ranges from which the lower bound on moves follows.
+/// The slot count that each shard must reach. `bands` holds the range of counts that the goal accepts for each shard,
+/// which determines the lower bound on moves.
 #[derive(Clone)]
 pub(crate) struct TargetCounts {
     pub bands: Bands,
@@ -101,9 +102,10 @@ impl TargetCounts {
     }
 }
 
-/// Applies the threshold rule of `redis-cli --cluster rebalance`: a shard deviates from its share by more than
-/// `trigger` of its current count, or is empty although its share exceeds one slot. Unassigned slots and shards outside
-/// their slot bounds always trigger a rebalance.
+/// Whether the cluster needs rebalancing by the threshold rule of `redis-cli --cluster rebalance`. It does if a shard's
+/// slot count differs from its ideal count by more than the fraction `trigger` of its current count, or if a shard is
+/// empty although its ideal count exceeds one. Unassigned slots and shards outside their slot count limits always
+/// trigger a rebalance.
 pub(crate) fn is_triggered(indexed: &IndexedInput<'_>, trigger: Tolerance) -> bool {
     const MILLION: i128 = 1_000_000;
     let far = |shard: usize| {

@@ -34,11 +34,11 @@ pub(crate) struct IndexedInput<'a> {
 impl<'a> IndexedInput<'a> {
     pub fn new(input: &Input<'a>) -> Result<Self, PlanError> {
         let lost = check_shards(input)?;
-        let no_owner = u16::try_from(input.shards.len()).expect("a slot table bounds the number of shards");
+        let no_owner = u16::try_from(input.shards.len()).expect("the shard count of a slot table fits in u16");
         let mut counts = vec![0_u32; input.shards.len() + 1];
         let owners: Vec<u16> =
             input.table.owners().iter().map(|&o| if o == UNASSIGNED { no_owner } else { o }).collect();
-        let number = |slots: usize| u32::try_from(slots).expect("at most 16384");
+        let number = |slots: usize| u32::try_from(slots).expect("a slot count is at most 16384");
         let mut first = vec![number(SLOT_COUNT); counts.len()];
         for (owner, slots) in owner_runs(&owners) {
             let owner = usize::from(owner);
@@ -59,7 +59,7 @@ impl<'a> IndexedInput<'a> {
             }
             pins_of.push(pins);
         }
-        let total = u32::try_from(SLOT_COUNT).expect("16384");
+        let total = u32::try_from(SLOT_COUNT).expect("SLOT_COUNT fits in u32");
         let bounds = feasible_bounds(input.shards, &pins_of)
             .map_err(|error| complete_remedies(error, input.shards, &pins_of))?;
         let shares = water_fill(&bounds, total);

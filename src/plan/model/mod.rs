@@ -1,4 +1,5 @@
-//! The balancing model: exact shares, bands, and the number of slots that each shard should own.
+//! Decides how many slots each shard should own, from its ideal share of the slots and the range of counts that the
+//! goal accepts.
 
 mod budget;
 mod feasibility;

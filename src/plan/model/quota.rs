@@ -1,12 +1,13 @@
-//! Computes exact shares by water-filling: `q_i = clamp(λ·w_i, lb_i, ub_i)`, with the level λ chosen so that the shares
-//! sum to the total. This minimizes Σq²/w within the bounds.
+//! Computes each shard's *share* `q`, its ideal fractional slot count, by water-filling: `q = clamp(λ·w, lb, ub)`. Here
+//! `w` is the shard's weight, and `lb` and `ub` are its minimum and maximum slot counts. The *level* λ (slots per unit
+//! of weight) is chosen so that the shares sum to the total. This minimizes Σq²/w within the bounds.
 
 use crate::domain::Quota;
 
 /// A shard's weight and slot count bounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Bounds {
-    /// A weight of 0 keeps the shard at `lb`.
+    /// The shard's relative weight. A shard of weight 0 gets exactly `lb` slots.
     pub weight: u32,
     /// The minimum slot count.
     pub lb: u32,
@@ -14,7 +15,7 @@ pub(crate) struct Bounds {
     pub ub: u32,
 }
 
-/// The shares of all shards as fractions with a common denominator.
+/// Each shard's share (its ideal slot count), as fractions with a common denominator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Shares {
     /// The denominator, at least 1.
@@ -25,7 +26,8 @@ pub(crate) struct Shares {
     pub floors: Vec<u32>,
 }
 
-/// Finds the level by sorting the breakpoints `lb/w` and `ub/w`, in O(n log n).
+/// Divides `total` slots among the shards in proportion to weight, within each shard's `bounds`. Takes O(n log n) time
+/// for n shards.
 ///
 /// Requires `Σlb ≤ total ≤ Σub`, where a shard of weight 0 has `ub = lb`.
 pub(crate) fn water_fill(bounds: &[Bounds], total: u32) -> Shares {
@@ -40,7 +42,8 @@ pub(crate) fn water_fill(bounds: &[Bounds], total: u32) -> Shares {
     Shares { unit, nums, floors }
 }
 
-/// Fast path: returns the level λ as a fraction if no share has to be clamped to its shard's bounds.
+/// Fast path: returns the slots per unit of weight as `(numerator, denominator)`, or `None` if a purely proportional
+/// division would violate a shard's bounds.
 fn plain_level(bounds: &[Bounds], total: u32) -> Option<(i64, i64)> {
     let unit: i64 = bounds.iter().map(|b| i64::from(b.weight)).sum();
     let unweighted: i64 = bounds.iter().filter(|b| b.weight == 0).map(|b| i64::from(b.lb)).sum();
@@ -52,7 +55,8 @@ fn plain_level(bounds: &[Bounds], total: u32) -> Option<(i64, i64)> {
     (unit > 0 && bounds.iter().all(fits)).then_some((level, unit))
 }
 
-/// A level at which a share starts (`lb/w`) or stops (`ub/w`) growing.
+/// A number of slots per unit of weight, `at / weight`, at which a shard's share starts to grow above its minimum or
+/// stops growing at its maximum.
 struct Breakpoint {
     at: u64,
     weight: u64,
@@ -89,7 +93,7 @@ fn sorted_level(bounds: &[Bounds], total: u32) -> (i64, i64) {
 }
 
 fn signed(number: u64) -> i64 {
-    i64::try_from(number).expect("slots and weights are small")
+    i64::try_from(number).expect("slot counts and weights fit in i64")
 }
 
 impl Shares {
@@ -113,7 +117,7 @@ impl Shares {
         i64::from(count) * self.unit - self.nums[shard]
     }
 
-    /// The share in lowest terms.
+    /// Returns the shard's ideal slot count as a fraction in lowest terms.
     pub fn quota(&self, shard: usize) -> Quota {
         let (num, unit) = (self.nums[shard].unsigned_abs(), self.unit.unsigned_abs());
         let divisor = gcd(num, unit);

@@ -1,4 +1,5 @@
-//! Slot count bands, the lower bound on moves, and target counts that meet that bound.
+//! Computes each shard's *band* (its range of acceptable slot counts), the minimum number of moves that brings all
+//! shards into their bands, and target counts that need only that many moves.
 
 use std::cmp::Reverse;
 
@@ -25,19 +26,19 @@ pub(crate) struct LowerBound {
 }
 
 impl Bands {
-    /// Returns the bands for exact balance: each share rounded down and up.
+    /// Returns the limits for exact balance: each shard's ideal slot count, rounded down and rounded up.
     pub fn exact(shares: &Shares) -> Self {
         let all = 0..shares.nums.len();
         Self { lo: all.clone().map(|i| shares.floor(i)).collect(), hi: all.map(|i| shares.ceil(i)).collect() }
     }
 
-    /// Returns the bands for tolerance ε. A share `q` gets `min(⌈(1−ε)q⌉, ⌊q⌋) ..= max(⌊(1+ε)q⌋, ⌈q⌉)`, clamped to the
-    /// shard's slot count bounds.
+    /// Returns limits that let each shard deviate from its ideal slot count `q` by the fraction ε (`tolerance`), and
+    /// always allow rounding `q`: `min(⌈(1−ε)q⌉, ⌊q⌋) ..= max(⌊(1+ε)q⌋, ⌈q⌉)`, clamped to the shard's `bounds`.
     pub fn tolerant(shares: &Shares, bounds: &[Bounds], tolerance: Tolerance) -> Self {
         const MILLION: i128 = 1_000_000;
         let ppm = i128::from(tolerance.0).min(MILLION);
         let unit = i128::from(shares.unit) * MILLION;
-        let slots = |count: i128| u32::try_from(count).expect("at most twice the total");
+        let slots = |count: i128| u32::try_from(count).expect("a slot limit is at most twice the total slot count");
         let band = |(i, b): (usize, &Bounds)| {
             let share = i128::from(shares.nums[i]);
             let lo = slots((share * (MILLION - ppm) + unit - 1) / unit).min(shares.floor(i)).max(b.lb);
@@ -48,7 +49,7 @@ impl Bands {
         Self { lo, hi }
     }
 
-    /// Bands that allow exactly `counts`.
+    /// Returns limits in which each shard's minimum and maximum both equal its entry in `counts`.
     pub fn fixed(counts: &[u32]) -> Self {
         Self { lo: counts.to_vec(), hi: counts.to_vec() }
     }
@@ -59,8 +60,9 @@ impl Bands {
         LowerBound { surplus, deficit, moves: deficit.saturating_sub(unassigned).max(surplus) }
     }
 
-    /// Narrows the bands to the counts that a minimal plan can reach. Depending on which side determines the bound,
-    /// either donors give only their surplus or receivers take only their deficit.
+    /// Narrows each shard's limits to the slot counts that a plan with the fewest moves can reach. If the surplus and
+    /// unassigned slots cover all deficits, shards give only the slots above their maximum. Otherwise, shards take only
+    /// the slots that they need to reach their minimum.
     pub fn optimal_box(&self, counts: &[u32], unassigned: u32) -> Self {
         let nearest: Vec<u32> =
             counts.iter().zip(self.lo.iter().zip(&self.hi)).map(|(c, (lo, hi))| *c.clamp(lo, hi)).collect();
@@ -73,7 +75,8 @@ impl Bands {
     }
 }
 
-/// Returns the counts that sum to `total`, need the fewest moves and, among those, are closest to the shares.
+/// Returns a target slot count for each shard, within `bands`. The counts sum to `total` and need the fewest moves.
+/// Among such counts, they are the closest to the ideal `shares`.
 ///
 /// This is the largest remainder method with bounds. Each shard gets its share rounded down plus a common offset (the
 /// level), clamped to `Bands::optimal_box`. Binary search finds the highest level at which the sum is at most `total`.
@@ -93,11 +96,11 @@ pub(crate) fn choose(
         boxes.map(move |(floor, (lo, hi))| floor.saturating_add_signed(level).max(*lo).min(*hi))
     };
     let sum = |level: i32| at(level).sum::<u32>();
-    let farthest = i32::try_from(total).expect("at most 16384") + 1;
+    let farthest = i32::try_from(total).expect("the total slot count is at most 16384") + 1;
     let (mut below, mut above) = (-farthest, farthest);
     let [fewest, most] = [&bounds.lo, &bounds.hi].map(|bounds| bounds.iter().sum::<u32>());
-    assert!(fewest <= total && total <= most, "the optimal box must contain the total");
-    // Try levels 0 and 1 before the binary search. For exact balance, the common case, the level is 0.
+    assert!(fewest <= total && total <= most, "the shards' slot limits cannot add up to the total slot count");
+    // Try the offsets 0 and 1 before the binary search, because the answer is 0 in the common case of exact balance.
     for guess in [0, 1] {
         if sum(guess) <= total { below = below.max(guess) } else { above = above.min(guess) }
     }
@@ -119,6 +122,6 @@ pub(crate) fn choose(
             left -= 1;
         }
     }
-    assert_eq!(left, 0, "the optimal box must contain the total");
+    assert_eq!(left, 0, "slots are left over after choosing every shard's target count");
     targets
 }

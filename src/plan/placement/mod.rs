@@ -32,9 +32,10 @@ pub struct PlacementInput<'a> {
 /// A placement and the actions that produce it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlacementPlan {
-    /// The resulting roles and their lower bounds.
+    /// Each shard's resulting primary and replicas, with lower bounds on the number of changes needed.
     pub placement: Placement,
-    /// Sequential waves: promotions of existing members, replica reassignments, then promotions of new members.
+    /// Groups of actions that run one after another: first failovers to nodes already in their shard, then moves of
+    /// replicas between shards, then failovers to the moved replicas.
     pub waves: Vec<Vec<ActionKind>>,
 }
 
@@ -56,14 +57,14 @@ struct PlacementModel<'a> {
     /// Maximum nodes of one shard per zone.
     per_zone: u32,
     zones: usize,
-    /// The active shards, ascending.
+    /// The active shards, sorted by id.
     shards: Vec<&'a Shard>,
     /// Each shard's primary, or its first active replica if the primary is inactive.
     serving: Vec<usize>,
     hosts: Vec<IndexedHost<'a>>,
-    /// The active nodes, ascending.
+    /// The active nodes, sorted by id.
     nodes: Vec<IndexedNode<'a>>,
-    /// The draining and lost nodes of active shards, ascending.
+    /// The draining and lost nodes of active shards, sorted by id.
     left_out: Vec<&'a NodeId>,
 }
 
@@ -71,7 +72,7 @@ struct IndexedHost<'a> {
     name: &'a Host,
     zone_name: Option<&'a Zone>,
     zone: usize,
-    /// Its nodes, ascending.
+    /// The nodes on this host, as ascending indexes into `PlacementModel::nodes`.
     nodes: Vec<usize>,
 }
 
@@ -114,7 +115,7 @@ impl<'a> PlacementModel<'a> {
         if hosts.len() < copies as usize && !shards.is_empty() {
             return Err(PlacementError::TooFewHosts { copies, hosts: hosts.len() });
         }
-        let per_zone = copies.div_ceil(u32::try_from(zones.max(1)).expect("at most one zone per node"));
+        let per_zone = copies.div_ceil(u32::try_from(zones.max(1)).expect("the zone count fits in u32"));
         let serving = Vec::new();
         let mut model = Self { goal, copies, per_zone, zones, shards, serving, hosts, nodes, left_out };
         model.serving = (0..model.shards.len()).map(|shard| model.serving(shard)).collect();
@@ -156,7 +157,7 @@ fn hosts<'a>(members: &[(&'a Node, usize)], spread: Spread) -> (Vec<IndexedHost<
         found.entry((zone, &node.host)).or_default().push(index);
     }
     zones.values_mut().enumerate().for_each(|(index, zone)| *zone = index);
-    // Spreading by host is modelled as a single zone.
+    // If the goal spreads nodes only across hosts, treat all hosts as one zone so that zone limits have no effect.
     let one = spread == Spread::Host;
     let mut nodes: Vec<IndexedNode<'a>> =
         members.iter().map(|(node, shard)| IndexedNode { id: &node.id, host: 0, shard: *shard }).collect();

@@ -1,10 +1,11 @@
 //! Orders replica reassignments so that shards keep an in-sync replica where possible.
 //!
-//! A reassigned node needs a full resynchronization. A shard that expects new replicas therefore releases its last
-//! in-sync replica only after one has arrived.
+//! A replica that moves to another shard needs a full resynchronization. A shard that will receive new replicas
+//! therefore gives up its last in-sync replica only after a new one has synchronized.
 //!
-//! If shards exchange their only replicas in a cycle, no such order exists and the cycle moves in one wave. A shard
-//! without an active primary still waits, because losing its last active node would mark it as draining.
+//! If shards exchange their only replicas in a cycle, no such order exists, so all of those replicas move at the same
+//! time. The exception is a shard without an active primary. It keeps its replica until a new one arrives, because
+//! losing its last active node would mark the shard as draining.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +22,7 @@ pub(super) struct Move {
 /// Groups `(node, new shard)` reassignments into waves that must run sequentially.
 ///
 /// Every node and shard in `moves` must be in `shards`, and each node must be a replica when it moves.
-/// `has_active_primary` describes a shard after any preceding promotions.
+/// `has_active_primary` tells whether a shard will have an active primary after the failovers that precede these moves.
 #[must_use]
 pub fn order_replica_moves(
     shards: &[&Shard],
@@ -59,14 +60,16 @@ pub(super) fn into_waves(
     waves
 }
 
-/// Splits `left` into the next wave and the deferred moves, and updates `in_sync`.
+/// Splits the remaining replica moves into `(next wave, later moves)`. Updates `in_sync`, each shard's number of
+/// in-sync replicas.
 fn split(in_sync: &mut [usize], has_active_primary: impl Fn(usize) -> bool, left: Vec<Move>) -> (Vec<Move>, Vec<Move>) {
     let (mut coming, mut leaving) = (vec![0; in_sync.len()], vec![0; in_sync.len()]);
     for change in &left {
         coming[change.to] += 1;
         leaving[change.from] += 1;
     }
-    // Prioritize moves into shards that lose all current replicas, because other moves depend on them.
+    // First schedule the moves into shards that will lose all of their current replicas. The last replica of such a
+    // shard cannot leave until a new one has arrived.
     let is_awaited = |shard: usize| coming[shard] > 0 && (1..=leaving[shard]).contains(&in_sync[shard]);
     let mut order: Vec<usize> = (0..left.len()).collect();
     order.sort_by_key(|&index| !is_awaited(left[index].to));

@@ -1,8 +1,10 @@
-//! Chooses primaries by minimum-cost flow, minimizing host imbalance, then failovers, then promotions of new members.
+//! Chooses each shard's primary by minimum-cost flow. The priorities are, in order: spread the primaries evenly over
+//! hosts, use the fewest failovers, and avoid promoting a node that is new to its shard.
 //!
-//! With replication factor `k`, a host with `n` placed nodes should have `⌊n/k⌋..=⌈n/k⌉` primaries. Giving each node
-//! `1/k` of a primary is a feasible fractional flow, so an integral one exists by the integrality theorem, unless
-//! inactive primaries restrict the candidates.
+//! With `k` nodes per shard, a host with `n` placed nodes should have `⌊n/k⌋..=⌈n/k⌉` primaries. Such a choice exists:
+//! counting each node as `1/k` of a primary gives a fractional flow within these limits, and the integral flow theorem
+//! then guarantees an integer one. This can fail if a shard's primary is inactive, because only that shard's existing
+//! nodes may replace it.
 
 use super::order::{Move, into_waves};
 use super::replicas::Membership;
@@ -13,7 +15,7 @@ use crate::plan::min_cost_flow::{ArcId, Network};
 const SOURCE: usize = 0;
 const SINK: usize = 1;
 
-/// Chooses the primaries and builds the actions.
+/// Chooses each shard's primary among its nodes in `chosen`, and builds the failover and replica move actions.
 pub(super) fn finish(model: &PlacementModel<'_>, chosen: &Membership) -> PlacementPlan {
     let primaries = choose(model, chosen);
     let id = |node: usize| model.nodes[node].id;
@@ -30,9 +32,9 @@ pub(super) fn finish(model: &PlacementModel<'_>, chosen: &Membership) -> Placeme
         replicas.sort();
         shards.push(PlacedShard { shard: shard.id.clone(), primary: id(primary).clone(), replicas });
     }
-    let failovers = u32::try_from(first.len() + last.len()).expect("at most one per shard");
-    let changes = u32::try_from(chosen.changes.len()).expect("at most one per node");
-    // The first wave has already replaced all inactive primaries.
+    let failovers = u32::try_from(first.len() + last.len()).expect("there is at most one failover per shard");
+    let changes = u32::try_from(chosen.changes.len()).expect("there is at most one reassignment per node");
+    // Every shard has an active primary by the time its replicas move, because the failovers in `first` run earlier.
     let roles = into_waves(replicas(model), |_| true, moves(model, chosen));
     let waves = std::iter::once(first).chain(roles).chain([last]).filter(|wave| !wave.is_empty()).collect();
     let placement = Placement {
@@ -49,7 +51,7 @@ pub(super) fn finish(model: &PlacementModel<'_>, chosen: &Membership) -> Placeme
     PlacementPlan { placement, waves }
 }
 
-/// Counts each shard's active nodes, excluding the serving node.
+/// Counts each shard's active replicas. If the primary is inactive, the replica that replaces it is not counted.
 fn replicas(model: &PlacementModel<'_>) -> Vec<usize> {
     let mut active = vec![0_usize; model.shards.len()];
     model.nodes.iter().for_each(|node| active[node.shard] += 1);
@@ -92,7 +94,7 @@ fn choose(model: &PlacementModel<'_>, chosen: &Membership) -> Vec<usize> {
     let (shards, hosts) = (model.shards.len(), model.hosts.len());
     // Scale the costs so that host balance always outweighs the number of failovers, which in turn outweighs promoting
     // a node that is new to its shard.
-    let failover = i64::try_from(shards).expect("at most 4096") + 1;
+    let failover = i64::try_from(shards).expect("a cluster has at most 4096 shards") + 1;
     let imbalance = failover * (failover + 1);
     let of_host = |host: usize| 2 + shards + host;
     let mut network = Network::new(2 + shards + hosts);
@@ -105,7 +107,8 @@ fn choose(model: &PlacementModel<'_>, chosen: &Membership) -> Vec<usize> {
                 (true, _) if node == model.serving[shard] => 0,
                 (true, true) => failover,
                 (true, false) => failover + 1,
-                // The primary is inactive, so a failover is unavoidable. Only existing members have the data.
+                // The primary is inactive, so the failover is unavoidable and adds no cost. Only nodes that are already
+                // in the shard are candidates, because only they have its data.
                 (false, true) => 0,
                 (false, false) => continue,
             };
@@ -113,7 +116,7 @@ fn choose(model: &PlacementModel<'_>, chosen: &Membership) -> Vec<usize> {
         }
         offers.push(offer);
     }
-    let all = u32::try_from(shards).expect("at most 4096");
+    let all = u32::try_from(shards).expect("a cluster has at most 4096 shards");
     for (host, copies) in copies_on(model, chosen).into_iter().enumerate() {
         let (lo, hi) = (copies / model.copies, copies.div_ceil(model.copies));
         network.arc(of_host(host), SINK, lo, 0);
@@ -121,8 +124,8 @@ fn choose(model: &PlacementModel<'_>, chosen: &Membership) -> Vec<usize> {
         network.arc(of_host(host), SINK, all, 2 * imbalance);
     }
     let sent = network.send(SOURCE, SINK, all);
-    assert_eq!(sent, all, "every shard has a primary candidate");
+    assert_eq!(sent, all, "a shard has no node that can become its primary");
     let picked =
         |offer: &Vec<(usize, ArcId)>| offer.iter().find(|(_, arc)| network.flow(*arc) > 0).map(|(node, _)| *node);
-    offers.iter().map(|offer| picked(offer).expect("one unit leaves every shard")).collect()
+    offers.iter().map(|offer| picked(offer).expect("the flow selects one primary for every shard")).collect()
 }

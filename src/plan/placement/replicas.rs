@@ -13,13 +13,14 @@ use crate::plan::PlacementError;
 use crate::plan::min_cost_flow::{ArcId, Network};
 
 pub(super) struct Membership {
-    /// Each shard's nodes: the serving node, then the others in ascending order.
+    /// Each shard's node indexes. The primary comes first (or an active replica, if the primary is inactive), followed
+    /// by the others in ascending order.
     pub members: Vec<Vec<usize>>,
     /// The reassigned nodes as ascending `(new shard, node)` pairs.
     pub changes: Vec<(usize, usize)>,
 }
 
-/// An arc whose flow places replicas of `shard`.
+/// An arc of the flow network. Each unit of flow on it places one replica of `shard` at `to`.
 struct Offer {
     shard: usize,
     to: Destination,
@@ -29,13 +30,13 @@ struct Offer {
 #[derive(Clone, Copy)]
 enum Destination {
     Host(usize),
-    /// Any host in the zone, through its hub.
+    /// Any host in the zone with this index. The host is chosen after the flow is solved.
     Zone(usize),
 }
 
 /// Finds the placement that reassigns the fewest nodes.
 pub(super) fn choose(model: &PlacementModel<'_>) -> Result<Membership, PlacementError> {
-    let wanted = u32::try_from(model.shards.len()).expect("at most 4096") * (model.copies - 1);
+    let wanted = u32::try_from(model.shards.len()).expect("a cluster has at most 4096 shards") * (model.copies - 1);
     let enough = model.nodes.len() >= model.shards.len() * model.copies as usize;
     if !enough {
         let (shards, nodes) = (model.shards.len(), model.nodes.len());
@@ -48,7 +49,8 @@ pub(super) fn choose(model: &PlacementModel<'_>) -> Result<Membership, Placement
     Ok(assign_nodes(model, &hosts))
 }
 
-/// Returns each shard's replica hosts using zone hubs, or `None` if that yields no valid placement.
+/// Chooses hosts for `wanted` replicas with the reduced flow network, in which all new replicas of a zone pass through
+/// one vertex (its hub). Returns each shard's replica hosts, or `None` if that yields no valid placement.
 pub(super) fn by_hubs(model: &PlacementModel<'_>, wanted: u32) -> Option<Vec<Vec<usize>>> {
     let mut graph = ReplicaNetwork::new(model, true);
     let sent = graph.network.send(SOURCE, SINK, wanted);
@@ -62,7 +64,8 @@ pub(super) fn by_hubs(model: &PlacementModel<'_>, wanted: u32) -> Option<Vec<Vec
     match_hosts(model, kept, &needs)
 }
 
-/// Returns each shard's replica hosts using the full network.
+/// Chooses hosts for `wanted` replicas with a flow network that has an arc for every shard and host. Returns each
+/// shard's replica hosts.
 pub(super) fn by_hosts(model: &PlacementModel<'_>, wanted: u32) -> Result<Vec<Vec<usize>>, PlacementError> {
     let mut graph = ReplicaNetwork::new(model, false);
     let sent = graph.network.send(SOURCE, SINK, wanted);
@@ -78,7 +81,7 @@ const SINK: usize = 1;
 struct ReplicaNetwork {
     network: Network,
     offers: Vec<Offer>,
-    /// `(zone, host, arc)` for each arc that leaves a hub.
+    /// `(zone, host, arc)` for each arc from a zone's shared vertex (its hub) to a host in that zone.
     hubs: Vec<(usize, usize, ArcId)>,
     shards: usize,
 }
@@ -129,7 +132,8 @@ impl ReplicaNetwork {
         Self { network, offers, hubs, shards }
     }
 
-    /// Returns the hosts of each shard's kept replicas, and the demand routed through the hubs.
+    /// Reads the solved flow. Returns the hosts on which each shard keeps a replica, and the number of new replicas
+    /// that each shard needs in each zone.
     fn through_hubs(&self) -> (Vec<Vec<usize>>, Vec<ZoneDemand>) {
         let (mut kept, mut needs) = (vec![Vec::new(); self.shards], Vec::new());
         for offer in &self.offers {
@@ -142,11 +146,12 @@ impl ReplicaNetwork {
         (kept, needs)
     }
 
-    /// Returns each shard's replica hosts. Requires at most one replica per shard and hub.
+    /// Reads each shard's replica hosts from the solved flow. Each `Destination::Zone` arc must carry at most one
+    /// replica.
     fn hosts(&self) -> Vec<Vec<usize>> {
         let mut hosts = vec![Vec::new(); self.shards];
-        // All hosts of a zone cost the same, so it does not matter which shard gets which of the hosts that the flow
-        // chose.
+        // The flow determines which hosts of a zone receive new replicas, but not for which shard. Any pairing has the
+        // same cost, so hand out those hosts in order.
         let mut places: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
         for &(zone, host, arc) in self.hubs.iter().rev() {
             let units = self.network.flow(arc) as usize;
@@ -156,7 +161,7 @@ impl ReplicaNetwork {
             let host = match offer.to {
                 Destination::Host(host) => host,
                 Destination::Zone(zone) => {
-                    places.get_mut(&zone).and_then(Vec::pop).expect("flow is conserved at a hub")
+                    places.get_mut(&zone).and_then(Vec::pop).expect("every replica sent to a zone reaches a host")
                 }
             };
             hosts[offer.shard].push(host);
@@ -182,8 +187,11 @@ fn current_hosts(model: &PlacementModel<'_>) -> Vec<Vec<usize>> {
 
 /// Returns the number of nodes on each host that can be replicas.
 pub(super) fn capacities(model: &PlacementModel<'_>) -> Vec<u32> {
-    let mut capacities: Vec<u32> =
-        model.hosts.iter().map(|host| u32::try_from(host.nodes.len()).expect("at most 8192")).collect();
+    let mut capacities: Vec<u32> = model
+        .hosts
+        .iter()
+        .map(|host| u32::try_from(host.nodes.len()).expect("a cluster has at most 8192 nodes"))
+        .collect();
     for &node in &model.serving {
         capacities[model.nodes[node].host] -= 1;
     }
@@ -272,7 +280,8 @@ struct HostMatching<'a> {
     capacity: Vec<u32>,
     /// Each shard's replica hosts so far.
     hosts_of: Vec<Vec<usize>>,
-    /// The shards newly matched to each host. Kept replicas are excluded because they must not move.
+    /// For each host, the shards that get a new replica there. Existing replicas are not listed, because the matching
+    /// must not move them.
     matched: Vec<Vec<usize>>,
 }
 
@@ -313,7 +322,8 @@ impl<'a> HostMatching<'a> {
         self.matched[host].retain(|matched| *matched != shard);
     }
 
-    /// Frees an eligible host for `shard` along a shortest augmenting path and returns that host.
+    /// Makes room in `zone` for a replica of `shard` by shifting other shards' new replicas to different hosts, along a
+    /// shortest augmenting path. Returns the freed host, or `None` if there is no such path.
     fn augment(&mut self, shard: usize, zone: usize) -> Option<usize> {
         let mut reached_by: Vec<Option<usize>> = vec![None; self.model.hosts.len()];
         // The host that each visited shard would vacate.
@@ -345,11 +355,11 @@ impl<'a> HostMatching<'a> {
     fn shift(&mut self, shard: usize, end: usize, by: &[Option<usize>], leaves: &[Option<usize>]) -> usize {
         let mut to = end;
         loop {
-            let mover = by[to].expect("the search recorded this path");
+            let mover = by[to].expect("each host on the path records the shard that moves to it");
             if mover == shard {
                 return to;
             }
-            let from = leaves[mover].expect("the search recorded this path");
+            let from = leaves[mover].expect("each displaced shard records the host that it leaves");
             self.remove(mover, from);
             self.add(mover, to);
             to = from;

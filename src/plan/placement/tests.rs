@@ -12,7 +12,7 @@ use crate::plan::{Input, PlacementError, PlanError, check_placement, plan, with_
 mod hubs;
 mod order;
 
-/// Built from `(zone, host)` nodes and shards given as node indexes, primary first.
+/// A test cluster. `new` takes each node as `(zone, host)` and each shard as a list of node indexes, primary first.
 #[derive(Clone, Debug)]
 struct Cluster {
     nodes: Vec<Node>,
@@ -246,7 +246,7 @@ fn random_cluster(random: &mut Random) -> Cluster {
     cluster
 }
 
-/// Calls `visit` with the change count and replica hosts of every valid placement.
+/// Calls `visit` for every valid placement, with its number of reassigned nodes and each shard's replica hosts.
 fn for_each_placement(model: &PlacementModel<'_>, visit: &mut dyn FnMut(u32, &[Vec<usize>])) {
     fn from(
         model: &PlacementModel<'_>,

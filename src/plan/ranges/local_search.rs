@@ -1,4 +1,5 @@
-//! Reduces the range count by exchanging the owners of two sub-ranges of equal length, which preserves slot counts.
+//! Reduces the number of slot ranges in a planned table by swapping the new owners of two equally long groups of
+//! consecutive slots. Such an *exchange* preserves every shard's slot count.
 //!
 //! The search is best-first with a fixed evaluation budget. It also follows neutral and slightly worse exchanges to
 //! escape local minima.
@@ -8,14 +9,14 @@ use std::collections::{BTreeSet, BinaryHeap};
 
 use super::runs::{OwnerRun, Segment, Transfers};
 
-/// The maximum number of exchanges to evaluate, which takes about 1 ms. In tables of 60 ranges, doubling it lowers the
-/// average range count by less than 0.5.
+/// The maximum number of owner swaps to evaluate, which takes about 1 ms. For tables of 60 slot ranges, doubling this
+/// limit would save less than 0.5 ranges on average.
 const EVALUATIONS_MAX: usize = 5_000;
 
-/// Maximum number of ranges that one exchange may add.
+/// The maximum number of slot ranges that one owner swap may add to the table.
 const LOSS_MAX: i32 = 1;
 
-/// Consecutive slots with the same old and new owner.
+/// Consecutive slots that all have the owner `before` now and the owner `after` once the plan has run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Section {
     before: u16,
@@ -24,14 +25,15 @@ struct Section {
     len: u32,
 }
 
-/// A prefix or suffix of a section, possibly the entire section.
+/// The slots at the start of a `Section`, or at its end if `at_right` is set. They may cover the entire section.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct SubRange {
     section: usize,
     at_right: bool,
 }
 
-/// An exchange within `Search::tables[table]`. `a` precedes `b`.
+/// A swap of the new owners of `len` slots at `a` and `len` slots at `b` in `Search::tables[table]`. `a` precedes `b`
+/// in slot order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Exchange {
     table: usize,
@@ -40,7 +42,8 @@ struct Exchange {
     len: u32,
 }
 
-/// Searches from `layouts` and returns the layout with the fewest ranges. Each one must apply `transfers` to `before`.
+/// Improves the candidate slot tables in `layouts` by local search and returns the table with the fewest ranges. Each
+/// candidate must be a result of applying `transfers` to the current table `before`.
 pub(crate) fn fewest_ranges(before: &[Segment], transfers: &Transfers, layouts: &[Vec<OwnerRun>]) -> Vec<OwnerRun> {
     let mut search =
         Search { transfers, tables: Vec::new(), visited: BTreeSet::new(), queue: BinaryHeap::new(), evaluations: 0 };
@@ -96,21 +99,22 @@ fn merged(sections: impl Iterator<Item = Section>) -> Vec<Section> {
 }
 
 fn ranges(table: &[Section]) -> i32 {
-    i32::try_from(table.chunk_by(|a, b| a.after == b.after).count()).expect("at most one per slot")
+    i32::try_from(table.chunk_by(|a, b| a.after == b.after).count()).expect("there are at most 16384 ranges")
 }
 
 struct Search<'a> {
     transfers: &'a Transfers,
-    /// The expanded tables.
+    /// The candidate slot tables whose possible owner swaps have been queued.
     tables: Vec<Vec<Section>>,
     visited: BTreeSet<Vec<Section>>,
-    /// Pending exchanges, ordered by the resulting range count.
+    /// The owner swaps still to try, ordered by the number of slot ranges that each would leave.
     queue: BinaryHeap<Reverse<(i32, Exchange)>>,
     evaluations: usize,
 }
 
 impl Search<'_> {
-    /// Queues the exchanges of `table` unless it was already visited.
+    /// Queues each owner swap in `table` that adds at most `LOSS_MAX` ranges. Does nothing if `table` was already
+    /// visited.
     fn expand(&mut self, table: Vec<Section>) {
         if !self.visited.insert(table.clone()) {
             return;
@@ -149,7 +153,7 @@ fn sub_ranges(section: usize, two: bool) -> impl Iterator<Item = SubRange> {
     std::iter::once(false).chain(two.then_some(true)).map(move |at_right| SubRange { section, at_right })
 }
 
-/// Returns the reduction in range count.
+/// Returns how many slot ranges the exchange removes from `table`. The result is negative if it adds ranges.
 fn gain(table: &[Section], Exchange { a, b, len, .. }: Exchange) -> i32 {
     let neighbour = |sub_range: SubRange| {
         let Section { after, len: of, .. } = table[sub_range.section];

@@ -1,12 +1,13 @@
 //! Chooses which slots move so that few contiguous ranges remain, given how many slots each shard gives or receives.
 //!
-//! A *run* is a range of consecutive slots with one owner. A *junction* is the boundary between the runs of two donors.
-//! With several receivers the problem is strongly NP-hard, so this is a greedy heuristic:
+//! *Donors* are the shards that give slots, and *receivers* take them. A *run* is a range of consecutive slots with one
+//! owner. A *junction* is the boundary between the runs of two donors. With several receivers the problem is strongly
+//! NP-hard, so this is a greedy heuristic:
 //!
-//! 1. Receivers absorb adjacent donor slots. This step repeats after every later transfer.
-//! 2. Entire runs are assigned by best-fit decreasing.
-//! 3. One range across the junction of two donors takes the surplus of both.
-//! 4. The remaining slots are cut from the ends of runs.
+//! 1. Receivers take the donor slots next to their own ranges. This step repeats after every later transfer.
+//! 2. Entire donor ranges move, longest first, each to the receiver that it fits best.
+//! 3. A receiver takes the surplus slots of two adjacent donors as one range that spans their boundary.
+//! 4. The remaining slots are cut from the ends of donor ranges.
 //!
 //! Small tables are then improved by [`local_search`].
 
@@ -26,12 +27,17 @@ const MULTI_START_RUNS_MAX: usize = 256;
 /// size.
 const LOCAL_SEARCH_RUNS_MAX: usize = 64;
 
-/// Returns the new owner of every slot. Owner `transfers.give.len() - 1` means unassigned.
+/// Chooses the slots to move and returns the new owner of every slot. The last index of `transfers.give` is the
+/// pseudo-owner of unassigned slots.
 ///
 /// Requires that `give` and `take` have equal sums, that no shard does both, and that each donor has enough unpinned
 /// slots.
 pub(crate) fn choose(owners: &[u16], pinned: impl Fn(usize) -> bool, transfers: &Transfers) -> Vec<u16> {
-    assert_eq!(transfers.give.iter().sum::<u32>(), transfers.take.iter().sum::<u32>(), "supply must equal demand");
+    assert_eq!(
+        transfers.give.iter().sum::<u32>(),
+        transfers.take.iter().sum::<u32>(),
+        "the numbers of slots to give and to take differ"
+    );
     let mut after = Vec::with_capacity(owners.len());
     for (owner, len) in fewest_ranges(&segments(owners, pinned), transfers) {
         after.resize(after.len() + len as usize, owner);
@@ -60,7 +66,7 @@ fn ranges(after: &[OwnerRun]) -> usize {
     after.chunk_by(|a, b| a.0 == b.0).count()
 }
 
-/// The heuristic step that runs first.
+/// Which step runs first: extending the receiving shards' ranges into adjacent slots, or moving entire ranges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Order {
     AbsorbFirst,
@@ -68,7 +74,7 @@ enum Order {
 }
 
 fn lay_out<'a>(before: impl Iterator<Item = &'a Segment>, transfers: Transfers, order: Order) -> Vec<OwnerRun> {
-    // Pins matter only on donors.
+    // Ignore pins on shards that give no slots, because none of their slots can move anyway.
     let fixed = |segment: &Segment| segment.fixed && transfers.give[usize::from(segment.owner)] > 0;
     let runs = Runs::new(before.map(|segment| Segment { fixed: fixed(segment), ..*segment }));
     let mut layout = Layout { runs, transfers, receivers: BTreeSet::new(), queue: BinaryHeap::new() };
@@ -102,7 +108,7 @@ struct Absorption {
 struct Layout {
     runs: Runs,
     transfers: Transfers,
-    /// `(remaining demand, shard)` for each receiver. Not populated until best-fit lookups need it.
+    /// `(slots still needed, shard)` for each receiving shard. Left empty until the first step that calls `best_fit`.
     receivers: BTreeSet<(u32, Reverse<u16>)>,
     queue: BinaryHeap<Reverse<Absorption>>,
 }
@@ -117,7 +123,8 @@ impl Layout {
         self.transfers.take[usize::from(self.runs.get(run).owner)]
     }
 
-    /// Returns the adjacent receiver and its remaining demand.
+    /// Returns the shard on the given `side` of the slot range `run` and how many slots it still needs, or `None` if it
+    /// needs none.
     fn receiver(&self, run: u32, side: Side) -> Option<(u16, u32)> {
         let neighbour = self.runs.neighbour(run, side)?;
         let take = self.take_of(neighbour);
@@ -161,16 +168,17 @@ impl Layout {
                 .into_iter()
                 .flatten()
                 .max_by_key(|((_, take), side)| (*take, *side == Side::Left))
-                .expect("the run has an adjacent receiver");
+                .expect("the slot range borders a shard that needs slots");
             let count = self.give_of(cached.run).min(take).min(self.runs.get(cached.run).len);
             self.transfer(cached.run, side, count, owner);
         }
     }
 
-    /// Transfers `count` slots from one end of a run and queues the new neighbours for absorption.
+    /// Gives `count` slots from one end of the slot range `run` to shard `to`. Queues the adjacent ranges so that
+    /// `absorb` can extend the transferred range into them.
     fn transfer(&mut self, run: u32, side: Side, count: u32, to: u16) {
         let old = self.runs.get(run);
-        assert!(0 < count && count <= old.len, "a sub-range must lie within its run");
+        assert!(0 < count && count <= old.len, "the slot count to transfer is 0 or exceeds the range's length");
         self.transfers.give[usize::from(old.owner)] -= count;
         let take = &mut self.transfers.take[usize::from(to)];
         if self.receivers.remove(&(*take, Reverse(to))) && *take > count {
@@ -183,26 +191,26 @@ impl Layout {
         self.enqueue(before);
         self.enqueue(after);
         if count < old.len {
-            // The remainder may be adjacent to another receiver on its far side.
+            // Queue the rest of the range too, because its other end may border another shard that needs slots.
             self.enqueue(Some(run));
         }
     }
 
-    /// Returns the receiver with the smallest remaining demand of at least `count`.
+    /// Among the shards that still need at least `count` slots, returns the one that needs the fewest.
     fn best_fit(&self, count: u32) -> Option<u16> {
         let (take, _) = *self.receivers.range((count, Reverse(u16::MAX))..).next()?;
         let lowest = self.receivers.range(..=(take, Reverse(0))).next_back();
         lowest.map(|(_, Reverse(shard))| *shard)
     }
 
-    /// Moves entire donor ranges, longest first, each to the receiver with the smallest demand that can take it.
+    /// Moves entire slot ranges, longest first. Each goes to the shard that needs the fewest slots but has room for it.
     fn assign_whole_runs(&mut self) {
         let is_whole = |&run: &u32| self.runs.get(run).len <= self.give_of(run);
         let mut whole: Vec<u32> = self.runs.alive().filter(is_whole).collect();
         whole.sort_by_key(|&run| (Reverse(self.runs.get(run).len), self.runs.get(run).first));
         for run in whole {
             let len = self.runs.get(run).len;
-            // A run of length 0 has been merged into a neighbour.
+            // Skip a range of length 0, which has been merged into a neighbour.
             if len > 0
                 && self.give_of(run) >= len
                 && let Some(to) = self.best_fit(len)
@@ -213,8 +221,8 @@ impl Layout {
         }
     }
 
-    /// Gives a receiver one range that spans the boundary between two donors and contains the surplus of both. Donors
-    /// with the fewest possible partners are paired first.
+    /// Pairs adjacent shards that must both give slots, and moves the surplus of both as one range that spans their
+    /// boundary. Shards with the fewest possible partners are paired first.
     fn bridge_junctions(&mut self) {
         let mut junctions = Junctions::new(self);
         while let Some((left, right)) = junctions.next(self) {
@@ -244,11 +252,12 @@ impl Layout {
             owned[usize::from(self.runs.get(run).owner)].push(run);
         }
         let left = (0_u16..).zip(&self.transfers.give).filter(|(_, give)| **give > 0);
-        // Entries can be stale, because absorption reduces a donor's surplus.
+        // `(slots still to give, shard)` for each donor. The counts can become stale, because `absorb` also takes slots
+        // from these shards.
         let mut donors: BTreeSet<(u32, Reverse<u16>)> = left.map(|(shard, &give)| (give, Reverse(shard))).collect();
         while let Some(&(take, Reverse(to))) = self.receivers.last() {
             let fitting = donors.range((take, Reverse(u16::MAX))..=(take, Reverse(0))).next_back();
-            let donor = *fitting.or_else(|| donors.last()).expect("supply equals demand");
+            let donor = *fitting.or_else(|| donors.last()).expect("a donor remains while a shard needs slots");
             donors.remove(&donor);
             let (give, Reverse(from)) = donor;
             if self.transfers.give[usize::from(from)] == give {
@@ -262,14 +271,15 @@ impl Layout {
         }
     }
 
-    /// Transfers one sub-range from the donor whose runs are `owned`.
+    /// Gives shard `to` up to `min(give, take)` consecutive slots from one of the donor's slot ranges, listed in
+    /// `owned`.
     fn cut(&mut self, owned: &mut Vec<u32>, give: u32, take: u32, to: u16) {
         owned.retain(|&run| self.give_of(run) == give);
         let count = give.min(take);
         let long_enough = owned.iter().filter(|&&run| self.runs.get(run).len >= count);
         let choice = long_enough.min_by_key(|&&run| self.runs.get(run).len);
         let longest = || owned.iter().max_by_key(|&&run| self.runs.get(run).len);
-        let run = *choice.or_else(longest).expect("a donor has runs to give");
+        let run = *choice.or_else(longest).expect("a shard that must give slots owns an unpinned range");
         let count = count.min(self.runs.get(run).len);
         let other_donor = |side| self.runs.neighbour(run, side).is_some_and(|neighbour| self.give_of(neighbour) > 0);
         // If the receiver needs more slots, cut at the end that borders another donor, so that the new range can grow
@@ -282,10 +292,10 @@ impl Layout {
 
 /// Records which donors own adjacent ranges. The queue yields the donor with the fewest such boundaries first.
 struct Junctions {
-    /// Each donor's boundaries with other donors, as the indexes of the two adjacent runs.
+    /// Each donor shard's boundaries with other donors, as the indexes of the two adjacent slot ranges.
     of: Vec<Vec<(u32, u32)>>,
     queue: BinaryHeap<Reverse<(usize, u16)>>,
-    /// Donors that may have lost a usable boundary since the last pair was chosen.
+    /// The donors whose boundaries must be recounted, because an adjacent donor has just been paired.
     fewer: Vec<u16>,
 }
 

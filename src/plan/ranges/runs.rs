@@ -13,7 +13,7 @@ pub(crate) struct Run {
     /// Whether the slots are pinned.
     pub fixed: bool,
     pub first: u32,
-    /// The slot count, or 0 after the run is merged into a neighbour.
+    /// The slot count, or 0 after this range is merged into a neighbour.
     pub len: u32,
     pub prev: u32,
     pub next: u32,
@@ -27,7 +27,7 @@ pub(crate) struct Segment {
     pub len: u32,
 }
 
-/// Splits a table into maximal segments.
+/// Splits the slot table wherever the owner or the pin state changes.
 pub(crate) fn segments(owners: &[u16], pinned: impl Fn(usize) -> bool) -> Vec<Segment> {
     let mut segments = Vec::new();
     for (owner, slots) in owner_runs(owners) {
@@ -42,21 +42,21 @@ pub(crate) fn segments(owners: &[u16], pinned: impl Fn(usize) -> bool) -> Vec<Se
     segments
 }
 
-/// One end of a run.
+/// One end of a slot range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Side {
     Left,
     Right,
 }
 
-/// The runs in slot order.
+/// The table's slot ranges, linked in slot order.
 pub(crate) struct Runs {
     runs: Vec<Run>,
     head: u32,
 }
 
 impl Runs {
-    /// Merges adjacent segments with equal `(owner, fixed)` into runs.
+    /// Builds the list of slot ranges, merging adjacent segments that have the same owner and pin state.
     pub fn new(segments: impl Iterator<Item = Segment>) -> Self {
         let mut runs: Vec<Run> = Vec::with_capacity(segments.size_hint().0);
         let mut first = 0;
@@ -78,7 +78,8 @@ impl Runs {
         Self { runs, head }
     }
 
-    /// Indexes remain valid after a merge; the merged run has length 0.
+    /// Returns the slot range at index `run`. A range that was merged into a neighbour keeps its index and has length
+    /// 0.
     pub fn get(&self, run: u32) -> Run {
         self.runs[run as usize]
     }
@@ -91,17 +92,18 @@ impl Runs {
         (neighbour != NONE).then_some(neighbour)
     }
 
-    /// Returns the indexes of the non-empty runs in unspecified order.
+    /// Returns the indexes of the non-empty slot ranges in unspecified order.
     pub fn alive(&self) -> impl Iterator<Item = u32> + '_ {
         (0..index(self.runs.len())).filter(|&run| self.runs[run as usize].len > 0)
     }
 
-    /// Indexes of the runs in slot order.
+    /// Returns the indexes of the slot ranges in slot order.
     pub fn in_order(&self) -> impl Iterator<Item = u32> + '_ {
         std::iter::successors((self.head != NONE).then_some(self.head), |&run| self.neighbour(run, Side::Right))
     }
 
-    /// Assigns an entire run to `owner` and returns the run that now contains it.
+    /// Assigns the entire slot range `run` to `owner` and merges it with that owner's adjacent ranges. Returns the
+    /// index of the resulting range.
     pub fn give_whole(&mut self, run: u32, owner: u16) -> u32 {
         self.runs[run as usize].owner = owner;
         if let Some(next) = self.neighbour(run, Side::Right).filter(|&next| self.get(next).owner == owner) {
@@ -116,10 +118,11 @@ impl Runs {
         }
     }
 
-    /// Assigns `count` slots at one end of a longer run to `owner` and returns the run that now contains them.
+    /// Assigns `count` slots at one end of the slot range `run` to `owner`, and returns the index of the range that now
+    /// contains them. `count` must be less than the length of `run`.
     pub fn give_end(&mut self, run: u32, side: Side, count: u32, owner: u16) -> u32 {
         let old = self.get(run);
-        assert!(0 < count && count < old.len, "the sub-range must be shorter than its run");
+        assert!(0 < count && count < old.len, "splitting the slot range would leave an empty part");
         self.runs[run as usize].len -= count;
         if side == Side::Left {
             self.runs[run as usize].first += count;
@@ -165,7 +168,7 @@ impl Runs {
 }
 
 fn index(length: usize) -> u32 {
-    u32::try_from(length).expect("run count fits in u32")
+    u32::try_from(length).expect("slot and range counts fit in u32")
 }
 
 /// The number of slots that each shard gives and receives. The extra last entry represents unassigned slots.
@@ -175,5 +178,5 @@ pub(crate) struct Transfers {
     pub take: Vec<u32>,
 }
 
-/// An `(owner, length)` run of the new table. Adjacent runs may have the same owner.
+/// A slot range of the planned table, as `(owner, length)`. Adjacent ranges may have the same owner.
 pub(crate) type OwnerRun = (u16, u32);

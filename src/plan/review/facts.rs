@@ -9,15 +9,16 @@ use crate::domain::{NodeId, RouteMethods, Slot, SlotSet};
 pub struct Facts {
     /// Each node of the cluster.
     pub nodes: BTreeMap<NodeId, NodeFacts>,
-    /// The detected drift.
+    /// The detected differences between the nodes and the recorded topology.
     pub drift: Vec<DriftFact>,
     /// Key counts and sampled key sizes.
     pub sample: SampleFacts,
-    /// The size above which migrating a key requires an acknowledgement.
+    /// A reviewer must acknowledge a plan that migrates a key larger than this many bytes.
     pub big_key_bytes: u64,
-    /// Whether the nodes reject commands from a former leader.
+    /// Whether the nodes reject commands from a controller that is no longer the Raft leader.
     pub fenced: bool,
-    /// The migration method for each route of the plan, in both directions.
+    /// The migration method for each (source, target) shard pair of the plan, and for the reverse pair that a rollback
+    /// would use.
     pub methods: RouteMethods,
     /// The reasons why the plan's repairs cannot run.
     pub repair_errors: Vec<String>,
@@ -29,7 +30,7 @@ pub struct Facts {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "independent properties")]
 pub struct NodeFacts {
-    /// The client address.
+    /// The address at which clients connect to the node.
     pub address: String,
     /// The reason why the node is unavailable. If set, only `address`, `lost` and `alive` are meaningful.
     pub unreachable: Option<String>,
@@ -41,9 +42,9 @@ pub struct NodeFacts {
     pub server: String,
     /// The version of the server.
     pub version: String,
-    /// The persistence setting, if a crash can lose acknowledged writes.
+    /// The node's persistence setting if it lets a crash lose acknowledged writes, otherwise `None`.
     pub lossy: Option<String>,
-    /// Bytes in use.
+    /// The node's memory usage in bytes.
     pub used_bytes: u64,
     /// `maxmemory` in bytes, or 0 if unlimited.
     pub max_bytes: u64,
@@ -57,13 +58,13 @@ pub struct NodeFacts {
     pub link_up: Option<bool>,
     /// The seconds of writes that this replica missed. `None` if it was in sync, and [`u64::MAX`] if unknown.
     pub missed_s: Option<u64>,
-    /// `cluster-allow-replica-migration`.
+    /// The node's `cluster-allow-replica-migration` setting, if known.
     pub replica_migration: Option<bool>,
-    /// `cluster-node-timeout`.
+    /// The node's `cluster-node-timeout` setting, if known.
     pub node_timeout_ms: Option<u64>,
     /// The controller's ACL user.
     pub user: Option<String>,
-    /// Required commands that the user is not allowed to run.
+    /// The commands that a rollout needs but the controller's ACL user may not run.
     pub denied: Vec<String>,
     /// Whether the user's permissions could not be checked.
     pub acl_hidden: bool,
@@ -104,7 +105,8 @@ impl SampleFacts {
         slots.into_iter().map(|slot| self.keys.get(&slot).copied()).sum()
     }
 
-    /// Estimates the size of `keys` keys from the mean sampled size, if there is one.
+    /// Estimates the total bytes of that many `keys` from the mean sampled key size. Returns `None` if there are keys
+    /// but none was measured.
     #[must_use]
     pub fn bytes_of(&self, keys: u64) -> Option<u64> {
         let (measured, bytes) = self.measured;

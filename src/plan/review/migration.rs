@@ -11,7 +11,7 @@ pub const NO_ROLLBACK_CHECK: &str = "no-rollback";
 
 /// The name of the check that reports the migration method.
 pub const METHOD_CHECK: &str = "migration-method";
-/// The maximum number of reasons in the text of one check.
+/// A check's message lists at most this many reasons and only counts the rest.
 const REASONS_MAX: usize = 3;
 
 pub(super) fn findings(body: &PlanBody, facts: &Facts) -> impl Iterator<Item = Finding> {

@@ -15,10 +15,10 @@ use crate::domain::{
     ShardChange, ShardId, ShardState, SlotSet, inflect, plural,
 };
 
-/// The maximum number of names in one message.
+/// A check's message lists at most this many shard or node names and only counts the rest.
 const NAMES_MAX: usize = 5;
 
-/// The maximum number of ranges in one message.
+/// A check's message lists at most this many slot ranges.
 const RANGES_MAX: usize = 4;
 
 /// A plan and the context needed to review it.
@@ -28,9 +28,9 @@ pub struct ReviewInput<'a> {
     pub input: Input<'a>,
     /// The nodes of the shards. A node that is missing here is treated as active.
     pub nodes: &'a BTreeMap<&'a NodeId, &'a Node>,
-    /// The number of ranges still in flight from an earlier rollout.
+    /// The number of slot ranges that an earlier rollout is still migrating.
     pub moving: usize,
-    /// Warnings from reading the cluster description.
+    /// Warnings from parsing the cluster's topology. Each becomes a warning check.
     pub notes: &'a [String],
     /// The driver that will execute the plan.
     pub driver: DriverKind,
@@ -42,13 +42,14 @@ pub struct ReviewInput<'a> {
     pub limits: &'a Limits,
     /// Whether the plan reverts another plan.
     pub reverts: bool,
-    /// Lost nodes that return to service and were not flushed.
+    /// Cache nodes that were marked as lost and now return to service without being flushed, so they may hold stale
+    /// values.
     pub returning: &'a [NodeId],
     /// The live state of the nodes, if they were queried.
     pub facts: Option<&'a Facts>,
 }
 
-/// The result of a check before it is assigned a code.
+/// The result of a check before `checks` assigns it a code such as `W1`.
 pub(super) struct Finding {
     pub name: &'static str,
     pub level: CheckLevel,
@@ -134,7 +135,8 @@ fn minimal(review: &ReviewInput<'_>) -> Finding {
     let (slots, bound) = (summary.slots, summary.lower_bound);
     let unreached = review.body.figures.load.as_ref().filter(|load| load.unreached.is_some());
     if let Some(load) = unreached {
-        // Hot slots make the tolerance unreachable, so the bound then covers only the remaining slots.
+        // A hot slot has too much load for the tolerance to be reachable. If there are any, `bound` counts only the
+        // moves needed to balance the other slots.
         let detail = if load.hot.is_empty() {
             format!(
                 "reaching the tolerance takes at least {}; this plan does not reach it and moves {slots}",
@@ -179,7 +181,7 @@ fn placement(review: &ReviewInput<'_>) -> Option<Finding> {
     Some(Finding::ok("placement", text))
 }
 
-/// Reports promotions whose replication state the driver cannot check.
+/// Reports replicas that the plan promotes when the driver cannot check whether they are in sync.
 fn unobserved_sync(review: &ReviewInput<'_>) -> Option<Finding> {
     let promoted: Vec<&str> = review
         .body
@@ -245,7 +247,8 @@ fn emptied(review: &ReviewInput<'_>) -> Option<Finding> {
     })
 }
 
-/// Warns about draining shards that keep slots because of pins or a move budget.
+/// Warns about draining shards that still own slots after the plan, because the slots are pinned or the number of moves
+/// is limited.
 fn not_emptied(review: &ReviewInput<'_>) -> Option<Finding> {
     let pins = |change: &ShardChange| change.bounds.pinned.iter().map(|range| range.count()).sum::<usize>();
     let drained = review.body.shards.iter().filter(|c| c.state == ShardState::Draining && c.after > 0);
@@ -260,8 +263,8 @@ fn not_emptied(review: &ReviewInput<'_>) -> Option<Finding> {
     (!parts.is_empty()).then(|| Finding::warn("not-emptied", parts.join("; ")))
 }
 
-/// Warns if a shard will temporarily have no synced replica. That happens when all its replicas are replaced, unless a
-/// new one joins in an earlier wave than the last old one leaves.
+/// Warns if a shard will temporarily have no in-sync replica: all of its replicas are replaced, and no new one joins
+/// before the last old one leaves.
 fn all_replicas_replaced(review: &ReviewInput<'_>) -> Option<Finding> {
     let placement = review.body.placement.as_ref().filter(|_| review.driver.capabilities().moves_data)?;
     let current: BTreeMap<&ShardId, &Shard> = review.input.shards.iter().map(|shard| (&shard.id, shard)).collect();
@@ -401,7 +404,7 @@ fn ranges(slots: &SlotSet) -> String {
 fn open_slots(review: &ReviewInput<'_>) -> Option<Finding> {
     let at_nodes = review.facts.is_some_and(|facts| facts.drift.iter().any(|drift| drift.kind == "open-slot"));
     match review.moving {
-        // The preflight checks report slots that are open on the nodes.
+        // Avoid a duplicate: the preflight checks already cover slots that the nodes mark as migrating or importing.
         0 if at_nodes => None,
         0 => Some(Finding::ok("open-slots", "no slot is open")),
         moving => Some(Finding::warn(

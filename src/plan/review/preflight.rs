@@ -16,7 +16,7 @@ const LAG_MAX_BYTES: u64 = 16 << 20;
 const NODE_TIMEOUT_MIN_MS: u64 = 2_000;
 /// The oldest supported server version.
 const VERSION_MIN: (u32, u32) = (4, 0);
-/// The maximum number of messages in one finding.
+/// A check's text quotes at most this many messages and only counts the rest.
 const MESSAGES_MAX: usize = 3;
 
 /// Returns one message per failed preflight check. The plan may start only if there are none.
@@ -59,7 +59,7 @@ pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
     findings
 }
 
-/// Explains the effect of an abort.
+/// Returns an informational check that tells the reviewer what an abort would do, if the plan moves slots.
 fn abort(body: &PlanBody) -> Option<Finding> {
     let moves = body.actions.iter().any(|action| matches!(action.kind, ActionKind::MoveSlots { .. }));
     let text = "an abort completes the slots in flight where possible and rolls back the others; keys that already \
@@ -214,7 +214,8 @@ fn receivers<'a>(body: &'a PlanBody, shards: &'a [Shard]) -> BTreeSet<&'a NodeId
     primaries.chain(promotions(body).map(|(_, to)| to)).collect()
 }
 
-/// Fails on drift that affects the plan, unless the plan fixes it.
+/// Fails if the nodes differ from the recorded topology in a way that affects the plan, unless the plan itself fixes
+/// the difference.
 fn agreement(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Finding {
     let repaired: BTreeSet<Slot> = body.repaired_slots().iter().collect();
     let assigned = body.actions.iter().filter(|action| matches!(action.kind, ActionKind::AssignSlots { .. }));
@@ -222,7 +223,8 @@ fn agreement(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Finding {
     let receivers = receivers(body, shards);
     let is_blocking = |fact: &&DriftFact| {
         let is_fixed = match fact.kind.as_str() {
-            // Unassigned slots do not block a repair, and a regular plan assigns them.
+            // The cluster is down because slots are unassigned. That is acceptable if the plan repairs slots or assigns
+            // all of the affected ones.
             "cluster-down" => !repaired.is_empty() || fact.slots.is_subset(&assigned),
             "uncovered" => fact.slots.is_subset(&repaired) || fact.slots.is_subset(&assigned),
             "other-node" => false,
@@ -230,11 +232,11 @@ fn agreement(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Finding {
         };
         match fact.kind.as_str() {
             "unreachable" | "unknown-node" | "replica-elsewhere" => false,
-            // A stale address does not block a repair: the leader then reconnects all nodes, including those whose
-            // address changed after planning.
+            // A node knows a peer by an outdated address. This does not block a repair plan, during which the leader
+            // reconnects all nodes, including those whose address changed after planning.
             "stale-address" => !body.is_repair(),
-            // Such a node must not receive slots or be promoted: clients would never be redirected to it, or would be
-            // redirected in a loop.
+            // These two kinds block the plan only if the node receives slots or is promoted. Clients would never be
+            // redirected to a missing node, and a replica with an open slot would redirect them in a loop.
             "missing-node" | "open-at-replica" => fact.node.as_ref().is_some_and(|node| receivers.contains(node)),
             _ => fact.slots.is_empty() || !is_fixed,
         }
@@ -287,7 +289,7 @@ fn major_minor(version: &str) -> Option<(u32, u32)> {
     Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
 }
 
-/// Finds a target that cannot read the `DUMP` format of a source.
+/// Returns an error message if a target node cannot read the `DUMP` format of a source node.
 fn incompatible_rdb(participants: &Participants<'_>) -> Option<String> {
     let rdb = |node: &NodeFacts| ServerVersion::parse(&node.server, &node.version)?.rdb_version();
     let pairs = participants
@@ -364,7 +366,8 @@ fn big_keys(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> 
                 format!("key sizes are unknown, so keys above {limit_text} may block both nodes: allow MEMORY USAGE");
             return Some(Finding::ack("big-key", text));
         }
-        // The check must exist, so that the operator can acknowledge it if the driver finds a big key later.
+        // Add the `big-key` check even though no keys were sampled, so that the operator can acknowledge it if the
+        // driver finds a big key during the rollout.
         let sends = |kind: &ActionKind| matches!(kind, ActionKind::MoveSlots { .. } | ActionKind::RepairSlot { .. });
         let text =
             format!("no keys were sampled: keys above {limit_text} are migrated only if this check is acknowledged");
@@ -428,7 +431,8 @@ fn memory(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Op
 /// Warns if Redis would automatically turn a drained primary into a replica of the node that takes its last slot.
 fn replica_migration(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Option<Finding> {
     let repairs = body.actions.iter().any(|action| matches!(action.kind, ActionKind::RepairSlot { .. }));
-    // A repair can also empty a node that owns no slots according to the table.
+    // For a repair, include shards that own no slots in the slot table. Their nodes may still claim slots, which the
+    // repair takes away.
     let emptied = body.shards.iter().filter(|change| (change.before > 0 || repairs) && change.after == 0);
     let migrates = |node: &&NodeFacts| node.replica_migration != Some(false);
     let primary =

@@ -47,7 +47,8 @@ fn active<'a>(review: &ReviewInput<'a>, shard: &'a Shard) -> Vec<&'a NodeId> {
     if let Some(placed) = placed {
         return placed.nodes().collect();
     }
-    // A plan that reverts a placement has replica moves but no placement.
+    // Derive the members from the actions. A plan that reverts a replica placement moves replicas but leaves
+    // `body.placement` unset.
     let moved = review.body.actions.iter().filter_map(|action| match &action.kind {
         ActionKind::SetReplicaOf { node, shard } => Some((node, shard)),
         _ => None,

@@ -22,7 +22,8 @@ pub(super) fn missing_load(review: &ReviewInput<'_>) -> Option<Finding> {
     })
 }
 
-/// Warns that totals are omitted because the statistics do not cover all assigned slots.
+/// Warns if the statistics do not cover all assigned slots, because the plan then lacks some key, byte or cost
+/// estimates.
 pub(super) fn missing_slots(review: &ReviewInput<'_>) -> Option<Finding> {
     let (statistics, table) = (review.input.statistics?, review.input.table);
     let moved = review.body.moved_slots();

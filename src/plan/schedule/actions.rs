@@ -1,4 +1,4 @@
-//! Splits ownership changes into steps of bounded size and orders them by their gain in balance.
+//! Splits slot moves into steps of at most `slots_per_move` slots. The steps that improve the balance most come first.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -12,11 +12,11 @@ pub(crate) type SubRange = (u32, u32);
 /// A transfer of at most `slots_per_move` slots between two shards. Each step becomes one action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Step {
-    /// The source index, or the number of shards for unassigned slots.
+    /// The index of the source shard. If the slots are unassigned, this equals the number of shards.
     pub from: u16,
-    /// The target index.
+    /// The index of the target shard.
     pub to: u16,
-    /// Ascending and disjoint.
+    /// The slot ranges to move, ascending and disjoint.
     pub sub_ranges: Vec<SubRange>,
 }
 
@@ -40,8 +40,8 @@ fn is_same_pair(a: &Step, b: &Step) -> bool {
     (a.from, a.to) == (b.from, b.to)
 }
 
-/// Lazy greedy ordering: repeatedly takes the next step of the shard pair with the highest gain. Ties go to the first
-/// pair.
+/// Orders `steps` greedily: repeatedly takes the next step of the (source, target) pair that improves the balance most.
+/// Ties go to the pair that comes first in `steps`.
 fn order_by_gain<G: Gains>(mut steps: Vec<Step>, mut gains: G) -> Vec<Step> {
     // The heap stores indexes instead of steps because entries are reordered far more often than they are read.
     let mut queue: BinaryHeap<(G::Gain, Reverse<usize>)> = BinaryHeap::new();
@@ -53,8 +53,8 @@ fn order_by_gain<G: Gains>(mut steps: Vec<Step>, mut gains: G) -> Vec<Step> {
     let mut ordered = Vec::with_capacity(steps.len());
     while let Some((cached, Reverse(at))) = queue.pop() {
         let (from, to) = (steps[at].from, steps[at].to);
-        // Gains only decrease as slot counts approach the shares. If the gain of the top entry is still up to date, no
-        // other entry can be better.
+        // Queued gains can be stale, but only too high, because gains decrease as the shards approach balance. If the
+        // top entry's gain is still accurate, no other entry can be better. Otherwise, requeue it.
         let current = gains.of(from, to);
         if !G::is_fresh(cached, current) {
             queue.push((current, Reverse(at)));
@@ -109,7 +109,7 @@ fn split_into_steps(before: &[u16], after: &[u16], slots_per_step: u32) -> Vec<S
 
 /// Returns the maximal ranges that change owner, sorted by source and target.
 fn changes(before: &[u16], after: &[u16]) -> Vec<(u16, u16, SubRange)> {
-    let number = |slot: usize| u32::try_from(slot).expect("at most 16384");
+    let number = |slot: usize| u32::try_from(slot).expect("a slot number is below 16384");
     let mut changes = Vec::new();
     let mut next = 0;
     while let Some(unchanged) = differing_owners(&before[next..], &after[next..]).next() {

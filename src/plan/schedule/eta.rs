@@ -2,7 +2,7 @@
 
 use crate::domain::{ActionKind, DriverKind, Limits, PlanBody};
 
-/// The assumed maximum time to commit one wave.
+/// The assumed maximum overhead of committing one wave of actions. Added per wave to the upper duration estimate.
 const WAVE_MS_MAX: u64 = 100;
 
 /// Returns the minimum and maximum rollout duration in seconds, based on the slower of the slot and byte rate limits.
@@ -71,7 +71,8 @@ mod tests {
 
     #[test]
     fn eta_uses_the_slower_rate_limit() {
-        // 5120 slots at 64/s take 80 s. 30 GB at 50 MB/s take 600 s. Ten waves add up to 1 s.
+        // 5120 slots at 64/s take 80 s. 30 GB at 50 MB/s take 600 s. The overhead of ten waves raises the upper
+        // estimate by 1 s.
         for (slots_per_second, bytes_per_second, bytes_est, expected) in [
             (Some(64), None, Some(30_000_000_000), Some((80, 81))),
             (Some(64), Some(50_000_000), Some(30_000_000_000), Some((600, 601))),

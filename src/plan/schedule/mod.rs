@@ -1,4 +1,5 @@
-//! Builds a plan body from the new slot owners: actions, waves, summary and certificate.
+//! Builds a plan body from the new slot owners: the actions, their grouping into waves of concurrent actions, a
+//! summary, and a certificate that proves the lower bound on moves.
 
 use super::model::gain::{GainInput, Urgency};
 use super::model::goal::TargetCounts;
@@ -17,7 +18,8 @@ pub(super) mod actions;
 pub(super) mod eta;
 pub(super) mod waves;
 
-/// Returns slot owners that reach the target counts with few ranges, moving only slots accepted by `may_move`.
+/// Returns the new owner of every slot, such that each shard reaches its count in `desired` and the table has few
+/// contiguous ranges. Moves only slots for which `may_move` returns true.
 pub(crate) fn owners(indexed: &IndexedInput<'_>, desired: &TargetCounts, may_move: impl Fn(usize) -> bool) -> Vec<u16> {
     let mut give: Vec<u32> = indexed.counts.iter().zip(&desired.targets).map(|(c, t)| c.saturating_sub(*t)).collect();
     let mut take: Vec<u32> = indexed.counts.iter().zip(&desired.targets).map(|(c, t)| t.saturating_sub(*c)).collect();
@@ -29,7 +31,8 @@ pub(crate) fn owners(indexed: &IndexedInput<'_>, desired: &TargetCounts, may_mov
     ranges::choose(&indexed.owners, |slot| !may_move(slot), &Transfers { give, take })
 }
 
-/// Builds the plan from the current owners to `after`. `desired.targets` must equal the slot counts of `after`.
+/// Builds the plan that changes the current slot owners to those in `after`. `desired.targets` must equal the slot
+/// counts of `after`.
 pub(crate) fn build_body(
     indexed: &IndexedInput<'_>,
     desired: &TargetCounts,
@@ -57,8 +60,8 @@ pub(crate) fn body_from_steps(
         ranges_before: ranges(&indexed.owners, indexed.no_owner),
         ranges_after: ranges(after, indexed.no_owner),
         lower_bound: bound.moves,
-        waves: u32::try_from(waves.len()).expect("at most one wave per slot"),
-        waves_lower_bound: u32::try_from(waves.len()).expect("at most one wave per slot"),
+        waves: u32::try_from(waves.len()).expect("a plan has at most one wave per slot"),
+        waves_lower_bound: u32::try_from(waves.len()).expect("a plan has at most one wave per slot"),
         keys_est: moved(indexed, after, LoadMetric::Keys),
         bytes_est: moved(indexed, after, LoadMetric::Bytes),
         eta_seconds: None,
@@ -100,7 +103,8 @@ fn ordered_steps(indexed: &IndexedInput<'_>, after: &[u16], limits: &Limits) -> 
     steps(&indexed.owners, after, &counts, limits.slots_per_move, &scale)
 }
 
-/// Assigns steps to waves and numbers the actions by wave, preserving step order within a wave.
+/// Converts each step to an action and groups the actions into waves that respect the concurrency limits. Action ids
+/// follow wave order, then step order.
 fn schedule(indexed: &IndexedInput<'_>, steps: &[Step], limits: &Limits) -> (Vec<Action>, Vec<Vec<ActionId>>) {
     let edges: Vec<Edge> =
         steps.iter().map(|s| Edge { from: (s.from != indexed.no_owner).then_some(s.from), to: s.to }).collect();
@@ -119,8 +123,9 @@ fn schedule(indexed: &IndexedInput<'_>, steps: &[Step], limits: &Limits) -> (Vec
 
 fn action(indexed: &IndexedInput<'_>, step: &Step) -> ActionKind {
     let slot = |number: u32| Slot::at(number as usize);
-    let range =
-        |&(first, last): &(u32, u32)| SlotRange::new(slot(first), slot(last)).expect("sub-ranges are not empty");
+    let range = |&(first, last): &(u32, u32)| {
+        SlotRange::new(slot(first), slot(last)).expect("a step's slot ranges are not empty")
+    };
     let ranges = step.sub_ranges.iter().map(range).collect();
     let from = indexed.shards.get(usize::from(step.from)).map(|shard| shard.id.clone());
     let to = indexed.shards[usize::from(step.to)].id.clone();
@@ -147,7 +152,8 @@ pub(crate) fn moved(indexed: &IndexedInput<'_>, after: &[u16], metric: LoadMetri
     differing.filter(|&slot| indexed.owners[slot] != indexed.no_owner).map(figure).sum()
 }
 
-/// Returns the signed deviation, in slots, of the shard farthest from its share. Ties go to the first shard.
+/// Returns how many slots the least balanced shard owns above (positive) or below (negative) its ideal count. Ties go
+/// to the first shard.
 fn worst(indexed: &IndexedInput<'_>, counts: &[u32]) -> i64 {
     let deviations = counts.iter().enumerate().map(|(i, &count)| indexed.shares.deviation(i, count));
     let farthest = deviations.reduce(|worst, next| if next.abs() > worst.abs() { next } else { worst });

@@ -1,18 +1,20 @@
-//! Groups actions into the fewest waves that respect the per-source and per-target limits.
+//! Groups actions into the fewest *waves*: sets of actions that can run concurrently within the per-source and
+//! per-target limits.
 //!
-//! This is edge colouring of a bipartite multigraph. A shard with a limit of `a` concurrent actions is split into `a`
-//! vertices. By König's edge colouring theorem, the maximum degree is always enough colours. Conflicts are resolved by
-//! swapping colours along an alternating path (Kempe chain).
+//! This is edge colouring of a bipartite multigraph: each action is an edge from its source shard to its target shard,
+//! and each colour is a wave. A shard with a limit of `a` concurrent actions is split into `a` vertices. By König's
+//! edge colouring theorem, the number of colours needed equals the maximum degree. Conflicts are resolved by swapping
+//! colours along an alternating path (Kempe chain).
 
-/// An action's source and target. Assignments of unassigned slots have no source.
+/// The indexes of an action's source and target shards. `from` is `None` if the slots have no current owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Edge {
     pub from: Option<u16>,
     pub to: u16,
 }
 
-/// Returns each edge's zero-based wave and the number of waves. Edges take the first free wave in input order, so
-/// earlier edges tend to run earlier.
+/// Assigns each action in `edges` to a wave. Returns each action's zero-based wave and the number of waves. Each action
+/// takes the first wave with room for it, so earlier actions tend to run earlier.
 pub(crate) fn colour(edges: &[Edge], shards: usize, per_source: u32, per_target: u32) -> (Vec<u32>, u32) {
     let rounds = bound(edges, shards, per_source, per_target);
     let mut colouring = Colouring::new(edges, shards, per_source, per_target, rounds);
@@ -38,7 +40,7 @@ pub(crate) fn bound(edges: &[Edge], shards: usize, per_source: u32, per_target: 
 
 const UNCOLOURED: u32 = u32::MAX;
 
-/// Invariant: no two coloured edges at a vertex have the same colour.
+/// A partial assignment of colours (waves) to edges (actions). No two edges at a vertex have the same colour.
 struct Colouring {
     /// Each edge's vertices. An edge without a source lists its target twice.
     ends: Vec<[u32; 2]>,
@@ -84,8 +86,8 @@ impl Colouring {
     fn colour(&mut self, edge: usize) {
         let [source, target] = self.ends[edge];
         let colour = self.first_common(source, target).unwrap_or_else(|| {
-            let at_source = self.first_common(source, source).expect("a vertex has at most as many edges as colours");
-            let at_target = self.first_common(target, target).expect("a vertex has at most as many edges as colours");
+            let at_source = self.first_common(source, source).expect("an uncoloured edge's ends have a free colour");
+            let at_target = self.first_common(target, target).expect("an uncoloured edge's ends have a free colour");
             self.flip(target, at_source, at_target);
             at_source
         });
@@ -96,7 +98,7 @@ impl Colouring {
     fn first_common(&self, a: u32, b: u32) -> Option<u32> {
         let words = |vertex: u32| &self.free[vertex as usize * self.words..][..self.words];
         let found = words(a).iter().zip(words(b)).map(|(a, b)| a & b).enumerate().find(|(_, both)| *both != 0)?;
-        Some(u32::try_from(found.0).expect("at most one colour per edge") * 64 + found.1.trailing_zeros())
+        Some(u32::try_from(found.0).expect("the colour count fits in u32") * 64 + found.1.trailing_zeros())
     }
 
     fn toggle(&mut self, vertex: u32, colour: u32) {
@@ -112,8 +114,9 @@ impl Colouring {
         }
     }
 
-    /// Frees `wanted` at `vertex` by swapping it with `other` along their alternating path. `other` must be free at
-    /// `vertex`. The graph is bipartite, so the path cannot reach the new edge's source.
+    /// Frees the colour `wanted` at `vertex` by swapping `wanted` and `other` along the path of edges that alternate
+    /// between them. `other` must be free at `vertex`. The graph is bipartite, so the swap cannot affect the source
+    /// vertex of the edge that the caller is colouring.
     fn flip(&mut self, vertex: u32, wanted: u32, other: u32) {
         if self.incident.is_empty() {
             self.list_incident();
@@ -139,7 +142,8 @@ impl Colouring {
     }
 }
 
-/// Distributes each shard's edges round-robin over `limit` vertices.
+/// Represents each shard by up to `limit` vertices and distributes its actions over them round-robin. A vertex has at
+/// most one action per wave, so the shard has at most `limit`.
 struct SplitVertices {
     limit: u32,
     assigned: Vec<u32>,

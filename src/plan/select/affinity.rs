@@ -1,7 +1,9 @@
-//! Returns slots to their previous owners without adding moves, so that an undrained shard gets its old slots back.
+//! Moves slots back to their previous owners without adding moves, so that a drained shard regains its old slots when
+//! it becomes active again.
 //!
-//! A minimum-cost flow chooses among all target counts that need the minimum number of moves. It first maximizes the
-//! returned slots, then stays close to the largest-remainder counts. The range heuristic places the remaining slots.
+//! A minimum-cost flow chooses among all per-shard slot counts that need the minimum number of moves. It first
+//! maximizes the number of slots that move back, then stays close to the counts that the planner would choose without a
+//! history. `ranges::choose` selects the remaining slots to move.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +19,7 @@ use crate::plan::ranges::runs::Transfers;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OwnerHistory {
     previous_owner: BTreeMap<ShardId, SlotSet>,
-    /// The target of each slot's latest move.
+    /// For each shard, the slots whose latest move went to that shard.
     latest_target: BTreeMap<ShardId, SlotSet>,
     recorded: SlotSet,
     /// Slots that were taken from a lost shard. Their earlier moves are ignored.
@@ -27,8 +29,8 @@ pub struct OwnerHistory {
 impl OwnerHistory {
     /// Records a past move. Call this in reverse chronological order.
     ///
-    /// The latest move determines a slot's previous owner. If that move returned the slot to an earlier owner, the
-    /// temporary owner is forgotten.
+    /// A slot's previous owner is the source of its latest move. The exception is a round trip: if the slot moved from
+    /// A to B and back to A, then B held it only temporarily and the slot has no previous owner.
     pub fn record_move(&mut self, from: &ShardId, to: &ShardId, ranges: &[SlotRange]) {
         for slot in ranges.iter().flat_map(|range| range.slots()) {
             if self.recorded.insert(slot) {
@@ -42,7 +44,8 @@ impl OwnerHistory {
         }
     }
 
-    /// Like [`Self::record_move`], for the slots of a lost shard. That shard never counts as a temporary owner.
+    /// Like [`Self::record_move`], for slots that were reassigned because shard `from` was lost. Older moves of these
+    /// slots are then ignored, so they cannot remove `from` as the previous owner.
     pub fn record_loss(&mut self, from: &ShardId, to: &ShardId, ranges: &[SlotRange]) {
         self.record_move(from, to, ranges);
         for range in ranges {
@@ -66,8 +69,8 @@ impl OwnerHistory {
     }
 }
 
-/// Returns owners that maximize the returned slots and updates `desired` to match. Returns `None` if no slot can
-/// return.
+/// Chooses the new owner of every slot so that as many slots as possible move back to their previous owners. Updates
+/// `desired` to the resulting slot counts. Returns `None` if no slot can move back.
 pub(crate) fn owners(
     indexed: &IndexedInput<'_>,
     desired: &mut TargetCounts,
@@ -109,7 +112,7 @@ struct TransferBounds {
 }
 
 impl TransferBounds {
-    /// Covers all target counts that a minimal plan can reach.
+    /// Computes how many slots each shard may give or receive without exceeding the minimum number of moves.
     fn of(indexed: &IndexedInput<'_>, desired: &TargetCounts) -> Self {
         let Bands { lo, hi } = desired.bands.optimal_box(&indexed.counts, indexed.unassigned - desired.left_unassigned);
         let (mut give, mut take) = (Vec::new(), Vec::new());
@@ -123,7 +126,8 @@ impl TransferBounds {
         Self { give, take }
     }
 
-    /// Returns the target counts and the number of returned slots for each entry of `returnable`.
+    /// Returns each shard's target slot count and, for each shard pair in `returnable`, how many slots move back to
+    /// their previous owner.
     fn solve(&self, indexed: &IndexedInput<'_>, returnable: &BTreeMap<(u16, u16), Vec<usize>>) -> (Vec<u32>, Vec<u32>) {
         let entries = self.give.len();
         let (source, sink, hub) = (0, 1, 2);
@@ -152,12 +156,12 @@ impl TransferBounds {
         let pairs: Vec<_> = returnable
             .iter()
             .map(|(&(from, to), slots)| {
-                let most = u32::try_from(slots.len()).expect("at most 16384");
+                let most = u32::try_from(slots.len()).expect("a slot count is at most 16384");
                 network.arc(donor(usize::from(from)), receiver(usize::from(to)), most, 0)
             })
             .collect();
         let sent = network.send(source, sink, total);
-        assert_eq!(sent, total, "the preferred counts must be a feasible flow");
+        assert_eq!(sent, total, "the flow network could not route all required slot moves");
         let sum = |arcs: &[ArcId; 3]| arcs.iter().map(|&arc| network.flow(arc)).sum::<u32>();
         let target = |(i, &count): (usize, &u32)| count - sum(&sources[i]) + sum(&sinks[i]);
         let targets = indexed.counts.iter().enumerate().map(target).collect();
@@ -165,7 +169,7 @@ impl TransferBounds {
     }
 }
 
-/// Returns the slots that could return to a previous owner, keyed by (donor, receiver).
+/// Lists the slots that could move back to their previous owner, keyed by `(current owner, previous owner)`.
 fn returnable(
     indexed: &IndexedInput<'_>,
     bounds: &TransferBounds,

@@ -1,4 +1,5 @@
-//! Selects slots for the `ranges` or `bytes` objective. The other objective breaks ties.
+//! Selects which slots move, minimizing either the number of slot ranges in the result (the `ranges` objective) or the
+//! data moved (the `bytes` objective). The objective that was not requested breaks ties.
 
 use crate::domain::{Cost, Costs, LoadMetric, Objective, Slot, owner_runs};
 use crate::plan::model::goal::TargetCounts;
@@ -21,8 +22,8 @@ impl Choice {
         Self { desired, after, cost }
     }
 
-    /// Selects the slots that minimize bytes moved. Donors with smaller slots may give more of them than `desired`
-    /// specifies, as far as the goal allows.
+    /// Selects the slots that minimize bytes moved. A shard whose slots hold little data may give more slots than
+    /// `desired.targets` specifies, as long as its count stays acceptable to the goal.
     fn cheapest(indexed: &IndexedInput<'_>, mut desired: TargetCounts, bytes: &[u64]) -> Self {
         let moving = cheapest_slots(indexed, &mut desired, bytes);
         let after = schedule::owners(indexed, &desired, |slot| moving[slot]);
@@ -39,8 +40,9 @@ impl Choice {
     }
 }
 
-/// Returns the target counts, the new owners and, if all slot sizes are known, the costs of both objectives. Under the
-/// `ranges` objective, an assignment `restored` from the owner history takes precedence.
+/// Selects the slots to move. Returns each shard's target count, each slot's new owner and, if all slot sizes are
+/// known, the range count and bytes moved under each objective. `restored` is an assignment that moves slots back to
+/// their previous owners. If present, the `ranges` objective uses it.
 pub(crate) fn choose(
     indexed: &IndexedInput<'_>,
     desired: &TargetCounts,
@@ -55,7 +57,8 @@ pub(crate) fn choose(
             schedule::owners(indexed, desired, |slot| !indexed.pinned.contains(Slot::at(slot)))
         }
     };
-    // Costs need complete statistics, because a missing slot would count as empty.
+    // Compare bytes moved only if the statistics cover every assigned slot, because a missing slot would count as
+    // empty.
     let Ok(bytes) = indexed.slot_metric(LoadMetric::Bytes, "the costs") else {
         let (desired, after) = restored.unwrap_or_else(|| (desired.clone(), few_ranges()));
         return (desired, after, None);
@@ -92,8 +95,9 @@ pub(crate) fn choose(
 
 /// Marks the slots that minimize bytes moved for a fixed number of moves, and updates the donors' target counts.
 ///
-/// Each donor gives its cheapest slots until it is within its band. The globally cheapest slots supply the rest. The
-/// per-donor and total limits form a laminar matroid, so this greedy choice is optimal (Rado-Edmonds theorem).
+/// Each source shard gives its smallest slots until it is down to its maximum slot count. The remaining moves use the
+/// smallest slots of any source. This greedy choice is optimal because the per-shard and total limits form a laminar
+/// matroid (Rado-Edmonds theorem).
 pub(crate) fn cheapest_slots(indexed: &IndexedInput<'_>, desired: &mut TargetCounts, bytes: &[u64]) -> Vec<bool> {
     let mut moving: Vec<bool> = indexed.owners.iter().map(|&owner| owner == indexed.no_owner).collect();
     let shards = indexed.counts.iter().zip(&desired.targets).zip(&desired.bands.lo);
@@ -126,7 +130,7 @@ pub(crate) fn cheapest_slots(indexed: &IndexedInput<'_>, desired: &mut TargetCou
     moving
 }
 
-/// Returns the `count` cheapest slots in unspecified order.
+/// Returns the `count` entries with the fewest bytes, in unspecified order. Each entry is `(bytes, slot)`.
 fn cheapest(slots: &mut [(u64, usize)], count: u32) -> &mut [(u64, usize)] {
     let count = count as usize;
     if count < slots.len() {

@@ -13,7 +13,7 @@ fn record(history: &mut OwnerHistory, body: &PlanBody) {
 }
 
 impl Cluster {
-    /// Returns a verified plan and asserts that the history added no moves.
+    /// Returns a verified plan and asserts that it moves no more slots than a plan made without `history`.
     fn plan_with_history(&self, goal: Goal, history: &OwnerHistory) -> PlanBody {
         let body = plan_with_history(&self.input(), goal, Objective::Ranges, &limits(), history).unwrap();
         check(&self.input(), goal, &limits(), &body).unwrap_or_else(|violations| panic!("{violations:#?}"));

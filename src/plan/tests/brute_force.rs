@@ -1,4 +1,4 @@
-//! Compares shares, targets, layouts and waves with exhaustive search on small tables.
+//! Compares the planner's slot counts, slot selection and wave grouping with exhaustive search on small tables.
 
 use proptest::prelude::*;
 
@@ -9,7 +9,7 @@ use crate::plan::ranges;
 use crate::plan::ranges::runs::Transfers;
 use crate::plan::schedule::waves::{Edge, colour};
 
-/// Slots of `total` that are not in `counts` are unassigned.
+/// A small test table with `total` slots. Shard `i` owns `counts[i]` of them, and the rest are unassigned.
 #[derive(Clone, Debug)]
 struct Small {
     total: u32,
@@ -59,7 +59,8 @@ fn moves(counts: &[u32], targets: &[u32]) -> u32 {
     counts.iter().zip(targets).map(|(c, t)| c.saturating_sub(*t)).sum()
 }
 
-/// Returns Σ(t−q)², scaled by the squared denominator.
+/// Returns the sum of squared differences between each shard's target and ideal slot count, multiplied by the square of
+/// `shares.unit`.
 fn distance(shares: &Shares, targets: &[u32]) -> i64 {
     targets.iter().enumerate().map(|(i, &t)| shares.deviation(i, t).pow(2)).sum()
 }
@@ -81,12 +82,13 @@ proptest! {
         }
     }
 
-    /// No counts within the bounds have a lower Σq²/w.
+    /// No distribution of slots within the shards' bounds has a lower sum of `count² / weight` than the computed
+    /// shares.
     #[test]
     fn shares_are_optimal_within_bounds(case in small()) {
         let shares = water_fill(&case.bounds, case.total);
         let growing: Vec<usize> = (0..case.bounds.len()).filter(|&i| case.bounds[i].weight > 0).collect();
-        // All weights divide 60, so Σ t²·(60/w) is an integer.
+        // Multiply each `count² / weight` by 60, which every weight divides, to keep the arithmetic exact.
         let cost = |of: &dyn Fn(usize) -> i64| {
             growing.iter().map(|&i| of(i).pow(2) * 60 / i64::from(case.bounds[i].weight)).sum::<i64>()
         };
@@ -118,7 +120,7 @@ proptest! {
         prop_assert_eq!(distance(&shares, &targets), minimal.map(|t| distance(&shares, t)).min().unwrap());
     }
 
-    /// Also checks that pins stay and that the range count is within one of the optimum.
+    /// Also checks that pinned slots do not move and that the result has at most one slot range more than the optimum.
     #[test]
     fn layout_moves_slots_only_from_donors_to_receivers(
         owners in prop::collection::vec(0_u16..4, 1..=11),
@@ -187,8 +189,8 @@ proptest! {
     }
 }
 
-/// The greedy steps alone leave three extra ranges on these tables. Scaling by 1000 must not change the result, because
-/// local search works on ranges.
+/// Without local search, the greedy heuristic leaves three extra slot ranges on these tables. Making every range 1000
+/// times longer must give the same range count, because local search works on ranges instead of single slots.
 #[test]
 fn local_search_removes_ranges_left_by_greedy_steps() {
     type Case = (&'static [u16], &'static [u32], &'static [u32], usize);

@@ -1,4 +1,5 @@
-//! Compares budget plans with all reachable states, using an independent implementation of the objective.
+//! Tests plans with a limit on moves (a budget) against every slot distribution reachable within that limit. The tests
+//! compute the imbalance independently of the planner.
 
 use proptest::prelude::*;
 
@@ -9,7 +10,7 @@ use crate::plan::model::goal::TargetCounts;
 use crate::plan::model::quota::{Bounds, water_fill};
 use crate::plan::{check, plan};
 
-/// Builds contiguous shards with `owned` slots each. Remaining slots are unassigned.
+/// Builds a cluster in which shard `i` owns one range of `owned[i]` slots. Remaining slots are unassigned.
 fn cluster(weights: &[u32], owned: &[i64]) -> Cluster {
     let mut cluster = Cluster::new();
     let mut first = 0;
@@ -24,7 +25,8 @@ fn cluster(weights: &[u32], owned: &[i64]) -> Cluster {
     cluster
 }
 
-/// Returns Σ(t−q)²/w, scaled by 10000 and the squared total weight.
+/// Returns the imbalance: the sum of `(count - ideal count)² / weight` over all shards. It is multiplied by 10000 and
+/// by the squared total weight to make it an integer.
 fn distance(weights: &[u32], counts: &[i64]) -> i128 {
     let sum: i128 = weights.iter().map(|&weight| i128::from(weight)).sum();
     let of = |(&weight, &count): (&u32, &i64)| {
@@ -52,7 +54,8 @@ fn reached(owned: &[i64], moves: i64) -> Vec<Vec<i64>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
-    /// A budget too small for exact balance must minimize the imbalance.
+    /// If `max_moves` is too small for exact balance, the plan must reach the lowest imbalance possible with that many
+    /// moves.
     #[test]
     fn budget_is_optimal_with_unequal_weights(
         weights in prop::collection::vec(prop::sample::select(vec![1_u32, 1, 2, 5, 100, 10000]), 2..=4),
@@ -97,8 +100,8 @@ proptest! {
         }
     }
 
-    /// Adds unassigned slots, lost and draining shards, pins and bounds. Consecutive budgets must differ by at most one
-    /// move.
+    /// Covers tables with unassigned slots, lost and draining shards, pins and slot count bounds. Raising `max_moves`
+    /// by one must change the result by at most one move.
     #[test]
     fn budget_drains_first_and_respects_bounds(
         owners in prop::collection::vec(0_u16..5, 1..=11),
@@ -107,7 +110,7 @@ proptest! {
         let shards = shards(&[1, 1, 1, 1]);
         let mut indexed = indexed(&shards, &owners, SlotSet::new());
         for (i, &(weight, lb, capacity, state)) in limits.iter().enumerate() {
-            // State 0 is lost. State 1 is draining with pins.
+            // A `state` of 0 makes the shard lost, and 1 makes it draining with `lb` pinned slots.
             indexed.lost[i] = state == 0;
             let lb = if state == 0 { 0 } else if state == 1 { lb.min(indexed.counts[i]) } else { lb };
             let weight = if state <= 1 { 0 } else { weight };
@@ -117,7 +120,7 @@ proptest! {
         let sum = |of: fn(&Bounds) -> u32| indexed.bounds.iter().map(of).sum::<u32>();
         prop_assume!(sum(|b| b.lb) <= indexed.total && indexed.total <= sum(|b| b.ub));
         indexed.shares = water_fill(&indexed.bounds, indexed.total);
-        // All weights divide 12.
+        // The imbalance is multiplied by 12, which every weight divides, to keep the arithmetic exact.
         let cost = |state: &[u32]| {
             let left = |lost: bool| {
                 let emptied = (0..4).filter(|&i| indexed.lost[i] == lost && indexed.bounds[i].weight == 0);
@@ -150,8 +153,9 @@ proptest! {
     }
 }
 
-/// The large shard is 3.6 slots below its share. Exact balance takes one slot from each of three small shards with
-/// shares of 1.6. Each of these moves increases the weighted imbalance, so smaller budgets move nothing.
+/// The large shard is 3.6 slots below its ideal count. Exact balance would take one slot from each of three small
+/// shards, which own 2 slots and ideally own 1.6. Each of these moves increases the weighted imbalance, so a plan that
+/// is limited to fewer than three moves is empty.
 #[test]
 fn budget_skips_moves_that_increase_imbalance() {
     let weights = [&[10000][..], &[1; 10]].concat();
@@ -181,7 +185,7 @@ fn budget_fills_low_weight_shard_first() {
     let budget = |max_moves| cluster.plan(Goal::Budget { max_moves });
     let after = |max_moves| budget(max_moves).shards.iter().map(|shard| shard.after).collect::<Vec<_>>();
     assert_eq!([after(1), after(2), after(3)], [[102, 1, 16281], [101, 2, 16281], [101 - 1, 2, 16282]]);
-    // The verifier rejects other uses of the budget.
+    // The verifier rejects plans that spend the two allowed moves differently.
     let goal = Goal::Budget { max_moves: 2 };
     let rejected = |target: usize, slots: usize| {
         let mut body = budget(2);
@@ -215,7 +219,7 @@ fn drains_and_bound_violations_ignore_the_trigger() {
     assert_eq!(with(|c| c.shards[1].max_slots = Some(4000)), 96);
     assert_eq!(with(|c| c.shards[1].min_slots = Some(4200)), 104);
     assert_eq!(with(|c| _ = (c.drain(1), c.lost.insert(id(1)))), 4096);
-    // Pinned slots stay and do not trigger a plan on their own.
+    // A draining shard that owns only pinned slots keeps them and does not trigger a rebalance.
     let pinned = |last: usize| {
         let mut cluster = Cluster::equal(4);
         cluster.drain(1);
@@ -228,6 +232,6 @@ fn drains_and_bound_violations_ignore_the_trigger() {
     let mut drained = Cluster::equal(4);
     let nothing = plan(&drained.input(), goal, &limits()).unwrap();
     drained.drain(1);
-    // The verifier enforces the same rule.
+    // The verifier also treats a drain as a trigger, so it rejects the empty plan.
     assert!(check(&drained.input(), goal, &limits(), &nothing).unwrap_err().join("\n").contains("outside its band"));
 }

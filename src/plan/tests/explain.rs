@@ -170,7 +170,7 @@ fn explains_targets_of_drained_slots() {
     };
     let mut cluster = Cluster::equal(4);
     cluster.drain(2);
-    // Both neighbours absorb adjacent slots, and the first shard receives the middle.
+    // The drained shard's two neighbours take the ends of its range, and the first shard takes the middle.
     let chosen = "their targets are selected to minimize ranges (4 before, 4 after)";
     assert_eq!(reason(&cluster, 9000), format!("all slots of s-0002 move; {chosen}"));
     cluster.shards[2].pinned.insert_range(range(8192, 8200));
@@ -201,7 +201,7 @@ fn explains_extra_moves_with_unassigned_slots() {
         let plan = plan_of(&cluster, cluster.plan(BALANCE));
         explain_shard(&plan, &id(shard)).unwrap()
     };
-    // Each share is 5461.3 slots.
+    // Each of the three shards should ideally own 5461.3 slots.
     let lines = beyond([5461, 5461, 5461], 0);
     let reason =
         "it receives 1 more than its deficit: the total surplus of 0 plus 1 unassigned exceeds the total deficit of 0";
@@ -284,7 +284,7 @@ fn explains_load_plan_in_load_units() {
     );
     let lines = explain_shard(&plan, &id(0)).unwrap();
     assert_eq!("s-0000 has weight 1: its band is 8096..=8096 of 16192 ops", lines[0]);
-    // A shard that both gives and receives is described in both directions.
+    // If a shard both gives and receives slots, the explanation has a line for each direction.
     let back = ActionKind::MoveSlots { from: id(0), to: id(1), ranges: vec![range(0, 2)] };
     plan.body.actions.push(Action { id: ActionId(999), kind: back });
     let lines = explain_shard(&plan, &id(0)).unwrap();
@@ -358,7 +358,7 @@ fn explains_bytes_objective() {
     cluster.statistics = Some(statistics);
     let body = plan_for(&cluster.input(), BALANCE, Objective::Bytes, &limits()).unwrap();
     let plan = plan_of(&cluster, body);
-    // 5461 slots move, and each donor has 4096 empty slots.
+    // 5461 slots move, and each source shard has 4096 empty slots to choose from, so no bytes need to move.
     let lines = slot(&cluster, &plan, 1);
     assert_eq!("this slot of s-0000 was selected to minimize bytes moved (0 in total)", lines[3]);
     let lines = slot(&cluster, &plan, 0);

@@ -35,7 +35,7 @@ fn uneven_scale_out_matches_reference_plan() {
     let s = &body.summary;
     assert_eq!((s.slots, s.lower_bound, s.ranges_before, s.ranges_after), (3276, 3276, 4, 6));
     assert_eq!((s.waves, s.waves_lower_bound, s.worst_before, s.worst_after), (245, 245, -3276, 0));
-    // The fullest shard gives first.
+    // The first action moves slots off the shard that owns the most.
     assert_eq!(body.actions[0].kind, ActionKind::MoveSlots { from: id(1), to: id(4), ranges: vec![range(4000, 4003)] });
     assert_eq!(body.shards[0].quota.to_string(), "16384/5");
 }
@@ -103,7 +103,7 @@ fn budget_follows_steepest_descent() {
             let square = |counts: &[u32]| counts.iter().map(|c| i64::from(*c) * i64::from(*c)).sum::<i64>();
             assert_eq!((square(&after), body.summary.slots), (square(&counts), max_moves), "{after:?} {counts:?}");
         }
-        // With equal weights the best single move is from the fullest to the emptiest.
+        // With equal weights, the best single move is from the shard with the most slots to the one with the fewest.
         *counts.iter_mut().max().unwrap() -= 1;
         *counts.iter_mut().min().unwrap() += 1;
     }
@@ -263,7 +263,7 @@ fn promotions_run_in_a_separate_first_wave() {
     assert_eq!(with_leading_actions(body.clone(), Vec::new()), body);
 }
 
-/// Generates full-size tables with random runs, weights, bounds, pins, drains and lost shards.
+/// Generates full-size tables with random slot ranges, weights, slot count bounds, pins, and draining or lost shards.
 fn clusters() -> impl Strategy<Value = Cluster> {
     let shard = (0_u32..6, prop::bool::weighted(0.2), prop::option::weighted(0.2, 0_u16..3000));
     let more = (prop::option::weighted(0.2, 2000_u16..16384), prop::bool::weighted(0.2), prop::bool::weighted(0.3));
@@ -380,7 +380,8 @@ proptest! {
         };
         let result = check(&cluster.input(), goal, &limits, &body);
         prop_assert!(result.is_ok(), "{:#?}", result);
-        // Planning again yields no moves, unless a budget or an unreached load tolerance stopped the plan.
+        // Planning again after applying the plan yields no moves, unless the first plan had a move limit or missed its
+        // load tolerance.
         let mut after = cluster.clone();
         after.apply(&body);
         let unreached = body.figures.load.as_ref().is_some_and(|load| load.unreached.is_some());

@@ -11,7 +11,7 @@ mod capped;
 mod contiguous;
 mod hot;
 
-/// Knuth's MMIX generator.
+/// A deterministic pseudo-random number generator (linear congruential, with Knuth's MMIX constants).
 struct Rng(u64);
 
 impl Rng {
@@ -29,7 +29,7 @@ impl Rng {
         (self.0 >> 11) as f64 / (1_u64 << 53) as f64
     }
 
-    /// Box-Muller transform.
+    /// Returns a sample of the standard normal distribution, using the Box-Muller transform.
     fn normal(&mut self) -> f64 {
         let (a, b) = (self.unit().max(1e-12), self.unit());
         (-2.0 * a.ln()).sqrt() * (std::f64::consts::TAU * b).cos()
@@ -38,9 +38,11 @@ impl Rng {
 
 #[derive(Clone, Copy, Debug)]
 enum Skew {
-    /// `1/rank^s` of the slots in random order.
+    /// A Zipf distribution with the given exponent `s`: slots are ranked randomly, and load is proportional to
+    /// `1/rank^s`.
     Zipf(f64),
-    /// `e^(σ·normal)`.
+    /// A log-normal distribution with the given σ: a slot's load is proportional to `e^(σ·x)` for a standard normal
+    /// `x`.
     LogNormal(f64),
     /// A Zipf distribution over keys that are hashed to slots: (key count, exponent).
     Keys(u32, f64),
@@ -80,7 +82,8 @@ fn goal(percent: &str) -> Goal {
     Goal::BalanceLoad { metric: LoadMetric::Ops, tolerance: Tolerance::from_percent(percent).unwrap() }
 }
 
-/// Builds equal shards with `loads`. `event` 1 adds a shard and 2 drains one.
+/// Builds a cluster of equal shards with the given per-slot `loads`. Then adds a shard if `event` is 1, or drains one
+/// if it is 2.
 fn cluster(shards: usize, event: u32, loads: &[u64]) -> Cluster {
     let mut cluster = Cluster::equal(shards);
     match event {
@@ -102,7 +105,7 @@ fn skewed_loads_are_near_bound_or_report_a_reason() {
         (Skew::LogNormal(0.6), 100, true, 1.1),
         (Skew::LogNormal(1.0), 100, true, 1.1),
         (Skew::Zipf(0.5), 100, true, 1.1),
-        // These distributions can produce hot slots.
+        // These distributions can produce a slot with more load than any shard may have.
         (Skew::Zipf(1.0), 10, false, 1.1),
         (Skew::Keys(100_000, 0.9), 100, false, 1.4),
     ] {
@@ -132,7 +135,7 @@ fn skewed_loads_are_near_bound_or_report_a_reason() {
     }
 }
 
-/// With many shards, single slots are large relative to a share.
+/// With many shards, one slot can be a large part of a shard's load, which makes balancing harder.
 #[test]
 fn large_cluster_plans_are_near_bound() {
     let mut rng = Rng(5);
@@ -150,7 +153,8 @@ fn large_cluster_plans_are_near_bound() {
     }
 }
 
-/// One slot has almost a full share. An exact solver finds no plan below 47 moves for the first case.
+/// One slot has almost as much load as an entire shard should have. For the first case, an exact solver finds no plan
+/// with fewer than 47 moves.
 #[test]
 fn branch_and_bound_is_tight_with_shard_sized_slot() {
     for (skew, shards, event, seed) in
@@ -179,7 +183,8 @@ fn branch_and_bound_is_tight_with_shard_sized_slot() {
     }
 }
 
-/// A divisible load would need no move here, but indivisible slots need one.
+/// If their load could be split freely, the two unassigned slots would balance the shards. Slots cannot be split, so
+/// one assigned slot must move too.
 #[test]
 fn indivisible_unassigned_slots_can_force_a_move() {
     let mut cluster = few(2, 0, &[(0, 800), (1, 400), (9000, 800), (9001, 300), (16382, 500), (16383, 200)]);
@@ -189,7 +194,8 @@ fn indivisible_unassigned_slots_can_force_a_move() {
     assert_eq!(body.figures.load.as_ref().unwrap().unreached, None);
 }
 
-/// Three equal slots cannot be balanced over two shards, so branch and bound could prove any bound.
+/// Three slots of equal load cannot be balanced over two shards. Without a balanced plan, any lower bound from branch
+/// and bound is vacuously true, so the verifier must reject it.
 #[test]
 fn verifier_rejects_case_bound_without_feasible_plan() {
     let cluster = few(2, 0, &[(0, 1000), (1, 1000), (9000, 1000)]);
@@ -200,7 +206,8 @@ fn verifier_rejects_case_bound_without_feasible_plan() {
     assert!(violations.contains("summary: lower_bound"), "{violations}");
 }
 
-/// No move helps, so the plan has fewer moves than the bound for plans that reach the tolerance.
+/// No move improves the balance, so the plan moves fewer slots than its lower bound. The review must say that the bound
+/// applies only to plans that reach the tolerance.
 #[test]
 fn review_qualifies_bound_when_tolerance_is_missed() {
     let cluster = few(2, 0, &[(0, 1000), (1, 1000), (9000, 1000)]);
@@ -214,7 +221,8 @@ fn review_qualifies_bound_when_tolerance_is_missed() {
     assert_eq!(cluster.review_check(goal("5"), &body, "checked").unwrap().text, expected);
 }
 
-/// Swaps let a shard reach its load share with fewer, larger slots or more, smaller ones.
+/// A shard whose slot count is limited can still reach its target load by swapping slots for ones with more or less
+/// load.
 #[test]
 fn load_is_balanced_despite_slot_count_bounds() {
     for (shards, max, min) in [(4, Some(2000), None), (10, Some(700), None), (4, None, Some(6000))] {

@@ -55,7 +55,8 @@ impl Cluster {
         Self { table: SlotTable::new(), shards: Vec::new(), lost: BTreeSet::new(), statistics: None }
     }
 
-    /// Builds contiguous shards, apportioning slots by largest remainder with ties to the lowest id.
+    /// Builds a balanced cluster in which each shard owns one slot range, sized by its weight. Slots left over by
+    /// rounding go to the largest remainders, then to the lowest ids.
     pub fn contiguous(weights: &[u32]) -> Self {
         let mut cluster = Self::new();
         for w in weights {

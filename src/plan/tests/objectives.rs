@@ -1,4 +1,5 @@
-//! Tests objectives, owner affinity, budgets, triggers and the tolerance curve.
+//! Tests slot selection objectives, moving slots back to previous owners, move limits, rebalance thresholds and the
+//! move counts reported for other tolerances.
 
 use proptest::prelude::*;
 
@@ -10,7 +11,8 @@ use crate::plan::model::quota::{Bounds, water_fill};
 use crate::plan::select::{affinity, objective};
 use crate::plan::{OwnerHistory, check, plan, plan_for};
 
-/// Indexes a small table without slot bounds. Owner `shards.len()` means unassigned.
+/// Builds planner input for a small table without slot count limits. In `owners`, `shards.len()` marks an unassigned
+/// slot.
 pub(super) fn indexed<'a>(shards: &'a [Shard], owners: &[u16], pinned: SlotSet) -> IndexedInput<'a> {
     let total = u32::try_from(owners.len()).unwrap();
     let mut counts = vec![0; shards.len() + 1];
@@ -58,7 +60,7 @@ pub(super) fn counts(total: u32, shards: usize) -> Vec<Vec<u32>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
-    /// Compares with every feasible slot set of the same size.
+    /// No other valid choice of the same number of slots moves fewer bytes than the planner's choice.
     #[test]
     fn bytes_objective_matches_exhaustive_optimum(
         owners in prop::collection::vec(0_u16..4, 1..=11),
@@ -95,7 +97,7 @@ proptest! {
         prop_assert_eq!(Some(moved.iter().map(|&s| bytes[s]).sum::<u64>()), best);
     }
 
-    /// Compares with every plan that has the minimum number of moves.
+    /// No other plan with the minimum number of moves returns more slots to their previous owners.
     #[test]
     fn history_maximizes_returned_slots(
         owners in prop::collection::vec(0_u16..4, 1..=7),
@@ -139,7 +141,7 @@ proptest! {
         }
     }
 
-    /// The shares are integers here, so rounding does not affect the optimum.
+    /// The weights divide the 12 slots evenly, so rounding does not affect the optimum.
     #[test]
     fn budget_matches_exhaustive_optimum(
         owners in prop::collection::vec(0_u16..4, 12),
@@ -159,7 +161,7 @@ proptest! {
             prop_assert!(moves(&desired.targets) <= max_moves);
             let best = all.iter().filter(|t| moves(t) <= max_moves).map(|t| cost(t)).min().unwrap();
             prop_assert_eq!(cost(&desired.targets), best, "{} moves: {:?}", max_moves, &desired.targets);
-            // Consecutive budgets differ by at most one move.
+            // Raising `max_moves` by one changes the target counts by at most one move.
             if let Some(before) = before.filter(|_| indexed.unassigned == 0) {
                 let step: u32 = before.iter().zip(&desired.targets).map(|(b, t)| b.abs_diff(*t)).sum();
                 prop_assert!(step <= 2, "{:?} is more than one move from {:?}", before, &desired.targets);
@@ -238,7 +240,8 @@ fn secondary_objective_breaks_ties() {
     assert_eq!(costs(ten, Objective::Bytes, |_| 7), (15, 1489 * 7));
 }
 
-/// Matches redis-cli, which tests |100 − 100·share/slots| and treats empty shards separately.
+/// The threshold works as in `redis-cli`, which compares it with `|100 − 100 · ideal count / current count|` and treats
+/// empty shards separately.
 #[test]
 fn trigger_rebalances_fully_or_not_at_all() {
     let mut cluster = Cluster::equal(4);

@@ -4,7 +4,8 @@ use super::{BALANCE, Cluster, limits};
 use crate::domain::{CheckLevel, LoadMetric, Objective, PlanBody, Slot, Statistics};
 use crate::plan::{PlanError, check, plan_for};
 
-/// Scales from one shard to two. Each listed slot has 3 keys and 5 bytes.
+/// Builds a cluster that grows from one shard to two. Its statistics cover only the slots that `listed` accepts, each
+/// with 3 keys and 5 bytes.
 fn halves(listed: impl Fn(Slot) -> bool) -> Cluster {
     let mut cluster = Cluster::equal(1);
     cluster.add(1);
@@ -44,7 +45,8 @@ fn incomplete_statistics_omit_totals() {
     assert!(violations.contains("costs: present although the statistics omit 8192 assigned slots"), "{violations}");
 }
 
-/// The moved totals are known, but the cost of the other objective is not.
+/// If the statistics cover only the moved slots, the plan reports the keys and bytes moved, but cannot compare its cost
+/// with that of the other objective.
 #[test]
 fn totals_are_reported_if_moved_slots_are_listed() {
     let mut without_statistics = halves(|_| true);

@@ -1,4 +1,4 @@
-//! Compares each prefix of a plan with the best state reachable in the same number of moves.
+//! Compares the balance after a plan's first `k` moves (a *prefix*) with the best balance that any `k` moves can reach.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,8 @@ fn cluster(counts: &[u32], weights: &[u32]) -> Cluster {
     cluster
 }
 
-/// Returns Σ(t−q)²/w, scaled by 2520 and the squared total weight.
+/// Returns the imbalance: the sum of `(count - ideal count)² / weight` over all shards. It is multiplied by 2520 and by
+/// the squared total weight to make it an integer.
 fn distance(counts: &[i128], weights: &[u32]) -> i128 {
     let sum: u32 = weights.iter().sum();
     let deviation = |i: usize| counts[i] * i128::from(sum) - 16384 * i128::from(weights[i]);
@@ -42,7 +43,7 @@ fn distances(body: &PlanBody, weights: &[u32]) -> Vec<i128> {
     all
 }
 
-/// Uses budget plans as the reference. The `budgets` tests establish their optimality.
+/// Compares a plan's first `k` moves with a plan limited to `k` moves, which the `budgets` tests show to be optimal.
 #[test]
 fn prefixes_are_optimal_with_one_donor_or_receiver() {
     let limits = Limits { slots_per_move: 1, moves_per_source: 1, moves_per_target: 1, ..limits() };
@@ -111,8 +112,9 @@ fn best_of(pairs: &[(usize, usize, i128)], counts: &mut [i128], weights: &[u32],
     }
 }
 
-/// Counts optimal prefixes (`best`) and the largest gap in thousandths of the plan's gain (`worst`). The `_of_own`
-/// fields compare only with subsets of the plan's own moves.
+/// How well the first `k` moves of a plan (a prefix) balance the cluster. `best` counts the prefixes that are as good
+/// as any `k` moves. `worst` is the largest shortfall, in thousandths of the whole plan's reduction in imbalance. The
+/// `_of_own` fields compare each prefix only with other choices of `k` moves from the same plan.
 #[derive(Debug, Default)]
 struct PrefixStats {
     prefixes: u32,
@@ -164,11 +166,12 @@ fn measure(at_once: u32) -> PrefixStats {
 #[test]
 fn prefixes_are_near_optimal_with_many_pairs() {
     let (order, waves) = (measure(64), measure(1));
-    // Measured over 996 prefixes of 172 plans: best 871, best_of_own 985, worst 176, worst_of_own 31.
+    // The thresholds leave a margin around the values measured for 996 prefixes of 172 plans: `best` 871, `best_of_own`
+    // 985, `worst` 176 and `worst_of_own` 31.
     assert!(order.prefixes > 900 && order.best * 100 > order.prefixes * 86, "{order:?}");
     assert!(order.best_of_own * 100 > order.prefixes * 98, "{order:?}");
     assert!(order.worst <= 180 && order.worst_of_own <= 40, "{order:?}");
-    // Measured: best 570, best_of_own 648, worst 278.
+    // With a concurrency limit of 1, the measured values are `best` 570, `best_of_own` 648 and `worst` 278.
     assert!(waves.best * 100 > waves.prefixes * 55 && waves.worst <= 280, "{waves:?}");
     assert!(waves.worst_of_own <= waves.worst, "{waves:?}");
 }

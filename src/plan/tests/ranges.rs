@@ -6,7 +6,7 @@ use crate::plan::model::targets::{Bands, choose};
 use crate::plan::ranges;
 use crate::plan::ranges::runs::Transfers;
 
-/// Knuth's MMIX generator.
+/// A deterministic pseudo-random number generator (linear congruential, with Knuth's MMIX constants).
 struct Rng(u64);
 
 impl Rng {

@@ -21,7 +21,8 @@ fn scale_out_moves_the_minimum() {
 
 #[test]
 fn scale_out_keeps_ranges_few() {
-    // With one receiver, the optimum adds ⌈n/2⌉ ranges for n donors. Going from 4 to 20 needs one range per shard.
+    // When one new shard takes slots from n shards, the best plan adds ⌈n/2⌉ ranges, each spanning the boundary of two
+    // sources. Growing from 4 to 20 shards can end with one range per shard.
     for (from, to, ranges) in [(10, 11, 15), (100, 101, 150), (1000, 1001, 1008), (4, 20, 20)] {
         assert_eq!(grow(from, to).summary.ranges_after, ranges, "{from} -> {to}");
     }
@@ -49,7 +50,7 @@ fn draining_one_of_ten_moves_only_its_slots() {
     for goal in [BALANCE, Goal::DrainOnly] {
         let body = cluster.plan(goal);
         assert_eq!(body.summary.slots, 1638);
-        // Two neighbours absorb their slots; the seven other shards gain one range each.
+        // The drained shard's two neighbours extend their existing ranges. The seven other shards gain one range each.
         assert_eq!(body.summary.ranges_after, 16);
     }
 }
@@ -109,7 +110,7 @@ fn random_owners_and_weights_are_planned_exactly() {
     let mut cluster = Cluster::equal(1000);
     let mut state = 1_u64;
     let mut random = |below: u64| {
-        // Knuth's MMIX generator.
+        // A linear congruential generator with Knuth's MMIX constants.
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         usize::try_from((state >> 33) % below).unwrap()
     };
@@ -124,7 +125,7 @@ fn random_owners_and_weights_are_planned_exactly() {
     assert!(body.summary.ranges_after < body.summary.ranges_before);
 }
 
-/// Large numerators and denominators must not cause rounding errors.
+/// Large weights make the ideal slot counts fractions with large terms, which must not cause rounding errors.
 #[test]
 fn weights_up_to_the_maximum_stay_exact() {
     let mut cluster = Cluster::contiguous(&[10_000, 1, 9_999, 3]);

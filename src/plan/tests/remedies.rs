@@ -1,4 +1,4 @@
-//! Tests that remedies are sufficient and minimal.
+//! Tests that the setting changes suggested for an infeasible goal (*remedies*) are sufficient and minimal.
 
 use super::{BALANCE, Cluster, range, weight};
 use crate::domain::{Goal, Shard, ShardState, SlotSet};
@@ -8,7 +8,7 @@ fn plan_error(cluster: &Cluster, goal: Goal) -> Option<PlanError> {
     plan(&cluster.input(), goal, &super::limits()).err()
 }
 
-/// Applies `change`, reduced in magnitude by `less`.
+/// Applies the suggested setting change, but stops `less` short of the suggested value.
 fn apply(cluster: &mut Cluster, change: &Change, less: u32) {
     let shard = cluster.shards.iter_mut().find(|shard| shard.id == change.shard).unwrap();
     match change.setting {
@@ -24,7 +24,8 @@ fn apply(cluster: &mut Cluster, change: &Change, less: u32) {
     }
 }
 
-/// Asserts that the remedy works and that reducing any change by one does not. Returns its text.
+/// Asserts that the setting changes suggested by the planner's error make `goal` feasible, and that making any of them
+/// smaller by one does not. Returns the suggestion's text.
 fn smallest(cluster: &Cluster, goal: Goal) -> String {
     let error = plan_error(cluster, goal).expect("the goal is infeasible");
     let remedy = error.remedy().expect("there is a remedy");
@@ -46,7 +47,7 @@ fn remedy_lowers_min_slots() {
     cluster.shards[0].min_slots = Some(9000);
     cluster.shards[2].min_slots = Some(8000);
     assert_eq!(smallest(&cluster, BALANCE), "lower min_slots of s-0000 to 8384");
-    // Only the part of `min_slots` above the pinned count can be lowered.
+    // Lowering a shard's `min_slots` below its number of pinned slots frees no further slots.
     cluster.shards[0].min_slots = Some(16_000);
     cluster.shards[1].min_slots = Some(16_000);
     cluster.shards[2].min_slots = Some(16_000);
@@ -83,7 +84,7 @@ fn remedy_resolves_conflicts_within_a_shard() {
     cluster.shards[0].pinned.insert_range(range(0, 4999));
     cluster.shards[0].max_slots = Some(4000);
     assert_eq!(smallest(&cluster, BALANCE), "leave only 4000 slots of s-0000 pinned");
-    // Raising `max_slots` would not suffice, because the minimums also exceed the total.
+    // Raising `max_slots` would not suffice, because the `min_slots` values also add up to more than 16384.
     let mut cluster = Cluster::equal(3);
     (cluster.shards[0].min_slots, cluster.shards[0].max_slots) = (Some(9000), Some(100));
     cluster.shards[1].min_slots = Some(8000);

@@ -121,7 +121,8 @@ fn verifier_rejects_corrupted_costs() {
     assert!(violations(&cluster, BALANCE, &limits(), &few_ranges).contains("costs: bytes of the other objective"));
 }
 
-/// The reported numbers are correct, but the tolerance would let another donor give smaller slots.
+/// The plan reports its costs correctly but does not minimize bytes: within the tolerance, another shard could give
+/// slots that hold less data.
 #[test]
 fn verifier_rejects_donor_with_larger_slots() {
     let mut cluster = Cluster::equal(3);

@@ -12,7 +12,8 @@ pub(super) struct Expected {
     pub bands: Vec<RangeInclusive<u32>>,
     /// Whether the plan must assign all unassigned slots.
     pub assigns: bool,
-    /// True for load and revert plans, whose lower bound does not follow from slot counts.
+    /// True for load and revert plans. They move specific slots, so their minimum number of moves cannot be derived
+    /// from the shards' slot counts.
     pub fixed_slots: bool,
 }
 
@@ -34,7 +35,7 @@ impl Expected {
                 Self { bands: shares.iter().map(|share| within(share, 0)).collect(), assigns: true, fixed_slots: false }
             }
             Goal::BalanceAbove { .. } => Self::unchanged(replay),
-            // Only the slot bounds apply here. The `load` module verifies the load bands.
+            // For a load goal, check only each shard's slot count limits here. The `load` module checks the loads.
             Goal::BalanceLoad { .. } => Self {
                 bands: shares.iter().map(|share| share.bounds.clone()).collect(),
                 assigns: true,
@@ -43,7 +44,8 @@ impl Expected {
         }
     }
 
-    /// Accepts the counts that the plan reaches. Unassigned slots must remain unassigned.
+    /// Returns requirements that accept whatever slot counts the plan reaches, but do not let it assign unassigned
+    /// slots.
     pub fn counts(replay: &Replay) -> Self {
         Self {
             bands: replay.count_after.iter().map(|&count| count..=count).collect(),
@@ -60,8 +62,9 @@ impl Expected {
         }
     }
 
-    /// Draining shards keep only pinned slots. Their other slots go to the shards with the fewest slots per unit of
-    /// weight. Shards below `min_slots` come first, if all of them can reach it.
+    /// Returns the requirements for a drain-only plan. Draining shards keep only pinned slots. Their other slots go to
+    /// the shards with the fewest slots per unit of weight. Shards below `min_slots` are filled first, if there are
+    /// enough slots for all of them to reach it.
     fn drain(input: &Input<'_>, replay: &Replay, violations: &mut Violations) -> Self {
         let shard = |floors: bool, i: usize, shard: &Shard| {
             let (count, most) = (replay.count_before[i], input.shards[i].max_slots.map_or(u32::MAX, u32::from));
@@ -70,7 +73,7 @@ impl Expected {
                     .pinned
                     .iter()
                     .filter(|slot| input.table.owner(*slot) == Some(&shard.id) && !input.lost.contains(&shard.id));
-                let pins = u32::try_from(pins.count()).expect("at most 16384");
+                let pins = u32::try_from(pins.count()).expect("a shard has at most 16384 pinned slots");
                 (0, pins..=pins)
             } else if shard.weight.get() == 0 {
                 (0, count..=count)
@@ -96,8 +99,9 @@ impl Expected {
     }
 }
 
-/// The `redis-cli` rule: `|100 − 100·share/count| > percent`, or an empty shard with a share above 1. Unassigned slots
-/// and shards outside their slot bounds trigger at any threshold.
+/// Whether the cluster needs rebalancing by the threshold rule of `redis-cli`. It does if a shard's slot count differs
+/// from its ideal count by more than `ppm` millionths of its current count, or if a shard is empty although its ideal
+/// count exceeds 1. Unassigned slots and shards outside their slot count limits always trigger a rebalance.
 fn is_triggered(ppm: u32, input: &Input<'_>, replay: &Replay, shares: &[Share]) -> bool {
     let owned: u32 = replay.count_before.iter().sum();
     let mut all = input.shards.iter().zip(shares).zip(&replay.count_before);
@@ -124,13 +128,14 @@ pub(super) fn exact_balance_bound(replay: &Replay, shares: &[Share]) -> u32 {
     above.max(below.saturating_sub(16384 - owned))
 }
 
-/// Returns the band within `ppm` parts per million of the share, clamped to the shard's slot bounds.
+/// Returns the slot counts within `ppm` parts per million of the shard's ideal count, clamped to its slot count limits.
+/// Rounding the ideal count up or down is always allowed.
 pub(super) fn within(share: &Share, ppm: u32) -> RangeInclusive<u32> {
     let million = 1_000_000;
     let (ppm, scaled) = (i128::from(ppm), share.den * million);
     let narrow = -(-share.num * (million - ppm)).div_euclid(scaled);
     let wide = (share.num * (million + ppm)).div_euclid(scaled);
-    let slots = |count: i128| u32::try_from(count).expect("at most twice the total");
+    let slots = |count: i128| u32::try_from(count).expect("a slot limit is at most twice the total slot count");
     let lo = slots(narrow).min(share.floor());
     let hi = slots(wide).max(share.ceil());
     lo.max(*share.bounds.start())..=hi.min(*share.bounds.end())

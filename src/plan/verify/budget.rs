@@ -1,4 +1,4 @@
-//! Verifies that a plan with a move budget is optimal.
+//! Verifies that a plan limited by `max_moves` reaches the best balance possible with that many moves.
 //!
 //! The imbalance is a sum of convex per-shard terms, so a local optimum is also global. It suffices to show that
 //! changing one donor, changing one receiver, or adding or removing one move gives no improvement.
@@ -9,7 +9,8 @@ use super::bands::exact_balance_bound;
 use super::share::Share;
 use super::{Input, Replay, Violations};
 
-/// The gain from adding or removing one slot, ordered by `class` (lower is better), then `num / den`.
+/// How much adding or removing one slot on a shard improves the balance. A lower priority `class` always wins. Within a
+/// class, the larger `num / den` wins.
 #[derive(Clone, Copy)]
 struct MarginalGain {
     class: u8,
@@ -17,7 +18,8 @@ struct MarginalGain {
     den: i128,
 }
 
-/// The class of ordinary balancing moves. Lost shards have class 0 and shards being emptied have class 1.
+/// The priority class of ordinary balancing moves. Moves off lost shards (class 0) and off shards being emptied (class
+/// 1) take precedence.
 const BALANCED: u8 = 2;
 
 impl MarginalGain {
@@ -25,7 +27,7 @@ impl MarginalGain {
         other.class.cmp(&self.class).then_with(|| (self.num * other.den).cmp(&(other.num * self.den)))
     }
 
-    /// Whether this removal, paired with the addition `taken`, improves the objective.
+    /// Whether a move is worthwhile, given the gain `self` at its source shard and the gain `taken` at its target.
     const fn improves(&self, taken: &Self) -> bool {
         self.class < BALANCED || self.num * taken.den + taken.num * self.den > 0
     }
@@ -33,7 +35,7 @@ impl MarginalGain {
 
 pub(super) fn check(input: &Input<'_>, replay: &Replay, shares: &[Share], max_moves: u32, violations: &mut Violations) {
     if max_moves >= exact_balance_bound(replay, shares) {
-        return; // The band checks cover plans that reach exact balance.
+        return; // The plan must then reach exact balance, which the slot count checks verify.
     }
     let (mut given, mut kept) = (Vec::new(), Vec::new());
     let (mut taken, mut left) = (Vec::new(), Vec::new());
@@ -83,7 +85,7 @@ pub(super) fn check(input: &Input<'_>, replay: &Replay, shares: &[Share], max_mo
     }
 }
 
-/// Returns the gain from reducing the slot count from `count` to `count - 1`.
+/// Returns how much the balance improves when the shard goes from `count` to `count - 1` slots.
 fn removal_gain(share: &Share, count: u32, lost: bool) -> MarginalGain {
     let class = match (lost, share.weight) {
         (true, _) => 0,
@@ -93,7 +95,7 @@ fn removal_gain(share: &Share, count: u32, lost: bool) -> MarginalGain {
     MarginalGain { class, num: 2 * share.deviation(count) - share.den, den: share.den * share.weight.max(1) }
 }
 
-/// Returns the gain from raising the slot count from `count` to `count + 1`.
+/// Returns how much the balance improves when the shard goes from `count` to `count + 1` slots.
 fn addition_gain(share: &Share, count: u32) -> MarginalGain {
     MarginalGain { class: BALANCED, num: -2 * share.deviation(count) - share.den, den: share.den * share.weight.max(1) }
 }

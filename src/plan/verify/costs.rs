@@ -48,9 +48,10 @@ fn moved<'a>(input: &'a Input<'_>, replay: &'a Replay) -> impl Iterator<Item = S
     Slot::all().filter(leaves)
 }
 
-/// Verifies the cost reported for the objective that was not selected. That plan is unavailable, so its range count
-/// cannot be recomputed. If the unselected objective is `bytes`, its byte count must be the minimum. If it is `ranges`,
-/// it must not cost less than the selected plan.
+/// Verifies `costs.other`: what the plan would have cost under the objective that was not selected. The verifier does
+/// not have that alternative plan, so it cannot recompute its range count. If the alternative minimizes bytes, its byte
+/// count must be the true minimum. If it minimizes ranges, it must not move fewer bytes than this plan, or equally many
+/// with fewer ranges.
 pub(super) fn other(
     input: &Input<'_>,
     replay: &Replay,
@@ -98,13 +99,15 @@ pub(super) fn load(body: &PlanBody, report: &LoadReport, violations: &mut Violat
     }
 }
 
-/// Computes the minimum bytes for the plan's number of moves by bisecting on a size threshold. Each donor gives its
-/// slots below the threshold, as far as its band allows. Every remaining move costs exactly the threshold.
+/// Returns the fewest bytes that any plan with the same number of moves could transfer. A binary search finds a slot
+/// size threshold. Each shard gives its slots below that size, as far as its slot count limits in `bands` allow. The
+/// remaining moves use slots of exactly that size.
 fn least_bytes(input: &Input<'_>, replay: &Replay, bands: &[std::ops::RangeInclusive<u32>], bytes: &[u64]) -> u64 {
     let mut slots: Vec<Vec<u64>> = vec![Vec::new(); input.shards.len()];
     for slot in Slot::all().filter(|slot| !replay::pinned(input, *slot)) {
         if let Some(owner) = input.table.owner(slot) {
-            slots[usize::from(input.table.index_of(owner).expect("an owner is listed"))].push(bytes[slot.index()]);
+            slots[usize::from(input.table.index_of(owner).expect("the table lists every owner"))]
+                .push(bytes[slot.index()]);
         }
     }
     for slots in &mut slots {
@@ -141,7 +144,8 @@ pub(super) fn cheapest(
     let mut cheapest: Vec<Option<u64>> = vec![None; input.shards.len()];
     for slot in Slot::all() {
         let Some(owner) = input.table.owner(slot) else { continue };
-        let (i, cost) = (usize::from(input.table.index_of(owner).expect("an owner is listed")), bytes[slot.index()]);
+        let (i, cost) =
+            (usize::from(input.table.index_of(owner).expect("the table lists every owner")), bytes[slot.index()]);
         if replay.after.owner(slot) != Some(owner) {
             costliest[i] = costliest[i].max(Some(cost));
         } else if !replay::pinned(input, slot) {
@@ -167,7 +171,7 @@ pub(super) fn cheapest(
     }
 }
 
-/// Verifies the tolerance curve of a plan that balances slot counts.
+/// Verifies `curve`, the minimum number of moves at each tolerance, for a plan that balances slot counts.
 pub(super) fn curve(goal: Goal, replay: &Replay, shares: &[Share], curve: &[CurvePoint], violations: &mut Violations) {
     if matches!(goal, Goal::DrainOnly | Goal::BalanceLoad { .. }) {
         if goal == Goal::DrainOnly && !curve.is_empty() {
@@ -188,7 +192,9 @@ pub(super) fn curve(goal: Goal, replay: &Replay, shares: &[Share], curve: &[Curv
     points(curve, bound, violations);
 }
 
-/// Verifies that tolerances ascend from 0 and that each point is the maximum of `bound` at that or any wider tolerance.
+/// Verifies that the tolerances in `curve` ascend from 0 and that each move count is correct. `bound` returns the lower
+/// bound on moves for a tolerance in parts per million. Each point must report the highest such bound among itself and
+/// the later points.
 pub(super) fn points(curve: &[CurvePoint], bound: impl Fn(u32) -> u32, violations: &mut Violations) {
     if !curve.is_sorted_by(|a, b| a.tolerance < b.tolerance) || curve.first().is_some_and(|p| p.tolerance.0 > 0) {
         violations.add("curve: the tolerances do not start at 0 or are not in ascending order");

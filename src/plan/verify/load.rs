@@ -24,7 +24,7 @@ const CASES_MAX: u32 = 4096;
 #[derive(Clone)]
 struct LoadInput<'a> {
     input: &'a Input<'a>,
-    /// The `(slot, shard)` assignments fixed by branching. They override the slot table.
+    /// The `(slot, shard)` assignments that this branch-and-bound subproblem assumes. They override the slot table.
     placed: Vec<(usize, usize)>,
     loads: &'a [u64],
     /// Each shard's weight, or 0 if the shard is being emptied.
@@ -68,8 +68,8 @@ pub(super) fn check(
         Err(reason) => return violations.add(reason),
     };
     let claimed_bound = body.summary.lower_bound;
-    // If the problem has no solution, branch and bound can prove any lower bound. Accept its proof only if this plan is
-    // a solution, with every shard in its load band.
+    // If no balanced assignment exists, branch and bound can prove any lower bound. Accept its proof only if this plan
+    // shows that one exists, by leaving every shard within its load limits.
     let reaches = || {
         let after = problem.sums(&replay.after);
         (0..after.len()).all(|i| (bands.lo[i]..=bands.hi[i]).contains(&after[i])) && claimed_bound <= body.summary.slots
@@ -115,7 +115,7 @@ impl<'a> LoadInput<'a> {
         (owner != UNASSIGNED).then(|| usize::from(owner))
     }
 
-    /// Returns each shard's pinned load.
+    /// Returns the total load of each shard's immovable slots.
     fn pinned(&self) -> Vec<u64> {
         let mut fixed_load = vec![0; self.weights.len()];
         for slot in (0..SLOT_COUNT).filter(|&slot| !self.movable[slot]) {
@@ -126,8 +126,9 @@ impl<'a> LoadInput<'a> {
         fixed_load
     }
 
-    /// Returns the highest-weight shards that can hold the next hot slot. A candidate is not `fixed`, and can add one
-    /// slot to its `stay` count while all shards can still reach their minimum.
+    /// Returns the highest-weight shards that can take the next hot slot (one whose load alone overloads a shard).
+    /// `stay` counts the slots that each shard must keep. A shard qualifies if it is not marked in `fixed`, has room
+    /// for one more slot, and taking it leaves enough slots for every shard to reach its minimum count.
     fn candidates(&self, fixed: &[bool], stay: &[u32]) -> Vec<usize> {
         let needed: u32 = stay.iter().zip(&self.counts).map(|(stay, counts)| *stay.max(counts.start())).sum();
         let has_capacity = |&i: &usize| {
@@ -140,8 +141,9 @@ impl<'a> LoadInput<'a> {
         candidates
     }
 
-    /// Recomputes the load bands, placing hot slots in descending load order. With `follow`, validates and uses the
-    /// placements in `listed`. Otherwise picks the candidate shard that needs the fewest moves.
+    /// Recomputes each shard's load limits for a tolerance of `ppm` parts per million. Each hot slot (one whose load
+    /// alone overloads a shard) first gets a shard of its own, hottest first. If `follow` is set, validates and uses
+    /// the shards that the plan chose in `listed`. Otherwise picks the shard that needs the fewest moves.
     fn bands(&self, ppm: u32, listed: &[HotSlot], follow: bool) -> Result<Bands, String> {
         let ppm = u128::from(ppm).min(MILLION);
         let mut fixed: Vec<bool> = self.weights.iter().map(|weight| *weight == 0).collect();
@@ -202,7 +204,8 @@ impl<'a> LoadInput<'a> {
     }
 
     fn bands_around_shares(&self, fixed: &[bool], fixed_load: &[u64], left: u128, weight: u128, ppm: u128) -> Bands {
-        let number = |load: u128| u64::try_from(load).expect("at most twice the total");
+        let number =
+            |load: u128| u64::try_from(load).expect("a load limit fits in u64: it is at most twice the total load");
         let band = |i: usize| {
             let share = left * self.weights[i];
             match (fixed[i], weight) {
@@ -224,7 +227,8 @@ impl<'a> LoadInput<'a> {
         let mut sums = vec![0; self.weights.len()];
         for slot in Slot::all() {
             if let Some(owner) = table.owner(slot) {
-                sums[usize::from(table.index_of(owner).expect("listed"))] += self.loads[slot.index()];
+                sums[usize::from(table.index_of(owner).expect("the table lists every owner"))] +=
+                    self.loads[slot.index()];
             }
         }
         sums
@@ -268,7 +272,8 @@ impl<'a> LoadInput<'a> {
         (load, self.weights.iter().sum::<u128>().max(1))
     }
 
-    /// Returns the largest deviation from a weighted share, in parts per million, rounded up.
+    /// Returns the largest relative difference between a shard's load in `after` and its ideal load, in parts per
+    /// million, rounded up.
     fn farthest(&self, after: &[u64]) -> u32 {
         let (load, unit) = self.totals();
         let deviation = |(weight, &after): (&u128, &u64)| {
@@ -279,9 +284,10 @@ impl<'a> LoadInput<'a> {
         u32::try_from(self.weights.iter().zip(after).map(deviation).max().unwrap_or(0)).unwrap_or(u32::MAX)
     }
 
-    /// Computes a lower bound on the tolerance that any plan can reach. By the pigeonhole principle, the `j` hottest
-    /// slots either occupy `j` shards or two of them share one. Pinned load, and too little load left for the other
-    /// shards, can raise the bound further.
+    /// Returns a lower bound, in parts per million, on the tolerance that any plan can reach. It is the largest
+    /// deviation forced by any of three causes. First, the `j` hottest slots either occupy `j` shards, or two of them
+    /// share a shard. Second, pinned slots can overload their shard. Third, the hottest slots can leave too little load
+    /// for the other shards.
     fn floor(&self) -> u32 {
         let (load, unit) = self.totals();
         let mut weights: Vec<u128> = self.weights.iter().copied().filter(|weight| *weight > 0).collect();
@@ -313,14 +319,15 @@ impl<'a> LoadInput<'a> {
             let rest = load - slots.iter().take(j).map(|&load| u128::from(load)).sum::<u128>();
             let share = load * weights[j..].iter().sum::<u128>();
             let ppm = share.saturating_sub(rest * unit) * MILLION / share;
-            // Deviations below one load unit count as zero.
+            // Loads are integers, so ignore a deviation that amounts to less than one unit of load on the smallest
+            // shard.
             if ppm * (load * weights[weights.len() - 1] / unit) < MILLION { 0 } else { ppm }
         });
         u32::try_from(crowded.chain(pins).chain(left).max().unwrap_or(0)).unwrap_or(u32::MAX)
     }
 }
 
-/// Each shard's load and slot count before any further move.
+/// Each shard's load and slot count at the start of `problem`, from which the lower bound on moves is computed.
 struct ShardLoads<'a> {
     problem: &'a LoadInput<'a>,
     bands: &'a Bands,

@@ -25,9 +25,9 @@ pub use placement::check_placement;
 
 /// Verifies a plan against the input, goal and limits that it was created for.
 ///
-/// Each slot must move at most once and from its owner, pinned slots must stay, and every shard must end within its
-/// band. The lower bound, certificate, summary and waves must match their recomputed values. Actions that move no slots
-/// must be in separate waves.
+/// Each slot must move at most once and from its owner, pinned slots must stay, and every shard must end with a slot
+/// count that the goal accepts. The lower bound, certificate, summary and waves must match their recomputed values.
+/// Actions that move no slots must not share a wave with actions that do.
 ///
 /// # Errors
 /// Returns one message per violation.
@@ -86,7 +86,7 @@ pub fn check_revert(
             violations
                 .add(format_args!("slot {slot} should have owner {expected} after the revert, but has owner {actual}"));
         }
-        // The original plan determines the set of slots, so the lower bound is the size of that set.
+        // A revert has no choice of slots, so its lower bound on moves equals the number of slots that it moves back.
         let expected = Expected { fixed_slots: true, ..Expected::counts(&replay) };
         violations.compare("summary: lower_bound", body.summary.lower_bound, replay.moved);
         certificate(input, &replay, &expected, body, &mut violations);
@@ -187,7 +187,7 @@ fn summary(input: &Input<'_>, replay: &Replay, shares: &[Share], body: &PlanBody
         ("summary: worst_after", summary.worst_after, &replay.count_after),
     ] {
         let worst: Vec<i64> = share::farthest(shares, counts);
-        // Two shards can have equal deviations with opposite signs.
+        // Accept any value in `worst`, because one shard can be as far above its ideal count as another is below.
         let true_without_shards = worst.is_empty() && claimed == 0;
         if !worst.contains(&claimed) && !true_without_shards {
             violations.add(format_args!("{field}: the plan has {claimed}, expected one of {worst:?}"));
@@ -203,7 +203,8 @@ fn only_draining_give(input: &Input<'_>, replay: &Replay, violations: &mut Viola
     }
 }
 
-/// Verifies the bands, the lower bound and minimality.
+/// Verifies the plan's proof of minimality: each shard's allowed slot counts, the lower bound on moves that follows
+/// from them, and that the plan moves exactly that many slots.
 fn certificate(input: &Input<'_>, replay: &Replay, expected: &Expected, body: &PlanBody, violations: &mut Violations) {
     let claimed = &body.certificate;
     let unassigned = input.table.owners().iter().filter(|owner| **owner == UNASSIGNED).count();
@@ -227,7 +228,7 @@ fn certificate(input: &Input<'_>, replay: &Replay, expected: &Expected, body: &P
     {
         violations.add("certificate: the bands do not match the goal; expected one per shard, sorted by id");
     }
-    let unassigned = u32::try_from(unassigned).expect("at most 16384");
+    let unassigned = u32::try_from(unassigned).expect("at most 16384 slots are unassigned");
     if !expected.fixed_slots {
         let bound = surplus.max(deficit.saturating_sub(unassigned));
         violations.compare("summary: lower_bound", body.summary.lower_bound, bound);

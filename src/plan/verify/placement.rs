@@ -1,7 +1,8 @@
 //! Verifies replica placement: the effect of the actions, host and zone anti-affinity, and optimality.
 //!
-//! A flow has minimum cost exactly when its residual network has no negative cycle (Klein, 1967). The network here has
-//! one arc per shard and host, so it does not depend on the planner's zone hubs.
+//! To check optimality, the placement is modelled as a flow from shards to hosts. A flow has minimum cost exactly when
+//! its residual network has no negative cycle (Klein, 1967). The network here has one arc per shard and host, so it
+//! does not depend on the planner's shortcut of grouping hosts by zone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -92,7 +93,7 @@ impl<'a> Roles<'a> {
             let id = action.id;
             match &action.kind {
                 ActionKind::Promote { shard, from, to } => {
-                    // Promotions in draining shards are not part of the placement.
+                    // Count only failovers in active shards, because `placement.failovers` excludes draining shards.
                     roles.promoted += u32::from(active.contains(&shard));
                     if roles.shard_of.get(to) != Some(&shard) || roles.primary.get(shard) != Some(&from) {
                         violations.add(format_args!("{id}: {to} is not a replica of {from} in {shard} at this point"));
@@ -188,7 +189,7 @@ impl<'a> HostModel<'a> {
         });
         let existing = existing.collect();
         let copies = u32::from(goal.replicas) + 1;
-        let per_zone = copies.div_ceil(u32::try_from(zones).expect("at most one per node").max(1));
+        let per_zone = copies.div_ceil(u32::try_from(zones).expect("the zone count fits in u32").max(1));
         Some(Self { copies, per_zone, hosts, zones, host_of, serving, existing, members })
     }
 
@@ -271,10 +272,12 @@ impl<'a> HostModel<'a> {
         }
     }
 
-    /// Verifies that the primaries minimize host imbalance, then failovers, then promotions of newly added replicas.
+    /// Verifies that the choice of primaries is optimal. The priorities are, in order: an even spread over hosts, the
+    /// fewest failovers, and the fewest promotions of newly added replicas.
     fn fewest_failovers(&self, before: &[&Shard], placement: &Placement, violations: &mut Violations) {
         let shards = placement.shards.len();
-        let (failover, of_host) = (i64::try_from(shards).expect("at most 4096") + 1, |host| shards + host);
+        let (failover, of_host) =
+            (i64::try_from(shards).expect("the shard count is at most 4096") + 1, |host| shards + host);
         let imbalance = failover * (failover + 1);
         let sink = of_host(self.hosts.len());
         let mut residual = Residual::new(sink + 1);
@@ -299,7 +302,7 @@ impl<'a> HostModel<'a> {
                 .iter()
                 .position(|of| of.0 == (host.zone.as_ref(), &host.host))
                 .expect("the host list was verified");
-            let all = u32::try_from(shards).expect("at most 4096");
+            let all = u32::try_from(shards).expect("the shard count is at most 4096");
             let (lo, hi) = (host.lo, host.hi);
             for (from, to, cost) in [(0, lo, 0), (lo, hi, imbalance), (hi, hi + all, 2 * imbalance)] {
                 residual.arc(of_host(index), sink, host.primaries.clamp(from, to) - from, to - from, cost);

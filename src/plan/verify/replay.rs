@@ -72,7 +72,7 @@ impl Replay {
                         violations.add(format_args!("{id}: slot {slot} {reason}"));
                     }
                 }
-                replay.after.assign(*range, Some(to)).expect("the shard is listed");
+                replay.after.assign(*range, Some(to)).expect("the target shard is in the table");
             }
         }
         replay.count_after = replay.after.counts();
@@ -93,7 +93,7 @@ impl Replay {
             return Ok(());
         };
         self.moved += 1;
-        self.gave[usize::from(input.table.index_of(from).expect("an owner is listed"))] += 1;
+        self.gave[usize::from(input.table.index_of(from).expect("the table lists every owner"))] += 1;
         match kind {
             _ if Some(from) == kind.target() => Err(format!("stays with {from}")),
             _ if pinned(input, slot) => Err(format!("is pinned to {from}")),

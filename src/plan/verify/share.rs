@@ -1,5 +1,6 @@
-//! Computes exact shares with the variable fixing method of Bitran and Hax ("Disaggregation and resource allocation
-//! using convex knapsack problems with bounded variables", 1981). The planner uses breakpoint search instead.
+//! Computes each shard's *share*, its ideal fractional slot count, with the variable fixing method of Bitran and Hax
+//! ("Disaggregation and resource allocation using convex knapsack problems with bounded variables", 1981). The planner
+//! uses a different algorithm, breakpoint search.
 
 use std::ops::RangeInclusive;
 
@@ -7,13 +8,13 @@ use super::Input;
 use super::replay::pinned;
 use crate::domain::{Quota, SLOT_COUNT, Shard, ShardState, Slot};
 
-/// A share of `num / den` slots.
+/// A shard's ideal slot count, as the fraction `num / den`.
 #[derive(Clone, Debug)]
 pub(in crate::plan) struct Share {
     pub num: i128,
-    /// At least 1.
+    /// The denominator, at least 1.
     pub den: i128,
-    /// A weight of 0 keeps the shard at its minimum.
+    /// The shard's weight. A shard of weight 0 gets exactly its minimum slot count.
     pub weight: i128,
     /// The allowed slot count.
     pub bounds: RangeInclusive<u32>,
@@ -28,7 +29,7 @@ impl Share {
         u32::try_from(-(-self.num).div_euclid(self.den)).expect("a share is at most the total")
     }
 
-    /// `count − share` times the denominator.
+    /// Returns `count` minus the ideal slot count, multiplied by `den` to keep it an integer.
     pub fn deviation(&self, count: u32) -> i128 {
         i128::from(count) * self.den - self.num
     }
@@ -45,11 +46,11 @@ impl Share {
 
 /// Computes each shard's share of all 16384 slots.
 pub(super) fn balanced(input: &Input<'_>) -> Result<Vec<Share>, String> {
-    let total = u32::try_from(SLOT_COUNT).expect("16384");
+    let total = u32::try_from(SLOT_COUNT).expect("SLOT_COUNT fits in u32");
     let bounds = |shard: &Shard| {
         let pins = |slot: &Slot| input.table.owner(*slot) == Some(&shard.id) && pinned(input, *slot);
         let pins = shard.pinned.iter().filter(pins).count();
-        let pins = u32::try_from(pins).expect("at most 16384");
+        let pins = u32::try_from(pins).expect("a shard has at most 16384 pinned slots");
         let draining = shard.state == ShardState::Draining;
         let least = if draining { pins } else { pins.max(shard.min_slots.unwrap_or(0).into()) };
         let most = shard.max_slots.map_or(total, u32::from);
@@ -59,7 +60,8 @@ pub(super) fn balanced(input: &Input<'_>) -> Result<Vec<Share>, String> {
     solve(input.shards.iter().map(bounds).collect(), total)
 }
 
-/// Returns `clamp(λ·w, lb, ub)` for each shard, with λ chosen so that the shares sum to `total`.
+/// Divides `total` slots among the shards in proportion to weight, as far as their limits allow. `constraints` holds
+/// each shard's weight and allowed slot counts.
 pub(in crate::plan) fn solve(constraints: Vec<(u32, RangeInclusive<u32>)>, total: u32) -> Result<Vec<Share>, String> {
     let least: u32 = constraints.iter().map(|(_, bounds)| *bounds.start()).sum();
     let most: u32 = constraints.iter().map(|(_, bounds)| *bounds.end()).sum();
@@ -101,12 +103,13 @@ pub(in crate::plan) fn solve(constraints: Vec<(u32, RangeInclusive<u32>)>, total
     }
 }
 
-/// Returns the signed deviations of all shards that are farthest from their share, rounded toward zero.
+/// Returns `count - ideal count`, rounded toward zero, for the shard that is farthest from its ideal count and for any
+/// that tie with it.
 pub(super) fn farthest(shares: &[Share], counts: &[u32]) -> Vec<i64> {
     let deviation: Vec<(i128, i128)> =
         shares.iter().zip(counts).map(|(share, &count)| (share.deviation(count), share.den)).collect();
     let less = |a: &(i128, i128), b: &(i128, i128)| (a.0.abs() * b.1).cmp(&(b.0.abs() * a.1));
     let Some(most) = deviation.iter().copied().max_by(less) else { return Vec::new() };
     let equal = deviation.iter().filter(|a| less(a, &most).is_eq());
-    equal.map(|(num, den)| i64::try_from(num / den).expect("at most the total")).collect()
+    equal.map(|(num, den)| i64::try_from(num / den).expect("a shard deviates by at most 16384 slots")).collect()
 }

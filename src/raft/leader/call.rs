@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::raft::LeaderCallFn;
 
-/// Holds the handler once the controller has registered it.
+/// Holds the function that serves `Raft::call_leader` requests, once the controller has registered it.
 #[derive(Clone, Default)]
 pub(crate) struct LeaderCallHandler(Arc<OnceLock<LeaderCallFn>>);
 
@@ -20,7 +20,7 @@ pub(crate) enum LeaderCallResult {
 }
 
 impl LeaderCallHandler {
-    /// Registers the handler. Later calls have no effect.
+    /// Registers the handler. Only the first registration takes effect.
     pub(crate) fn set(&self, handler: LeaderCallFn) {
         drop(self.0.set(handler));
     }

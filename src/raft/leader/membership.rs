@@ -20,15 +20,16 @@ use crate::raft::state_machine::Core;
 use crate::raft::status::{is_leader, is_member, last_contact, list, successors};
 use crate::raft::types::Types;
 
-/// A member that responded within this time may still be running at its old address.
+/// When a member's address changes, assume that it may still be running at the old address if it responded within this
+/// time.
 const RECENT_CONTACT: Duration = Duration::from_secs(2);
 
-/// Total time for a change, including retries on new leaders.
+/// The time limit for a membership change, including retries on new leaders.
 pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
-/// Time for one attempt. Joint consensus needs two commits.
+/// The time limit for one attempt at a membership change. It must cover the two commits of joint consensus.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const CHANGE_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Time for members to acknowledge a heartbeat.
+/// How long a reachability check waits for members to acknowledge a heartbeat.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A forced removal without a quorum is reported as pending after this time.
@@ -103,7 +104,7 @@ pub enum GroupError {
     Raft(#[from] RaftError),
 }
 
-/// Result of one attempt.
+/// The result of one attempt at a membership or leadership change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ChangeOutcome {
@@ -226,7 +227,8 @@ async fn promote(core: &Core, metrics: &RaftMetrics<Types>, id: MemberId) -> Cha
 async fn remove(core: &Core, metrics: &RaftMetrics<Types>, id: MemberId, force: bool, dry_run: bool) -> ChangeOutcome {
     let membership = metrics.membership_config.membership();
     if membership.get_node(&id).is_none() {
-        // An uncommitted removal can still be rolled back.
+        // The member is not in the latest membership, but its removal can still be rolled back until it commits. Make
+        // the caller retry until then.
         let is_leaving = is_member(metrics, id);
         return if is_leaving {
             ChangeOutcome::Retry(format!("removal of member {id} is not committed yet"))
@@ -269,7 +271,8 @@ async fn remove(core: &Core, metrics: &RaftMetrics<Types>, id: MemberId, force: 
     if alive >= needed {
         return to_outcome(change.await);
     }
-    // The entry stays in the log after the timeout, and the next leader completes the change.
+    // This forced removal lacks a quorum, so stop waiting and report it as pending. Its entry stays in the log, and a
+    // leader completes the change once enough voters return.
     timeout(PENDING_AFTER, change).await.map_or_else(
         |_| {
             ChangeOutcome::Pending(format!(
@@ -306,8 +309,8 @@ pub(crate) struct OwnAddress {
     pub(crate) listed: bool,
 }
 
-/// Whether a single-member group should adopt the configured address. Port 0 is a placeholder, used by members without
-/// a peer listener and after a restore.
+/// Whether this member is alone in its group and should replace its address in the Raft membership with the configured
+/// address `own`. An address with port 0 is a placeholder, used by members without a peer listener and after a restore.
 pub(crate) fn address_changed(metrics: &RaftMetrics<Types>, own: Option<&OwnAddress>) -> bool {
     let is_placeholder = |address: &str| address.ends_with(":0");
     let Some(own) = own.filter(|own| !is_placeholder(&own.address)) else { return false };
@@ -343,7 +346,8 @@ pub(crate) async fn reconcile(core: Core, change_lock: ChangeLock, mut own_addre
             to_outcome(core.change_membership(ChangeMembers::SetNodes(node), true).await)
         } else {
             if metrics.membership_config.membership().nodes().count() == 1 {
-                // From now on only `member update` changes the address.
+                // The startup address needs no further syncing. Forget it, so that it cannot overwrite an address that
+                // `member update` sets later.
                 own_address = None;
             }
             continue;
@@ -352,7 +356,8 @@ pub(crate) async fn reconcile(core: Core, change_lock: ChangeLock, mut own_addre
     }
 }
 
-/// The term in which this member is the leader. Stored as an openraft extension so that transfers can update it.
+/// The term in which this member is the leader. It is attached to the openraft handle as an extension, so that
+/// `start_transfer` can clear it with only that handle.
 #[derive(Clone, Default)]
 pub(crate) struct LeaderTerm {
     current: watch::Sender<Option<u64>>,
@@ -422,8 +427,8 @@ pub(crate) async fn transfer(
     if !member.voter {
         return ChangeOutcome::Refused(format!("member {to} is not a voter"));
     }
-    // A transfer stops writes and heartbeats, so check the target first. Recent contact is enough: if the target has
-    // crashed since, a normal election follows.
+    // A leadership transfer stops writes and heartbeats, so first check that the target is reachable. Recent contact is
+    // enough: if the target has crashed since, a normal election follows.
     let recent = Duration::from_millis(2 * core.config().heartbeat_interval);
     if last_contact(metrics, to).is_none_or(|ago| ago > recent) && !is_reachable(core, to).await {
         return ChangeOutcome::Refused(format!(
@@ -432,8 +437,8 @@ pub(crate) async fn transfer(
         ));
     }
     let mut watched = core.metrics();
-    // The transfer request is sent only once. If the target needs longer than an election timeout to catch up, another
-    // voter would win, so keep leading until the target is fast enough.
+    // Wait for the target to catch up first, because the transfer request is sent only once. If catching up took longer
+    // than an election timeout after the transfer started, another voter would win the election.
     let caught_up = async {
         while list(&watched.borrow_watched())
             .iter()

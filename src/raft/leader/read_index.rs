@@ -1,6 +1,7 @@
 //! Shares one read index request among concurrent readers.
 //!
-//! A reader never joins a request that is already in flight, because its index may predate the read.
+//! A reader never joins a request that is already in flight, because that request's index could miss a write that
+//! committed before the read began.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -45,7 +46,7 @@ impl ReadIndexBatcher {
     }
 }
 
-/// Releases the waiting readers if the task panics.
+/// Fails the waiting reads if the task that fetches read indexes panics, so that they do not hang.
 struct TaskGuard(Arc<ReadIndexBatcher>);
 
 impl TaskGuard {
@@ -87,7 +88,8 @@ mod tests {
 
     use super::*;
 
-    /// Each request waits for a permit and returns its sequence number as the index.
+    /// A batcher with fake read index requests. Each waits for a permit from `gate` and returns its sequence number as
+    /// the index.
     struct Fixture {
         batcher: Arc<ReadIndexBatcher>,
         started: Arc<AtomicU64>,

@@ -24,7 +24,7 @@ pub(crate) enum SubmitOutcome {
     Committed { index: u64, applied: Box<Applied> },
     /// Not appended: this member is not the leader.
     NotLeader,
-    /// Not appended: the group's feature level is too low.
+    /// Not appended: the command has version `needs`, but some member supports only versions up to `group`.
     UnsupportedLevel { needs: u16, group: u16 },
     /// The command may or may not be committed.
     Unknown,
@@ -97,7 +97,8 @@ pub(crate) async fn read_index(core: &Core, freshness: Freshness, time_limit: Du
 /// Returns the milliseconds since a quorum last acknowledged this leader, or 0 if that time is within `lease_ms`.
 /// Returns `None` before the first acknowledgement.
 pub(crate) fn unconfirmed_ms(metrics: &RaftMetrics<Types>, lease_ms: u64) -> Option<u64> {
-    // A sole voter is its own quorum, but openraft updates the timestamp only when a peer responds.
+    // A sole voter is its own quorum, so it is always confirmed. `last_quorum_acked` does not show this, because
+    // openraft updates it only when a peer responds.
     let mut voters = metrics.membership_config.get_joint_config().iter().flatten();
     if voters.all(|voter| *voter == metrics.id) {
         return Some(0);

@@ -19,12 +19,12 @@ use crate::raft::store::Store;
 pub(crate) const GROUP_HEADER: &str = "x-slotkeeper-group";
 /// The sender's member ID.
 pub(crate) const MEMBER_HEADER: &str = "x-slotkeeper-member";
-/// See [`Identity::incarnation`].
+/// The random ID of the sender's store; see [`Identity::incarnation`].
 pub(crate) const INCARNATION_HEADER: &str = "x-slotkeeper-incarnation";
-/// See [`BootHistory`]. Optional.
+/// The sender's recent process starts; see [`BootHistory`]. This header is optional.
 pub(crate) const BOOTS_HEADER: &str = "x-slotkeeper-boots";
 
-/// See [`LogWatermark`]. Optional.
+/// The sender's log progress; see [`LogWatermark`]. This header is optional.
 pub(crate) const WATERMARK_HEADER: &str = "x-slotkeeper-watermark";
 
 /// How long a peer's rejection of this member counts towards the majority in `should_ignore_rejection`.
@@ -93,7 +93,7 @@ impl PeerAuthenticator {
         on_fatal: FatalHook,
     ) -> Self {
         let watermark = LogWatermark { at_start, durable: 0 };
-        let value = |text: &str| HeaderValue::from_str(text).expect("identities are printable");
+        let value = |text: &str| HeaderValue::from_str(text).expect("identity fields are valid header values");
         let own = [
             (GROUP_HEADER, value(&identity.group_id)),
             (MEMBER_HEADER, value(&identity.member_id.to_string())),
@@ -115,7 +115,8 @@ impl PeerAuthenticator {
         }
     }
 
-    /// Flushes the store, then advertises `applied` as committed and durable.
+    /// Flushes the store, then updates this member's identity headers to tell peers that the log is committed and
+    /// durable up to index `applied`.
     pub(crate) async fn advertise_watermark(&self, applied: u64) -> io::Result<()> {
         if applied <= self.own.read().unwrap_or_else(PoisonError::into_inner).1.durable {
             return Ok(());
@@ -123,7 +124,7 @@ impl PeerAuthenticator {
         self.store.flush().await?;
         let mut own = self.own.write().unwrap_or_else(PoisonError::into_inner);
         own.1.durable = applied;
-        let value = HeaderValue::from_str(&own.1.header()).expect("numbers are printable");
+        let value = HeaderValue::from_str(&own.1.header()).expect("log indexes form a valid header value");
         own.0.insert(HeaderName::from_static(WATERMARK_HEADER), value);
         Ok(())
     }
@@ -236,7 +237,8 @@ impl PeerAuthenticator {
         self.save(banned).await
     }
 
-    /// Whether to ignore a rejection because the rejecting peer's own store identity is unexpected.
+    /// Whether to ignore that peer `by` rejected this member's store, because that peer's own store also differs from
+    /// the one that this member recorded for it.
     ///
     /// A group recreated from the same member list has the same ID as the old group. A peer that still runs on a disk
     /// of the old group rejects the new members, and that must not shut them down. Such rejections therefore count only
@@ -250,7 +252,7 @@ impl PeerAuthenticator {
         }
         let mut suspect_rejections = self.suspect_rejections.lock().expect("lock poisoned");
         suspect_rejections.insert(by, Instant::now());
-        // Unrelated incidents must not add up to a majority.
+        // Forget old rejections, so that unrelated incidents over a long time do not add up to a majority.
         suspect_rejections.retain(|_, at| at.elapsed() < REJECTION_WINDOW);
         members == 0 || suspect_rejections.len() <= members / 2
     }
@@ -312,7 +314,8 @@ mod tests {
                 no_fatal(),
             )
         };
-        // The old disk has records of members 2 to 5, but members 4 and 5 have since left the group.
+        // Member 1 starts on a disk from the previous group, which has records of members 2 to 5. Members 4 and 5 are
+        // not in the current group.
         let old_disk = || member(1, "old", (2..=5).map(|id| (id, "old".to_owned())).collect());
         let new = |id| member(id, "new", BTreeMap::new()).headers();
         let stale_member = old_disk();

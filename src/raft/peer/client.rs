@@ -250,14 +250,16 @@ impl Peer {
         Self { lane, peers: peers.clone(), target, address: node.addr.clone() }
     }
 
-    /// Looks up the current address, because openraft keeps its client when a member's address changes.
+    /// Returns the peer's address from the current membership. `self.address` can be outdated, because openraft keeps
+    /// using the same `Peer` after a member's address changes.
     pub(crate) fn address(&self) -> String {
         let Some(metrics) = self.peers.metrics.get() else { return self.address.clone() };
         let metrics = metrics.borrow_watched();
         metrics.membership_config.get_node(&self.target).map_or(&self.address, |node| &node.addr).clone()
     }
 
-    /// Call before sending `batch`. Fails if its entries are being purged.
+    /// Records that `batch` is about to be sent, and returns the value to pass to `after_append`. Fails if log
+    /// compaction is purging the batch's entries.
     pub(crate) fn before_append(&self, batch: &AppendEntriesRequest<Types>) -> Result<AppendAttempt, RPCError<Types>> {
         if !batch.entries.is_empty() {
             let after = batch.prev_log_id.map_or(0, |id| id.index);
@@ -343,7 +345,7 @@ mod tests {
         let time_limit = |entries, bytes| append_timeout(&batch(entries), bytes, budget);
         assert_eq!(time_limit(vec![], 200), budget, "heartbeats keep the default budget");
         assert_eq!(time_limit(vec![blank.clone()], 1 << 10).as_secs(), 2);
-        // 8 s of transfer time plus 2 s to sync.
+        // Sending 512 KiB at the minimum bandwidth takes 8 s, and the follower gets 2 s more to write to disk.
         assert_eq!(time_limit(vec![blank], 512 << 10), Duration::from_secs(10));
     }
 }

@@ -1,8 +1,9 @@
-//! Merges two moves into one.
+//! Shortens a load-balancing plan by replacing two slot moves with one.
 //!
-//! A move that only its donor needs and one that only its receiver needs can be replaced by one move between those
-//! shards. Other moves may be redirected to allow this, along an augmenting path in the bipartite matching of donors to
-//! receivers.
+//! A shard *needs* a move if it would violate its load or slot count limits without it. Suppose that one move is needed
+//! only by its donor (source shard) and another only by its receiver (target shard). A single move from that donor to
+//! that receiver can then replace both. Other moves may be redirected to allow this, along an augmenting path in the
+//! bipartite matching of donors to receivers.
 
 use std::collections::VecDeque;
 
@@ -12,25 +13,27 @@ use crate::plan::load::assignment::Assignment;
 /// The maximum number of comparisons between moves, which limits the running time on any input.
 const COMPARISONS_MAX: u32 = 100_000;
 
-/// The inclusive range of slot loads that keeps a shard within its band.
+/// The minimum and maximum load of a slot that a shard can give or take and still end within its load limits.
 #[derive(Clone, Copy)]
 struct Window(u64, u64);
 
-/// An existing move and the replacement loads that its donor and receiver would accept.
+/// A planned slot move. Another slot can replace `slot` if its load is within `gives` (acceptable to the source shard)
+/// and `takes` (acceptable to the target shard).
 struct Move {
     slot: u16,
     load: u64,
-    /// `None` if the slot cannot return to its original owner.
+    /// The slot's original owner. `None` if the slot was unassigned or its owner must be emptied, in which case the
+    /// move cannot be undone.
     from: Option<usize>,
     to: usize,
     gives: Window,
     takes: Window,
-    /// Whether the shard would violate its band or slot bounds without this move.
+    /// Whether the source shard would exceed its maximum load or slot count without this move.
     donor_needs: bool,
     receiver_needs: bool,
 }
 
-/// Merges moves until no merge applies or the budget is spent.
+/// Merges pairs of moves until no pair can be merged or `COMPARISONS_MAX` comparisons have been made.
 pub(crate) fn join(assignment: &mut Assignment<'_>) {
     let mut budget = COMPARISONS_MAX;
     while budget > 0
@@ -40,9 +43,9 @@ pub(crate) fn join(assignment: &mut Assignment<'_>) {
     {}
 }
 
-/// Returns the slot loads that a shard with `load` can give to end within its band.
+/// Returns how much load `shard`, whose total is `load`, can give away to end within its load limits.
 fn gives(assignment: &Assignment<'_>, shard: usize, load: u64) -> Window {
-    // The window is empty if the shard is below its band.
+    // The returned range is empty if the shard is already at or below its minimum load.
     Window(load.saturating_sub(assignment.bands.hi[shard]).max(1), load.saturating_sub(assignment.bands.lo[shard]))
 }
 
@@ -74,7 +77,8 @@ fn moves(assignment: &Assignment<'_>) -> Vec<Move> {
     moved.filter(|(slot, _)| !is_fixed(assignment, *slot)).map(of).collect()
 }
 
-/// Finds a slot that fits both windows, preferring one in `moved`, then the donor's largest.
+/// Finds a slot whose load is within both `gives` and `takes`. Prefers the slot of a move in `moved`. Otherwise picks
+/// the matching slot of shard `from` with the highest load.
 fn find_slot(
     assignment: &Assignment<'_>,
     from: Option<usize>,
@@ -115,9 +119,10 @@ fn revert(assignment: &mut Assignment<'_>, moved: &Move) {
     }
 }
 
-/// Searches breadth-first for augmenting paths, each of which saves one move. A path starts at a move that its receiver
-/// does not need and ends at a move that its donor does not need. The applied paths have no shard in common, so they
-/// cannot invalidate each other.
+/// Searches breadth-first for augmenting paths: chains of moves in which each source shard can send a slot to the next
+/// move's target instead, which saves one move. A path starts at a move that its target does not need and ends at a
+/// move that its source does not need. The applied paths have no shard in common, so they cannot invalidate each other.
+/// Returns whether any path was applied.
 fn augment(assignment: &mut Assignment<'_>, budget: &mut u32) -> bool {
     let moves = moves(assignment);
     let mut targets: Vec<usize> = (0..moves.len()).filter(|&n| moves[n].receiver_needs).collect();
@@ -155,7 +160,8 @@ fn augment(assignment: &mut Assignment<'_>, budget: &mut u32) -> bool {
     joined
 }
 
-/// Applies the path ending at `end`, unless it repeats a shard or includes one that already changed.
+/// Redirects the moves along the augmenting path that ends at move `end`. Returns false and changes nothing if the path
+/// visits a shard twice or includes a shard marked in `touched`.
 fn apply(
     assignment: &mut Assignment<'_>,
     moves: &[Move],
@@ -184,7 +190,8 @@ fn apply(
     true
 }
 
-/// Replaces two moves from one donor with a larger move, if one receiver does not need its slot.
+/// Replaces two moves from the same shard with one move of a slot with more load. This requires that one of the two
+/// target shards stays within its limits without receiving its slot.
 fn merge_same_donor(assignment: &mut Assignment<'_>, budget: &mut u32) -> bool {
     merge(assignment, budget, |assignment, dropped, kept| {
         let from =
@@ -197,7 +204,8 @@ fn merge_same_donor(assignment: &mut Assignment<'_>, budget: &mut u32) -> bool {
     })
 }
 
-/// Replaces two moves to one receiver with a larger move, if one donor can keep its slot.
+/// Replaces two moves to the same shard with one move of a slot with more load. This requires that one of the two
+/// source shards stays within its limits when it keeps its slot.
 fn merge_same_receiver(assignment: &mut Assignment<'_>, budget: &mut u32) -> bool {
     merge(assignment, budget, |assignment, dropped, kept| {
         let from = kept.from.filter(|_| dropped.to == kept.to && !dropped.donor_needs && dropped.from != kept.from)?;
@@ -209,8 +217,8 @@ fn merge_same_receiver(assignment: &mut Assignment<'_>, budget: &mut u32) -> boo
     })
 }
 
-/// Tries pairs of moves that share a shard. If `found` returns a slot, reverts the first move and uses that slot for
-/// the second.
+/// Calls `found` on pairs of moves that have a shard in common. If it returns a slot, undoes the first move and changes
+/// the second to move that slot. Returns whether any pair was merged.
 fn merge(
     assignment: &mut Assignment<'_>,
     budget: &mut u32,

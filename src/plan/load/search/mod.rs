@@ -1,5 +1,5 @@
-//! Heuristic search for an assignment within the load bands: greedy construction, local search, then simulated
-//! annealing.
+//! Searches heuristically for a slot assignment that keeps every shard within its load limits: greedy construction,
+//! local search, then simulated annealing.
 
 use super::assignment::Assignment;
 use super::bands::LoadBands;
@@ -13,7 +13,7 @@ pub(super) mod branch_and_bound;
 pub(super) mod fixup;
 mod merge_moves;
 
-/// Returns the new owner of every slot. May also tighten `proven`.
+/// Returns the new owner of every slot. May also raise `proven`, the lower bound on the number of moves.
 pub(crate) fn owners(
     indexed: &IndexedInput<'_>,
     loads: &[u64],

@@ -1,4 +1,5 @@
-//! Compares the zone hub network with the full network when a zone holds several nodes of a shard.
+//! Checks that the reduced flow network (`by_hubs`) places replicas as well as the full one (`by_hosts`) when a zone
+//! holds several nodes of a shard.
 
 use super::*;
 
@@ -69,7 +70,7 @@ fn hub_network_matches_full_network_cost() {
     assert!(matched > 150 && unmatched > 5 && infeasible > 5, "{matched} {unmatched} {infeasible}");
 }
 
-/// With no spare nodes, the matching needs augmenting paths.
+/// Without spare nodes, greedy host selection gets stuck, so `match_hosts` must shift replicas that it already placed.
 #[test]
 fn hub_network_solves_clusters_without_spare_nodes() {
     let mut random = Random(5);

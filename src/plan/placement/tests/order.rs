@@ -6,7 +6,7 @@ use crate::plan::placement::order_replica_moves;
 
 use super::*;
 
-/// `shards` lists node indexes, primary first. `moves` contains `(node, new shard)` pairs.
+/// Orders the `(node, new shard)` pairs in `moves` into waves. `shards` lists each shard's node indexes, primary first.
 fn waves(shards: &[&[usize]], moves: &[(usize, usize)]) -> Vec<Vec<(usize, usize)>> {
     waves_without(&[], shards, moves)
 }
@@ -37,14 +37,15 @@ fn last_replica_leaves_after_its_replacement_arrives() {
     // Each move depends on the previous one.
     let chain: [&[usize]; 4] = [&[0, 1], &[2, 3], &[4], &[5, 6, 7]];
     assert_eq!(waves(&chain, &[(1, 1), (3, 2), (6, 0)]), [[(6, 0)], [(1, 1)], [(3, 2)]]);
-    // Two replicas leave s0. The one that unblocks another shard goes first.
+    // Two replicas leave s0. n02 goes first, because s1 must receive it before n04 can leave s1.
     let choice: [&[usize]; 3] = [&[0, 1, 2], &[3, 4], &[5]];
     assert_eq!(waves(&choice, &[(1, 2), (2, 1), (4, 0)]), [[(2, 1)], [(4, 0)], [(1, 2)]]);
 }
 
 #[test]
 fn independent_and_cyclic_moves_share_one_wave() {
-    // Three cases: another replica stays, no replacement is planned, and a cycle.
+    // No move waits if its shard keeps another replica, expects no new replica, or swaps its only replica with another
+    // shard.
     assert_eq!(waves(&[&[0, 1, 2], &[3, 4, 5]], &[(1, 1), (4, 0)]), [[(1, 1), (4, 0)]]);
     assert_eq!(waves(&[&[0, 1], &[2]], &[(1, 1)]), [[(1, 1)]]);
     assert_eq!(waves(&[&[0, 1], &[2, 3]], &[(1, 1), (3, 0)]), [[(1, 1), (3, 0)]]);

@@ -2,8 +2,9 @@
 
 use super::*;
 
-/// Computes a lower bound. Every drained slot moves. The capped shard keeps its hottest slots and replaces the rest
-/// with the hottest drained slots (no extra move) or other shards' slots (one move each).
+/// Returns a lower bound on the moves needed for shard `capped`, which has a `max_slots` limit, to reach `least_load`.
+/// Every slot of a draining shard moves. The capped shard keeps its busiest slots and replaces the rest with the
+/// busiest drained slots (no extra move) or with other shards' slots (one move each).
 fn fewest_moves(cluster: &Cluster, loads: &[u64], capped: usize, least_load: u64) -> usize {
     let (mut own, mut drained, mut others) = (vec![], vec![], vec![]);
     for (owner, load) in cluster.table.owners().iter().zip(loads) {
@@ -32,7 +33,8 @@ fn fewest_moves(cluster: &Cluster, loads: &[u64], capped: usize, least_load: u64
     (0..=most.min(slots)).filter_map(moves).min().unwrap()
 }
 
-/// Drained slots must not displace other slots needlessly. Covers caps below and above the shard's current count.
+/// A shard with `max_slots` must not needlessly give away its own slots to make room for drained ones. Covers limits
+/// below and above the shard's current slot count.
 #[test]
 fn capped_shard_with_drains_is_near_optimal() {
     for (skew, cap, percent) in [(Skew::LogNormal(0.4), 1500, "5"), (Skew::Zipf(0.2), 1700, "2")] {

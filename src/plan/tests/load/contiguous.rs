@@ -1,4 +1,5 @@
-//! Tests the trade-off between moves and ranges. Costs and loads are recomputed from the plans' actions.
+//! Tests how load plans trade fewer slot moves against fewer slot ranges. Costs and loads are recomputed from the
+//! plans' actions.
 
 use proptest::prelude::{ProptestConfig, any, proptest};
 use proptest::test_runner::RngSeed;
@@ -42,7 +43,7 @@ fn measure(cluster: &Cluster, body: &PlanBody) -> (LoadCost, Vec<u64>) {
     (LoadCost { slots, ranges, keys: Some(moved), bytes: None }, totals)
 }
 
-/// Returns the verified plans for `ranges` and `moves`, after checking the guarantees that relate them.
+/// Returns verified plans for the `ranges` and `moves` objectives, after checking their costs against each other.
 fn compare(cluster: &Cluster, percent: &str) -> [PlanBody; 2] {
     let plans = [cluster.plan(by_keys(percent)), cluster.plan_fewest_moves(by_keys(percent))];
     let [(ranges, totals), (moves, baseline)] = plans.each_ref().map(|body| measure(cluster, body));
@@ -65,7 +66,8 @@ fn assert_balanced(body: &PlanBody, max_ranges: u32) {
     assert!(body.summary.ranges_after <= max_ranges, "{:?}", body.summary);
 }
 
-/// One new range can border only two of the three donors, so five ranges are optimal.
+/// One range of the new shard can take slots from at most two of the three existing shards. It therefore needs two
+/// ranges, which makes five in total.
 #[test]
 fn fourth_shard_leaves_five_ranges() {
     let [ranges, moves] = compare(&scale_out(3, 1, &similar_keys()), "2");
@@ -127,7 +129,8 @@ fn weights_pins_and_unassigned_slots_leave_few_ranges() {
     assert_balanced(&compare(&cluster, "2")[0], 20);
 }
 
-/// Contiguous ranges would need about 4014 slots, so the new shard must also collect some large ones.
+/// With contiguous ranges, the new shard would need about 4014 slots to reach its load. It may own only 4000, so it
+/// must also take some scattered slots with many keys.
 #[test]
 fn max_slots_causes_only_partial_fragmentation() {
     let mut cluster = scale_out(3, 1, &similar_keys());
@@ -137,7 +140,8 @@ fn max_slots_causes_only_partial_fragmentation() {
     assert!(body.shards[3].after <= 4000);
 }
 
-/// A few busy slots transfer the load. Contiguous ranges would move many times their bytes.
+/// Moving a few busy slots is enough to balance operations. Moving contiguous ranges instead would copy many times more
+/// bytes.
 #[test]
 fn skewed_operations_do_not_move_more_data_for_fewer_ranges() {
     let mut cluster = scale_out(3, 1, &[]);

@@ -1,4 +1,4 @@
-//! Tests slots whose load alone exceeds a shard's band.
+//! Tests *hot slots*: slots whose load alone exceeds the maximum load of a shard.
 
 use super::*;
 
@@ -9,7 +9,7 @@ fn hot_slot_is_reported_with_tolerance_floor() {
     let cluster = cluster(4, 0, &loads);
     let body = cluster.plan(goal("5"));
     let load = body.figures.load.unwrap();
-    // The slot has half of the load, which is twice a share.
+    // Slot 7000 has half of the total load, which is twice what one shard should have.
     assert_eq!((load.hot.len(), load.hot[0].slot.get(), load.floor.percent()), (1, 7000, "100.0061".to_owned()));
     assert_eq!(
         load.unreached.as_deref(),
@@ -32,7 +32,8 @@ fn hot_slot_goes_to_shard_needing_fewest_moves() {
     let body = cluster(4, 1, &loads).plan_fewest_moves(goal("5"));
     let after: Vec<u64> = body.figures.load.unwrap().shards.iter().map(|shard| shard.after).collect();
     assert_eq!((body.summary.slots, after), (1, vec![4096, 4095, 4096, 4096, 16384]));
-    // The hottest slot has 1.07 shares. It should move to the new shard instead of displacing its owner's other slots.
+    // The hottest slot has 1.07 times a shard's ideal load. It should move to the new shard, so that its current owner
+    // need not give away all of its other slots.
     let loads = self::loads(&mut Rng::from_seed(1), Skew::Zipf(1.0));
     let body = cluster(10, 1, &loads).plan_fewest_moves(goal("5"));
     assert_eq!(body.figures.load.unwrap().hot.len(), 1);
@@ -58,7 +59,8 @@ fn hot_shard_sheds_its_other_slots() {
     let mut after: Vec<u64> = load.shards.iter().map(|shard| shard.after).collect();
     after.sort_unstable();
     assert_eq!((after, load.reached.percent()), (vec![2, 4, 7], "61.5385".to_owned()));
-    // The second slot almost fills a band, so its receiver must shed most of its own slots.
+    // Slot 1 alone is most of a shard's allowed load, so the shard that receives it must give away most of its own
+    // slots.
     let mut loads = vec![10_u64; 16384];
     (loads[0], loads[1]) = (50_000, 14_000);
     let load = cluster(10, 0, &loads).plan(goal("5")).figures.load.unwrap();
@@ -80,7 +82,8 @@ fn verifier_handles_large_loads_without_overflow() {
     }
 }
 
-/// With hot slots, the other shards' shares depend on the tolerance.
+/// The tolerance determines which slots count as hot, and thus the other shards' target loads. Even so, the reported
+/// move count must not rise as the tolerance grows.
 #[test]
 fn curve_is_monotonic_with_hot_slots() {
     for (shards, skew) in [(20, 1.0), (50, 0.9), (100, 0.8)] {
@@ -104,12 +107,13 @@ fn hot_slot_placement_respects_min_slots() {
     let after = |body: &PlanBody| body.shards.iter().map(|shard| shard.after).collect::<Vec<u32>>();
     let mut body = cluster.plan(goal("5"));
     assert_eq!((body.summary.slots, after(&body)), (1, vec![5461, 5461, 5461, 1, 0]));
-    // The verifier enforces the same limit.
+    // The verifier rejects a plan that also puts the second hot slot on a new shard.
     body.figures.load.as_mut().unwrap().hot[1].shard = super::super::id(4);
     let violations = check(&cluster.input(), goal("5"), &limits(), &body).unwrap_err().join("\n");
     assert!(violations.contains("load: hot slot 1 cannot be placed on s-0004"), "{violations}");
 
-    // A hot slot that stays also consumes the one unreserved slot, so the new shard gets none.
+    // `min_slots` of shards 1 and 2 reserves all but one slot. Shard 0 keeps a hot slot, so none is left for the new
+    // shard.
     let mut cluster = few(3, 1, &[(0, 100), (1, 100), (9000, 1), (16000, 1)]);
     (cluster.shards[1].min_slots, cluster.shards[2].min_slots) = (Some(8191), Some(8192));
     assert_eq!(after(&cluster.plan(goal("5"))), [1, 8191, 8192, 0]);

@@ -22,12 +22,13 @@ fn slots_leave_hot_shard_in_few_ranges() {
     let mut loads = vec![1_u64; 16384];
     loads[7000] = 16384;
     let summary = cluster(4, 0, &loads).plan(goal("5")).summary;
-    // Allows for three receivers, the donor's remaining slots and the hot slot.
+    // Seven ranges suffice for the three receiving shards, the source shard's remaining slots and the hot slot.
     assert!(summary.slots > 3000 && summary.ranges_after <= 7, "{summary:?}");
 }
 
-/// The first shard has load 64520 and a maximum of 58492. Each receiver fits three large slots, and three small slots
-/// cover the remaining 28. Without symmetry breaking, the proof would need 3^10 cases.
+/// The first shard has a load of 64520 and must shed 6028 to reach its maximum of 58492. Each of the other two shards
+/// has room for three slots of load 1000, and three slots of load 10 cover the remaining 28. The lower bound proof must
+/// treat the ten large slots as interchangeable, or it would need 3^10 cases.
 #[test]
 fn symmetry_breaking_proves_bound_for_equal_slots() {
     let loads: Vec<u64> = (0..16384).map(|slot| if slot < 10 { 1000 } else { 10 }).collect();

@@ -108,7 +108,7 @@ fn running_node_cannot_be_drained_as_lost() {
     );
 }
 
-/// A forced failover promotes the replica without catching up.
+/// A forced failover does not wait for the replica to catch up, so the writes that it missed are lost.
 #[test]
 fn promoting_a_stale_replica_requires_acknowledgement() {
     let (cluster, mut facts) = healthy_cluster();
@@ -344,7 +344,7 @@ fn each_condition_is_reported_at_its_level() {
             false,
             Box::new(|f| set_target_memory(f, 10 << 20, 0, false)),
         ),
-        // Eviction can be acceptable for a cache.
+        // Evicting keys can be acceptable for a cache, so this check needs an acknowledgement instead of failing.
         ("memory", Warn, "of 9216 KiB and evict keys", true, Box::new(|f| set_target_memory(f, 9 << 20, 0, true))),
         ("memory", Fail, "of 9216 KiB host memory", false, Box::new(|f| set_target_memory(f, 0, 9 << 20, true))),
         ("memory", Ok, "has enough memory", false, Box::new(|f| node(f, 3).max_bytes = 1 << 30)),

@@ -36,7 +36,8 @@ fn repair_includes_the_big_key_check() {
     assert!(text.starts_with("no keys were sampled: keys above 64 MiB"), "{text}");
 }
 
-/// A 50 MB key blocks both nodes for five seconds, so the shorter of their timeouts applies.
+/// Migrating a 50 MB key blocks the source and the target for five seconds, so the check uses the lower of their
+/// `cluster-node-timeout` values.
 #[test]
 fn key_that_blocks_for_half_the_node_timeout_needs_an_ack() {
     let (cluster, mut facts) = healthy_cluster();

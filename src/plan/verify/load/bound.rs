@@ -1,17 +1,19 @@
-//! Recomputes the lower bound of a load plan directly from its definition, evaluating each slot's price against every
-//! receiver. See `plan/load/bound/mod.rs` for the terms and the proof.
+//! Recomputes the lower bound on the moves of a load plan directly from its definition. A slot's *price* is the number
+//! of extra moves that moving it forces. Its load is split into `price + 1` equal *parts*, each of which counts as one
+//! move. See `plan/load/bound/mod.rs` for the proof.
 
 use super::large_slots::{Donor, PricedSlot};
 use super::{Bands, LoadInput, ShardLoads, lagrangian, large_slots};
 use crate::domain::SLOT_COUNT;
 
-/// Caps arrival prices. Departure prices are capped at the largest movable slot count of any receiver, clamped to
-/// `PRICE_MAX..=LEAVING_PRICE_MAX`.
+/// The most extra moves that `prices_to_arrive` attributes to one slot. In `prices_to_leave`, the cap is instead the
+/// largest number of movable slots on any receiving shard, clamped to `PRICE_MAX..=LEAVING_PRICE_MAX`.
 const PRICE_MAX: usize = 40;
 const LEAVING_PRICE_MAX: usize = 2000;
 const ROUNDS: usize = 2;
 
-/// The per-shard departure and arrival charges, and the resulting bound on moves.
+/// The lower bound on `moves`, with each shard's part of the bound on outgoing moves (`shed`) and on incoming moves
+/// (`fill`).
 pub(super) struct Bound {
     pub shed: Vec<u32>,
     pub fill: Vec<u32>,
@@ -40,7 +42,8 @@ pub(super) fn bound(problem: &LoadInput<'_>, bands: &Bands) -> Bound {
     Bound { shed, fill, moves }
 }
 
-/// Computes the bound for the tolerance curve, which omits departure and arrival prices.
+/// Computes the lower bound on moves that a plan reports for other tolerances. It is faster and possibly lower than
+/// `bound`, because it skips `prices_to_leave` and `prices_to_arrive`.
 pub(super) fn fast(problem: &LoadInput<'_>, bands: &Bands) -> u32 {
     let current = ShardLoads::new(problem, bands);
     let total = |of: Vec<u32>| of.iter().sum::<u32>();
@@ -50,7 +53,8 @@ pub(super) fn fast(problem: &LoadInput<'_>, bands: &Bands) -> u32 {
 }
 
 impl ShardLoads<'_> {
-    /// Splits a slot's load into `price + 1` equal parts, rounded up.
+    /// Splits a slot's load into equal parts, rounded up: one for its own move and one for each of the `price` extra
+    /// moves that it forces.
     fn parts(&self, slot: usize, price: usize) -> impl Iterator<Item = u64> + use<> {
         let load = self.problem.loads[slot];
         let parts = if load == 0 { 0 } else { price + 1 };
@@ -63,8 +67,8 @@ impl ShardLoads<'_> {
         parts
     }
 
-    /// Prices each slot at the fewest parts that any receiver must shed to fit it, beyond the parts that the receiver's
-    /// own excess requires.
+    /// Returns, for each slot, the fewest extra moves that any other shard needs to make room for it. Moves that the
+    /// shard already needs to shed its own excess load do not count. `old` holds the previous iteration's results.
     fn prices_to_leave(&self, old: &[usize]) -> Vec<usize> {
         let leaving = self.leaving();
         let mut receivers: Vec<usize> = self.shards().filter(|&i| self.problem.weights[i] > 0).collect();
@@ -103,8 +107,9 @@ impl ShardLoads<'_> {
         prices
     }
 
-    /// Prices each slot whose departure leaves its owner below the band. The price is the number of largest parts that
-    /// fit into the gap, beyond the parts that the owner's existing deficit requires.
+    /// Returns, for each slot, the fewest extra moves needed to refill its owner if losing the slot leaves the owner
+    /// below its minimum load. Moves that the owner already needs to reach that minimum do not count. `old` holds the
+    /// previous iteration's results.
     fn prices_to_arrive(&self, old: &[usize]) -> Vec<usize> {
         let parts = self.arriving(old);
         let mut prices = old.to_vec();
@@ -140,7 +145,7 @@ impl ShardLoads<'_> {
         parts
     }
 
-    /// Returns the parts that `shard` could receive from other owners.
+    /// Returns the loads of the `(load, slot)` entries in `parts` whose slot `shard` does not own and could receive.
     fn for_shard<'b>(&'b self, parts: &'b [(u64, usize)], shard: usize) -> impl Iterator<Item = u64> + 'b {
         parts.iter().filter(move |(_, slot)| self.owner[*slot] != Some(shard)).map(|(part, _)| *part)
     }
@@ -161,7 +166,7 @@ impl ShardLoads<'_> {
             let all: usize = leaving[i].iter().map(|&slot| prices[slot] + 1).sum();
             let least = match (counts, self.is_draining(i)) {
                 (true, _) => self.count[i].saturating_sub(self.counts(i).1),
-                (false, true) => u32::try_from(all).expect("at most 2001 parts of 16384 slots"),
+                (false, true) => u32::try_from(all).expect("the bound fits in u32: a slot adds at most 2001 moves"),
                 (false, false) => large_slot_charge(i),
             };
             let own = self.excess(i);
@@ -176,7 +181,7 @@ impl ShardLoads<'_> {
         let demand = |i: usize| {
             let least = if counts { self.counts(i).0.saturating_sub(self.count[i]) } else { 0 };
             let (own, most) = (self.deficit(i), self.capacity(i));
-            // Collect only as many parts as `fewest` can use.
+            // Stop collecting once the shard has enough load and enough moves, because `fewest` would ignore the rest.
             let (mut sum, mut count) = (0, 0);
             let wanted = |part: &u64| {
                 let more = sum < most.max(own) || count < least;
@@ -189,8 +194,9 @@ impl ShardLoads<'_> {
     }
 }
 
-/// One shard's covering constraint: at least `least` parts totalling at least `own`. At most `most` of that total
-/// counts toward the shared demand.
+/// What one shard must give or take: a load of at least `own`, in at least `least` moves. `parts` lists the load that
+/// each possible move transfers, largest first. A load of at most `most` counts toward the total that all shards must
+/// transfer together.
 struct Demand {
     least: u32,
     own: u64,
@@ -198,7 +204,8 @@ struct Demand {
     parts: Vec<u64>,
 }
 
-/// Satisfies each shard's own constraint, then greedily adds the largest gains until `need` is covered.
+/// Returns the number of moves per shard with the smallest total. First meets each shard's own demand, then adds the
+/// moves that transfer the most load until the total load reaches `need`.
 fn fewest(demands: &[Demand], need: u64) -> Vec<u32> {
     let mut counts = Vec::with_capacity(demands.len());
     let (mut covered, mut gains) = (0_u64, Vec::new());

@@ -1,4 +1,5 @@
-//! Verifies a branch-and-bound result by depth-first search. The planner uses best-first search.
+//! Verifies a lower bound on moves that the planner proved by branch and bound. For independence, this search is
+//! depth-first, whereas the planner's is best-first.
 
 use super::bound::bound;
 use super::{Bands, LoadInput, ShardLoads, lagrangian};
@@ -8,7 +9,9 @@ pub(super) fn proves_bound(problem: &LoadInput<'_>, bands: &Bands, moves: u32, m
     branch(problem, bands, moves, &mut cases)
 }
 
-/// Assigns the hottest movable slot to each shard in turn, and recurses where the subproblem's bound is too low.
+/// Tries to prove that `problem` needs at least `moves` moves. Assigns the movable slot with the most load to each
+/// shard in turn, and recurses if that subproblem's lower bound does not suffice. Each subproblem uses up one of
+/// `cases`.
 fn branch(problem: &LoadInput<'_>, bands: &Bands, moves: u32, cases: &mut u32) -> bool {
     let Some((&slot, colder)) = problem.hottest.split_first() else { return moves == 0 };
     let (load, from) = (problem.loads[slot], problem.owner(slot));

@@ -1,5 +1,6 @@
-//! Recomputes the Lagrangian bound defined in `plan/load/bound/lagrangian.rs`. Unlike the planner, it sorts all
-//! receivers for each price, and adds all slots of one size to the knapsack at once.
+//! Recomputes the Lagrangian lower bound on moves, which `plan/load/bound/lagrangian.rs` defines. A slot's *price* is
+//! the number of slots that a shard must give away to make room for it. To stay independent of the planner, this code
+//! sorts all receiving shards for each price, and adds all slots of one size to the knapsack at once.
 
 use std::cmp::Reverse;
 
@@ -52,8 +53,8 @@ pub(super) fn charges(current: &ShardLoads<'_>) -> Vec<u32> {
     charges.into_iter().map(|charge| u32::try_from(charge).unwrap_or(u32::MAX)).collect()
 }
 
-/// Entry `k` lists the receivers by descending free capacity, after each gives away `k` more slots than its own excess
-/// load requires.
+/// Returns how much load each shard could take after giving slots away. Entry `k` lists `(free capacity, shard)` by
+/// descending capacity, assuming that each shard sheds its excess load and then `k` more slots, largest first.
 fn levels(shards: &[ShardSlots]) -> Vec<Vec<(i128, usize)>> {
     let largest = shards.iter().filter_map(|shard| shard.slots.first()).max().copied().unwrap_or(0);
     let most = shards.iter().filter(|shard| shard.takes).map(|shard| shard.slots.len()).max().unwrap_or(0);
@@ -100,7 +101,8 @@ fn prices(shards: &[ShardSlots], of: usize, levels: &[Vec<(i128, usize)>], nth: 
     prices
 }
 
-/// Solves the 0/1 knapsack problem: the highest total price that fits each capacity.
+/// For each free capacity, in multiples of the load `part`, returns the highest sum of `prices` over any set of slots
+/// that fits (a 0/1 knapsack problem).
 fn gains(shards: &[ShardSlots], prices: &[Vec<i128>], part: i128) -> Vec<i128> {
     let mut of_size: Vec<Vec<i128>> = vec![Vec::new(); PARTS + 1];
     for (shard, prices) in shards.iter().zip(prices) {
@@ -113,7 +115,7 @@ fn gains(shards: &[ShardSlots], prices: &[Vec<i128>], part: i128) -> Vec<i128> {
     let mut gains = vec![0; PARTS + 1];
     for (size, mut group) in of_size.into_iter().enumerate().filter(|(_, group)| !group.is_empty()) {
         group.sort_unstable_by_key(|price| Reverse(*price));
-        // Within a size class, an optimal solution takes the highest prices first.
+        // Among slots of the same size, an optimal knapsack takes those with the highest prices first.
         let before = gains.clone();
         let mut together = 0;
         for (count, price) in (1..=PARTS / size).zip(group) {
@@ -143,7 +145,7 @@ fn charge(shard: &ShardSlots, prices: &[i128], gains: &[i128], part: i128) -> i1
             let next = rest.next();
             if load <= shard.hi || next.is_none() {
                 let capacity = ((shard.hi - load).max(0) / part).min(PARTS as i128);
-                least = least.min(charge - gains[usize::try_from(capacity).expect("at most 1024")]);
+                least = least.min(charge - gains[usize::try_from(capacity).expect("the capacity is within 0..=PARTS")]);
             }
             match next {
                 Some(slot) if charge - most < least => (load, charge) = (load - slot, charge + 1),

@@ -1,5 +1,6 @@
-//! Recomputes the bound defined in `plan/load/bound/large_slots.rs`. It evaluates every breakpoint of the value and
-//! cost functions, whereas the planner stops at the first unprofitable segment.
+//! Recomputes the lower bound on moves that treats an overloaded shard's largest slots as indivisible.
+//! `plan/load/bound/large_slots.rs` defines it. The bound involves maximizing a piecewise linear function. This code
+//! evaluates every breakpoint of that function, whereas the planner stops once the function no longer rises.
 
 /// Maximum number of slots per shard that are treated as indivisible.
 const LARGE_SLOTS_MAX: usize = 4;
@@ -10,8 +11,9 @@ pub(super) struct PricedSlot {
     pub price: usize,
 }
 
-/// An overloaded shard. `slots` is sorted by descending load. `offers` lists other shards' priced slots by descending
-/// price per unit of load.
+/// A shard whose load is `excess` above its maximum. `slots` holds its movable slots by descending load. `offers` lists
+/// the slots that it could take from other shards, by descending price per unit of load. A slot's price is the number
+/// of extra moves needed to make room for it.
 pub(super) struct Donor<'a> {
     pub excess: u64,
     pub slots: &'a [PricedSlot],
@@ -24,7 +26,7 @@ pub(super) fn sort_by_price_density(slots: &mut [usize], priced: impl Fn(&usize)
 }
 
 fn number(count: usize) -> i64 {
-    i64::try_from(count).expect("at most 16384 slots and prices")
+    i64::try_from(count).expect("slot and move counts fit in i64")
 }
 
 pub(super) fn least(donor: &Donor<'_>, parts: impl Fn(&[PricedSlot]) -> Vec<u64>) -> u32 {
@@ -34,7 +36,8 @@ pub(super) fn least(donor: &Donor<'_>, parts: impl Fn(&[PricedSlot]) -> Vec<u64>
     }
     let rest = parts(&donor.slots[large..]);
     let mut least = None;
-    // Enumerate the subsets of large slots to move, as (charge, load).
+    // Enumerate the subsets of large slots that could leave the shard. Each entry is the subset's number of moves,
+    // including the extra moves that it forces, and its total load.
     let mut subsets = vec![(0_i64, 0_u64)];
     for slot in &donor.slots[..large] {
         subsets.extend(
@@ -53,7 +56,7 @@ pub(super) fn least(donor: &Donor<'_>, parts: impl Fn(&[PricedSlot]) -> Vec<u64>
             let covered: u64 = rest[..covering].iter().sum::<u64>() + load;
             let (profit, more) = best(donor.offers, covered - donor.excess, &rest[covering..]);
             let profit = profit + i128::from(covering > 0 && more);
-            charge -= i64::try_from(profit).expect("at most the prices of all slots");
+            charge -= i64::try_from(profit).expect("the number of saved moves fits in i64");
         }
         if least.is_none_or(|least| charge < least) {
             least = Some(charge);
@@ -62,8 +65,9 @@ pub(super) fn least(donor: &Donor<'_>, parts: impl Fn(&[PricedSlot]) -> Vec<u64>
     u32::try_from(least.unwrap_or(0)).unwrap_or(0)
 }
 
-/// Maximizes the value of accepted offers minus the cost of freeing capacity for them. Returns the maximum rounded down
-/// and whether it had a fractional part.
+/// Returns how many moves a shard can save by taking slots from `offers`, rounded down, and whether the result had a
+/// fractional part. Taking a slot saves its `price` in moves. The shard has room for the load `free`, and can make more
+/// room by giving away `parts` at one move each.
 fn best(offers: &[PricedSlot], free: u64, parts: &[u64]) -> (i128, bool) {
     let worth: Vec<(u64, i128)> = offers.iter().map(|offer| (offer.load, offer.price as i128)).collect();
     let cost: Vec<(u64, i128)> = std::iter::once((free, 0)).chain(parts.iter().map(|&part| (part, 1))).collect();

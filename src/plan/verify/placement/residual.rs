@@ -38,7 +38,8 @@ impl Residual {
             if !changed {
                 return false;
             }
-            // A cycle among predecessors implies a negative cycle. Without one, the distances converge.
+            // A cycle in the predecessor links `from` proves that the network has a negative cycle. If the network has
+            // none, the costs eventually stop changing and the loop ends.
             if has_cycle(&from) {
                 return true;
             }
