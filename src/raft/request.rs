@@ -17,7 +17,8 @@ const LARGE_BYTES: usize = 64 << 10;
 
 /// A command, shared by the log, the network and the state machine.
 ///
-/// The submitter encodes the command once. The Raft thread only copies that encoding to the store and to followers.
+/// The command is encoded as JSON once, when it is submitted. The Raft thread reuses those bytes when it writes the log
+/// and replicates to followers.
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
     command: Arc<Command>,
@@ -26,7 +27,7 @@ pub(crate) struct Request {
 
 impl Request {
     pub(crate) fn new(command: Command) -> Self {
-        let json = to_raw_value(&command).expect("all map keys are strings or numbers");
+        let json = to_raw_value(&command).expect("a command serializes to JSON: its map keys are strings or numbers");
         Self { command: Arc::new(command), json: json.into() }
     }
 
@@ -34,7 +35,7 @@ impl Request {
         &self.command
     }
 
-    /// Returns the encoded size.
+    /// Returns the size of the command's JSON encoding in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.json.get().len()
     }
@@ -43,13 +44,14 @@ impl Request {
         self.bytes() > LARGE_BYTES
     }
 
-    /// Extends a timeout that suits a small command by the time needed to send this one to a peer.
+    /// Returns `timeout` plus the estimated time to send the part of this command that exceeds `LARGE_BYTES`.
     pub(crate) fn scale_timeout(&self, timeout: Duration) -> Duration {
         timeout + transfer_time(self.bytes().saturating_sub(LARGE_BYTES))
     }
 }
 
-/// Parses a peer message that contains commands. A large message does not block the other Raft tasks.
+/// Parses a peer message that contains commands. Uses `run_blocking` for a large message, so that parsing does not
+/// delay other Raft tasks.
 pub(crate) fn parse_message<'a, T: Deserialize<'a>>(body: &'a [u8]) -> serde_json::Result<T> {
     let parse = || serde_json::from_slice(body);
     if body.len() > LARGE_BYTES { run_blocking(parse) } else { parse() }

@@ -103,8 +103,8 @@ async fn authenticate(Shared(member): Shared<RpcState>, request: Request, next: 
 pub(crate) type Reply = Result<Response, (StatusCode, String)>;
 
 impl RpcState {
-    /// Verifies the sender and returns its ID. Unknown IDs are accepted, because the sender may be a leader that joined
-    /// while this member was down.
+    /// Verifies the sender of a request and returns its member ID. Accepts an ID that is missing from the local
+    /// membership, because the sender may be a leader that joined while this member was down.
     pub(crate) async fn admit(&self, target: MemberId, headers: &HeaderMap) -> Result<MemberId, (StatusCode, String)> {
         self.check_target(target)?;
         let member = match self.auth.check(headers, Origin::Request).await {
@@ -118,7 +118,8 @@ impl RpcState {
         Ok(member)
     }
 
-    /// Like [`Self::admit`], but a leader, whose membership is current, also rejects unknown IDs.
+    /// Like [`Self::admit`], but on the leader it also rejects a sender that is not in the Raft membership. Only the
+    /// leader can be sure that its membership list is up to date.
     async fn admit_member(&self, target: MemberId, headers: &HeaderMap) -> Result<(), (StatusCode, String)> {
         let member = self.admit(target, headers).await?;
         let is_leader = status::is_leader(&self.core.metrics().borrow_watched());
@@ -158,7 +159,8 @@ impl RpcState {
         metrics.membership_config.get_node(&member).map(|node| node.addr.clone())
     }
 
-    /// Whether the member's removal is committed. Checks the metrics first to avoid contending for the state lock.
+    /// Whether the removal of `member` from the group is committed. Checks the membership in openraft's metrics first,
+    /// so that requests from current members do not take the state lock.
     fn was_removed(&self, member: MemberId) -> bool {
         let is_current = status::is_member(&self.core.metrics().borrow_watched(), member);
         !is_current && self.applied_state.read(|state, _| state.members.removed.contains(&member))
@@ -180,7 +182,7 @@ fn reject(rejection: &PeerRejection) -> (StatusCode, String) {
 }
 
 fn status(code: u16) -> StatusCode {
-    StatusCode::from_u16(code).expect("a valid status")
+    StatusCode::from_u16(code).expect("peer rejection codes are valid HTTP status codes")
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, (StatusCode, String)> {
@@ -297,8 +299,9 @@ async fn change_group(
     reply(Ok::<_, io::Error>(outcome))
 }
 
-/// Returns this member's identity in the response headers. The caller's store is not verified, because verification
-/// itself calls this route: two restarted members would call each other in a loop.
+/// Replies with an empty result, to which `authenticate` adds this member's identity headers. This handler skips
+/// `admit`, which verifies a restarted sender by calling this same route on it. Two restarted members would otherwise
+/// call each other in a loop.
 async fn identity(Shared(member): Shared<RpcState>, Path(target): Path<MemberId>) -> Reply {
     member.check_target(target)?;
     reply(Ok::<_, io::Error>(()))
@@ -334,7 +337,7 @@ async fn snapshot(
     let bytes = body.slice(end + 1..);
     let store = &member.auth.store;
     let path = store.incoming_path();
-    // Hold the lock for the entire request so that a retry waits for the original.
+    // Hold the lock for the entire request, so that a resent chunk waits until the first attempt has finished.
     let mut slot = incoming.lock_owned().await;
     if slot.as_ref().is_none_or(|download| (&download.sha256, download.bytes) != (&chunk.sha256, chunk.bytes)) {
         *slot = Some(
@@ -342,7 +345,7 @@ async fn snapshot(
                 .map_err(|error| (StatusCode::INSUFFICIENT_STORAGE, error.to_string()))?,
         );
     }
-    let download = slot.as_mut().expect("the slot was just filled");
+    let download = slot.as_mut().expect("the incoming snapshot was initialized above");
     if !chunk.install {
         let received = download.write_chunk(store, chunk.offset, bytes).await;
         return reply(received.map(ChunkResponse::Bytes));

@@ -27,7 +27,7 @@ pub(crate) fn random_bits() -> [u8; 16] {
 /// deterministic.
 ///
 /// # Errors
-/// When the work panics.
+/// Fails if `work` panics on the blocking thread pool.
 pub async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
         return Ok(work());
@@ -123,11 +123,12 @@ pub(crate) fn random_id() -> String {
 }
 
 thread_local! {
-    /// The time limit that the future being polled on this thread requested through `extend_timeout`.
+    /// Passes a new time limit from `extend_timeout` to the `ExtendableTimeout` that this thread is polling.
     static REQUESTED_TIMEOUT: Cell<Option<Duration>> = const { Cell::new(None) };
 }
 
-/// Extends the enclosing openraft timeout to `time_limit`, measured from its start.
+/// Extends the `ExtendableTimeout` that openraft wrapped around the calling future, so that it expires `time_limit`
+/// after it was created.
 pub(crate) fn extend_timeout(time_limit: Duration) {
     REQUESTED_TIMEOUT.set(Some(time_limit));
 }

@@ -28,7 +28,7 @@ fn take_seed() -> Option<u64> {
     .ok()
 }
 
-/// `SplitMix64`. Each `gamma` gives a different sequence.
+/// Derives a new seed with one step of the `SplitMix64` generator. Each increment `gamma` gives a different sequence.
 fn mix(seed: u64, gamma: u64) -> u64 {
     let z = seed.wrapping_add(gamma);
     let z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -48,7 +48,7 @@ pub(super) fn rng() -> Rng {
     }
 }
 
-/// The thread's generator, or one from the task's seed.
+/// A random number generator: the thread-local one by default, or a deterministic one if the task has a seed.
 pub(crate) enum Rng {
     Thread(ThreadRng),
     Seeded(SmallRng),

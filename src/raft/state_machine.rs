@@ -25,11 +25,11 @@ const LARGE_CLUSTER_NODES: usize = 1024;
 pub(crate) type Snapshot = openraft::alias::SnapshotOf<Types, SnapshotContent>;
 pub(crate) type Core = openraft::Raft<Types, StateMachine>;
 
-/// The applied state, written by the state machine and read by handles.
+/// The state after the last applied log entry. The state machine writes it, and `Raft` handles read it.
 pub(crate) struct AppliedState {
     inner: RwLock<Inner>,
     applied: watch::Sender<u64>,
-    /// The last computed hash and its log index.
+    /// The cached result of `state_hash`: the applied log index and the hash of the state at that index.
     hash: Mutex<Option<(u64, String)>>,
 }
 
@@ -61,11 +61,11 @@ impl AppliedState {
         (meta, inner.state.clone())
     }
 
-    /// Returns the index and hash of a state at least as recent as this call. Hashing is slow, so concurrent callers
-    /// share one result.
+    /// Returns `(applied index, state hash)`. The hashed state includes at least the entries applied before this call.
+    /// Hashing is slow, so concurrent callers share one cached result.
     pub(crate) fn state_hash(&self) -> (u64, String) {
         let min_index = self.index();
-        let mut cache = self.hash.lock().expect("hashing a state does not fail");
+        let mut cache = self.hash.lock().expect("state hash cache lock poisoned");
         if let Some(cached) = cache.as_ref().filter(|(index, _)| *index >= min_index) {
             return cached.clone();
         }
@@ -138,7 +138,7 @@ pub(crate) struct SnapshotContent {
 #[derive(Clone, Debug)]
 pub(crate) struct ReceivedSnapshot {
     pub(crate) snapshot_file: Arc<SnapshotFile>,
-    /// Path of the synced file.
+    /// Path of the received snapshot file, which is already synced to disk.
     pub(crate) path: PathBuf,
 }
 
@@ -184,7 +184,8 @@ impl RaftStateMachine<Types> for StateMachine {
                 self.on_fatal.call(&reason);
                 return Err(io::Error::other(reason));
             };
-            // Queue the audit record before responding, so that the client can read it.
+            // Queue the audit record before responding, so that a client that reads the audit log next finds its own
+            // command.
             self.store.add_audit(applied.as_mut().and_then(|applied| applied.audit.take()))?;
             if let Some(responder) = responder {
                 responder.send(Response(applied));

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::types::Types;
 use crate::domain::MemberId;
 
-/// A voter without contact for this long is not a candidate for leadership transfer.
+/// The leader does not transfer leadership to a voter that has not responded for this long.
 const SUCCESSOR_MAX_SILENCE: Duration = Duration::from_secs(2);
 
 /// A member as its leader sees it.
@@ -70,8 +70,8 @@ pub(crate) fn is_leader(metrics: &RaftMetrics<Types>) -> bool {
     metrics.state == ServerState::Leader && metrics.current_leader == Some(metrics.id)
 }
 
-/// Whether `id` is in the committed membership, or no membership is committed yet. An uncommitted removal can be rolled
-/// back, and the member's vote may then be needed.
+/// Returns true if `id` is in the committed membership, or if no membership is committed yet. A member whose removal is
+/// not yet committed still counts, because the removal can be rolled back and its vote may then be needed.
 pub(crate) fn is_member(metrics: &RaftMetrics<Types>, id: MemberId) -> bool {
     let members = &metrics.committed_membership_config;
     members.log_id().is_none() || members.get_node(&id).is_some()
@@ -88,8 +88,8 @@ pub(crate) fn successors(metrics: &RaftMetrics<Types>) -> Vec<MemberId> {
     others.into_iter().map(|member| member.id).collect()
 }
 
-/// Tracks the last leader contact and the staleness of local state. A heartbeat makes the state fresh only once the
-/// commit index that it carried has been applied.
+/// Tracks when this member last heard from a leader and how stale its state is. The state counts as up to date as of a
+/// heartbeat's arrival only after this member has applied the log up to that heartbeat's commit index.
 #[derive(Default)]
 pub(crate) struct LeaderContact(Mutex<ContactTimes>);
 
@@ -97,7 +97,8 @@ pub(crate) struct LeaderContact(Mutex<ContactTimes>);
 struct ContactTimes {
     /// Time of the last message from a leader.
     last: Option<Instant>,
-    /// Time of the latest message whose commit index is applied.
+    /// When the local state was last known to be up to date: the arrival time of a leader message whose commit index
+    /// this member has applied.
     fresh: Option<Instant>,
     /// Arrival time and commit index of the oldest leader message whose commit index is not yet applied. If newer
     /// messages replaced it, a follower that always lags slightly would never reach the index and never update `fresh`.
@@ -121,7 +122,8 @@ impl LeaderContact {
         self.lock(0).last.map(|at| at.elapsed())
     }
 
-    /// Staleness of the state at index `applied`. `None` until this member first catches up.
+    /// Returns how long ago the local state, applied up to index `applied`, was last known to be up to date. Returns
+    /// `None` until this member first catches up with a leader.
     pub(crate) fn age(&self, applied: u64) -> Option<Duration> {
         self.lock(applied).fresh.map(|at| at.elapsed())
     }
@@ -220,7 +222,7 @@ mod tests {
         assert_eq!((contact.silence(), contact.age(9)), (None, None));
         contact.record(5, 5);
         assert_eq!((contact.silence(), contact.age(5)), (ms(0), ms(0)));
-        // Each heartbeat commits 20 entries, and none is applied for a second.
+        // For one second, each heartbeat advances the commit index by 20 while the follower applies nothing.
         for round in 1..=10 {
             advance(Duration::from_millis(100)).await;
             contact.record(5 + 20 * round, 5);
@@ -228,7 +230,7 @@ mod tests {
         assert_eq!((contact.silence(), contact.age(5)), (ms(0), ms(1_000)));
         assert_eq!(contact.age(24), ms(1_000));
         assert_eq!(contact.age(25), ms(900), "the first heartbeat's commit index is applied");
-        // A constant lag gives constant staleness.
+        // A follower that stays one heartbeat behind the leader does not grow more stale over time.
         for round in 11..=20 {
             advance(Duration::from_millis(100)).await;
             contact.record(5 + 20 * round, 5 + 20 * (round - 1));

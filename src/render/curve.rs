@@ -1,4 +1,5 @@
-//! `--curve`: a text chart of the minimum number of moves for each tolerance.
+//! The text chart for `--curve`: the minimum number of slot moves for each tolerance (allowed imbalance between
+//! shards).
 
 use std::fmt::Write as _;
 
@@ -33,7 +34,7 @@ pub fn draw(plan: &PlanView) -> String {
             continue;
         }
         let bar = (u64::from(row.moves) * max_width as u64).div_ceil(u64::from(max_moves));
-        let bar = "█".repeat(usize::try_from(bar).expect("bounded by the line width"));
+        let bar = "█".repeat(usize::try_from(bar).expect("a bar's length fits in usize: it is at most the line width"));
         let line = format!("  {tolerance:>width$} %  {:>digits$}  {bar}{mark}", row.moves);
         let _ = writeln!(text, "{}", line.trim_end());
     }
@@ -50,7 +51,7 @@ struct Row {
     requested: bool,
 }
 
-/// Returns the points of the curve, including the requested tolerance.
+/// Returns one chart row for each point of `plan.curve`. Adds a row for the plan's own tolerance if the curve lacks it.
 fn rows(plan: &PlanView) -> Vec<Row> {
     let requested = match plan.intent.goal {
         GoalView::Balance { tolerance_ppm } | GoalView::BalanceLoad { tolerance_ppm, .. } => Some(tolerance_ppm),

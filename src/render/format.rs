@@ -14,7 +14,7 @@ pub fn duration(seconds: u64) -> String {
     }
 }
 
-/// Formats a range of durations in seconds: `10-14m`, `50s-2m`.
+/// Formats the range from `low` to `high` seconds, such as `10-14m` or `50s-2m`.
 pub fn span(low: u64, high: u64) -> String {
     let (low, high) = (duration(low), duration(high));
     let unit = |text: &str| text.trim_start_matches(|c: char| c.is_ascii_digit()).to_owned();
@@ -38,7 +38,7 @@ pub fn join_ranges(ranges: &[SlotRange]) -> String {
     ranges.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
-/// Lists the ranges that fit in `max_width`, at least one, and counts the rest.
+/// Lists as many slot ranges as fit in `max_width` characters, but at least one. Appends `… N more` if any are omitted.
 pub fn first_ranges(ranges: &[SlotRange], max_width: usize) -> String {
     let all = join_ranges(ranges);
     if all.len() <= max_width || ranges.len() == 1 {

@@ -5,7 +5,7 @@ pub use crate::domain::plural;
 /// Maximum line width of human-readable output.
 pub const WIDTH: usize = 94;
 
-/// ANSI SGR codes.
+/// A terminal text style. Each discriminant is the ANSI escape code that selects the style.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Style {

@@ -12,7 +12,7 @@ use crate::controller::{Cluster, ControlError};
 use crate::domain::Rejection;
 use crate::wire::{FieldError, PROBLEM_TYPE_PREFIX, Problem, Revision};
 
-/// The media type of problems.
+/// The media type of error responses, which are "problem details" documents (RFC 9457).
 pub const PROBLEM_JSON: HeaderValue = HeaderValue::from_static("application/problem+json");
 
 /// An error response. The telemetry middleware adds the request ID.
@@ -23,7 +23,8 @@ pub struct ApiError {
     headers: Vec<(HeaderName, HeaderValue)>,
 }
 
-/// A response extension that holds the problem until the request ID is known.
+/// An error body that is not serialized yet. It travels as a response extension to the telemetry middleware, which adds
+/// the request ID and writes the body.
 #[derive(Clone, Debug)]
 pub struct PendingProblem(pub Box<Problem>);
 
@@ -31,7 +32,7 @@ impl PendingProblem {
     /// Serializes the problem with its request ID.
     pub fn into_json(mut self, request_id: &str) -> Vec<u8> {
         request_id.clone_into(&mut self.0.request_id);
-        serde_json::to_vec(&self.0).expect("a problem has string keys only")
+        serde_json::to_vec(&self.0).expect("an error body always serializes to JSON")
     }
 }
 
@@ -100,13 +101,13 @@ impl ApiError {
         Self::new(status, code, detail)
     }
 
-    /// Extracts the problem, for responses that are written directly to the socket.
+    /// Returns only the error body, for callers that build the response themselves.
     #[must_use]
     pub fn into_pending(self) -> PendingProblem {
         PendingProblem(self.problem)
     }
 
-    /// Sets the invalid field, header or parameter.
+    /// Names the body field, header or parameter that caused the error.
     #[must_use]
     pub fn field(mut self, field: impl Into<String>) -> Self {
         self.problem.field = Some(field.into());
@@ -143,7 +144,7 @@ impl ApiError {
         self.status
     }
 
-    /// The problem, without a request id.
+    /// Returns the error body, which has no request ID yet.
     #[cfg(test)]
     pub const fn problem(&self) -> &Problem {
         &self.problem

@@ -28,7 +28,7 @@ use crate::controller::{BOUNDS_US, CommitLatency, Controller};
 use crate::domain::ClusterScope;
 use crate::tls::Tls;
 
-/// A text exposition format.
+/// The text format of the `/metrics` response.
 #[derive(Clone, Copy)]
 pub enum Format {
     Prometheus,
@@ -36,7 +36,8 @@ pub enum Format {
 }
 
 impl Format {
-    /// Selects `OpenMetrics` only on request, because tools such as `promtool` cannot read it.
+    /// Selects `OpenMetrics` only if the `Accept` header lists it, because tools such as `promtool` read only the
+    /// Prometheus format.
     pub fn negotiate(headers: &HeaderMap) -> Self {
         let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
         if accept.contains("application/openmetrics-text") { Self::OpenMetrics } else { Self::Prometheus }
@@ -113,7 +114,7 @@ impl Metrics {
         let registry = root.sub_registry_with_prefix("slotkeeper");
         let requests = Family::<RequestLabels, Counter>::default();
         registry.register("http_requests", "Completed HTTP requests", requests.clone());
-        // From a quarter of a millisecond to about four seconds.
+        // The latency buckets range from 0.25 ms to about 4 s.
         let duration = Family::<RouteLabels, Histogram>::new_with_constructor(|| {
             Histogram::new(prometheus_client::metrics::histogram::exponential_buckets(0.000_25, 4.0, 8))
         });
@@ -295,7 +296,7 @@ impl Collector for ProcessCollector {
             gauge(&mut encoder, "process_open_fds", "Open file descriptors", entries.count() as u64)?;
         }
         if let Some(ticks) = fs::read_to_string("/proc/self/stat").ok().as_deref().and_then(cpu_ticks) {
-            // `/proc` reports CPU time in USER_HZ, which is 100 regardless of the kernel tick rate.
+            // `/proc` reports CPU time in ticks of 1/100 s (`USER_HZ`), regardless of the kernel's timer frequency.
             counter(&mut encoder, "process_cpu_seconds", "User and system time", ticks as f64 / 100.0)?;
         }
         Ok(())
@@ -307,7 +308,8 @@ fn status_field(status: &str, name: &str) -> Option<u64> {
     status.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.parse().ok()
 }
 
-/// Sums `utime` and `stime` (fields 14 and 15) of `/proc/self/stat`. The process name may contain spaces.
+/// Returns the user plus system CPU ticks (fields 14 and 15) from `/proc/self/stat`. Counts fields from the `)` that
+/// ends the process name, because the name may contain spaces.
 fn cpu_ticks(stat: &str) -> Option<u64> {
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11);
     let (user, system): (u64, u64) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);

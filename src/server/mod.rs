@@ -36,15 +36,16 @@ use crate::tls::Tls;
 /// Server settings.
 #[derive(Clone, Debug)]
 pub struct ServerConfig {
-    /// Treat requests without a token as coming from an admin named `dev`. If set, listen only on loopback.
+    /// Treat requests without a token as coming from an admin named `dev`. A server with this setting must listen only
+    /// on loopback.
     pub insecure_dev: bool,
     /// The origin at which users open the console, such as `https://slots.example.org`.
     pub public_url: Option<String>,
     /// Maximum number of concurrent long polls and event streams.
     pub waiters_max: usize,
-    /// The certificate of the API port, for the expiry metric.
+    /// The API port's TLS configuration, used to export its certificate's expiry time as a metric.
     pub api_tls: Option<Arc<Tls>>,
-    /// The certificate of the peer port, for the expiry metric.
+    /// The Raft peer port's TLS configuration, used to export its certificates' expiry times as metrics.
     pub peer_tls: Option<Arc<Tls>>,
 }
 
@@ -80,7 +81,8 @@ impl App {
 
 type Shared = Arc<App>;
 
-/// Built once per process, because building the routes also generates the `OpenAPI` document, which is slow.
+/// The API router. It is built once per process, because building it also generates the `OpenAPI` document, which is
+/// slow.
 static ROUTES: LazyLock<Router<Shared>> = LazyLock::new(|| api::routes().split_for_parts().0.merge(openapi::ui()));
 
 /// Builds the HTTP API and the web console for `controller`.
@@ -104,7 +106,7 @@ pub fn openapi() -> serde_json::Value {
 /// Renders the document that is served at `/openapi.json` and committed under `openapi/`.
 #[must_use]
 pub fn openapi_json() -> String {
-    let mut json = serde_json::to_string_pretty(&openapi()).expect("the document has string keys only");
+    let mut json = serde_json::to_string_pretty(&openapi()).expect("the OpenAPI document serializes to JSON");
     json.push('\n');
     json
 }

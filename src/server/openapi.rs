@@ -64,7 +64,8 @@ pub fn finish(mut document: OpenApi) -> Value {
     document
 }
 
-/// Adds the bodies in `examples.json`, which are keyed by `METHOD PATH` and then by `request` or a status code.
+/// Adds the example request and response bodies from `examples.json` to `document`. The file is keyed first by route,
+/// such as `GET /v1/clusters`, and then by `request` or a response status code.
 fn add_examples(document: &mut Value) {
     let examples: BTreeMap<&str, BTreeMap<&str, Value>> =
         serde_json::from_str(include_str!("openapi/examples.json")).expect("examples.json is valid");

@@ -17,7 +17,7 @@ use tower::{Service, ServiceExt as _};
 use crate::tls::Tls;
 
 const TCP_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Limit for name resolution, TCP and the TLS handshake together.
+/// Total time limit for name resolution, the TCP connect and the TLS handshake.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A TCP or TLS stream.
@@ -37,7 +37,7 @@ struct Attempt {
     outcome: oneshot::Receiver<io::Result<Box<dyn PeerStream>>>,
 }
 
-/// Resolves the peer's name for every connection, so that its IP address can change.
+/// Opens connections to peers. It resolves the peer's host name each time, so the peer's IP address may change.
 ///
 /// A DNS lookup and a TLS handshake can take longer than a heartbeat's timeout. If each request connected from scratch,
 /// no heartbeat would ever be sent. A connection attempt therefore keeps running when its request is cancelled, and the

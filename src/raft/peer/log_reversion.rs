@@ -1,5 +1,5 @@
-//! Detects a follower that lost acknowledged entries, for example after a disk rollback. openraft would stop the leader
-//! in this case; slotkeeper bans the follower instead.
+//! Detects a follower that lost log entries it had acknowledged, for example after a disk rollback. openraft treats
+//! this as a fatal error on the leader. slotkeeper keeps the leader running and bans the follower instead.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -21,13 +21,14 @@ pub(crate) struct AppendAttempt {
     vote: Vote,
     /// The log entry that precedes the request's first entry.
     pub(crate) previous: Option<LogId>,
-    /// The last entry of the request, or `previous` if it is empty.
+    /// The request's last log entry, or `previous` if the request has no entries.
     pub(crate) last: Option<LogId>,
     acknowledged: Option<LogId>,
 }
 
 impl AckTracker {
-    /// To be called before the request is sent.
+    /// Captures the log positions that `detect_reversion` needs to check the response. Call it before sending
+    /// `request`.
     pub(crate) fn begin_append(&self, target: MemberId, request: &AppendEntriesRequest<Types>) -> AppendAttempt {
         let known = self.0.lock().expect("lock poisoned");
         let acknowledged = known.get(&target).filter(|(vote, _)| *vote == request.vote).map(|(_, id)| *id);

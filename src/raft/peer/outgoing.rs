@@ -22,14 +22,14 @@ pub(crate) struct OutgoingSnapshots {
     /// The most recently exported snapshot file. It is kept until a peer installs it, so that an interrupted transfer
     /// can resume.
     last: Mutex<Option<(SnapshotMeta, Arc<SnapshotFile>)>>,
-    /// Index of the last snapshot sent to each peer, even if it is still in transit.
+    /// For each peer, the last log index in the latest snapshot sent to it. It is recorded when the transfer starts.
     upto: Mutex<BTreeMap<MemberId, u64>>,
-    /// Entries up to this index are no longer replicated.
+    /// The leader no longer sends log entries up to this index. A follower that lacks them needs a snapshot.
     purged: AtomicU64,
 }
 
 impl OutgoingSnapshots {
-    /// Index of the last snapshot sent to `peer`, or 0.
+    /// Returns the last log index in the latest snapshot sent to `peer`, or 0 if none was sent.
     pub(crate) fn sent_upto(&self, peer: MemberId) -> u64 {
         self.upto.lock().unwrap_or_else(PoisonError::into_inner).get(&peer).copied().unwrap_or_default()
     }
@@ -40,7 +40,7 @@ impl OutgoingSnapshots {
         self.purged.fetch_max(upto, Ordering::Relaxed);
     }
 
-    /// Fails if the entries following `after` are no longer replicated.
+    /// Fails if the log entry at index `after + 1` is marked as purged and must not be sent to followers.
     pub(crate) fn check_not_purged(&self, after: u64) -> Result<(), LogPurged> {
         let upto = self.purged.load(Ordering::Relaxed);
         if after < upto { Err(LogPurged { upto }) } else { Ok(()) }

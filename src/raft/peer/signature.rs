@@ -1,8 +1,8 @@
 //! Signs peer messages with HMAC-SHA256 (RFC 2104), keyed with the peer secret.
 //!
 //! A signature covers a [`Scope`] and all `x-slotkeeper-*` headers. One header holds the digest of the body, so a
-//! recipient can reject a message before reading its body. A captured request can be delivered again, but only
-//! unchanged and to the same member.
+//! recipient can verify the signature before reading the body. An attacker can replay a captured request, but cannot
+//! modify it or send it to a different member.
 
 use aws_lc_rs::{digest, hmac};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
@@ -15,10 +15,12 @@ const SIGNED_PREFIX: &str = "x-slotkeeper-";
 const SIGNATURE_HEADER: &str = "x-slotkeeper-signature";
 /// SHA-256 of the body.
 const DIGEST_HEADER: &str = "x-slotkeeper-digest";
-/// Makes each request unique, so that a response is valid for one request only.
+/// A random value that makes each request's signature unique, so that a signed response cannot be replayed for another
+/// request.
 const NONCE_HEADER: &str = "x-slotkeeper-nonce";
 
-/// What a signature is valid for.
+/// The context that is signed along with a message, so that the signature cannot be reused for another route or
+/// request.
 #[derive(Clone, Copy)]
 pub(crate) enum Scope<'a> {
     /// A request. The path names the recipient and the route.
@@ -35,10 +37,11 @@ impl Signer {
         Self(secret.map(|secret| hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes())))
     }
 
-    /// Adds the signature to `headers`, which must otherwise be complete.
+    /// Signs a message and adds the signature to `headers`. Set all other `x-slotkeeper-*` headers first, because the
+    /// signature covers them.
     pub(crate) fn sign(&self, scope: Scope<'_>, headers: &mut HeaderMap, body: &[u8]) {
         let Some(key) = &self.0 else { return };
-        let value = |text: String| HeaderValue::try_from(text).expect("hex digits are printable");
+        let value = |text: String| HeaderValue::try_from(text).expect("hex digits are a valid header value");
         if matches!(scope, Scope::Request { .. }) {
             headers.insert(NONCE_HEADER, value(random_id()));
         }

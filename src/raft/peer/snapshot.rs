@@ -28,9 +28,9 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// Request size limit, with room for one chunk and its header.
 pub(crate) const CHUNK_REQUEST_MAX_BYTES: usize = CHUNK_BYTES + (64 << 10);
 pub(crate) const SNAPSHOT_MAX_BYTES: u64 = 16 << 30;
-/// Time for the peer to store one chunk. The network transfer time is added to this.
+/// Time limit for the peer to store one chunk. The request timeout is this plus the estimated network transfer time.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time to verify and install a complete snapshot.
+/// Time limit for the peer to verify and install a complete snapshot.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Attempts per chunk before the error is returned to openraft.
 const ATTEMPTS_MAX: u32 = 5;
@@ -45,7 +45,7 @@ pub(crate) struct ChunkHeader {
     pub(crate) sha256: String,
     pub(crate) bytes: u64,
     pub(crate) offset: u64,
-    /// All chunks were sent; verify and install the snapshot.
+    /// Set after all chunks are sent. It asks the receiver to verify and install the snapshot.
     pub(crate) install: bool,
 }
 
@@ -75,7 +75,7 @@ pub(crate) async fn send(
     };
     tokio::select! {
         closed = cancel => {
-            // The transfer may never resume, so free the file.
+            // openraft cancelled the transfer and may never resume it, so drop the cached snapshot file.
             peer.peers.outgoing.clear();
             Err(StreamingError::Closed(closed))
         }
@@ -89,7 +89,8 @@ async fn send_chunks(
     snapshot_file: &Arc<SnapshotFile>,
 ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
     let network_error = |error: io::Error| StreamingError::from(NetworkError::new(&error));
-    // The first chunk is empty and only queries the resume offset.
+    // Start with an empty chunk. The peer replies with the number of bytes it already has, and the transfer resumes
+    // there.
     let (mut offset, mut max_bytes, mut failures) = (0, 0, 0);
     loop {
         let (source, from) = (Arc::clone(snapshot_file), offset);
@@ -130,13 +131,14 @@ pub(crate) struct IncomingSnapshot {
     pub(crate) bytes: u64,
     file: Arc<File>,
     pub(crate) received: u64,
-    /// Cached result of verification.
+    /// The verified file and the state decoded from it. `None` until `check` succeeds.
     checked: Option<(Arc<SnapshotFile>, crate::state::State)>,
 }
 
 impl IncomingSnapshot {
     pub(crate) fn new(path: &PathBuf, chunk: &ChunkHeader) -> io::Result<Self> {
-        // Unlink instead of truncating, because the old file may still be open for installation.
+        // Unlink the previous download instead of truncating it, because a snapshot installation may still be reading
+        // it.
         match fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -155,7 +157,8 @@ impl IncomingSnapshot {
         let (file, store) = (Arc::clone(&self.file), store.clone());
         blocking(move || {
             file.write_all_at(&bytes, offset)?;
-            // Sync each chunk, because one large sync would stall log writes.
+            // Sync after each chunk. Syncing the whole file at the end would keep the disk busy and stall Raft log
+            // writes.
             store.sync_received(&file)
         })
         .await?;

@@ -29,24 +29,25 @@ pub enum Lane {
     Forwards,
 }
 
-/// Why there is no response.
+/// Why a request to a peer got no response.
 #[derive(Debug, thiserror::Error)]
 pub enum TransportError {
-    /// Nothing was sent.
+    /// The connection could not be opened, so the request was not sent.
     #[error("cannot connect: {0}")]
     Connect(String),
-    /// The request may have been delivered.
+    /// The connection failed after it was opened, so the peer may have received the request.
     #[error("{0}")]
     Broken(String),
 }
 
 /// Sends requests to absolute URIs. The caller applies timeouts; dropping the future cancels the request.
 pub trait Transport: Send + Sync {
-    /// Returns once the response headers have arrived.
+    /// Sends `request` on a connection of the traffic class `lane`. Returns once the response headers have arrived.
     fn send(&self, lane: Lane, request: Request<Body>) -> BoxFuture<'_, Result<Response<Body>, TransportError>>;
 }
 
-/// One client per lane. Uses hyper directly to avoid reqwest's per-request overhead.
+/// The HTTP transport, with one connection pool per `Lane`. Uses hyper directly to avoid reqwest's per-request
+/// overhead.
 pub(crate) struct Http {
     heartbeats: Client<Connector, Body>,
     entries: Client<Connector, Body>,

@@ -16,7 +16,7 @@ use crate::raft::{Raft, RaftError};
 use crate::state::{AuditRecord, State};
 
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
-/// openraft ignores a trigger while it is building a snapshot, so the trigger is repeated.
+/// How often `take_snapshot` repeats its request. openraft ignores the request while it is building another snapshot.
 const TRIGGER_INTERVAL: Duration = Duration::from_millis(100);
 const CHUNK_BYTES: usize = 256 << 10;
 
@@ -32,7 +32,7 @@ impl Backup {
         Self { snapshot_file }
     }
 
-    /// Creates a backup of an unreplicated state at log index `index`.
+    /// Creates a backup of a `state` that is not managed by Raft. The backup records `index` as its last log index.
     ///
     /// # Errors
     /// Fails if the temporary file cannot be written.
@@ -111,8 +111,8 @@ impl Raft {
     /// # Errors
     /// Returns [`RaftError::Fatal`] if the backup cannot be written.
     pub async fn backup(&self) -> Result<Backup, RaftError> {
-        // Copy the state on the state machine's task, while no entry is being applied. The audit records of all applied
-        // entries are then already queued for writing.
+        // Copy the state on the state machine's task, so that no log entry is partly applied. This guarantees that the
+        // store has received the audit records of every entry in the copy.
         let snapshot =
             self.inner.core.with_state_machine(|machine| Box::pin(std::future::ready(machine.snapshot()))).await;
         let (meta, state): (SnapshotMeta, State) = snapshot.map_err(|error| RaftError::Fatal(error.to_string()))?;

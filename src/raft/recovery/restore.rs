@@ -1,4 +1,4 @@
-//! Offline recovery: creates a new group from a backup or from one surviving store.
+//! Offline recovery: creates a new Raft group from a backup or from the data directory of one surviving member.
 //!
 //! The group gets a new ID so that members of the old group are rejected. Each cluster's generation, the first part of
 //! its topology version, is raised so that clients treat the restored topology as newer than their cached one.
@@ -23,7 +23,7 @@ use crate::state::{Restoration, RestoreSource, State};
 /// Summary of a snapshot file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotSummary {
-    /// Version of the program that wrote it.
+    /// The slotkeeper version that wrote the snapshot.
     pub written_by: String,
     /// The group that took the snapshot.
     pub group_id: String,
@@ -39,13 +39,14 @@ pub struct SnapshotSummary {
     pub audit: Option<(u64, u64)>,
     /// SHA-256 of the state, as reported by `/v1/status`.
     pub state_hash: String,
-    /// SHA-256 of the content.
+    /// SHA-256 checksum of the snapshot file's content.
     pub sha256: String,
-    /// Size of the file.
+    /// Size of the file in bytes.
     pub bytes: u64,
 }
 
-/// Audit details of a restore. They are part of the new group ID, so all members must use the same values.
+/// Who runs a restore, when and why, for the audit log. The new Raft group's ID is derived from these values, so they
+/// must be the same for all restored members.
 #[derive(Clone, Debug)]
 pub struct RestoreContext {
     /// The operator.
@@ -62,14 +63,14 @@ impl RestoreContext {
     }
 }
 
-/// The result of a restore or a forced new group.
+/// The result of `restore` or `force_new_group`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RestoreReport {
-    /// The new group.
+    /// ID of the new Raft group.
     pub group_id: String,
-    /// The previous group.
+    /// ID of the Raft group that the data came from.
     pub old_group_id: String,
-    /// The member that owns the store.
+    /// ID of the member whose data directory was written.
     pub member_id: MemberId,
     /// The members of the new group.
     pub members: BTreeMap<MemberId, String>,
@@ -140,7 +141,8 @@ pub fn restore(
     let mut lines: Vec<String> = Vec::new();
     let mut span = snapshot_file.header.audit.clone();
     if snapshot_file.header.records == 0 {
-        // A snapshot copied from a data directory has no audit records; they were in the database.
+        // Unlike a backup, a snapshot file copied from a data directory contains no audit records, because a member
+        // keeps them in SQLite. Start with an empty range that continues the audit hash chain.
         span = AuditSpan { first: span.last + 1, previous: span.hash.clone(), ..span };
     }
     for record in snapshot_file.records() {
@@ -157,8 +159,8 @@ pub fn restore(
     report.and_then(|report| staging.finish().map(|()| report)).inspect_err(|_| staging.abandon())
 }
 
-/// Converts a surviving store into a new single-member group. Every entry in its log is treated as committed, including
-/// entries that were never acknowledged.
+/// Converts a surviving member's data directory into a new single-member Raft group. Every entry in its log is treated
+/// as committed, including entries that were never acknowledged.
 ///
 /// # Errors
 /// Returns [`OpenError`] if the store is missing, locked or corrupt.
@@ -207,7 +209,8 @@ pub fn force_new_group(
     let term = offline.loaded.vote.map_or(0, |vote| vote.leader_id.term).max(context.at.unix_seconds());
     let incarnation = Some(identity.incarnation);
     let group = NewGroup { group_id, member_id, members, position, incarnation, term };
-    // Hold the lock until the identity has changed, or another process could resume the old group.
+    // Keep the data directory locked until the new group ID is written. Otherwise, another process could open it and
+    // run as a member of the old group.
     let _lock = offline.into_lock();
     group.write(dir, &state, span, lines, &identity.group_id)
 }
@@ -272,7 +275,7 @@ fn versions(state: &State) -> Vec<(ClusterName, Version)> {
 }
 
 fn text(record: &crate::state::AuditRecord) -> String {
-    serde_json::to_string(record).expect("an audit record is plain JSON")
+    serde_json::to_string(record).expect("an audit record always serializes to JSON")
 }
 
 /// Derives the group ID from the restore inputs, so that only members restored identically form a group.

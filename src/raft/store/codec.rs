@@ -9,7 +9,7 @@ use crate::raft::types::Entry;
 /// The command version that every slotkeeper release supports.
 pub(crate) const BASE_LEVEL: u16 = 1;
 
-/// The newest version this member reads, and the one it writes.
+/// The envelope version (`v`) of the state that this build writes. Decoding rejects any higher version.
 const VERSION: u16 = 1;
 
 #[derive(Debug, thiserror::Error)]
@@ -31,8 +31,8 @@ struct VersionOnly {
     v: u16,
 }
 
-/// Encodes an entry with its command's version, so that an older binary reports a version error instead of a parse
-/// error.
+/// Encodes a log entry, using the version of its command as the envelope version `v`. A binary that is too old for the
+/// command then reports a version error instead of a parse error.
 pub(crate) fn encode_entry(entry: &Entry) -> Result<String, CodecError> {
     Ok(serde_json::to_string(&Envelope { v: required_level(entry), body: entry })?)
 }
@@ -45,7 +45,8 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError>
     match serde_json::from_slice::<Envelope<T>>(bytes) {
         Ok(envelope) if envelope.v <= VERSION => Ok(envelope.body),
         Ok(envelope) => Err(CodecError::Newer { found: envelope.v }),
-        // A newer body may not parse. Report the version instead of the parse error.
+        // Parsing may have failed because a newer release wrote the data. If so, report the unsupported version
+        // instead.
         Err(error) => match serde_json::from_slice::<VersionOnly>(bytes) {
             Ok(VersionOnly { v }) if v > VERSION => Err(CodecError::Newer { found: v }),
             _ => Err(error.into()),
@@ -53,7 +54,7 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError>
     }
 }
 
-/// The feature level required to apply `entry`.
+/// Returns the feature level, that is, the command version, that a member must support to apply `entry`.
 pub(crate) fn required_level(entry: &Entry) -> u16 {
     match &entry.payload {
         EntryPayload::Normal(request) => request.command().version.max(BASE_LEVEL),

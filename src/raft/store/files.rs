@@ -10,7 +10,7 @@ use std::path::Path;
 
 use rustix::fs::OFlags;
 
-/// The database within the data directory.
+/// File name of the SQLite database in the data directory.
 pub(crate) const DATABASE: &str = "slotkeeper.db";
 /// The lock file. The process that uses the directory holds a lock on it.
 pub(super) const LOCK: &str = "slotkeeper.lock";
@@ -38,12 +38,12 @@ pub fn make_directory(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Creates or truncates a private file.
+/// Creates or truncates a file that only its owner can read and write.
 pub(crate) fn create(path: &Path) -> io::Result<File> {
     open(path, true)
 }
 
-/// Opens or creates a private file.
+/// Opens or creates a file that only its owner can read and write.
 pub(super) fn open(path: &Path, truncate: bool) -> io::Result<File> {
     let mut options = File::options();
     let file = options.read(true).write(true).create(true).truncate(truncate).mode(FILE_MODE).open(path)?;
@@ -55,16 +55,16 @@ pub(super) fn inherit_directory_owner(inner: &Path) -> io::Result<()> {
     inherit_owner(inner, &File::open(inner)?)
 }
 
-/// Makes existing store files private. Call this before opening the database: closing any descriptor of a file releases
-/// SQLite's POSIX locks on it.
+/// Restricts access to existing store files to their owner. Call this before opening the database: this function opens
+/// and closes each file, and closing a file releases all POSIX locks that SQLite holds on it.
 pub(super) fn restrict_permissions(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let name = entry.file_name();
         let ours = FILE_PREFIXES.iter().any(|start| name.to_string_lossy().starts_with(start));
         if ours && entry.file_type()?.is_file() {
-            let nofollow = i32::try_from(OFlags::NOFOLLOW.bits()).expect("a flag of open(2)");
-            // An unreadable file is reported when it is loaded.
+            let nofollow = i32::try_from(OFlags::NOFOLLOW.bits()).expect("the O_NOFOLLOW flag fits in i32");
+            // Skip a file that cannot be opened. The code that loads the file reports the error later.
             let Ok(file) = File::options().read(true).custom_flags(nofollow).open(entry.path()) else { continue };
             make_private(&entry.path(), &file)?;
         }
@@ -76,7 +76,7 @@ fn make_private(path: &Path, file: &File) -> io::Result<()> {
     inherit_owner(path, file)?;
     let metadata = file.metadata()?;
     if metadata.mode() & 0o077 != 0 && can_chmod(metadata.uid()) {
-        // Some file systems do not support permissions.
+        // Only warn on failure, because some file systems do not support permissions.
         if let Err(error) = file.set_permissions(Permissions::from_mode(FILE_MODE)) {
             tracing::warn!("failed to restrict permissions of {}: {error}", path.display());
         }

@@ -22,14 +22,14 @@ use crate::state::{AuditRecord, State};
 pub(crate) struct StoredData {
     pub(crate) identity: Option<Identity>,
     pub(crate) boots: BootHistory,
-    /// Set if the group permanently rejected this store.
+    /// Why the other members permanently rejected this member's data directory, if they did.
     pub(crate) rejection: Option<String>,
     /// The encoded identity record of each peer.
     pub(crate) peers: BTreeMap<MemberId, String>,
     pub(crate) vote: Option<Vote>,
     pub(crate) committed: Option<LogId>,
     pub(crate) purged: Option<LogId>,
-    /// The log with the size in bytes of each entry.
+    /// Log entries by index, each with its encoded size in bytes.
     pub(crate) entries: BTreeMap<u64, (Entry, usize)>,
     pub(crate) snapshot: Option<(SnapshotMeta, State)>,
 }
@@ -104,7 +104,7 @@ fn read_log(
 ) -> Result<BTreeMap<u64, (Entry, usize)>, OpenError> {
     let mut entries: BTreeMap<u64, (Entry, usize)> = BTreeMap::new();
     let mut next = purged.map(|id| id.index + 1);
-    // Purged rows are deleted incrementally and may still exist.
+    // Skip purged entries. Their rows are deleted a few at a time, so some may still be in the table.
     let sql = format!("SELECT idx, entry, crc FROM raft_log WHERE idx >= {} ORDER BY idx", next.unwrap_or(0));
     each_row(connection, path, &sql, |row| {
         let index: i64 = row.get(0)?;

@@ -1,5 +1,6 @@
-//! The marker file, which records the store's identity and whether a write-ahead log (WAL) must exist. It prevents an
-//! emptied or truncated store from passing as new or intact.
+//! The marker file, which is kept next to the database. It records the store's identity and whether SQLite's
+//! write-ahead log (WAL) must exist. Startup uses it to detect a deleted or truncated database or WAL, which would
+//! otherwise look like a new or intact store.
 
 use std::fs;
 use std::io::{self, ErrorKind, Write as _};
@@ -76,7 +77,8 @@ pub(crate) fn require_wal(dir: &Path, log: &Path, shortest_bytes: u64) -> Result
     Err(OpenError::corrupt(log, "the write-ahead log", &reason))
 }
 
-/// Records that the WAL is fully checkpointed.
+/// Records in the marker file that the WAL is no longer required, because a checkpoint copied all its commits into the
+/// database file.
 pub(crate) fn mark_checkpointed(dir: &Path) -> Result<(), OpenError> {
     match Marker::read(dir)? {
         Some(marker) if marker.wal_required => Marker { wal_required: false, ..marker }.write(dir),
@@ -84,7 +86,8 @@ pub(crate) fn mark_checkpointed(dir: &Path) -> Result<(), OpenError> {
     }
 }
 
-/// Checks the identity and boot history in the database against the marker.
+/// Fails if the database lacks the store identity or the process start that the marker file recorded. Such a database
+/// was emptied, replaced or rolled back.
 pub(crate) fn check(
     dir: &Path,
     database: &Path,
@@ -105,7 +108,8 @@ pub(crate) fn check(
     }
 }
 
-/// Writes and syncs the marker. Call this after the first commit of a boot, before acknowledging any write.
+/// Writes and syncs the marker file. Call this at startup, after the first SQLite commit and before acknowledging any
+/// write.
 pub(crate) fn write(dir: &Path, identity: &Identity, boots: &BootHistory) -> Result<(), OpenError> {
     let marker = Marker {
         member: identity.member_id,

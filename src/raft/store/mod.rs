@@ -62,7 +62,7 @@ pub(crate) struct Store {
     log: Arc<Mutex<Log>>,
     jobs: Arc<Queue>,
     dir: Arc<Path>,
-    /// Written to snapshot headers.
+    /// The Raft group ID to write into snapshot headers.
     group_id: Arc<Mutex<String>>,
     /// Log ID of the latest snapshot saved by this process. The mutex also serializes changes to the snapshot files, so
     /// it can be held for a long time.
@@ -75,7 +75,8 @@ pub(crate) struct Store {
 /// The in-memory log, including writes that are still queued.
 #[derive(Default)]
 struct Log {
-    /// Each entry with the cumulative size of the log up to it, including purged entries.
+    /// Log entries by index. The second value is the total size in bytes of this entry and all earlier ones, including
+    /// those purged since startup.
     entries: BTreeMap<u64, (Entry, u64)>,
     purged_bytes: u64,
     purged: Option<LogId>,
@@ -93,7 +94,7 @@ impl Log {
         self.entries.range(..index).next_back().map_or(self.purged_bytes, |(_, (_, bytes))| *bytes)
     }
 
-    /// Size of the entries in `(after, upto]`.
+    /// Total size in bytes of the log entries with an index in `(after, upto]`.
     fn bytes_between(&self, after: u64, upto: u64) -> u64 {
         self.bytes_before(upto + 1).saturating_sub(self.bytes_before(after + 1))
     }
@@ -165,7 +166,7 @@ impl Store {
         (Self { log, jobs, dir: dir.into(), group_id, snapshots, on_fatal, election_backoff, times }, loaded)
     }
 
-    /// Size of the entries in `(after, upto]`.
+    /// Total size in bytes of the log entries with an index in `(after, upto]`.
     pub(crate) fn bytes_between(&self, after: u64, upto: u64) -> u64 {
         self.lock().bytes_between(after, upto)
     }
@@ -199,7 +200,7 @@ impl Store {
         self.save("starts", writer::to_json(boots)?).await
     }
 
-    /// Persists the reason why the group rejected this store.
+    /// Persists why the other members permanently rejected this member's data directory.
     pub(crate) async fn save_rejection(&self, reason: &str) -> io::Result<()> {
         self.save("refusal", writer::to_json(&reason)?).await
     }
@@ -260,7 +261,8 @@ impl Store {
         file.sync_all().inspect_err(fatal)
     }
 
-    /// Writes a snapshot with its audit records to an unlinked file.
+    /// Writes a snapshot, including its audit records, for a peer or a backup. The file is temporary and disappears
+    /// when it is closed.
     pub(crate) async fn export_snapshot(&self, meta: SnapshotMeta, state: State) -> io::Result<SnapshotFile> {
         self.durable(Job::Flush).await?;
         let (dir, group_id) = (Arc::clone(&self.dir), self.group_id());

@@ -23,7 +23,7 @@ use crate::state::{AuditRecord, State};
 /// A newly formatted volume contains this directory, so a data directory with nothing else counts as empty.
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// An open store without a writer.
+/// The store of a stopped member, opened for recovery without starting the writer thread.
 pub(crate) struct OfflineStore {
     connection: Connection,
     path: std::path::PathBuf,
@@ -43,8 +43,9 @@ impl OfflineStore {
         self.lock
     }
 
-    /// Returns the retained audit records up to `state.audit_head`, including the records in `added`. The database is
-    /// left unchanged: if recovery fails, the old group could resume and discard the log entries that produced `added`.
+    /// Returns the range and JSON text of the retained audit records up to `state.audit_head`. `added` holds the
+    /// records produced by replaying the log, which are included in the result but not saved. They may come from
+    /// uncommitted entries, which the old group could still discard if recovery fails.
     pub(crate) fn audit_until(
         &mut self,
         state: &State,
@@ -78,7 +79,7 @@ pub(crate) fn reset_to_snapshot(
         let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
         transaction.execute("DELETE FROM raft_log", [])?;
         transaction.execute("DELETE FROM raft_meta WHERE key IN ('committed', 'peers', 'refusal')", [])?;
-        let text = |value: serde_json::Result<String>| value.expect("plain JSON");
+        let text = |value: serde_json::Result<String>| value.expect("Raft metadata serializes to JSON");
         put_meta(&transaction, "identity", &text(to_json(identity)))?;
         put_meta(&transaction, "vote", &text(to_json(vote)))?;
         put_meta(&transaction, "purged", &text(to_json(position)))?;
@@ -151,7 +152,7 @@ impl Staging {
         move_files().map_err(|cause| OpenError::Directory { path: self.dir.clone(), cause })
     }
 
-    /// Removes partial results, on a best-effort basis.
+    /// Removes the files of a failed restore. If that fails too, it only logs a warning.
     pub(crate) fn abandon(&self) {
         let result = if self.created { fs::remove_dir_all(&self.dir) } else { self.clear() };
         if let Err(error) = result {
@@ -193,7 +194,8 @@ fn require_empty(dir: &Path) -> Result<(), OpenError> {
     Ok(())
 }
 
-/// Whether `dir` contains a member's store or an interrupted restore. A database without an identity does not count.
+/// Whether `dir` contains a member's store or an interrupted restore. Returns false for a database in which no member
+/// identity has been saved yet.
 ///
 /// # Errors
 /// Returns [`OpenError`] if an existing database cannot be opened.

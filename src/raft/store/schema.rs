@@ -42,7 +42,7 @@ pub(super) fn check_no_partial_restore(dir: &Path) -> Result<(), OpenError> {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Sync {
     Full,
-    /// For simulated disks only.
+    /// Never syncs. Used only with simulated disks.
     #[cfg(feature = "test-util")]
     Off,
 }
@@ -50,7 +50,8 @@ pub(super) enum Sync {
 /// Opens the writer's connection and applies migrations.
 pub(super) fn open_database(dir: &Path, sync: Sync) -> Result<Connection, OpenError> {
     let path = dir.join(DATABASE);
-    // SQLite would create the file world-readable. The WAL inherits this file's mode.
+    // Create the database file with owner-only permissions, because SQLite would make it world-readable. SQLite gives
+    // the WAL the same permissions.
     files::open(&path, false).map_err(|cause| OpenError::Directory { path: path.clone(), cause })?;
     let failed = |source| OpenError::sqlite(&path, source);
     let mut connection = Connection::open(&path).map_err(failed)?;
@@ -59,7 +60,7 @@ pub(super) fn open_database(dir: &Path, sync: Sync) -> Result<Connection, OpenEr
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).map_err(failed)?;
     }
     connection.pragma_update(None, "journal_mode", "WAL").map_err(failed)?;
-    // In WAL mode, only FULL makes each commit durable.
+    // In WAL mode, SQLite syncs each commit to disk only with `synchronous = FULL`.
     let synchronous = match sync {
         Sync::Full => "FULL",
         #[cfg(feature = "test-util")]
@@ -67,7 +68,7 @@ pub(super) fn open_database(dir: &Path, sync: Sync) -> Result<Connection, OpenEr
     };
     connection.pragma_update(None, "synchronous", synchronous).map_err(failed)?;
     connection.pragma_update(None, "temp_store", "MEMORY").map_err(failed)?;
-    // See `checkpoint_if_large`.
+    // Disable automatic checkpoints, which ignore sync failures. The writer calls `checkpoint_if_large` instead.
     connection.pragma_update(None, "wal_autocheckpoint", 0).map_err(failed)?;
     migrate(&mut connection, &path)?;
     Ok(connection)
@@ -83,7 +84,8 @@ pub(super) fn checkpoint_if_large(connection: &Connection) -> rusqlite::Result<(
     connection.prepare_cached("PRAGMA wal_checkpoint(PASSIVE)")?.query_row([], |_| Ok(()))
 }
 
-/// Checkpoints the WAL and updates the marker. Returns false if a reader prevented a complete checkpoint.
+/// Checkpoints the WAL and records in the marker file that the WAL is no longer required. Returns false, leaving the
+/// marker unchanged, if a reader prevented a complete checkpoint.
 pub(super) fn checkpoint(connection: &Connection, dir: &Path) -> Result<bool, OpenError> {
     let read = |row: &rusqlite::Row<'_>| Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?, row.get::<_, i64>(2)?));
     let (busy, logged, checkpointed) = connection
@@ -96,7 +98,8 @@ pub(super) fn checkpoint(connection: &Connection, dir: &Path) -> Result<bool, Op
     Ok(complete)
 }
 
-/// Checkpoints and truncates the WAL, so that leftover frames of a torn write are not later mistaken for lost commits.
+/// Checkpoints and truncates the WAL. This removes any frames left by a write that a crash interrupted, which
+/// `check_wal` could mistake for lost commits at a later startup.
 pub(super) fn truncate_wal(connection: &Connection, dir: &Path) -> Result<(), OpenError> {
     if checkpoint(connection, dir)? {
         connection

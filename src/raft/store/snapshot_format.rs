@@ -17,7 +17,7 @@ use crate::domain::hex;
 use crate::raft::types::SnapshotMeta;
 use crate::state::{AuditRecord, State};
 
-/// The newest format this member reads, and the one it writes.
+/// The snapshot format version that this build writes. Files with a higher version are rejected.
 const FORMAT: u16 = 1;
 /// Prefix of every snapshot, in all format versions.
 const MAGIC: &[u8] = b"{\"slotkeeper_snapshot\":";
@@ -25,7 +25,8 @@ const MAGIC: &[u8] = b"{\"slotkeeper_snapshot\":";
 const TRAILER_BYTES: u64 = 78;
 /// Size limit of the header line, which grows with the number of members.
 const HEADER_MAX_BYTES: usize = 1 << 20;
-/// Sync incrementally, because one large sync would stall log writes on the same disk.
+/// A snapshot is synced each time this many bytes are written. One large sync at the end would stall Raft log writes on
+/// the same disk.
 const SYNC_EVERY_BYTES: usize = 1 << 20;
 /// The snapshot writer pauses for at most this long after each sync, so that Raft log writes can use the disk.
 const PAUSE_MAX: Duration = Duration::from_millis(20);
@@ -36,18 +37,20 @@ const CHUNK_BYTES: usize = 128 << 10;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Header {
     slotkeeper_snapshot: u16,
-    /// Version of the program that wrote it.
+    /// The slotkeeper version that wrote the snapshot.
     pub(crate) written_by: String,
     pub(crate) group_id: String,
     /// Last applied log ID and membership.
     pub(crate) meta: SnapshotMeta,
     /// The audit records retained when the snapshot was taken.
     pub(crate) audit: AuditSpan,
-    /// Number of audit records in the file: all retained records, or 0 if they are in the database.
+    /// Number of audit records in this file. A backup or a snapshot sent to a peer contains all records in `audit`. A
+    /// local snapshot contains none, because they are in the member's database.
     pub(crate) records: u64,
 }
 
-/// The retained range of the audit chain. The hashes at both ends detect truncation.
+/// The range of audit records that have not been deleted yet. The records form a hash chain, so `previous` and `hash`
+/// let a reader detect missing records at either end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AuditSpan {
     /// Sequence number of the first record; `last + 1` if the range is empty.
@@ -83,7 +86,7 @@ impl SnapshotError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct WriteSummary {
     pub(crate) bytes: u64,
-    /// Hex SHA-256 of all bytes before the trailer.
+    /// Hex SHA-256 of the file except for its last line, which stores this checksum.
     pub(crate) sha256: String,
 }
 
@@ -114,7 +117,7 @@ impl Write for HashingWriter<'_> {
             let started = Instant::now();
             self.file.sync_data()?;
             self.unsynced = 0;
-            // Pause for as long as the sync took, leaving about half of the disk time to the log.
+            // Pause for as long as the sync took, up to `PAUSE_MAX`, so that Raft log writes can use the disk.
             thread::sleep(started.elapsed().min(PAUSE_MAX));
         }
         Ok(chunk.len())
@@ -202,7 +205,7 @@ impl SnapshotFile {
         let header_line = header_end.and_then(|end| first_line.get(..end)).unwrap_or(&first_line);
         check_version(header_line)?;
         let sha256 = hex(&sha.finalize());
-        let mut last_line = vec![0; usize::try_from(bytes - end).expect("a line")];
+        let mut last_line = vec![0; usize::try_from(bytes - end).expect("the checksum line's length fits in usize")];
         file.read_exact_at(&mut last_line, end)?;
         if last_line != trailer(&sha256).as_bytes() {
             return Err(SnapshotError::corrupt(

@@ -33,13 +33,13 @@ const TRUNCATE_PAUSE: Duration = Duration::from_millis(2);
 const NICE: i32 = 10;
 const PREFIX: &str = "snapshot-";
 const SUFFIX: &str = ".jsonl";
-/// Snapshots being written, received or deleted. Removed at startup.
+/// Temporary file names for a snapshot that is being written, received or deleted. Startup removes these files.
 const TEMP_FILES: [&str; 3] = ["snapshot.new", INCOMING, "snapshot.old"];
-/// A snapshot that is being received.
+/// File name of a snapshot that is being received from the leader.
 pub(crate) const INCOMING: &str = "snapshot.part";
 
 pub(super) struct SavedSnapshot {
-    /// The first audit record that a retained snapshot needs.
+    /// Sequence number of the oldest audit record that any snapshot on disk refers to. Older records can be deleted.
     pub(super) audit_from: u64,
 }
 
@@ -58,13 +58,15 @@ pub(super) fn save(dir: &Path, group_id: &str, meta: &SnapshotMeta, state: &Stat
     })
 }
 
-/// Installs a received snapshot and removes the others, whose audit records may be about to be deleted.
+/// Makes the `received` file the latest snapshot and deletes all other snapshots. They cannot serve as a fallback,
+/// because importing the received audit records may delete the records that they refer to.
 pub(super) fn adopt(dir: &Path, received: &Path) -> io::Result<()> {
     let number = put(dir, received)?;
     remove_where(dir, |other| other != number)
 }
 
-/// Renames a synced file to become the latest snapshot and returns its number.
+/// Renames `file`, which must already be synced, so that it becomes the latest snapshot. Returns the sequence number in
+/// its new file name.
 pub(super) fn put(dir: &Path, file: &Path) -> io::Result<u64> {
     let number = list(dir)?.first().map_or(1, |(newest, _)| newest + 1);
     fs::rename(file, dir.join(format!("{PREFIX}{number:016}{SUFFIX}")))?;
@@ -94,7 +96,7 @@ fn remove_gradually(dir: &Path, snapshot: &Path) -> io::Result<()> {
 fn run_low_priority<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     thread::scope(|scope| {
         let thread = thread::Builder::new().name("snapshot".to_owned()).spawn_scoped(scope, || {
-            // On Linux, niceness is per thread. Failure is harmless.
+            // Lower the CPU priority, which on Linux affects only this thread. If that fails, run at normal priority.
             _ = rustix::process::nice(NICE);
             work()
         })?;
@@ -110,7 +112,7 @@ fn number_of(name: &str) -> Option<u64> {
     name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?.parse().ok()
 }
 
-/// Every snapshot, the newest first.
+/// Returns the sequence number and path of every snapshot file in `dir`, newest first.
 fn list(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir)? {
@@ -159,8 +161,9 @@ pub(super) struct LoadedSnapshot {
     pub(super) is_fallback: bool,
 }
 
-/// Loads the newest valid snapshot that covers the entries before `needed`. Returns `None` if there is none and the log
-/// is complete. Removes temporary files and snapshots of other groups.
+/// Loads the newest valid snapshot that includes all log entries before index `needed`, the first entry not purged. If
+/// there is no such snapshot, returns `None` when nothing was purged and fails otherwise. Also deletes temporary files
+/// and snapshots of other Raft groups.
 pub(super) fn load(dir: &Path, group_id: Option<&str>, needed: u64) -> Result<Option<LoadedSnapshot>, OpenError> {
     let failed = |cause| OpenError::Directory { path: dir.to_owned(), cause };
     for name in TEMP_FILES {
@@ -243,7 +246,7 @@ pub(super) fn export(dir: &Path, group_id: &str, meta: &SnapshotMeta, state: &St
 /// Reads the stored records in `span`. Concurrently deleted records are skipped, so the caller must check the count.
 pub(super) fn records(connection: &Connection, span: &AuditSpan) -> impl Iterator<Item = io::Result<String>> {
     let (first, last) = (span.first, span.last);
-    let pages = (first..=last).step_by(usize::try_from(AUDIT_PAGE_SIZE).expect("small"));
+    let pages = (first..=last).step_by(usize::try_from(AUDIT_PAGE_SIZE).expect("the audit page size fits in usize"));
     pages.flat_map(move |from| {
         let upto = last.min(from + AUDIT_PAGE_SIZE - 1);
         match audit_page(connection, from, upto) {

@@ -119,7 +119,7 @@ fn log_id(index: u64) -> LogId {
     LogId::new(leader.to_committed(), index)
 }
 
-/// Even entries create a cluster and odd entries delete it.
+/// Returns a log entry that creates a cluster if `index` is even and deletes that cluster if `index` is odd.
 fn entry(index: u64) -> Entry {
     let name = ClusterName::new("a").unwrap();
     let op = if index.is_multiple_of(2) {
@@ -149,7 +149,7 @@ async fn apply(machine: &mut StateMachine, indexes: std::ops::Range<u64>) {
     machine.apply(futures::stream::iter(indexes.map(|index| Ok((entry(index), None))))).await.unwrap();
 }
 
-/// A closed store with a vote, entries 4 to 20, a snapshot at 9 and one at 14.
+/// Creates a closed store that holds a vote, log entries 4 to 20, and snapshots at log indexes 9 and 14.
 async fn filled() -> TempDir {
     let dir = TempDir::new().unwrap();
     let (mut store, mut machine) = reopen(dir.path()).await;
@@ -298,12 +298,12 @@ async fn partial_and_foreign_snapshots_are_not_loaded() {
 #[tokio::test]
 async fn corrupt_snapshot_falls_back_to_the_previous_one() {
     let dir = filled().await;
-    // The second round corrupts the replacement snapshot too.
+    // Corrupt the newest snapshot twice, to check that the fallback snapshot survives the first recovery.
     for _ in 0..2 {
         corrupt(&snapshot_files(dir.path())[1]);
         let (store, mut machine) = reopen(dir.path()).await;
         assert_eq!(machine.applied_state().await.unwrap().0, Some(log_id(9)));
-        // Replay must regenerate the audit records that are already stored.
+        // Replaying these entries must produce audit records identical to the stored ones, or the store fails.
         apply(&mut machine, 10..21).await;
         machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
         store.close().await;
@@ -319,7 +319,7 @@ async fn diverging_audit_record_is_fatal() {
     let mut record = store.audit(4, 1).await.unwrap().remove(0);
     record.events.clear();
     store.add_audit(Some(record)).unwrap();
-    // This write and all later writes fail.
+    // The altered audit record stops the writer, so every later operation that needs the writer fails.
     assert!(store.audit(0, 1).await.is_err());
     assert!(store.clone().save_vote(&Vote::new_committed(2, 1)).await.is_err());
     let reason = fatal.recv().unwrap();

@@ -19,8 +19,8 @@ const SECTOR_BYTES: usize = 512;
 const MAGIC_LITTLE_ENDIAN: u32 = 0x377f_0682;
 const MAGIC_BIG_ENDIAN: u32 = 0x377f_0683;
 
-/// Fails if two or more commits end at or after the first invalid frame. Each commit is synced before the next starts,
-/// so a crash can tear only the last one.
+/// Fails if the WAL has damage that a crash cannot explain. Each commit is synced before the next starts, so a crash
+/// can damage only the last one. If two or more commits end at or after the first invalid frame, the file is corrupt.
 pub(super) fn check_wal(path: &Path) -> Result<(), OpenError> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
@@ -56,8 +56,9 @@ fn find_corruption(bytes: &[u8]) -> Option<Corruption> {
         && (512..=65536).contains(&page_bytes)
         && sums == (word(header, 24), word(header, 28));
     if !header_good {
-        // A crash can tear the header only during the first commit, so two or more commits indicate corruption. The
-        // header is unusable, so count commits with the first frame's salts and the default page size.
+        // A crash can damage the WAL header only during the first commit, so finding two or more commits means
+        // corruption. Counting them needs the salts and the page size, which are normally read from the header. Use the
+        // first frame's salts and the default page size instead.
         let frames = &bytes[HEADER_BYTES..];
         let salts = frames.get(8..16)?;
         let commits_after = commits(frames, PAGE_BYTES, salts);
@@ -81,7 +82,8 @@ fn find_corruption(bytes: &[u8]) -> Option<Corruption> {
     None
 }
 
-/// Counts the commit frames with these salts.
+/// Counts the frames that end a transaction and carry `salts`. SQLite changes the salts each time it reuses the WAL
+/// file, so frames with other salts are leftovers.
 fn commits(frames: &[u8], page_bytes: usize, salts: &[u8]) -> usize {
     frames
         .chunks_exact(FRAME_HEADER_BYTES + page_bytes)
@@ -92,7 +94,7 @@ fn commits(frames: &[u8], page_bytes: usize, salts: &[u8]) -> usize {
 /// SQLite's running checksum over pairs of words, continued from `sums`.
 fn checksum(bytes: &[u8], big_endian: bool, sums: &mut (u32, u32)) {
     let read = |four: &[u8]| {
-        let four = four.try_into().expect("four bytes");
+        let four = four.try_into().expect("the slice is four bytes long");
         if big_endian { u32::from_be_bytes(four) } else { u32::from_le_bytes(four) }
     };
     for pair in bytes.chunks_exact(8) {
@@ -103,7 +105,7 @@ fn checksum(bytes: &[u8], big_endian: bool, sums: &mut (u32, u32)) {
 
 /// Reads a header field, which is always big-endian.
 fn word(bytes: &[u8], at: usize) -> u32 {
-    u32::from_be_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
+    u32::from_be_bytes(bytes[at..at + 4].try_into().expect("the slice is four bytes long"))
 }
 
 #[cfg(test)]

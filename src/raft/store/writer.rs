@@ -26,45 +26,46 @@ use crate::state::AuditRecord;
 
 /// Soft limit on jobs per transaction, to bound latency.
 pub(super) const BATCH_MAX: usize = 1024;
-/// Limit on obsolete rows deleted per table and transaction, to bound latency.
+/// Each transaction deletes at most this many obsolete rows from each table, so that cleanup does not delay commits.
 const SWEEP_MAX_ROWS: i64 = 256;
-/// Limit on bytes deleted per table and transaction. A row limit is not enough, because SQLite visits every page of a
-/// large row to delete it.
+/// A transaction stops deleting obsolete rows from a table after this many bytes. A row limit is not enough, because
+/// SQLite visits every page of a large row to delete it.
 const SWEEP_MAX_BYTES: i64 = 4 << 20;
 /// Maximum number of buffered audit records.
 const DEFERRED_MAX: usize = 512;
-/// Minimum interval between commit index writes during appends.
+/// While only log entries are being appended, the commit index is saved at most once per this interval.
 const COMMIT_INDEX_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) type Done = oneshot::Sender<io::Result<()>>;
 
 /// A write operation. Jobs are written in the order sent.
 pub(super) enum Job {
-    /// Log entries, encoded.
+    /// Appends log entries. Each row is an entry's index and its JSON encoding.
     Append { rows: Vec<(u64, String)>, flushed: IOFlushed<Types> },
-    /// A `raft_meta` value. `done` is notified once it is durable.
+    /// Sets `key` to `text` in the `raft_meta` table. `done` is notified once the value is durable.
     Meta { key: &'static str, text: String, done: Done },
-    /// The commit index. It is written together with a later job. After a restart, it lets the member apply most of its
-    /// log without waiting for a leader.
+    /// Saves the commit index as part of a later transaction. After a restart, the saved index lets the member apply
+    /// most of its log without waiting for a leader.
     Committed { text: String },
-    /// Drops the log after an index.
+    /// Deletes the log entries after index `after`, or all entries if it is `None`.
     Truncate { after: Option<u64> },
     /// Purges the log up to an index. The rows are deleted incrementally.
     Purge { upto: LogId },
-    /// Audit records of applied entries. They can be deferred because replay regenerates them.
+    /// Saves the audit records of applied entries. The write can be deferred, because replaying the log after a crash
+    /// recreates the records.
     Audit(Vec<AuditRecord>),
     /// Imports the audit records of a received snapshot.
     ImportAudit { snapshot_file: Arc<SnapshotFile>, done: Done },
     /// Incrementally deletes audit records before this sequence number.
     AuditFrom(u64),
-    /// Writes all deferred data.
+    /// Makes all earlier jobs durable, including the buffered audit records and commit index.
     Flush(Done),
     /// Flushes and stops the writer.
     Close(Done),
 }
 
 impl Job {
-    /// Whether the job can wait for a later commit.
+    /// Whether the job can stay buffered until another job triggers a transaction. No caller waits for such a job.
     pub(super) const fn is_deferrable(&self) -> bool {
         !matches!(
             self,
@@ -75,7 +76,7 @@ impl Job {
     pub(super) fn report(self, result: io::Result<()>) {
         match self {
             Self::Append { flushed, .. } => flushed.io_completed(result),
-            // The caller may have been cancelled.
+            // Ignore a send error: it only means that the caller has stopped waiting for the result.
             Self::Meta { done, .. } | Self::ImportAudit { done, .. } | Self::Flush(done) | Self::Close(done) => {
                 drop(done.send(result));
             }
@@ -140,12 +141,12 @@ impl Deferred {
     }
 }
 
-/// Rows that are still to be deleted.
+/// Tracks obsolete log and audit rows. Each transaction deletes a limited number of them.
 #[derive(Default)]
 pub(super) struct Sweep {
-    /// Log entries before this index.
+    /// Log entries before this index are still to be deleted.
     pub(super) log_before: Option<i64>,
-    /// Audit records before this number.
+    /// Audit records before this sequence number are still to be deleted.
     pub(super) audit_before: Option<i64>,
 }
 
@@ -158,7 +159,7 @@ impl Sweep {
         }
     }
 
-    /// Deletes one bounded batch from each table.
+    /// Deletes the oldest obsolete rows of the log and audit tables, limited by `SWEEP_MAX_ROWS` and `SWEEP_MAX_BYTES`.
     fn run(&mut self, connection: &Connection) -> rusqlite::Result<()> {
         let sweep_table = |select: &str, delete: &str, end: &mut Option<i64>| -> rusqlite::Result<()> {
             let Some(limit) = *end else { return Ok(()) };
@@ -204,7 +205,8 @@ impl Writer {
                 return self.fail(batch, jobs.iter().flatten(), &error);
             }
             self.times.record(started.elapsed());
-            // Acknowledge a close only after the directory is unlocked.
+            // Reply to `Close` jobs only after unlocking the data directory, so that the caller can reopen the store at
+            // once.
             let (closing, written): (Vec<Job>, Vec<Job>) =
                 batch.drain(..).partition(|job| matches!(job, Job::Close(_)));
             for job in written {
@@ -233,7 +235,8 @@ impl Writer {
         drop(lock);
     }
 
-    /// Makes a batch durable, except for deferred data.
+    /// Writes `batch` in one durable transaction. Audit records and the commit index may stay buffered in
+    /// `self.deferred`.
     pub(super) fn commit(&mut self, batch: &mut [Job]) -> Result<(), WriteError> {
         self.begin(batch)?;
         self.end()
@@ -263,7 +266,8 @@ impl Writer {
         Ok(schema::checkpoint_if_large(&self.connection)?)
     }
 
-    /// Calls the fatal hook before any caller sees the error. If the hook returns, fails all current and future jobs.
+    /// Handles a write error. Calls the `on_fatal` hook first, so that it can stop the process before any caller sees
+    /// the error. If the hook returns, every job in `batch` and `later` fails.
     fn fail(self, batch: Vec<Job>, later: impl Iterator<Item = Job>, error: &WriteError) {
         let reason = format!("failed to write to the store: {error}");
         let reject = |job: Job| job.report(Err(io::Error::other(reason.clone())));
@@ -339,7 +343,8 @@ pub(super) fn put_audit(connection: &Connection, records: &[AuditRecord]) -> Res
     Ok(())
 }
 
-/// Imports a snapshot's audit records. Existing records are deleted if keeping them would leave a gap.
+/// Imports a snapshot's audit records. If there is a gap between the last stored record and the snapshot's first
+/// record, deletes all stored records first, so that the audit log stays contiguous.
 pub(super) fn import_audit(connection: &Connection, snapshot_file: &SnapshotFile) -> Result<(), WriteError> {
     let span = &snapshot_file.header.audit;
     let last: Option<i64> = connection.query_row("SELECT max(seq) FROM raft_audit", [], |row| row.get(0))?;
@@ -357,8 +362,8 @@ pub(super) fn signed(index: u64) -> i64 {
     i64::try_from(index).expect("a log index is far below 2^63")
 }
 
-/// Buffers deferrable jobs until an urgent job arrives or the batch is full, to avoid waking the writer. Dropping the
-/// queue sends the remaining jobs.
+/// Buffers jobs so that the writer thread wakes less often. The buffer is sent to the writer when it is full, when a
+/// job cannot be deferred, or when the queue is dropped.
 pub(super) struct Queue {
     waiting: Mutex<Vec<Job>>,
     sender: JobSender,
@@ -376,12 +381,13 @@ impl Queue {
         Self { waiting: Mutex::default(), sender }
     }
 
-    /// Queues a job. Fails if the job must be sent and the writer has stopped.
+    /// Buffers a job. Sends the buffer to the writer if it is full or the job cannot be deferred. Sending fails if the
+    /// writer has stopped.
     pub fn send(&self, job: Job) -> io::Result<()> {
         let mut waiting = self.waiting.lock().expect("lock poisoned");
         let wake_writer = !job.is_deferrable() || waiting.len() + 1 >= BATCH_MAX;
         waiting.push(job);
-        // Send under the lock to preserve order.
+        // Keep the lock while sending, so that jobs reach the writer in the order in which they were queued.
         if wake_writer { self.sender.send(take(&mut waiting)) } else { Ok(()) }
     }
 }
@@ -389,7 +395,7 @@ impl Queue {
 impl Drop for Queue {
     fn drop(&mut self) {
         if let Ok(waiting) = self.waiting.get_mut() {
-            // A stopped writer has already reported its error.
+            // Ignore a send error. It means that the writer has stopped, and the writer reports its own failures.
             drop(self.sender.send(take(waiting)));
         }
     }

@@ -55,7 +55,8 @@ pub(super) fn lines(plan: &PlanView, names: &ShortIds) -> String {
     text
 }
 
-/// Names the shard with the largest deviation before and after the plan. Empty if there is no change to report.
+/// Formats a line that names the shard whose slot count is farthest from its weighted share, both before and after the
+/// plan. Returns an empty string if there is no change to report.
 pub(super) fn farthest(plan: &PlanView, names: &ShortIds) -> String {
     let worst = &plan.summary.worst_deviation;
     let is_same = worst.before == worst.after;
@@ -79,7 +80,8 @@ pub(super) fn farthest(plan: &PlanView, names: &ShortIds) -> String {
     wrap(&message, WIDTH - 2).iter().flat_map(|line| ["  ", line, "\n"]).collect()
 }
 
-/// Returns `slots` minus the shard's exact quota, rounded toward zero.
+/// Returns how far `slots` is above (positive) or below the shard's weighted share of the slots, rounded toward zero.
+/// Returns `None` if `shard.quota` is not a valid fraction.
 fn deviation(shard: &ShardChangeView, slots: u32) -> Option<i64> {
     let (numerator, denominator) = shard.quota.split_once('/').unwrap_or((&shard.quota, "1"));
     let (numerator, denominator) = (numerator.parse::<i128>().ok()?, denominator.parse::<i128>().ok()?);
@@ -89,7 +91,8 @@ fn deviation(shard: &ShardChangeView, slots: u32) -> Option<i64> {
     i64::try_from((i128::from(slots) * denominator - numerator) / denominator).ok()
 }
 
-/// Formats a table of each shard's load, its deviation from its weighted share, and its allowed band.
+/// Formats a table of each shard's load before and after the plan, the deviation from its weighted share, and the
+/// minimum and maximum load allowed.
 pub(super) fn loads(load: &LoadView, changes: &[ShardChangeView], names: &ShortIds, everything: bool) -> String {
     let shown = if everything { load.shards.len() } else { load.shards.len().min(SHARDS_SHOWN) };
     let amount = |amount: u64| match load.metric {
@@ -142,7 +145,8 @@ pub(super) fn loads(load: &LoadView, changes: &[ShardChangeView], names: &ShortI
     text
 }
 
-/// Weighted shares of the total load, excluding load that stays on draining or zero-weight shards.
+/// The inputs for each shard's target load, which is `load * weight / total_weight`. `load` excludes the load that must
+/// stay on draining or zero-weight shards.
 struct Shares<'a> {
     weights: BTreeMap<&'a ShardId, i128>,
     total_weight: i128,
@@ -159,7 +163,8 @@ impl<'a> Shares<'a> {
         Self { total_weight: weights.values().sum(), load: i128::from(load.total) - kept, weights }
     }
 
-    /// Formats the deviation from the shard's share, such as `+1.9%`. Empty if the shard has no share.
+    /// Formats how far the load `amount` is from the shard's target load, such as `+1.9%`. Returns an empty string if
+    /// the target is zero.
     fn deviation(&self, shard: &ShardId, amount: u64) -> String {
         let target = self.weights.get(shard).map_or(0, |weight| weight * self.load);
         if target <= 0 {

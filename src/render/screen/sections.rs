@@ -16,11 +16,11 @@ use crate::wire::timestamp::Timestamp;
 
 /// Maximum number of shards listed without `--full`.
 const SHARDS_SHOWN: usize = 40;
-/// Maximum number of shard pairs, and of other actions, listed without `--full`.
+/// Without `--full`, the MOVES section lists at most this many source-target shard pairs and this many other actions.
 const MOVES_SHOWN: usize = 40;
 /// Column width for a shard and its address.
 const SHARD_WIDTH: usize = 44;
-/// Width for a shard or node in an action that moves no slots.
+/// Maximum width in characters of a shard or node label in actions other than slot moves, such as promotions.
 const STEP_WIDTH: usize = 30;
 
 impl Screen<'_> {
@@ -31,7 +31,8 @@ impl Screen<'_> {
             return super::wrap(&message, WIDTH - 2).iter().flat_map(|line| ["  ", line, "\n"]).collect();
         }
         let verdict = if self.plan.load.as_ref().is_some_and(|load| load.unreached.is_some()) {
-            // The lower bound applies only to plans that meet the tolerance.
+            // Do not compare the move count with the lower bound, which holds only for plans that meet the load
+            // tolerance.
             self.paint(Style::Warn, "tolerance not reached")
         } else if summary.minimal {
             self.paint(Style::Good, "MINIMAL")
@@ -74,7 +75,8 @@ impl Screen<'_> {
         text
     }
 
-    /// Formats the planner's estimate, or the minimum duration that the rate limit implies.
+    /// Formats the rollout's estimated duration. If the planner gave no estimate, uses the minimum duration that the
+    /// slots-per-second limit allows.
     fn eta(&self) -> Option<String> {
         let (summary, limits) = (&self.plan.summary, &self.plan.limits);
         let slots = limits.slots_per_second.map(|slots| format!("{slots} slots/s"));
@@ -169,7 +171,7 @@ impl Screen<'_> {
         }
         let digits = plan.moves.first().map_or(0, |entry| entry.slots.to_string().len());
         let labels = Labels::of(plan, names);
-        // Leave at least 20 columns for the ranges.
+        // Limit the width of the source and target labels, so that at least 20 columns remain for the slot ranges.
         let max_width = if self.wide { usize::MAX } else { (WIDTH - 32 - digits) / 2 };
         let pair = |entry: &MoveView| {
             let from =
@@ -230,7 +232,7 @@ fn placement_summary(placement: &PlacementView) -> String {
     )
 }
 
-/// Describes an action that affects no slot.
+/// Describes an action on a node, such as a promotion. Returns `None` for actions that move, assign or repair slots.
 fn other_action(kind: &ActionKindView, labels: &Labels<'_>, max_width: usize) -> Option<String> {
     Some(match kind {
         ActionKindView::MoveSlots { .. } | ActionKindView::AssignSlots { .. } | ActionKindView::RepairSlot { .. } => {
@@ -238,7 +240,7 @@ fn other_action(kind: &ActionKindView, labels: &Labels<'_>, max_width: usize) ->
         }
         ActionKindView::Promote { shard, from, to } => {
             let (from, to) = (labels.node(from, max_width), labels.node(to, max_width));
-            // Width 0 omits the shard's address, which is the same as that of `from`.
+            // Pass a width of 0 to show only the shard's ID. Its address would repeat that of the old primary, `from`.
             format!("promote {to} to primary of {} in place of {from}", labels.shard(shard, 0))
         }
         ActionKindView::RepairNode { node, repair } => {
@@ -270,7 +272,8 @@ fn repairs(plan: &PlanView, labels: &Labels<'_>, max_width: usize) -> Vec<String
     runs.into_iter().map(line).collect()
 }
 
-/// Returns whether any action is reversible. Assignments and repairs are not.
+/// Returns whether the plan has at least one action that can be undone. Repairs and `AssignSlots`, which sets a slot's
+/// owner without moving keys, cannot be undone.
 fn can_be_undone(plan: &PlanView) -> bool {
     let is_final = |kind: &ActionKindView| {
         matches!(
@@ -351,7 +354,8 @@ pub(super) fn totals(plan: &PlanView) -> String {
 /// Returns the command that verifies the plan in `file`.
 pub(super) fn check(plan: &PlanView, file: &str) -> String {
     let stats = if plan.load.is_some() || plan.costs.is_some() { " --stats FILE" } else { "" };
-    // `CLUSTER NODES` output has no zones, so verifying an offline placement by zone also needs `--zones`.
+    // A plan made with `--offline` that spreads replicas across zones needs `--zones` to be verified, because
+    // `CLUSTER NODES` output does not include zones.
     let needs_zones =
         plan.placement.as_ref().is_some_and(|placement| matches!(placement.goal.spread, SpreadView::Zone));
     let zones = if needs_zones && plan.author.as_str() == "offline" { " --zones FILE" } else { "" };
@@ -372,7 +376,8 @@ pub fn next(plan: &PlanView, global_flags: &str) -> Vec<String> {
         }
         PlanState::Proposed | PlanState::Approved if !plan.freshness.fresh || failed => {
             let refresh = format!("slotkeeper{global_flags} plan refresh {id}");
-            // Refreshing does not help until the nodes are fixed.
+            // If a check failed because of the nodes' state, a refreshed plan would fail it too. Suggest
+            // `cluster check` first.
             let is_node_failure = |check: &&CheckView| {
                 check.level == CheckLevel::Fail
                     && ["open-slots", "nodes-disagree", "reachable"].contains(&check.name.as_str())

@@ -1,4 +1,5 @@
-//! The fixture has shards at 0-3999, 4000-8256, 8257-12229 and 12230-16383, and adds a fifth.
+//! Tests of plan rendering. The sample plan adds a fifth shard to four shards that own slots 0-3999, 4000-8256,
+//! 8257-12229 and 12230-16383.
 
 use std::collections::BTreeSet;
 

@@ -39,8 +39,8 @@ fn action_id<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ActionId, D::
 }
 
 impl App {
-    /// Commits `op`, in which an external mover claims an action or reports its result. Returns the rollout, with only
-    /// that action in its action list.
+    /// Commits `op`, in which an external migration program claims an action or reports its result. Returns the
+    /// rollout, with only that action in its action list.
     async fn acknowledge(&self, caller: &Caller, path: ActionPath, op: Op) -> Result<Json<RolloutResponse>, ApiError> {
         let driver = self.controller.cluster(&path.cluster)?.driver;
         if !driver.capabilities().external_movers {
@@ -106,11 +106,12 @@ pub async fn list_actions(
 
 /// Claim an action.
 ///
-/// For clusters with the `manual` driver. The caller (the *mover*) then executes the action itself or, during a
-/// rollback, reverts it.
+/// For clusters with the `manual` driver, where an external program migrates the data. After the claim, the caller
+/// executes the action itself or, during a rollback, reverts it.
 ///
-/// The claim is idempotent for the same principal and rejected for all others, so each mover process needs a token with
-/// a unique name. An admin can release an abandoned action with the `failed` endpoint.
+/// The principal that holds the claim may repeat this request; all others are rejected. Each process that claims
+/// actions therefore needs a token with a unique name. An admin can release an abandoned action with the `failed`
+/// endpoint.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/actions/{action}/begin", tag = "rollouts",
     params(ActionPath, ConditionalHeaders), request_body = Option<ReasonRequest>,
     responses((status = 200, description = "The rollout and the claimed action.", body = RolloutResponse)))]
@@ -126,8 +127,8 @@ pub async fn begin_action(
 
 /// Complete an action.
 ///
-/// Set `undone` to `false` after executing the action, or to `true` after reverting it. A delayed request then cannot
-/// be mistaken for the completion of a later rollback.
+/// Set `undone` to `false` after executing the action, or to `true` after reverting it. If a report of the execution
+/// arrives late, during a rollback, this keeps the controller from treating the action as reverted.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/actions/{action}/done", tag = "rollouts",
     params(ActionPath, ConditionalHeaders), request_body = Option<DoneRequest>,
     responses((status = 200, description = "The rollout and the completed action.", body = RolloutResponse)))]

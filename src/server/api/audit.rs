@@ -40,7 +40,8 @@ impl HasConsistency for AuditQuery {
 
 /// List audit records.
 ///
-/// A token that is limited to clusters receives only their records, so sequence numbers have gaps.
+/// A token that is restricted to specific clusters receives only the records of those clusters, so it may see gaps in
+/// the sequence numbers.
 #[utoipa::path(get, path = "/v1/audit", tag = "audit", params(AuditQuery),
     responses((status = 200, description = "Records, oldest first.", body = Page<AuditView>)))]
 pub async fn list_audit(

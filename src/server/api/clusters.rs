@@ -48,7 +48,7 @@ pub async fn create_cluster(
     input: WriteRequest<Body<ClusterCreate>>,
 ) -> Result<Response, ApiError> {
     let Body(create) = &input.body;
-    // In development mode all callers share one principal, so the author must be able to approve.
+    // In development mode all callers share one principal, so a plan's author must be allowed to approve it.
     let mut policy = Policy { author_may_approve: app.config.insecure_dev, ..Policy::default_for(create.driver) };
     if let Some(patch) = &create.policy {
         policy = patch.apply("policy", &policy)?;
@@ -89,15 +89,17 @@ pub async fn configure_cluster(
 ) -> Result<Response, ApiError> {
     let Body(patch) = &input.body;
     let (required_revision, caller) = (input.if_match, input.caller(patch.reason.as_ref()));
-    // This is a read-modify-write of the policy, so the command always requires an unchanged revision. If the client
-    // sent no `If-Match`, a concurrent change makes the loop try again instead of returning an error.
+    // The patch is applied to the policy as read here, so the command must fail if the cluster changes before it
+    // commits. On such a conflict, read the policy again and retry, unless the client required a revision with
+    // `If-Match`.
     let receipt = loop {
         app.controller.linearize().await?;
         let current = app.controller.cluster(&name)?;
         let base = current.policy.clone().with_driver(current.driver, patch.driver.unwrap_or(current.driver));
         let policy = match &patch.policy {
             Some(policy) => Some(policy.apply("policy", &base)?),
-            // Always include the policy with a driver change, so that a retry produces the same command.
+            // A driver change can also change the policy. Include the policy even if it is unchanged, so that a retry
+            // after a successful request builds the same command.
             None => patch.driver.map(|_| base),
         };
         let if_match = required_revision.or(Some(current.revision));

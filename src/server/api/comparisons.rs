@@ -1,4 +1,5 @@
-//! The hash family comparison handler. Comparisons are CPU-bound, so their size and concurrency are limited.
+//! The handler that compares key placement methods ("hash families"), such as a hash ring and `hash mod n`. Comparisons
+//! are CPU-bound, so their size and concurrency are limited.
 
 use axum::{Extension, Json};
 use std::sync::Arc;
@@ -17,7 +18,7 @@ static RUNNING: Semaphore = Semaphore::const_new(2);
 
 const NODES_MAX: usize = 256;
 const KEYS_MAX: usize = 200_000;
-/// Limit on nodes × keys, because some families visit every node for each key.
+/// Limit on the node count times the key count, because some placement methods visit every node for each key.
 const WORK_MAX: usize = 5_000_000;
 const DEFAULT_KEYS: usize = 10_000;
 const VIEWS_MAX: u32 = 16;
@@ -127,7 +128,7 @@ fn tuning(request: &ComparisonRequest) -> Result<Tuning, ApiError> {
     })
 }
 
-/// The nodes before and after the event.
+/// Returns the node lists `(before, after)` for the requested change, which adds, drains or reweights nodes.
 fn nodes(request: &ComparisonRequest) -> Result<(Vec<PlacedNode>, Vec<PlacedNode>), ApiError> {
     let check_count = |field: &str, count: usize| {
         if (1..=NODES_MAX).contains(&count) {
@@ -164,11 +165,11 @@ fn nodes(request: &ComparisonRequest) -> Result<(Vec<PlacedNode>, Vec<PlacedNode
     Ok((before, after))
 }
 
-/// Attributes a validation error to a request field.
+/// Converts a validation error from `hashing` to an API error that names the request field at fault.
 fn field_error(request: &ComparisonRequest, invalid: &Invalid) -> ApiError {
     let field = match invalid.what {
         Scenario::EVENT => "body",
-        // If no node is removed, only the weights can have made the result invalid.
+        // The node list after the change is invalid. If the request removes no node, its `weights` must be the cause.
         Scenario::NODES_AFTER if request.drain.is_empty() && request.to.is_none() => "weights",
         Scenario::NODES_AFTER => "drain",
         field => field,

@@ -35,7 +35,8 @@ use crate::wire::Problem;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 const HEARTBEAT: &[u8] = b": heartbeat\n\n";
 
-/// One encoded event. It consists of several buffers so that all streams can share a rendered topology.
+/// One encoded server-sent event. It is a list of buffers, so that all streams can send the same topology JSON without
+/// copying it.
 type Frame = Vec<Bytes>;
 
 /// A duration such as `10s`.
@@ -57,13 +58,15 @@ impl TryFrom<String> for TimeLimit {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct TopologyEventsQuery {
-    /// The client's current version, as `GENERATION.EPOCH`. `Last-Event-ID` takes precedence.
+    /// The topology version that the client already has, as `GENERATION.EPOCH`. Only newer versions are sent. The
+    /// `Last-Event-ID` header overrides this parameter.
     #[serde(default, deserialize_with = "version")]
     #[param(value_type = Option<String>)]
     after: Option<Version>,
     /// Send a delta when it is smaller than the full topology. Defaults to `true`.
     delta: Option<bool>,
-    /// End the stream when this member's state is older than this duration. By default there is no limit.
+    /// End the stream when the responding member's state may be out of date by more than this duration. By default
+    /// there is no limit.
     #[param(inline)]
     max_stale: Option<TimeLimit>,
     /// End the stream after this duration. By default the stream stays open.
@@ -79,7 +82,8 @@ pub struct EventsQuery {
     /// Send only the events of this cluster. Defaults to all clusters that the token may access.
     #[param(value_type = Option<String>)]
     cluster: Option<ClusterName>,
-    /// End the stream when this member's state is older than this duration. Defaults to `10s`.
+    /// End the stream when the responding member's state may be out of date by more than this duration. Defaults to
+    /// `10s`.
     #[param(inline)]
     max_stale: Option<TimeLimit>,
     /// End the stream after this duration. By default the stream stays open.
@@ -148,10 +152,10 @@ fn last_event_id(headers: &HeaderMap) -> Result<Option<Version>, ApiError> {
 /// The stream starts with the current state and coalesces rapid changes. The data of each event has a `cluster` field
 /// and one more field, by event type:
 ///
-/// - `cluster`: `version`, as `GENERATION.EPOCH`, or `null` after a deletion.
-/// - `plan`: `plan`, a `PlanItem`.
-/// - `rollout`: `rollout`, a `RolloutView` without actions.
-/// - `drift`: `drift`, the number of drift items by kind.
+/// - A `cluster` event has `version`: the topology version as `GENERATION.EPOCH`, or `null` if the cluster was deleted.
+/// - A `plan` event has `plan`: a `PlanItem`.
+/// - A `rollout` event has `rollout`: a `RolloutView` without actions.
+/// - A `drift` event has `drift`: the number of differences between the nodes and the slot table, by kind.
 ///
 /// A final `problem` event with `code` and `detail` reports why the server ended the stream.
 #[utoipa::path(get, path = "/v1/events", tag = "events", params(EventsQuery),
@@ -194,8 +198,9 @@ fn frame(name: &str, data: &Value) -> Frame {
     vec![format!("event: {name}\ndata: {data}\n\n").into()]
 }
 
-/// Streams `frames` with heartbeats. The stream ends at the first error, at the timeout, at shutdown, or when the token
-/// becomes invalid or this member becomes too stale.
+/// Builds a response that streams `frames`, with heartbeats while idle. The stream ends at the first error, after
+/// `timeout`, at shutdown, when the caller's token becomes invalid, or when this member's state is older than
+/// `max_stale`.
 fn respond(
     app: Shared,
     context: Context,

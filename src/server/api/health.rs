@@ -80,8 +80,8 @@ pub async fn livez(_: Query) -> Json<HealthView> {
 
 /// Check readiness for topology reads.
 ///
-/// A member serves topology once it has caught up with its group since startup, and continues to do so without a
-/// quorum. Use this check for load balancers.
+/// A member is ready to serve topology reads once it has caught up with its Raft group after startup. It stays ready
+/// even if the group later loses its quorum. Use this check for load balancers.
 #[utoipa::path(get, path = "/readyz/read", tag = "health",
     responses((status = 200, description = "The member serves topology.", body = HealthView)))]
 pub async fn readyz_read(State(app): State<Shared>, _: Query) -> Result<Json<HealthView>, ApiError> {
@@ -142,7 +142,8 @@ pub async fn metrics(State(app): State<Shared>, scope: ClusterScope, headers: He
     ([(CONTENT_TYPE, format.media_type())], app.metrics.render(&scope, format)).into_response()
 }
 
-/// Rendered on first use, because rendering it eagerly would double the startup time.
+/// The `OpenAPI` document as JSON. It is rendered on first use, because doing so at startup would double the startup
+/// time.
 static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| Bytes::from(crate::server::openapi_json()));
 
 /// Show this document.

@@ -94,7 +94,8 @@ pub async fn list_members(State(app): State<Shared>, _: Query) -> Members {
 
 /// Add a member.
 ///
-/// Allocates an ID and a join token. The member becomes part of the group when it joins with the token.
+/// Allocates a member ID and a join token. The new member becomes part of the Raft group only when it calls
+/// `POST /v1/join` with that token.
 #[utoipa::path(post, path = "/v1/members", tag = "members", params(WriteHeaders), request_body = MemberAdd,
     responses((status = 201, description = "The member's ID and join token.", body = MemberAdded)))]
 pub async fn add_member(State(app): State<Shared>, input: WriteRequest<Body<MemberAdd>>) -> Result<Response, ApiError> {

@@ -169,8 +169,8 @@ pub struct WriteHeaders {
 #[into_params(parameter_in = Header)]
 #[expect(dead_code, reason = "only used for OpenAPI; the extractor parses the headers")]
 pub struct ConditionalHeaders {
-    /// Applies the request only if the resource has this `ETag`. The resource is the cluster, node, shard or plan that
-    /// the URL path names last. `*` matches any `ETag`.
+    /// Applies the request only if the target resource has this `ETag`. The target is the last cluster, node, shard or
+    /// plan in the URL path. `*` matches any `ETag`.
     #[param(rename = "If-Match", pattern = "^([*]|\"r(0|[1-9][0-9]{0,18})\")$", example = "\"r1\"")]
     if_match: Option<String>,
     /// Makes retries safe. A repeated request with the same key returns the result without being applied again.
@@ -183,7 +183,8 @@ fn with_etag<T: Serialize>(status: StatusCode, revision: u64, body: T) -> Respon
     (status, [(ETAG, Revision(revision).etag())], Json(body)).into_response()
 }
 
-/// Returns 404 for a missing resource, or 409 if it was deleted between a request and its idempotent replay.
+/// Returns the error for a resource that does not exist, normally 404. If `receipt` shows that the request repeats an
+/// earlier one with the same `Idempotency-Key`, the resource was deleted since, and the error is 409.
 fn missing_resource(receipt: Option<&Receipt>, resource: &str, id: &dyn Display) -> ApiError {
     if receipt.is_some_and(|receipt| receipt.repeated) {
         let detail = format!(
@@ -222,8 +223,8 @@ impl App {
         Ok((cluster, record))
     }
 
-    /// Runs a read-only node query under the concurrency limit. The query runs in its own task, so it keeps its permit
-    /// while the nodes are busy even if the client disconnects.
+    /// Runs a read-only query of the cluster's nodes, or fails with 503 if too many are running. The query runs in its
+    /// own task, so it counts toward the limit until it finishes, even if the HTTP client disconnects.
     async fn query_nodes<T: Send + 'static>(
         &self,
         cluster: &ClusterName,
@@ -239,7 +240,7 @@ impl App {
         result.map_err(|error| self.cluster_error(cluster, error))
     }
 
-    /// Converts `error` and adds the cluster's current version to conflicts.
+    /// Converts `error` to an API error. A conflict response also reports the cluster's current topology version.
     fn cluster_error(&self, cluster: &ClusterName, error: ControlError) -> ApiError {
         ApiError::from(error).with_cluster_version(self.controller.cluster(cluster).ok().as_deref())
     }

@@ -8,7 +8,7 @@ use crate::server::App;
 use crate::server::error::ApiError;
 use crate::wire::{NodeSpec, Placement, ShardRef};
 
-/// A node specification and its field prefix for errors, such as `add[0].`.
+/// A node to add, and its path in the request body, such as `add[0].`. Error messages put that path before field names.
 pub type RequestedNode<'a> = (&'a NodeSpec, String);
 
 impl App {
@@ -28,7 +28,7 @@ impl App {
             let (id, default_shard) = match &spec.name {
                 // By default a shard takes the name of its first node.
                 Some(name) => {
-                    (name.clone(), ShardId::new(name.as_str()).expect("node and shard ids have the same form"))
+                    (name.clone(), ShardId::new(name.as_str()).expect("a valid node ID is also a valid shard ID"))
                 }
                 None => generated_ids.next().expect("one ID was generated per unnamed node"),
             };
@@ -59,14 +59,16 @@ impl App {
     }
 }
 
-/// Node specifications with the IDs reported by their servers, and the inspected servers.
+/// The result of `App::inspect`. `specs` holds the requested nodes, named with the IDs that their servers reported.
+/// `candidates` holds what each server reported, primaries first.
 pub struct InspectedNodes {
     pub specs: Vec<NodeSpec>,
     pub candidates: Vec<Candidate>,
 }
 
 impl App {
-    /// Inspects the servers of new nodes, if the driver supports it. Each node takes its server's ID.
+    /// Queries the server at each requested node's address, if the driver supports it, and uses the ID that the server
+    /// reports as the node's name. Fails if the request specifies a different name.
     pub async fn inspect(
         &self,
         caller: &Caller,
@@ -93,7 +95,7 @@ impl App {
             }
             inspected.specs.push(spec);
         }
-        // A replica can join only after its primary.
+        // List the replicas last, because a replica can join the cluster only after its primary has joined.
         inspected.candidates.extend(replicas);
         Ok(inspected)
     }

@@ -33,7 +33,8 @@ pub struct UndrainQuery {
     pub reason: Option<Text>,
 }
 
-/// Returns the rebalancing proposal that accompanies a desired-state change, unless `propose` is `false`.
+/// Returns the options for proposing a rebalancing plan along with a change such as adding or draining a node. Returns
+/// `None` if `propose` is `false`.
 pub fn rebalance_proposal(propose: Option<bool>, reason: Option<&Text>) -> Option<Propose> {
     propose.unwrap_or(true).then(|| Propose {
         goal: Goal::Balance { tolerance: Tolerance(0) },
@@ -63,7 +64,8 @@ impl App {
 }
 
 fn node_response(app: &App, changed: &ChangeResult, node: &NodeId) -> Result<NodeResponse, ApiError> {
-    // An idempotent replay must return the ID that the original request generated.
+    // Prefer the node ID in the receipt. A request retried with the same `Idempotency-Key` must return the ID that the
+    // first attempt generated.
     let node = changed.receipt.as_ref().and_then(|receipt| receipt.node.as_ref()).unwrap_or(node);
     let cluster = &changed.cluster;
     let node = views::node(cluster, node).ok_or_else(|| missing_resource(changed.receipt.as_ref(), "node", node))?;
@@ -88,7 +90,7 @@ pub async fn list_nodes(
     Read(query): Read<ListQuery>,
 ) -> Result<Json<Page<NodeView>>, ApiError> {
     let cluster = app.controller.cluster(&path.cluster)?;
-    let to_view = |id: &NodeId| views::node(&cluster, id).expect("the ID comes from this cluster");
+    let to_view = |id: &NodeId| views::node(&cluster, id).expect("the node exists: its ID is from this cluster");
     page(&query, cluster.nodes.keys(), |id| id.as_str(), to_view).map(Json)
 }
 

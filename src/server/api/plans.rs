@@ -51,7 +51,7 @@ pub struct PairPath {
     pub other: PlanId,
 }
 
-/// The subject of an explanation. Exactly one of `slot` and `shard` is required.
+/// Query parameters that select the slot or shard to explain. Exactly one of `slot` and `shard` is required.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
@@ -75,7 +75,8 @@ impl HasConsistency for ExplainQuery {
     }
 }
 
-/// Returns the request's desired-state changes in order, and the inspected servers of its new nodes.
+/// Converts the request to a list of changes: node additions, then drains, then new weights. Also queries the servers
+/// of the new nodes and returns what they reported.
 async fn desired_changes(
     app: &App,
     caller: &Caller,
@@ -104,7 +105,7 @@ async fn desired_changes(
     Ok((changes, candidates))
 }
 
-/// Converts the request's planning options.
+/// Validates the request's planning options, such as its goal and limits, and converts them to a `Propose`.
 fn build_proposal(request: &PlanRequest, cluster: &Cluster) -> Result<Propose, ApiError> {
     let goal = match request.goal {
         None => Goal::Balance { tolerance: Tolerance(0) },
@@ -129,7 +130,7 @@ fn build_proposal(request: &PlanRequest, cluster: &Cluster) -> Result<Propose, A
     Ok(Propose { goal, reason, limits, choice, supersedes: None, reverts, placement, repair })
 }
 
-/// Translates internal field names in a validation error to those of the request.
+/// Renames the field `weight` in a validation error to `reweight`, which is its name in the request body.
 fn map_field_name(error: ControlError) -> ControlError {
     match error {
         ControlError::Rejected(Rejection::Invalid { field, reason }) if field == "weight" => {
@@ -145,7 +146,8 @@ fn plan_response(app: &App, changed: &ChangeResult, dry_run: bool) -> PlanRespon
     let version = changed.version;
     let mut document = changed.plan.as_ref().filter(|_| dry_run).map(|record| views::plan(cluster, record));
     if let Some(plan) = &mut document {
-        // Report the real epoch. A dry run plans on a modified copy of the cluster, whose epoch was never committed.
+        // Report the cluster's committed epoch. A dry run plans on a modified copy of the cluster, whose epoch may be
+        // higher.
         plan.freshness.epoch = version.epoch.0;
     }
     PlanResponse {
@@ -171,8 +173,9 @@ pub fn respond(app: &App, changed: &ChangeResult, dry_run: bool) -> Response {
 
 /// Propose a plan.
 ///
-/// The plan supersedes the open plan and includes all pending changes. They are discarded if the plan is rejected,
-/// withdrawn, rolled back or expires. No slot moves until the plan is approved and started.
+/// The new plan supersedes the open plan and includes all pending changes, such as node additions and drains that are
+/// not yet rolled out. These changes are discarded if the plan expires or is rejected, withdrawn or rolled back. No
+/// slot moves until the plan is approved and started.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans", tag = "plans",
     params(ClusterPath, ProposeQuery, ConditionalHeaders), request_body = PlanRequest,
     responses(
@@ -211,7 +214,8 @@ pub async fn list_plans(
     Read(query): Read<ListQuery>,
 ) -> Result<Json<Page<PlanItem>>, ApiError> {
     let cluster = app.controller.cluster(&path.cluster)?;
-    // Invert the sequence number to get a stable key that sorts the newest plan first.
+    // Pagination sorts by ascending string keys. Subtract the sequence number from `u64::MAX` to list the newest plan
+    // first.
     let mut records: Vec<(String, &PlanRecord)> =
         cluster.plans.values().map(|record| (format!("{:020}", u64::MAX - record.sequence), &**record)).collect();
     records.sort_unstable_by(|a, b| a.0.cmp(&b.0));

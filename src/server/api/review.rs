@@ -15,7 +15,7 @@ use crate::server::{App, Shared, views};
 use crate::wire::{ApprovalRequest, PlanResponse, ReasonRequest};
 
 impl App {
-    /// Commits a review operation and returns the updated plan.
+    /// Commits `op`, which approves, rejects or withdraws a plan, and responds with the updated plan.
     async fn review(&self, caller: &Caller, path: &PlanPath, op: Op) -> Result<Response, ApiError> {
         let receipt = self.controller.submit(caller, op).await;
         let receipt = receipt.map_err(|error| self.cluster_error(&path.cluster, error))?;
@@ -90,8 +90,8 @@ pub async fn withdraw_plan(
 
 /// Refresh a plan.
 ///
-/// Computes a replacement from the current state. For an aborted plan, proposes the remaining changes. Approvals do not
-/// carry over.
+/// Computes a new plan from the cluster's current state to replace this one. If this plan was aborted, the new plan
+/// covers its unfinished changes. The new plan needs its own approvals.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/refresh", tag = "review",
     params(PlanPath, ConditionalHeaders), request_body = Option<ReasonRequest>,
     responses(

@@ -46,8 +46,8 @@ pub struct RolloutQuery {
     #[serde(default, deserialize_with = "duration")]
     #[param(value_type = Option<String>, example = "30s")]
     pub wait: Option<Duration>,
-    /// The state that the client last received. The wait ends at once if the rollout has another state. Defaults to the
-    /// state when the request arrives.
+    /// The rollout state that the client last received. With `wait`, the response is sent as soon as the rollout's
+    /// state differs from it. Defaults to the rollout's state when the request arrives.
     #[param(value_type = Option<String>, example = "running")]
     pub known_state: Option<RolloutState>,
     /// Read consistency. Defaults to `linearizable`.
@@ -67,7 +67,7 @@ impl ActionFilter {
         match self {
             Self::None => false,
             Self::Open => {
-                // An action whose rollback failed stays `done` but has an error.
+                // Also match any action with an error: if reverting an action fails, its state stays `done`.
                 matches!(action.state, ActionStatus::Begun | ActionStatus::Failed | ActionStatus::Reverting)
                     || action.error.is_some()
             }
@@ -83,7 +83,8 @@ fn view(record: &PlanRecord, now: Instant, filter: impl Fn(&RolloutAction) -> bo
 }
 
 impl App {
-    /// Commits a rollout operation and returns the updated rollout.
+    /// Commits an operation on a rollout, such as a start or pause. Returns the updated rollout with the actions that
+    /// match `filter`.
     pub async fn steer(
         &self,
         caller: &Caller,
@@ -103,7 +104,8 @@ impl App {
         Ok(RolloutResponse { generation: version.generation.0, epoch: version.epoch.0, rollout })
     }
 
-    /// Waits while the rollout is unfinished and in the `known` state, which defaults to its current state.
+    /// Waits until the rollout finishes or its state differs from `known`. If `known` is `None`, compares with the
+    /// state at the time of the call.
     async fn wait_for_state_change(&self, path: &PlanPath, mut known: Option<RolloutState>) -> Result<(), ApiError> {
         let mut applied = self.controller.applied();
         loop {
@@ -146,7 +148,8 @@ pub async fn show_rollout(
 ) -> Result<Json<RolloutView>, ApiError> {
     if let Some(wait) = query.wait {
         let _permit = app.admit_waiter()?;
-        // End the wait if this member becomes stale. Without a leader, it would report an outdated state as unchanged.
+        // End the wait with an error if this member's state becomes stale. A member that is cut off from the leader
+        // sees no updates, so it would wrongly report that the rollout has not changed.
         let max_stale = (query.consistency != Consistency::Local).then_some(STALE_MAX);
         tokio::select! {
             changed = app.wait_for_state_change(&path, query.known_state) => changed?,
@@ -233,7 +236,7 @@ pub async fn roll_back_rollout(
 
 /// Throttle a rollout.
 ///
-/// Lowers the rate limit or restores the approved one.
+/// Lowers the rollout's limit on slots per second, or restores the limit that was approved with the plan.
 #[utoipa::path(post, path = "/v1/clusters/{cluster}/plans/{plan}/rollout/throttle", tag = "rollouts",
     params(PlanPath, ConditionalHeaders), request_body = ThrottleRequest,
     responses((status = 200, description = "The rate limit was updated.", body = RolloutResponse)))]

@@ -49,7 +49,7 @@ pub async fn list_shards(
     Read(query): Read<ListQuery>,
 ) -> Result<Json<Page<ShardView>>, ApiError> {
     let cluster = app.controller.cluster(&path.cluster)?;
-    let to_view = |id: &ShardId| views::shard(&cluster, id).expect("the ID comes from this cluster");
+    let to_view = |id: &ShardId| views::shard(&cluster, id).expect("the shard exists: its ID is from this cluster");
     page(&query, cluster.shards.keys(), |id| id.as_str(), to_view).map(Json)
 }
 
@@ -66,7 +66,7 @@ pub async fn show_shard(
     Ok(with_etag(StatusCode::OK, shard.revision.0, shard))
 }
 
-/// Change a shard's weight, bounds or pins.
+/// Change a shard's weight, slot count limits or pinned slots.
 ///
 /// By default, a rebalancing plan is proposed.
 #[utoipa::path(patch, path = "/v1/clusters/{cluster}/shards/{shard}", tag = "shards",

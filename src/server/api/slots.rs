@@ -94,7 +94,8 @@ pub async fn key_slot(
     Ok(Json(KeySlotView { key: lossy(&key), hash_tag: lossy(hash_tag(&key)), slot }))
 }
 
-/// Parses the query by hand, because keys need not be valid UTF-8.
+/// Parses the `key` and `consistency` query parameters. The usual extractor requires UTF-8, but a key may contain any
+/// bytes.
 fn read_query(query: &str) -> Result<(Vec<u8>, Consistency), ApiError> {
     let (mut key, mut consistency) = (None, None);
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {

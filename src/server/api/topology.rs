@@ -21,10 +21,10 @@ use crate::server::extract::query::{Consistency, PathParams, Query, duration, fl
 use crate::server::{App, Shared};
 use crate::wire::{Problem, TopologyResponse};
 
-/// The route of [`topology`].
+/// The URL path pattern that the [`topology`] handler serves.
 pub const PATH: &str = "/v1/clusters/{cluster}/topology";
 
-/// How long a read waits for this member to publish a required version.
+/// How long a topology request waits for this member to catch up to the version that the request requires.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Query parameters for reading the topology.
@@ -37,8 +37,8 @@ pub struct TopologyQuery {
     #[param(value_type = Option<String>, pattern = "^(0|[1-9][0-9]{0,19})\\.(0|[1-9][0-9]{0,19})$",
         example = "1772460300.41")]
     pub after: Option<Version>,
-    /// Accept a delta if it is smaller than the full topology. Requires `after`. `kind` in the response identifies the
-    /// format.
+    /// Return only the changes since version `after` if they are smaller than the full topology. Requires `after`. The
+    /// response's `kind` field says whether it is a delta or a full topology.
     #[serde(default, deserialize_with = "flag")]
     pub delta: bool,
     /// How long to wait for a version newer than `after`, such as `30s` or `500ms`. Capped at `55s`.
@@ -49,8 +49,8 @@ pub struct TopologyQuery {
     #[serde(default, deserialize_with = "version")]
     #[param(value_type = Option<String>, pattern = "^(0|[1-9][0-9]{0,19})\\.(0|[1-9][0-9]{0,19})$")]
     pub min_version: Option<Version>,
-    /// Maximum staleness of this member's state, such as `10s`. If it is exceeded, including during a long poll, the
-    /// response is 503.
+    /// Respond with 503 if the member's state may be out of date by more than this duration, such as `10s`. The limit
+    /// also applies while a long poll waits.
     #[serde(default, deserialize_with = "duration")]
     #[param(value_type = Option<String>, example = "10s")]
     pub max_stale: Option<Duration>,
@@ -121,14 +121,14 @@ pub async fn topology(
 }
 
 impl App {
-    /// Serves a `GET` without a query, bypassing the extractors. Returns `None` if [`topology`] must handle the
-    /// request.
+    /// Serves a topology `GET` that has no query string, without the cost of axum's extractors. Returns `None` if the
+    /// regular [`topology`] handler must serve the request.
     pub fn topology_fast_path(&self, request: &Request) -> Option<Response> {
         if request.method() != Method::GET || request.uri().query().is_some() {
             return None;
         }
         let name = request.uri().path().strip_prefix("/v1/clusters/")?.strip_suffix("/topology")?;
-        // Percent-encoded names fail validation here and take the slow path.
+        // A percent-encoded cluster name fails validation here, so the regular handler decodes and serves it.
         let cluster = ClusterName::new(name).ok()?;
         self.controller.ready().ok()?;
         let newest = self.controller.publisher().newest(&cluster)?;
@@ -142,7 +142,8 @@ impl App {
         })
     }
 
-    /// Returns the newest snapshot, waiting briefly if a new cluster has not been published yet.
+    /// Returns the cluster's latest published topology. If the cluster is so new that none is published yet, waits up
+    /// to `CATCH_UP_TIMEOUT`.
     pub(super) async fn wait_until_published(&self, cluster: &ClusterName) -> Result<Arc<Snapshot>, ApiError> {
         match self.newest(cluster) {
             Err(error) if error.status() == StatusCode::SERVICE_UNAVAILABLE => {
@@ -203,7 +204,8 @@ impl App {
         }
     }
 
-    /// Responds with the full topology, or with 304 if `revalidate` is set and the entity tag matches.
+    /// Responds with the full topology, or with 304 if `revalidate` is set and `If-None-Match` matches the topology's
+    /// `ETag`.
     fn respond_full(&self, snapshot: &Snapshot, headers: &HeaderMap, revalidate: bool) -> Response {
         let gzip = accepts_gzip(headers);
         let etag = if gzip { &snapshot.full.etag_gzip } else { &snapshot.full.etag };
@@ -220,7 +222,8 @@ impl App {
         response
     }
 
-    /// Responds with 304 if the entity tag matches, otherwise with 204.
+    /// Tells the client that there is no newer topology: with 304 if `If-None-Match` matches the current `ETag`,
+    /// otherwise with 204.
     fn respond_unchanged(&self, snapshot: &Snapshot, headers: &HeaderMap) -> Response {
         let etag_matches =
             [&snapshot.full.etag, &snapshot.full.etag_gzip].iter().any(|etag| if_none_match(headers, etag));
@@ -256,7 +259,8 @@ impl App {
 
 const PREFER: HeaderName = HeaderName::from_static("prefer");
 
-/// Formats a header value. Single digits, the usual case on the leader, need no allocation.
+/// Converts a number to a header value. Avoids allocating for 0 to 9, which covers typical member IDs and the leader's
+/// staleness in milliseconds.
 fn number_value(value: u64) -> HeaderValue {
     const SMALL: [&str; 10] = ["0", "1", "2", "3", "4", "5", "6", "7", "8", "9"];
     let small = usize::try_from(value).ok().and_then(|value| SMALL.get(value));

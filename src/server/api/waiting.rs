@@ -1,4 +1,5 @@
-//! The limits and end conditions that long polls and event streams share.
+//! Limits the number of long polls and event streams, and ends them at shutdown, on token revocation or when this
+//! member's state becomes stale.
 
 use std::time::Duration;
 
@@ -21,7 +22,8 @@ pub const STALE_MAX: Duration = Duration::from_secs(10);
 const STALENESS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 impl App {
-    /// Admits a long poll or event stream, which must keep the permit until it ends.
+    /// Reserves capacity for one long poll or event stream, or fails with 429 at the limit. The caller must keep the
+    /// permit until the request ends.
     pub(super) fn admit_waiter(&self) -> Result<OwnedSemaphorePermit, ApiError> {
         self.waiters.clone().try_acquire_owned().map_err(|_| {
             let limit = self.config.waiters_max;
@@ -49,7 +51,8 @@ impl App {
         }
     }
 
-    /// Returns the minimum time until staleness exceeds `max_stale`, or an error if it already does.
+    /// Returns the time left until this member's state is older than `max_stale`, assuming no further contact with a
+    /// leader. Fails with 503 if the state is already that old.
     pub(super) fn time_until_stale(&self, max_stale: Duration) -> Result<Duration, ApiError> {
         let stale_ms = self.controller.standing().stale_ms;
         stale_ms.and_then(|ms| max_stale.checked_sub(Duration::from_millis(ms))).ok_or_else(|| {
@@ -64,7 +67,8 @@ impl App {
 
     async fn wait_until_stale(&self, max_stale: Duration) -> ApiError {
         loop {
-            // Jitter prevents all waiting clients from switching members at once.
+            // Randomize the check time, so that waiting clients do not all get the error and reconnect to another
+            // member at once.
             let jitter = 1.0 + self.controller.random_fraction() / 8.0;
             match self.time_until_stale(max_stale) {
                 Ok(left) => sleep(left.max(STALENESS_CHECK_INTERVAL).mul_f64(jitter)).await,

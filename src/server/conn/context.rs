@@ -16,13 +16,13 @@ use crate::server::routes::Route;
 /// State attached to a request.
 #[derive(Clone, Default)]
 pub struct Context {
-    /// `None` if a test calls the service directly.
+    /// The connection that the request arrived on. `None` if a test calls the service directly.
     pub connection: Option<Arc<Connection>>,
-    /// Set after authentication.
+    /// The caller's identity. `None` until the request is authenticated.
     pub principal: Option<Principal>,
     /// The clusters that the principal may access. Set after authentication.
     pub scope: ClusterScope,
-    /// Set after authorization.
+    /// The route that the request matched. `None` until the request is authorized.
     pub route: Option<&'static Route>,
 }
 
@@ -33,7 +33,8 @@ pub struct Connection {
     framing: FramingMonitor,
     authenticated: Arc<AtomicBool>,
     stopping: watch::Receiver<bool>,
-    /// The last `Authorization` header and its parsed token. Clients usually repeat the same header.
+    /// Caches this connection's last `Authorization` header and the token parsed from it, because clients usually send
+    /// the same header with every request.
     bearer: Mutex<Option<(Vec<u8>, Bearer)>>,
 }
 
@@ -47,7 +48,7 @@ impl Connection {
         Self { remote, framing, authenticated, stopping, bearer: Mutex::new(None) }
     }
 
-    /// Protects the connection from eviction at the connection limit.
+    /// Marks the connection as authenticated, so that the listener does not close it to make room for new connections.
     pub fn mark_authenticated(&self) {
         self.authenticated.store(true, Ordering::Relaxed);
     }
@@ -58,12 +59,12 @@ impl Connection {
 
     /// Resolves when shutdown begins.
     pub async fn stopped(&self) {
-        // A dropped listener also counts as shutdown.
+        // The wait fails only if the listener was dropped. Treat that as a shutdown too.
         let _ = self.stopping.clone().wait_for(|stopping| *stopping).await;
     }
 
-    /// Parses an `Authorization` header, reusing the previous result if it is unchanged. The token's validity is not
-    /// cached.
+    /// Parses an `Authorization` header, or returns the cached result if the header is the same as last time. The
+    /// caller must still check that the token is valid.
     pub fn bearer(&self, value: &HeaderValue, parse: impl FnOnce(&HeaderValue) -> Option<Bearer>) -> Option<Bearer> {
         let mut last = self.bearer.lock().unwrap_or_else(PoisonError::into_inner);
         match &*last {

@@ -1,5 +1,5 @@
-//! The connection limit. A new connection replaces the oldest one that has not authenticated, so that clients without
-//! credentials cannot lock out health probes, operators or peers.
+//! Limits the number of open connections. At the limit, a new connection evicts the oldest one that has not
+//! authenticated, so that clients without credentials cannot lock out health probes, operators or peers.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,7 +30,8 @@ impl Candidate {
 /// Counts the connections of one listener.
 pub struct ConnectionLimiter {
     permits: Arc<Semaphore>,
-    /// The oldest unauthenticated connection and all later connections, in order.
+    /// Connections that may be evicted, oldest first. One that has since authenticated or closed is removed only when
+    /// it reaches the front.
     candidates: VecDeque<Candidate>,
     unauthenticated_max: usize,
 }
@@ -40,7 +41,8 @@ impl ConnectionLimiter {
         Self { permits: Arc::new(Semaphore::new(connections_max)), candidates: VecDeque::new(), unauthenticated_max }
     }
 
-    /// Makes room for a connection. Returns `None` if authenticated connections hold all permits.
+    /// Returns a permit for a new connection, evicting the oldest unauthenticated connection if a limit is reached.
+    /// Returns `None` if authenticated connections hold all permits.
     pub async fn reserve(&mut self) -> Option<OwnedSemaphorePermit> {
         loop {
             let is_full = self.permits.available_permits() == 0 || self.candidates.len() >= self.unauthenticated_max;
@@ -69,8 +71,8 @@ impl ConnectionLimiter {
         authenticated: Arc<AtomicBool>,
         connection: impl Future<Output = ()> + Send + 'static,
     ) {
-        // Box the future so that its memory is freed when the connection ends. The task's own allocation lives for as
-        // long as its handle stays in `candidates`.
+        // Box the future so that its memory is freed when the connection ends. Otherwise it would be part of the task's
+        // allocation, which is not freed until the task's handle leaves `candidates`.
         let connection = Box::pin(connection);
         let task = tokio::spawn(async move {
             connection.await;

@@ -33,7 +33,7 @@ use crate::tls::Tls;
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// Maximum concurrent connections. At the limit, a new connection replaces the oldest unauthenticated one. If all
-    /// are authenticated, the new connection is closed; a plaintext port sends a 503 first.
+    /// are authenticated, the listener closes the new connection, after sending a 503 response if TLS is off.
     pub connections_max: usize,
     /// An unauthenticated connection is closed once this many newer connections have arrived.
     pub unauthenticated_max: usize,
@@ -58,9 +58,10 @@ impl Default for Limits {
 #[cfg(target_os = "linux")]
 const TCP_USER_TIMEOUT_MS: u32 = 30_000;
 
-/// Size of hyper's header buffer. It exceeds the middleware's limits so that most oversized requests get a specific
-/// error; [`MonitoredStream`] adds a generic one to hyper's own rejections. hyper's limit of 100 headers is left
-/// unchanged because raising it costs an allocation per request.
+/// Size of hyper's buffer for the request line and headers. It is larger than the validation middleware's limits, so
+/// that most oversized requests reach the middleware and get a specific error. Requests that hyper rejects itself get a
+/// generic error body from [`MonitoredStream`]. hyper's default limit of 100 headers is kept, because raising it costs
+/// an allocation per request.
 const HEAD_READ_MAX_BYTES: usize = 128 * 1024;
 
 /// Serves `router` until `shutdown` resolves, then ends long polls and waits up to `limits.drain` for in-flight
@@ -113,7 +114,8 @@ pub async fn serve_with_tls(
     }
 }
 
-/// Protects the connection of the request with these extensions from eviction at the connection limit.
+/// Marks a request's connection as authenticated, so that the listener does not close it to make room for new
+/// connections. `extensions` are the request's extensions.
 pub fn mark_authenticated(extensions: &Extensions) {
     if let Some(connection) = extensions.get::<Context>().and_then(|context| context.connection.as_ref()) {
         connection.mark_authenticated();
@@ -136,7 +138,8 @@ impl ConnectionTask {
         if let Err(error) = stream.set_nodelay(true) {
             tracing::debug!(%error, "failed to set TCP_NODELAY");
         }
-        // A client that stops reading must not hold its connection permit forever.
+        // Disconnect a client that stops reading responses. It would otherwise count toward the connection limit
+        // forever.
         #[cfg(target_os = "linux")]
         if let Err(error) = rustix::net::sockopt::set_tcp_user_timeout(&stream, TCP_USER_TIMEOUT_MS) {
             tracing::debug!(%error, "failed to set TCP_USER_TIMEOUT");
@@ -144,11 +147,12 @@ impl ConnectionTask {
         let Some(handshaker) = handshaker else { return self.serve_http(stream, || false).await };
         let tls = Arc::clone(&handshaker.tls);
         let reloads = tls.reloads();
-        // TLS state is large. Boxing it keeps the tasks of plaintext connections small.
+        // Box the large TLS state. Stored inline, it would increase the size of this future for plaintext connections
+        // too.
         let Some(stream) = Box::pin(handshaker.accept(stream, self.remote)).await.map(Box::new) else { return };
         self.authenticated.store(tls.is_mutual(), Ordering::Relaxed);
-        // Close a peer connection after the TLS files are reloaded, so that the peer is verified again. Peer
-        // connections never reach the idle timeout, so removing a CA would otherwise not affect them.
+        // After the TLS certificates are reloaded, close connections from other members so that they must pass a new
+        // handshake. These connections are never idle, so a member whose CA was removed would otherwise stay connected.
         self.serve_http(stream, move || tls.is_mutual() && tls.reloads() != reloads).await;
     }
 

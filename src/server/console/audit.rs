@@ -1,4 +1,5 @@
-//! The audit page. The API lists records oldest first, so the page reads backwards in batches and filters them.
+//! The audit log page, which shows the newest records first. The API lists records oldest first, so this module fetches
+//! batches backwards from the end of the log and applies the user's filters to them.
 
 use super::{PageRequest, Reply, Result};
 use crate::domain::ClusterName;

@@ -1,4 +1,4 @@
-//! The page that compares hash families.
+//! The page that compares key placement methods, such as a hash ring and `hash mod n`.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Caches drift checks. A check queries every node, and live pages reload several times per second.
+//! Caches the results of topology drift checks for the console. Each check queries every node, which is too expensive
+//! for pages that refresh themselves several times per second.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -18,19 +19,21 @@ const MAX_AGE: Duration = Duration::from_secs(30);
 /// How long a page request waits for the running check if there is no cached result to show.
 const WAIT: Duration = Duration::from_secs(1);
 
-/// The latest result and its time. The channel is open while a check is running.
+/// A cluster's latest drift check result and when it was obtained. The check's task holds the sender, so an open
+/// channel means that a check is still running.
 type Entry = watch::Receiver<Option<(Instant, Health)>>;
 
 #[derive(Default)]
 pub struct HealthCache {
     entries: Mutex<HashMap<ClusterId, Entry>>,
-    /// Limits the console to one check at a time, so that it leaves a node query permit free for API clients.
+    /// Limits the console to one drift check at a time. The server allows only a few concurrent node queries, and the
+    /// console must leave room for API clients.
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl HealthCache {
-    /// Returns the cluster's node health. All users share the cache, so the caller must have read `cluster` through
-    /// `rest`, which proves that this user may see it.
+    /// Returns the health of the cluster's nodes. Cached results are shared by all users without a permission check, so
+    /// the caller must have fetched `cluster` with this user's API client, `rest`.
     pub async fn get(&self, rest: &Rest, cluster: &ClusterView) -> Health {
         if let Some(health) = &cluster.health {
             return Health::Probed(health.clone());

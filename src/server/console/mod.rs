@@ -1,7 +1,8 @@
 //! The web console under `/ui`.
 //!
-//! Pages call the REST router in-process with the token from the session cookie, so authorization and validation exist
-//! only once. A form posts to the page that shows it: success redirects, and failure renders the page again.
+//! Pages call the REST API in-process with the token from the session cookie, so they reuse its authorization and
+//! validation. Each form is posted to the page that contains it. On success the page redirects; on failure it is
+//! rendered again with the error.
 
 mod admin;
 mod audit;
@@ -79,13 +80,14 @@ enum Reply {
 }
 
 impl PageRequest<'_> {
-    /// Stores an error in the form, so that the page shows it along with the user's input.
+    /// Returns the value of `result`. On an error, returns `None` and stores the error in the form, so that the page
+    /// shows it along with the user's input.
     fn keep_error<T>(&mut self, result: Result<T>) -> Option<T> {
         result.map_err(|problem| self.form.error = Some(problem)).ok()
     }
 
-    /// Attaches an API error to a form field. For an API field such as `add[0].zone`, it chooses the last component
-    /// (`zone`, then `add`) that names a non-empty form field.
+    /// Maps the field path in an API error to a form field, so that the page can show the error there. For
+    /// `add[0].zone`, it uses the form field `zone` if the user filled it in, and otherwise tries `add`.
     fn locate_error(&self, mut problem: Box<Problem>) -> Box<Problem> {
         let path = problem.field.as_deref().unwrap_or_default();
         if let Some(field) = path.rsplit(['.', '[']).find(|part| self.form.text(part).is_some()) {
@@ -95,7 +97,8 @@ impl PageRequest<'_> {
         problem
     }
 
-    /// Parses an optional field.
+    /// Parses the form field `name`, or returns `None` if it is empty. `expected` describes valid values for the error
+    /// message.
     fn parse<T: std::str::FromStr>(&self, name: &str, expected: &str) -> Result<Option<T>> {
         let Some(text) = self.form.text(name) else { return Ok(None) };
         text.parse().map(Some).map_err(|_| invalid(name, text, expected))
@@ -152,8 +155,8 @@ impl Console {
             session::check_origin(&parts.headers, self.app.config.public_url.as_deref())?;
             form.values = decode(&bytes)?;
         }
-        // Filter the query, because an attacker can send the user a crafted link. Such a link must not tick
-        // acknowledgement boxes or add hidden values to a form submission.
+        // Query parameters prefill the form, so filter them: a link crafted by an attacker must not tick the checkboxes
+        // that acknowledge warnings, or add hidden values to a form submission.
         let is_allowed = |name: &str| if is_post { name == "next" } else { !matches!(name, "ack" | "acks") };
         let query = decode(parts.uri.query().unwrap_or_default().as_bytes())?;
         form.values.extend(query.into_iter().filter(|(name, _)| is_allowed(name)));
@@ -178,7 +181,8 @@ impl Console {
             Err(problem) if problem.status == 401 => return Ok(session::require_sign_in(parts)),
             user => user?,
         };
-        // Try once to catch up with the leader. The page then reads local state, so it also works without a leader.
+        // Catch up with the leader if there is one. The page reads this member's local state either way, so it still
+        // works without a leader.
         let controller = &self.app.controller;
         let has_leader = controller.standing().leader.is_some() && controller.linearize().await.is_ok();
         let mut request = PageRequest { console: self, rest, user, form, is_post: parts.method == Method::POST };
@@ -240,7 +244,8 @@ fn status(problem: &Problem) -> StatusCode {
 fn render(parts: &Parts, layout: &Layout<'_>) -> Response {
     let status = layout.form.error.as_deref().map_or(StatusCode::OK, status);
     let page = layout.to_string();
-    // Never compress the response to a POST. It can contain a new token, which the compressed length could leak.
+    // Never compress the response to a POST. It can contain a new token's secret, which an attacker could infer from
+    // the compressed size (the BREACH attack).
     if parts.method == Method::POST || !header(&parts.headers, "accept-encoding").contains("gzip") {
         return (status, Html(page)).into_response();
     }

@@ -10,7 +10,7 @@ use crate::wire::{ActionStatus, PlanView, Problem, RolloutAction, RolloutView};
 
 /// Shows the review page or one of its subpages.
 pub async fn show(request: &mut PageRequest<'_>, cluster: &str, id: &str, subpage: Option<&str>) -> Result<Reply> {
-    // The same path is valid under `/v1` and `/ui`.
+    // The plan's path without a prefix. Prepend `/v1` for the API or `/ui` for the console.
     let path = format!("/clusters/{cluster}/plans/{id}");
     if request.is_post {
         let op = subpage.filter(|page| *page != "rollout").unwrap_or(request.form.get("op"));
@@ -54,7 +54,8 @@ async fn moved_slots(
     let is_complete = rollout.progress.actions_done == rollout.progress.actions_total;
     let mut slots = Vec::new();
     if rollout.state.is_final() && !is_complete {
-        // Later plans may have changed the table, so only the actions show how far this rollout got.
+        // The rollout ended early, and later plans may have changed the slot table since. Use its completed actions to
+        // find the slots that it moved.
         let actions: Vec<RolloutAction> = rest.list(&format!("/v1{path}/actions")).await?;
         for done in actions.iter().filter(|action| action.state == ActionStatus::Done) {
             if let ActionKindView::MoveSlots { ranges, .. } | ActionKindView::AssignSlots { ranges, .. } =
@@ -72,7 +73,8 @@ async fn moved_slots(
     Ok(slots.into_iter().collect())
 }
 
-/// Executes a form. Returns the page to show next, relative to the cluster's plans.
+/// Sends the API request for the submitted operation `op`, such as `approve` or `pause`. Returns the path of the page
+/// to show next, relative to `/ui/clusters/{cluster}/plans/`.
 async fn submit(request: &PageRequest<'_>, cluster: &str, id: &str, op: &str) -> Result<String> {
     let form = &request.form;
     let acks = [form.all("acks"), form.list("ack")].concat();

@@ -18,7 +18,8 @@ use crate::wire::{Page, TopologyBody};
 #[derive(Clone)]
 pub struct Rest {
     api: Router,
-    /// The context of the browser's request, through which event streams learn of a shutdown.
+    /// The context of the browser's request. It is attached to each API call, so that event streams end when the server
+    /// shuts down.
     context: Context,
     token: Option<String>,
 }
@@ -28,7 +29,7 @@ impl Rest {
         Self { api, context: parts.extensions.get().cloned().unwrap_or_default(), token }
     }
 
-    /// Sends a request. Returns the problem document as the error unless the status is 2xx.
+    /// Sends a request to the API. If the status is not 2xx, returns the parsed error body as `Err`.
     pub async fn send(&self, method: Method, path: &str, body: Option<Value>) -> Result<Response> {
         let mut request = Request::builder().method(method).uri(path).extension(self.context.clone());
         request = request.header("host", "localhost").header("content-type", "application/json");
@@ -49,7 +50,7 @@ impl Rest {
         parse(self.send(Method::POST, path, Some(body)).await?).await
     }
 
-    /// Reads a resource from this member's state.
+    /// Sends a `GET` with `consistency=local`, which reads this member's state without contacting the leader.
     pub async fn read<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         self.get(&format!("{path}{}consistency=local", if path.contains('?') { '&' } else { '?' })).await
     }

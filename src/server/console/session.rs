@@ -15,13 +15,14 @@ use crate::server::error::ApiError;
 const COOKIE: &str = "slotkeeper_session";
 
 pub fn token(headers: &HeaderMap) -> Option<String> {
-    // Another application on the same host may have set a cookie that is not ASCII.
+    // Decode the header leniently, because another application on the same host may have set a non-ASCII cookie.
     let cookies = headers.get_all("cookie").iter().map(|value| String::from_utf8_lossy(value.as_bytes()));
     let cookie = cookies.flat_map(Cookie::split_parse).flatten().find(|cookie| cookie.name() == COOKIE)?;
     Some(cookie.value().to_owned())
 }
 
-/// Requires `Origin` to match `Host` or the public URL. `SameSite` alone would admit other ports and subdomains.
+/// Prevents cross-site request forgery: fails unless the `Origin` header matches `Host` or `public_url`. The cookie's
+/// `SameSite` attribute is not enough, because it allows requests from other ports and subdomains.
 pub fn check_origin(headers: &HeaderMap, public_url: Option<&str>) -> Result<()> {
     let origin = header(headers, "origin");
     let matches_host = origin.split_once("://").is_some_and(|(_, host)| host == header(headers, "host"));

@@ -19,7 +19,8 @@ pub fn negotiate(headers: &HeaderMap, offers: &[&'static str]) -> Option<&'stati
     acceptable.max_by(|(_, a), (_, b)| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1))).map(|(offer, _)| offer)
 }
 
-/// Returns the quality and specificity of the most specific media range that matches `offer`.
+/// Finds the most specific `Accept` entry that matches the media type `offer`. Returns its `q` value and its
+/// specificity: 0 for `*/*`, 1 for `type/*` and 2 for an exact match.
 fn rank(headers: &HeaderMap, offer: &str) -> Option<(f32, u8)> {
     let (offered_type, _) = offer.split_once('/')?;
     let values = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());

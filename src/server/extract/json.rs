@@ -16,14 +16,14 @@ pub fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     if let Err(error) = serde_json::from_str::<serde::de::IgnoredAny>(text) {
         return Err(ApiError::malformed(format!("the body is not JSON: {error}")));
     }
-    // serde would also accept an array for a struct.
+    // Require an object explicitly, because serde would also deserialize a struct from a JSON array.
     if !text.trim_start().starts_with('{') {
         return Err(ApiError::invalid("body", "must be a JSON object"));
     }
     let mut deserializer = serde_json::Deserializer::from_str(text);
     serde_path_to_error::deserialize(&mut deserializer).map_err(|error| {
         let path = error.path().to_string();
-        // The syntax is valid, so this is an invalid value.
+        // The JSON syntax was checked above, so this error must come from a field's name or value.
         let message = error.into_inner().to_string();
         let reason = match without_position(&message) {
             "trailing characters" | "trailing comma" => "has too many elements",
@@ -36,7 +36,8 @@ pub fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     })
 }
 
-/// Returns the path of the invalid field. serde reports missing, unknown and duplicate fields only in the message.
+/// Returns the path of the invalid field. For a missing, unknown or duplicate field, serde's `path` may end at the
+/// parent object, so the field's name is taken from the error `message`.
 fn field(path: &str, message: &str) -> String {
     let named = ["unknown field `", "missing field `", "duplicate field `"]
         .iter()

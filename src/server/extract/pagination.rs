@@ -1,4 +1,5 @@
-//! Cursor pagination. A cursor encodes the last key returned, so it stays valid when the list changes.
+//! Cursor pagination. A cursor encodes the sort key of the previous page's last entry, so it stays valid when entries
+//! are added or removed.
 
 use crate::domain::hex;
 use crate::server::error::ApiError;
@@ -18,7 +19,7 @@ pub fn limit(query: &ListQuery) -> Result<usize, ApiError> {
     }
 }
 
-/// Decodes the key in the request's cursor.
+/// Decodes the request's cursor, if any, into the sort key of the previous page's last entry.
 pub fn after(query: &ListQuery) -> Result<Option<String>, ApiError> {
     let Some(cursor) = &query.cursor else { return Ok(None) };
     decode(cursor).map(Some).ok_or_else(invalid_cursor)

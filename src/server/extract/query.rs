@@ -45,7 +45,8 @@ pub enum Consistency {
 }
 
 impl Consistency {
-    /// Waits until this member satisfies the consistency level, then checks that the token is still valid.
+    /// Waits until this member has caught up as far as the consistency level requires. Then checks the caller's token
+    /// again, because the newly applied entries may have revoked it.
     pub async fn ensure(self, app: &App, context: Option<&Context>) -> Result<(), ApiError> {
         match self {
             Self::Linearizable => app.controller.catch_up(Freshness::ReadIndex).await?,
@@ -89,7 +90,7 @@ pub trait HasConsistency {
     fn consistency(&self) -> Consistency;
 }
 
-/// Extracts the query and waits for the requested consistency level.
+/// Extracts the query parameters, then waits until this member's state is as recent as their `consistency` requires.
 #[derive(Debug)]
 pub struct Read<Q = ReadQuery>(pub Q);
 
@@ -103,7 +104,7 @@ impl<Q: DeserializeOwned + HasConsistency + Send> FromRequestParts<Shared> for R
     }
 }
 
-/// Extracts the query without waiting.
+/// Extracts the query parameters. Unlike `Read`, it does not wait for this member to catch up with the leader.
 #[derive(Debug)]
 pub struct Query<Q = NoQuery>(pub Q);
 
@@ -137,8 +138,8 @@ impl<T: DeserializeOwned + Send> FromRequestParts<Shared> for PathParams<T> {
     }
 }
 
-/// Attributes a custom deserialization error to a path parameter. axum omits the name, so this deserializes the path
-/// again and tracks the failing field.
+/// Builds the 422 error for a path parameter that a custom deserializer rejected. axum does not report which parameter
+/// failed, so this deserializes the path again to find its name.
 async fn path_segment_error<T: DeserializeOwned + Send>(parts: &mut Parts, app: &Shared, message: &str) -> ApiError {
     let field = Path::<InvalidField<T>>::from_request_parts(parts, app).await.ok().and_then(|Path(field)| field.0);
     ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, "invalid-argument", message)

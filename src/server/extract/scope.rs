@@ -1,4 +1,5 @@
-//! The extractor for the caller's cluster scope. Handlers that return data of several clusters filter with it.
+//! Extracts the `ClusterScope`: the clusters that the caller's token may access. Handlers that return data from several
+//! clusters use it to omit the others.
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;

@@ -44,8 +44,8 @@ pub struct MaybeJson<T>(pub T);
 #[derive(Debug)]
 pub struct NoBody;
 
-/// A parsed write request. If the endpoint does not support `If-Match`, a revision in that header is rejected instead
-/// of ignored.
+/// A parsed write request with body `P` and query `Q`. `CONDITIONAL` says whether the endpoint supports `If-Match`. If
+/// it does not, a request with an `ETag` in that header fails with 400, so the condition is never silently ignored.
 #[derive(Debug)]
 pub struct WriteRequest<P, Q = NoQuery, const CONDITIONAL: bool = false> {
     pub body: P,
@@ -72,7 +72,8 @@ impl<P, Q, const CONDITIONAL: bool> WriteRequest<P, Q, CONDITIONAL> {
 }
 
 impl<P, Q> ConditionalWrite<P, Q> {
-    /// Like [`Self::caller`], and applies `If-Match` to `resource`.
+    /// Like [`Self::caller`], but if the request has `If-Match`, the write succeeds only if `resource` has that
+    /// revision.
     pub fn caller_for(&self, resource: Resource, reason: Option<&Text>) -> Caller {
         let precondition = self.if_match.map(|revision| Precondition { resource, revision });
         Caller { precondition, ..self.caller(reason) }
@@ -157,8 +158,8 @@ pub async fn read(body: Body, max_bytes: usize) -> Result<Bytes, ApiError> {
     }
 }
 
-/// Drains a rejected body in the background. Closing the connection while the client is still sending would reset it
-/// before the client reads the error.
+/// Reads and discards the body of a rejected request in the background. Closing the socket while the client is still
+/// sending would cause a TCP reset, and the client could miss the error response.
 fn discard(body: Body) {
     tokio::spawn(tokio::time::timeout(DISCARD_TIMEOUT, async move {
         let mut body = body;

@@ -1,7 +1,7 @@
 //! Metrics with a `cluster` label.
 //!
-//! Series from the replicated state are always present, with zero values if necessary, so that alert rules need not
-//! handle missing data. Drift and node health come only from the leader.
+//! Every member exports the metrics that derive from the replicated state, even when their value is zero, so that alert
+//! rules need not handle missing data. Only the leader exports the drift and node health metrics.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::controller::{Cluster, Controller};
 use crate::domain::{PlanState, Rollout, RolloutState, opens_at};
 use crate::wire::ProgressBody;
 
-/// Collects the metrics of the clusters that one scrape may read.
+/// Collects per-cluster metrics for one `/metrics` request. `clusters` holds those that the caller's token may access.
 pub(super) struct ClusterCollector {
     pub controller: Controller,
     pub clusters: Vec<Arc<Cluster>>,
@@ -120,7 +120,8 @@ impl ClusterCollector {
         self.clusters.iter().map(|cluster| (vec![("cluster", cluster.name.to_string())], value(cluster))).collect()
     }
 
-    /// Returns one series per cluster and value of `label`.
+    /// Returns time series with two labels, `cluster` and `label`. For each cluster, `values` yields the
+    /// `(label value, metric value)` pairs.
     fn series_by<I: IntoIterator<Item = (&'static str, u64)>>(
         &self,
         label: &'static str,

@@ -14,14 +14,15 @@ use crate::server::routes::{Access, Route, find};
 
 /// The result of authorizing a request that was not rejected.
 pub enum Admission {
-    /// The request may proceed. `None` means that no route matched and the fallback handles it.
+    /// The request may proceed to this route. `None` means that no route matched, so the router responds with 404.
     Granted(Option<&'static Route>),
-    /// The route table has the path but not the method; see [`reject_unlisted`].
+    /// `routes::ROUTES` has access rules for this path, but none for the request's method. The response must be passed
+    /// through [`reject_unlisted`].
     Unlisted(MatchedPath),
 }
 
-/// Checks the route's permission and the token's cluster scope. Stores the principal and the scope in the request's
-/// [`Context`].
+/// Checks that the caller has the permission that the route requires and may access the requested cluster. Stores the
+/// caller's identity and accessible clusters in the request's [`Context`].
 pub fn authorize(app: &App, request: &mut Request) -> Result<Admission, ApiError> {
     // No route matched, so the fallback responds with 404.
     let Some(path) = request.extensions().get::<MatchedPath>() else { return Ok(Admission::Granted(None)) };
@@ -44,8 +45,9 @@ pub fn authorize(app: &App, request: &mut Request) -> Result<Admission, ApiError
     Ok(Admission::Granted(Some(route)))
 }
 
-/// Filters the response to a method that the route table does not list. The router's 405 is returned as is. Any other
-/// response came from a handler without an access rule, so it is replaced with 403.
+/// Checks the response to a request whose method has no access rule in `routes::ROUTES`. The router should have
+/// answered 405, which is returned as is. Any other response came from a handler that lacks an access rule, so it is
+/// replaced with 403.
 pub fn reject_unlisted(response: Response, path: &str) -> Response {
     if response.status() == StatusCode::METHOD_NOT_ALLOWED {
         response
@@ -101,7 +103,8 @@ pub fn log_failure(request: &Request) {
     tracing::warn!(target: "slotkeeper::auth", client, route, "authentication failed");
 }
 
-/// Returns whether the token is well-formed but unknown to this member. It may not have been replicated yet.
+/// Returns whether the request's token is well-formed but unknown to this member. Such a token may be new and not yet
+/// replicated here.
 pub fn has_unknown_token(app: &App, request: &Request) -> bool {
     let bearer = request.headers().get(AUTHORIZATION).and_then(|value| cached_bearer(request, value));
     bearer.is_some_and(|bearer| !app.controller.has_token(&bearer))
@@ -137,5 +140,9 @@ fn parse_bearer(value: &HeaderValue) -> Option<Bearer> {
 }
 
 fn dev_principal() -> Principal {
-    Principal { name: PrincipalName::new("dev").expect("a valid name"), role: Role::Admin, token: None }
+    Principal {
+        name: PrincipalName::new("dev").expect("`dev` is a valid principal name"),
+        role: Role::Admin,
+        token: None,
+    }
 }

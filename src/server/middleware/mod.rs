@@ -1,4 +1,4 @@
-//! Steps that run for every request. `service` combines them into one layer.
+//! Middleware that runs for every request. The `service` module combines it into one tower layer.
 
 pub mod auth;
 pub mod telemetry;

@@ -1,4 +1,4 @@
-//! The outermost middleware: assigns request IDs, records metrics, reports panics and serializes problems.
+//! The outermost middleware: assigns request IDs, records metrics, reports panics and writes JSON error bodies.
 
 use std::thread;
 use std::time::Instant;
@@ -57,7 +57,8 @@ fn write_problem(response: &mut Response, id: &HeaderValue, is_head: bool) {
         return;
     }
     if response.extensions().get::<PendingProblem>().is_none() {
-        // axum generated this error, so it has no problem attached.
+        // This error response came from axum instead of an `ApiError`, so build the standard JSON error from its
+        // status.
         let (parts, _) = std::mem::take(response).into_parts();
         *response = ApiError::from_status(parts.status).into_response();
         response.headers_mut().extend(parts.headers.into_iter().filter_map(|(name, value)| {

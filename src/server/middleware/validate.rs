@@ -59,8 +59,8 @@ fn has_supported_transfer_encoding(headers: &HeaderMap) -> bool {
         .all(|value| value.as_bytes().trim_ascii().eq_ignore_ascii_case(b"chunked"))
 }
 
-/// Validates `Host`. With `loopback_only`, also rejects other hosts and origins, which protects an unauthenticated
-/// server from DNS rebinding and cross-site requests.
+/// Validates the `Host` header. With `loopback_only`, also rejects a `Host` or `Origin` that is not a loopback address.
+/// This protects a development server, which requires no token, from DNS rebinding and cross-site requests.
 fn check_host(request: &Request, loopback_only: bool) -> Result<(), ApiError> {
     let mut hosts = request.headers().get_all(HOST).iter();
     let (host, another) = (hosts.next(), hosts.next());
@@ -93,7 +93,8 @@ fn check_host(request: &Request, loopback_only: bool) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Fast check for the common case: a host name or IPv4 address with an optional port.
+/// Returns whether `host` is a host name or IPv4 address with an optional port. These common forms need no full
+/// parsing.
 fn is_plain_host(host: &HeaderValue) -> bool {
     let mut parts = host.as_bytes().splitn(2, |&b| b == b':');
     let is_name = parts.next().is_some_and(|name| {

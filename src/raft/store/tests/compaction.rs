@@ -1,4 +1,5 @@
-//! Compaction must not delay commits. These tests count the writer's work instead of timing it.
+//! Tests that log compaction does not delay commits. They count transactions and deleted rows instead of measuring
+//! time.
 
 use super::*;
 
@@ -27,7 +28,7 @@ async fn compaction_deletes_a_bounded_number_of_rows_per_commit() {
     append(&mut store, 1500..1501).await;
     assert_ne!(commits(), before, "data_version must detect commits");
 
-    // Each later commit deletes some of the purged rows.
+    // A purge does not delete all rows at once. Each following commit deletes some of them.
     store.purge(log_id(1199)).await.unwrap();
     store.send(Job::AuditFrom(1001)).unwrap();
     let (mut log, mut audit) = (1200, 1000);
@@ -61,7 +62,7 @@ async fn purged_rows_are_ignored_before_deletion() {
 /// An entry slightly larger than `bytes`.
 fn large(index: u64, bytes: usize) -> Entry {
     let Entry { log_id, payload } = entry(index);
-    let EntryPayload::Normal(request) = payload else { unreachable!("it is a command") };
+    let EntryPayload::Normal(request) = payload else { unreachable!("`entry` returns a command entry") };
     let command = Command { reason: Some("x".repeat(bytes)), ..request.command().clone() };
     Entry { log_id, payload: EntryPayload::Normal(Request::new(command)) }
 }

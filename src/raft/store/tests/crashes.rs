@@ -25,7 +25,7 @@ enum Step {
     Append(u64, u64),
     /// Removes the entries after this index.
     Truncate(u64),
-    /// Takes a snapshot at the first index and purges the log up to the second.
+    /// `Compact(at, upto)` takes a snapshot at log index `at` and purges the log up to index `upto`.
     Compact(u64, u64),
 }
 
@@ -98,7 +98,8 @@ struct CrashPoint {
     image: TempDir,
     /// WAL size after the operation.
     wal: u64,
-    /// WAL size when the snapshot files were complete.
+    /// WAL size in bytes when the operation finished writing its snapshot, if any. A crash with a shorter WAL happened
+    /// before that snapshot existed.
     snapshots_at: u64,
     model: Model,
 }
@@ -155,7 +156,7 @@ fn crash_with_log(dir: &Path, log: &[u8]) -> TempDir {
     image
 }
 
-/// Offsets of every WAL frame boundary and of two points inside each frame.
+/// Returns the byte offsets at which to truncate the WAL `log`: every frame boundary and two points inside each frame.
 fn cuts(log: &[u8]) -> Vec<usize> {
     const HEADER: usize = 32;
     const FRAME: usize = 24 + 4096;
@@ -179,7 +180,7 @@ async fn wal_truncated_anywhere_keeps_acknowledged_writes() {
     for cut in cuts(&complete) {
         let reported = points.iter().take_while(|point| point.wal <= cut as u64).count();
         let before = reported.checked_sub(1).map_or_else(Model::default, |last| points[last].model.clone());
-        // Recovery must work with and without the snapshot of the in-flight operation.
+        // The interrupted operation may or may not have written its snapshot file. Test recovery in both cases.
         let with = points.get(reported).filter(|next| next.snapshots_at <= cut as u64);
         let without = reported.checked_sub(1).map(|last| &points[last]);
         for rest in with.into_iter().chain(without) {
@@ -200,7 +201,8 @@ fn filled_up_to(last: u64) -> Model {
     Model { vote: Some(Vote::new_committed(1, 1)), purged: Some(3), entries }
 }
 
-/// Opens a crash image and verifies its audit chain. Returns the contents and the snapshot index.
+/// Opens `image`, a data directory as a crash left it, and verifies its audit hash chain. Returns the store's contents
+/// and the log index of its snapshot.
 async fn recover(image: &TempDir) -> (Model, u64) {
     let (store, loaded) = Store::open(image.path(), no_fatal()).unwrap();
     let model = Model::of(&loaded, &store);
@@ -234,7 +236,7 @@ async fn crash_during_checkpoint_or_wal_restart_loses_nothing() {
         assert_eq!(recover(&image).await, (filled_up_to(59), 14), "cut at {cut}");
     }
 
-    // The next write overwrites the start of the WAL.
+    // After a complete checkpoint, SQLite reuses the WAL, so the next write overwrites its start.
     let vote = Vote::new_committed(2, 1);
     store.save_vote(&vote).await.unwrap();
     let new_log = log();
@@ -255,13 +257,14 @@ fn halve(path: &Path) {
     file.set_len(file.metadata().unwrap().len() / 2).unwrap();
 }
 
-/// Returns a crash image for each step of `change`: writing the file `unfinished`, renaming it, and deleting the old
-/// snapshots.
+/// Returns copies of `dir` as a crash would leave it at each step of `change`: writing the temporary snapshot file
+/// named `unfinished`, renaming it, and deleting the old snapshots.
 fn crash_images(change: impl Fn(&Path) -> io::Result<()>, dir: &Path, unfinished: &str) -> Vec<TempDir> {
     let complete = crash(dir);
     change(complete.path()).unwrap();
 
-    // A directory with this name makes `change` fail just before it deletes an old snapshot.
+    // An old snapshot is renamed to `snapshot.old` before it is deleted. Creating a directory with that name makes
+    // `change` fail at that step.
     let now = crash(dir);
     let old = now.path().join("snapshot.old");
     fs::create_dir(&old).unwrap();
@@ -286,7 +289,8 @@ fn crash_images(change: impl Fn(&Path) -> io::Result<()>, dir: &Path, unfinished
     image
 }
 
-/// Returns the snapshot index of each image and checks that the log is unchanged.
+/// Recovers each crashed data directory in `all` and checks that its Raft log is unchanged. Returns the log index of
+/// each recovered snapshot.
 async fn recover_snapshot_indexes(all: Vec<TempDir>) -> Vec<u64> {
     let mut indexes = Vec::new();
     for image in all {
@@ -311,7 +315,8 @@ async fn crash_while_saving_a_snapshot_loses_nothing() {
 
 #[tokio::test]
 async fn crash_while_receiving_a_snapshot_loses_nothing() {
-    // The received audit records either overlap the stored ones, which end at 21, or follow a gap.
+    // The store has audit records up to 21. Test a snapshot whose records overlap them (from 1) and one whose records
+    // leave a gap (from 30).
     for audit_from in [1, 30] {
         let dir = filled().await;
         let (mut store, mut machine) = reopen(dir.path()).await;
@@ -365,7 +370,7 @@ async fn crash_while_snapshot_replaces_conflicting_log_is_recoverable() {
 #[tokio::test]
 async fn crash_between_first_entry_and_first_vote_is_recoverable() {
     let dir = TempDir::new().unwrap();
-    // A joining member appends no entries of its own.
+    // Open the store as a joining member, so that startup appends no log entries.
     let join = Join { group_id: "group".to_owned(), member_id: 1, members: BTreeMap::new() };
     let config = Config { join: Some(join), on_fatal: no_fatal(), ..Config::new(dir.path(), "m1:1") };
     let (raft, _) = Raft::open(config).await.unwrap();

@@ -14,7 +14,7 @@ fn force(dir: &Path) -> Result<(), OpenError> {
 #[tokio::test]
 async fn force_new_group_holds_the_lock_until_done() {
     let dir = filled().await;
-    // Opening the store takes the lock and then removes this file. Once the file is gone, the lock has been taken.
+    // Use this temporary file as a signal: opening the store deletes it only after taking the directory lock.
     let unfinished = dir.path().join("snapshot.part");
     fs::write(&unfinished, "half").unwrap();
     thread::scope(|scope| {
@@ -56,7 +56,8 @@ async fn force_new_group_clears_torn_wal_frames() {
     store.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
     append(&mut store, 0..1).await;
     let intact_len = fs::read(schema::wal_path(dir.path())).unwrap().len();
-    // This commit is larger than the one that will overwrite it.
+    // Write a large commit to corrupt below. The smaller commit of `force-new-group` would overwrite only part of it in
+    // the WAL.
     append(&mut store, 1..400).await;
     let image = crash(dir.path());
     let path = schema::wal_path(image.path());
@@ -64,7 +65,8 @@ async fn force_new_group_clears_torn_wal_frames() {
     torn[intact_len + 100] ^= 1;
     fs::write(&path, &torn).unwrap();
 
-    // An open connection keeps the WAL file in place, as a power failure would.
+    // Keep a second connection open, so that SQLite does not delete the WAL on close. A power failure would also leave
+    // the WAL behind.
     let other = Connection::open(image.path().join(DATABASE)).unwrap();
     let entries: i64 = other.query_row("SELECT count(*) FROM raft_log", [], |row| row.get(0)).unwrap();
     assert_eq!(entries, 1);

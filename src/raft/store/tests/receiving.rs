@@ -47,7 +47,7 @@ async fn export_does_not_wait_for_a_snapshot_write() {
     let writing = std::thread::spawn(move || {
         let _files = files.lock().unwrap();
         locked_tx.send(()).unwrap();
-        // Times out if the export blocks on the lock.
+        // Hold the snapshot lock until the export finishes. If the export needs the lock, this wait times out.
         release_rx.recv_timeout(Duration::from_secs(10)).is_ok()
     });
     locked_rx.recv().unwrap();

@@ -4,7 +4,7 @@ use super::super::snapshots::AUDIT_RETAINED;
 use super::*;
 use crate::state::{AuditHead, AuditOnlyOp};
 
-/// Number of records beyond the retention limit.
+/// How many more audit records the test creates than the store retains.
 const SURPLUS: u64 = 700;
 
 /// An entry whose only effect is an audit record.
@@ -70,7 +70,8 @@ async fn audit_retention_drops_oldest_records_and_keeps_the_chain() {
     store.close().await;
     drop(machine);
 
-    // A restart accepts the retained chain, but fails if its first record is missing.
+    // The store reopens although the oldest audit records were deleted. It must fail to open if the first retained
+    // record is missing too.
     let (store, loaded) = Store::open(dir.path(), no_fatal()).unwrap();
     assert_eq!(loaded.snapshot.unwrap().1, state);
     assert_eq!(verify_chain(&store, &state.audit_head).await, SURPLUS + 1);

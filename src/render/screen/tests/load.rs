@@ -1,5 +1,5 @@
-//! Load-balancing plans and the curve. Each slot serves one operation per second, except slot 7000 on shard-b, which
-//! serves as many as all others together.
+//! Tests the rendering of load-balancing plans and the `--curve` chart. In the fixture, each slot serves one operation
+//! per second, except the hot slot 7000 on shard-b, which serves as many as all others together.
 
 use super::*;
 use crate::domain::{LoadMetric, Slot};
@@ -114,7 +114,7 @@ fn shares_follow_the_weights() {
     view.shards[3].weight = Weight::new(0).unwrap();
     let load = view.load.as_mut().unwrap();
     load.total = 1100;
-    // The zero-weight shard keeps 100, so the other shares are 600, 200 and 200.
+    // The zero-weight shard keeps 100 of the total load of 1100, so the other shards' targets are 600, 200 and 200.
     for (shard, (before, after, lo, hi)) in load.shards.iter_mut().zip([
         (300, 603, 570, 630),
         (400, 200, 190, 210),

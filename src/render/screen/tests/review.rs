@@ -3,7 +3,8 @@
 use super::*;
 use crate::wire::plan::{ActionKindView, ActionView};
 
-/// Reassigns the slots of shard-d without their keys. Unless `moves` is set, does so for all other shards too.
+/// Returns a plan that reassigns slots from shard-d without their keys. Slots from the other shards move with their
+/// keys if `moves` is true, and without them otherwise.
 fn lossy_plan(moves: bool) -> PlanView {
     let mut view = view();
     for action in &mut view.actions {
@@ -54,7 +55,7 @@ fn shards_and_nodes_are_shown_with_addresses() {
         shard.nodes = vec![format!("node-{}", shard.id).parse().unwrap(), format!("replica-{port}").parse().unwrap()];
         shard.addresses = [port, port + 100].map(|port| format!("10.0.0.1:{port}").parse().unwrap()).to_vec();
     }
-    // An address that does not fit is omitted.
+    // Give one shard an address that is too long for its column. The output must omit it.
     view.shards[3].addresses[0] = format!("{}.example:7004", "d".repeat(50)).parse().unwrap();
     let (from, to) = ("node-shard-a".parse().unwrap(), "replica-7001".parse().unwrap());
     view.actions[0].kind = ActionKindView::Promote { shard: "shard-a".parse().unwrap(), from, to };
