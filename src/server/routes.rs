@@ -33,7 +33,8 @@ pub struct Route {
 impl Route {
     /// Returns whether a token with `scope` may request `path`, which must match this route.
     ///
-    /// Reads without a cluster in the path are allowed, and their handlers filter the response.
+    /// Any scope may use a read route that has no cluster in its path. The handlers of those routes omit the clusters
+    /// outside the scope from the response.
     #[must_use]
     pub fn is_in_scope(&self, scope: &ClusterScope, path: &str) -> bool {
         if scope.is_all() {
@@ -41,7 +42,8 @@ impl Route {
         }
         let mut segments = self.path.split('/').zip(path.split('/'));
         match segments.find(|(template, _)| *template == "{cluster}") {
-            // No valid name needs percent-encoding, so an encoded name is denied.
+            // The segment is not percent-decoded, because no valid cluster name needs encoding. An encoded name fails
+            // to parse and is denied.
             Some((_, name)) => ClusterName::new(name).is_ok_and(|name| scope.allows(&name)),
             // Allow `/v1/clusters` here: a new cluster's name is in the body, so the state machine checks it against
             // the token's scope.
@@ -72,7 +74,7 @@ pub const ROUTES: &[Route] = &[
     open("/livez"),
     open("/readyz"),
     open("/readyz/read"),
-    // Browsers do not send bearer tokens, and the API documentation is public anyway.
+    // The API documentation needs no token: browsers do not send bearer tokens, and its content is public anyway.
     open("/openapi.json"),
     open("/docs"),
     open("/docs/"),

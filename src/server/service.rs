@@ -1,6 +1,7 @@
 //! The service that wraps every route with telemetry, validation and authorization, in that order.
 //!
-//! They share one layer because each additional layer would box a future and clone the inner service per request.
+//! The three steps share one tower layer, because each additional layer would box a future and clone the inner service
+//! per request.
 
 use std::convert::Infallible;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -31,7 +32,7 @@ pub struct RouteService {
 
 /// How a request's response is produced.
 enum Dispatch {
-    /// An error or fast-path response that needs no handler.
+    /// The response is already available, so the handler is not called. Examples are errors and redirects.
     Ready(Response),
     Handler(<Route as Service<Request>>::Future),
     /// A handler that needs an asynchronous step before or after it.
@@ -78,7 +79,8 @@ impl RouteService {
                 None => Dispatch::Handler(self.route.call(request)),
             },
             Ok(Admission::Unlisted(path)) => {
-                // Never return the response of a handler that is missing from the route table.
+                // The request has no entry in `ROUTES`, so no permission was checked. `reject_unlisted` ensures that
+                // the client receives an error even if the router has a handler for the request.
                 let handler = self.route.call(request);
                 Dispatch::Deferred(Box::pin(
                     handler.map_ok(move |response| auth::reject_unlisted(response, path.as_str())),

@@ -1,4 +1,4 @@
-//! Server tests that use real sockets and an in-memory group.
+//! Server tests that use real sockets and an in-memory substitute for the Raft group.
 
 mod access;
 mod bad_inputs;

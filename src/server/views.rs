@@ -76,7 +76,7 @@ pub fn version_after(receipt: Option<&Receipt>, cluster: &Cluster) -> Version {
     receipt.and_then(|receipt| receipt.version).unwrap_or_else(|| cluster.version())
 }
 
-/// Returns `None` if the node does not exist.
+/// Builds the API view of a node. Returns `None` if the node does not exist.
 pub fn node(cluster: &Cluster, id: &NodeId) -> Option<NodeView> {
     let Versioned { revision, value } = &**cluster.nodes.get(id)?;
     let Node { id, host, port, zone, state, announced } = value.clone();
@@ -103,7 +103,7 @@ pub fn node(cluster: &Cluster, id: &NodeId) -> Option<NodeView> {
     })
 }
 
-/// Returns `None` if the shard does not exist.
+/// Builds the API view of a shard. Returns `None` if the shard does not exist.
 pub fn shard(cluster: &Cluster, id: &ShardId) -> Option<ShardView> {
     let Versioned { revision, value } = &**cluster.shards.get(id)?;
     Some(ShardView::new(value, *revision, &cluster.table))
@@ -200,8 +200,9 @@ pub fn plan_summary(config: &super::ServerConfig, cluster: &Cluster, record: &Pl
     }
 }
 
-/// Estimates the remaining milliseconds in two ways and returns the larger result: from `rate` in slots per second, and
-/// as the remaining fraction of the plan's estimated duration.
+/// Estimates the milliseconds needed to move `remaining` of the plan's `total` slots. Returns the larger of two
+/// estimates: one from `rate`, in slots per second, and one from `plan_seconds`, the estimated duration of the whole
+/// plan. Returns `None` if no slots remain or neither input is given.
 fn eta_ms(remaining: u32, total: u32, rate: Option<u32>, plan_seconds: Option<u64>) -> Option<u64> {
     let remaining_ms = 1000 * u64::from(remaining);
     let by_slots = rate.map(|rate| remaining_ms / u64::from(rate.max(1)));
@@ -225,7 +226,7 @@ pub fn rollout(
         RolloutState::RollingBack => progress.slots_done + progress.slots_in_flight,
         _ => 0,
     };
-    // The plan's estimate already accounts for the byte rate limit.
+    // If the plan limits bytes per second, also use its estimated duration, which accounts for that limit.
     let (min, max) = plan.body.summary.eta_seconds.filter(|_| plan.limits.bytes_per_second.is_some()).unzip();
     let eta = |plan_seconds| eta_ms(remaining, progress.slots_total, rate, plan_seconds).map(|ms| ms.div_ceil(1000));
     let eta_seconds = eta(min).zip(eta(max));
@@ -329,7 +330,8 @@ pub fn member(member: Member) -> MemberView {
     }
 }
 
-/// Summarizes the leader's drift counts by cluster. `size` returns a cluster's node count.
+/// Builds one drift summary per cluster. `observed` holds the number of differences that the leader found, by cluster
+/// and kind of drift. `size` returns a cluster's node count.
 pub fn nodes(
     observed: BTreeMap<(ClusterName, &'static str), u64>,
     size: impl Fn(&ClusterName) -> Option<usize>,
@@ -355,9 +357,9 @@ pub fn nodes(
     clusters.into_iter().filter_map(summary).collect()
 }
 
-/// Converts a collection size that the state machine limits to far less than 2^32.
+/// Converts a collection size to `u32`. The state machine limits its collections to far fewer than 2^32 entries.
 pub fn count(number: usize) -> u32 {
-    u32::try_from(number).expect("bounded by the state machine")
+    u32::try_from(number).expect("the count fits in u32: the state machine limits collection sizes")
 }
 
 #[cfg(test)]
@@ -394,7 +396,8 @@ mod tests {
 
     #[test]
     fn eta_uses_the_slower_rate_limit() {
-        // 1024 of 4096 slots take 16 s at 64 slots/s, or 150 s if the byte limit makes the entire plan take 600 s.
+        // 1024 of 4096 slots remain. At 64 slots/s, they take 16 s. If the byte rate limit makes the entire plan take
+        // 600 s, they take a quarter of that, 150 s.
         assert_eq!(eta_ms(1024, 4096, Some(64), None), Some(16_000));
         assert_eq!(eta_ms(1024, 4096, Some(64), Some(600)), Some(150_000));
         assert_eq!(eta_ms(1024, 4096, None, Some(600)), Some(150_000));

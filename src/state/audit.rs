@@ -39,7 +39,7 @@ pub struct AuditRecord {
     pub version: Option<Version>,
     /// Hash of the previous record. Empty for the first record.
     pub previous: String,
-    /// See [`Self::compute_hash`].
+    /// The hex SHA-256 of this record's other fields. See [`Self::compute_hash`].
     pub hash: String,
 }
 
@@ -63,8 +63,8 @@ pub struct BrokenChain {
 }
 
 impl AuditHead {
-    /// Verifies that `records` continue the chain and returns the new head. Start from `default()` to verify the entire
-    /// log.
+    /// Verifies that `records` continue the hash chain from this head, and returns the new head. To verify the entire
+    /// log, call this on `AuditHead::default()`.
     ///
     /// # Errors
     /// Returns [`BrokenChain`] for the first invalid record.

@@ -14,16 +14,16 @@ use crate::domain::{
 
 /// Maximum number of clusters.
 pub const CLUSTERS_MAX: usize = 256;
-/// Maximum finished plans per cluster. Superseded plans are dropped first, then the oldest.
+/// Maximum number of finished plans kept per cluster. Superseded plans are dropped first, then the oldest.
 pub const FINISHED_PLANS_MAX: usize = 100;
-/// Maximum total number of shard entries in a cluster's finished plans. Every plan lists all shards, so a large cluster
-/// keeps fewer than `FINISHED_PLANS_MAX` plans.
+/// Upper limit on a cluster's number of finished plans multiplied by its number of shards. Every plan lists all shards,
+/// so a large cluster keeps fewer than `FINISHED_PLANS_MAX` plans to bound the size of the state.
 pub const FINISHED_PLAN_SHARDS_MAX: usize = 100_000;
 /// Maximum shards per cluster.
 pub const SHARDS_MAX: usize = 4096;
 /// Maximum nodes per cluster.
 pub const NODES_MAX: usize = 8192;
-/// Maximum tombstones of removed nodes per cluster. The oldest are dropped first.
+/// Maximum number of removed node ids kept in `Cluster::removed`. The oldest are dropped first.
 pub const REMOVED_MAX: usize = 256;
 /// Maximum number of tokens.
 pub const TOKENS_MAX: usize = 1024;
@@ -35,25 +35,26 @@ pub const IDEMPOTENCY_TTL_MS: u64 = 24 * 3600 * 1000;
 /// The state replicated through Raft.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
-    /// The latest time of any command.
+    /// The state machine's clock: the highest timestamp of any command applied so far.
     pub now: Instant,
-    /// Clusters by name; shared with readers, copied when changed.
+    /// Clusters by name. Readers share each `Arc`, so a command modifies a copy and then replaces the entry.
     pub clusters: BTreeMap<ClusterName, Arc<Cluster>>,
-    /// The highest generation assigned so far.
+    /// The highest `Cluster::generation` assigned so far. A new cluster gets a higher one.
     pub generation_high: Generation,
-    /// The highest revision in any deleted cluster. New clusters start above it.
+    /// The highest revision used in any deleted cluster. Revisions in new clusters start above this value, so that an
+    /// old `ETag` cannot match a recreated cluster.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub revision_high: u64,
     /// Tokens by id.
     pub tokens: SharedMap<TokenId, Token>,
-    /// Receipts of requests that had an `Idempotency-Key`.
+    /// Saved results of requests that had an `Idempotency-Key` header. A retry receives the saved result.
     pub idempotency: IdempotencyCache,
-    /// End of the audit chain.
+    /// The sequence number and hash of the latest audit record.
     pub audit_head: AuditHead,
     /// Member ids allocated or removed since the group was bootstrapped.
     #[serde(default, skip_serializing_if = "Members::is_empty")]
     pub members: Members,
-    /// The term of the latest executor. Commands from earlier terms are rejected.
+    /// The Raft term of the latest leader to start an executor. Commands from executors of earlier terms are rejected.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub executor_term: u64,
     /// Recent state changes of plans and rollouts.
@@ -67,13 +68,14 @@ pub struct Cluster {
     pub id: ClusterId,
     /// The name.
     pub name: ClusterName,
-    /// See [`Generation`].
+    /// The first part of the topology version. It increases when the cluster is recreated or restored from a backup.
     pub generation: Generation,
-    /// See [`Epoch`].
+    /// The second part of the topology version. It increases with each topology change that clients can see.
     pub epoch: Epoch,
-    /// Incremented by driver and policy changes and by imports.
+    /// The revision that `If-Match` is compared with. Driver changes, policy changes and imports increment it.
     pub revision: u64,
-    /// The highest revision of any removed node or shard. New nodes and shards start above it.
+    /// The highest revision of any removed node or shard. Revisions of new nodes and shards start above this value, so
+    /// that an old `ETag` cannot match one that was added again.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub revision_high: u64,
     /// Creation time.
@@ -88,20 +90,23 @@ pub struct Cluster {
     pub shards: Shards,
     /// Owner of each slot.
     pub table: SlotTable,
-    /// Ranges in flight, ascending and disjoint.
+    /// The slot ranges that are being migrated, sorted and without overlaps.
     pub moving: Vec<Moving>,
-    /// Plans by id. At most one is not finished.
+    /// Plans by id, including finished ones. At most one plan is proposed, approved or running.
     pub plans: SharedMap<PlanId, Arc<PlanRecord>>,
     /// Number of plans ever proposed: the next record's `sequence`.
     pub plans_proposed: u64,
     /// The plan whose rollout is in progress.
     pub active: Option<PlanId>,
-    /// The values that the pending changes replaced.
+    /// The original values of nodes and shards whose changes are waiting for a rollout. Used to undo those changes if
+    /// their plan does not complete.
     pub undo: UndoLog,
-    /// Nodes that a discarded plan added. They are no longer in the topology but must still leave the Redis cluster.
+    /// Servers that joined the Redis cluster for a plan or request that was then abandoned. They are not in the
+    /// topology, and the leader must still detach them from the Redis cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub leaving: Vec<Node>,
-    /// Tombstones of removed nodes, oldest first. Recorded only if the driver observes nodes.
+    /// The ids of removed nodes, oldest first, so that drift detection can report one that rejoins. Recorded only if
+    /// the driver can query nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<NodeId>,
     /// The results of the health checks. Empty if the policy has no probe.
@@ -114,13 +119,13 @@ pub struct Cluster {
 pub struct PlanRecord {
     /// The immutable plan.
     pub plan: Arc<Plan>,
-    /// The digest.
+    /// The hash of `plan`. An approval must name this digest.
     pub digest: Digest,
     /// Order of proposal within the cluster, from 0.
     pub sequence: u64,
     /// Starts at 1 and increases with each change to the record.
     pub revision: u64,
-    /// The pending changes at the time of the proposal. Empty for a repair.
+    /// The node and shard changes that were waiting for a rollout when the plan was proposed. Empty for a repair plan.
     pub changes: Arc<Vec<PendingChange>>,
     /// The principals that proposed the plan or made one of its changes.
     pub authors: BTreeSet<PrincipalName>,
@@ -134,7 +139,7 @@ pub struct PlanRecord {
     pub acks: BTreeSet<String>,
     /// Set if the plan was rejected or withdrawn.
     pub ended: Option<PlanClosure>,
-    /// The plan that replaced it.
+    /// The plan that replaced this one, if any.
     pub superseded_by: Option<PlanId>,
     /// The rollout, once started.
     pub rollout: Option<Rollout>,
@@ -147,7 +152,7 @@ pub struct Approval {
     pub by: Principal,
     /// Time of the approval.
     pub at: Instant,
-    /// The digest as approved.
+    /// The plan digest that the approver submitted.
     pub digest: Digest,
 }
 
@@ -158,7 +163,7 @@ pub struct PlanClosure {
     pub by: Principal,
     /// Time of the decision.
     pub at: Instant,
-    /// The reason.
+    /// The reason given for rejecting or withdrawing the plan.
     pub reason: Option<String>,
 }
 
@@ -183,7 +188,7 @@ pub struct Token {
 }
 
 impl Cluster {
-    /// Generation and epoch.
+    /// Returns the topology version, which consists of the generation and the epoch.
     #[must_use]
     pub const fn version(&self) -> Version {
         Version { generation: self.generation, epoch: self.epoch }
@@ -207,7 +212,7 @@ impl Cluster {
         self.shards.get(self.shards.containing(node)?).map(AsRef::as_ref)
     }
 
-    /// Returns the action's source and target shards that have failed over since it started.
+    /// Returns which of the source and target shards of action `id` have had a failover since the action started.
     #[must_use]
     pub fn failovers_during(&self, record: &PlanRecord, id: ActionId) -> BTreeSet<ShardId> {
         let begun = record.rollout.as_ref().and_then(|rollout| Some(rollout.actions.get(&id)?.since));
@@ -246,7 +251,8 @@ impl PlanRecord {
         }
     }
 
-    /// Returns the acknowledged checks and lost nodes. Checks are given by name, because codes differ between plans.
+    /// Returns the plan's acknowledgements of checks and of lost nodes. Checks are identified by name, because a code
+    /// such as `W1` means different checks in different plans.
     #[must_use]
     pub fn acknowledged(&self) -> BTreeSet<String> {
         let is_acknowledged = |check: &&Check| self.acks.contains(&check.code) || self.acks.contains(&check.name);

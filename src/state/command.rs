@@ -20,15 +20,18 @@ pub const COMMAND_VERSION: u16 = 1;
 pub struct Command {
     /// The [`COMMAND_VERSION`] of the member that wrote the command.
     pub version: u16,
-    /// Submission time. The state's clock never moves backward, even if this does.
+    /// When the command was submitted. Applying the command advances `State::now` to this time, but never moves it
+    /// backward.
     pub at: Instant,
     /// The submitter.
     pub by: Principal,
     /// The reason given by the operator.
     pub reason: Option<String>,
-    /// Makes a retry safe.
+    /// The request's `Idempotency-Key`, if any. A retry with the same key gets the first result and is not applied
+    /// again.
     pub idempotency: Option<Idempotency>,
-    /// A condition on the operation's cluster, for operations without an `if_match` field.
+    /// The revision that a resource must have for the command to apply, from the `If-Match` header. Used for operations
+    /// that have no `if_match` field of their own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub precondition: Option<Precondition>,
     /// The operation.
@@ -38,7 +41,7 @@ pub struct Command {
 /// An `Idempotency-Key` and a hash of the request it came with.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Idempotency {
-    /// The key, at most 128 bytes; scoped by the principal's name.
+    /// The header's value, at most 128 bytes. Different principals can use the same key without conflict.
     pub key: String,
     /// Hex SHA-256 of the method, path and body. Reusing the key with a different hash is rejected.
     pub request: String,
@@ -48,7 +51,8 @@ pub struct Idempotency {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "op")]
 pub enum Op {
-    /// Create an empty cluster. Its generation becomes max(highest ever + 1, Unix seconds).
+    /// Create an empty cluster. Its generation is the command's Unix time in seconds, raised if necessary to exceed
+    /// every generation assigned before.
     CreateCluster {
         /// The name.
         name: ClusterName,
@@ -77,7 +81,8 @@ pub enum Op {
         /// The expected revision, from `If-Match`.
         if_match: Option<u64>,
     },
-    /// Atomically make pending changes to a cluster's desired state and optionally propose a plan.
+    /// Change a cluster's nodes or shards and optionally propose a plan, in one atomic step. The changes are visible at
+    /// once, but are undone if their plan does not complete.
     Change {
         /// The cluster name.
         cluster: ClusterName,
@@ -86,24 +91,26 @@ pub enum Op {
         /// The plan, computed from the state after the changes.
         plan: Option<Arc<Plan>>,
     },
-    /// Apply changes for which the planner found no actions necessary. All pending changes become final. If the open
-    /// plan becomes stale as a result, it is withdrawn.
+    /// Apply `changes` that need no rollout. This also clears the undo log, so earlier pending changes can no longer be
+    /// discarded. If an unstarted plan becomes stale as a result, it is withdrawn.
     Settle {
         /// The cluster name.
         cluster: ClusterName,
         /// The changes, applied in order.
         changes: Vec<Change>,
-        /// The version that the planner examined, before the changes.
+        /// The cluster's topology version when the planner decided that no rollout is needed, before applying
+        /// `changes`.
         base: Version,
     },
-    /// Schedule servers to leave the Redis cluster, because the request that joined them failed.
+    /// Schedule servers to be detached from the Redis cluster. Submitted when a request to add nodes fails after the
+    /// servers have already joined.
     CancelJoin {
         /// The cluster name.
         cluster: ClusterName,
         /// The servers, in the order in which they leave.
         nodes: Vec<Node>,
     },
-    /// Record that a node of a discarded plan has left the Redis cluster.
+    /// Record that a server listed in `Cluster::leaving` has been detached from the Redis cluster.
     NodeLeft {
         /// The cluster name.
         cluster: ClusterName,
@@ -150,7 +157,7 @@ pub enum Op {
         plan: PlanId,
         /// The requested transition.
         verb: SteerVerb,
-        /// Acknowledgements, such as `stale-cache` for a rollback with the `flip` driver.
+        /// The risks that the operator accepts, such as `stale-cache` when rolling back a cache cluster.
         acks: BTreeSet<String>,
     },
     /// Set or clear a rollout's throttle.
@@ -171,14 +178,14 @@ pub enum Op {
         /// The action ids.
         actions: Vec<ActionId>,
     },
-    /// Like [`Self::Begin`], for moves with the same source and target that run as one driver job. They count as one
-    /// action against the concurrency limits, and finish or fail together.
+    /// Like [`Self::Begin`], but for slot moves between the same two shards that the driver transfers together. They
+    /// count as one action against the concurrency limits, and finish or fail together.
     BeginMerged {
         /// The cluster name.
         cluster: ClusterName,
         /// The plan id.
         plan: PlanId,
-        /// The action ids. The others are merged into the first.
+        /// The ids of the moves. The first id identifies the combined transfer.
         actions: Vec<ActionId>,
     },
     /// Mark a batch of actions as done or reverted.
@@ -189,7 +196,8 @@ pub enum Op {
         plan: PlanId,
         /// The action ids.
         actions: Vec<ActionId>,
-        /// Whether the actions were reverted. `None` accepts either direction.
+        /// `Some(true)` if the caller reverted the actions, or `Some(false)` if it executed them as planned. A value
+        /// that contradicts an action's state is rejected. `None` skips this check.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         undone: Option<bool>,
     },
@@ -213,7 +221,7 @@ pub enum Op {
         /// The new cause, or `None` when the wait is over.
         cause: Option<Cause>,
     },
-    /// Attach a permanent warning to a rollout.
+    /// Add a warning to a rollout. The warning remains visible after the rollout ends.
     Warn {
         /// The cluster name.
         cluster: ClusterName,
@@ -254,7 +262,8 @@ pub enum Op {
         /// The failovers, at most one per shard.
         failovers: Vec<Failover>,
     },
-    /// Record the addresses at which the leader found data nodes. Nodes may exchange addresses.
+    /// Record the new addresses at which the leader found data nodes. All are applied together, so two nodes may swap
+    /// addresses.
     ObserveAddresses {
         /// The cluster name.
         cluster: ClusterName,
@@ -268,14 +277,15 @@ pub enum Op {
         /// The changes.
         reports: Vec<HealthReport>,
     },
-    /// End the unfinished plan, discard all pending changes and fail over unhealthy cache nodes as the policy allows.
+    /// Fail over unhealthy cache nodes, as far as the cluster's policy allows. First withdraws or aborts any unfinished
+    /// plan and discards all pending changes.
     Eject {
         /// The cluster name.
         cluster: ClusterName,
         /// The nodes to mark as lost. Empty if ending the rollout is enough to route clients away from the failed
         /// nodes.
         nodes: Vec<NodeId>,
-        /// The plan that replaces the nodes, unless they serve no slots.
+        /// The plan that makes other nodes serve the slots of `nodes`. `None` if `nodes` serve no slots.
         plan: Option<Arc<Plan>>,
     },
     /// Propose a plan that returns recovered nodes to service after a failover.
@@ -284,14 +294,15 @@ pub enum Op {
         cluster: ClusterName,
         /// The nodes to undrain.
         nodes: Vec<NodeId>,
-        /// The plan that gives them slots.
+        /// The plan that moves slots back to `nodes`.
         plan: Arc<Plan>,
         /// Whether the leader has deleted all cached values on the nodes.
         flushed: bool,
     },
     /// Expire plans and idempotency keys. Submitted by the leader.
     Expire,
-    /// Record a membership change. Raft's own membership entries perform the change.
+    /// Update member ids and join tokens for a membership change, and audit it. Separate Raft log entries change the
+    /// actual set of voters and learners.
     Member {
         /// The change.
         change: MemberChange,
@@ -301,19 +312,19 @@ pub enum Op {
         /// The audited operation.
         what: AuditOnlyOp,
     },
-    /// Record that the webhook has processed all transitions up to `seq`.
+    /// Record that the webhook sender has processed all plan and rollout transitions up to and including `seq`.
     AdvanceWebhook {
-        /// The sequence number of a transition.
+        /// The sequence number of the last processed transition.
         seq: u64,
     },
-    /// Fence the executors of all earlier terms.
+    /// Record a new leader's Raft term. From then on, `InTerm` operations from earlier terms are rejected.
     Lead {
         /// The term of the new leader.
         term: u64,
     },
-    /// Apply an operation unless the executor of `term` has been fenced.
+    /// Apply an executor's operation, unless a leader of a later Raft term has already committed `Lead`.
     InTerm {
-        /// The term.
+        /// The Raft term in which the submitting executor was started.
         term: u64,
         /// The operation.
         what: Box<Op>,
@@ -372,11 +383,12 @@ pub struct Failover {
 pub struct ObservedAddress {
     /// The node id.
     pub node: NodeId,
-    /// The node's revision before the survey. A later change by an operator takes precedence.
+    /// The node's revision before the leader queried the servers. The command is rejected if the revision has changed
+    /// since, so that it cannot overwrite an operator's edit.
     pub revision: u64,
     /// The address that the controller connects to.
     pub address: Address,
-    /// The address for clients, if it differs.
+    /// The address that the node announces to clients, if it differs from `address`.
     pub announced: Option<Address>,
 }
 
@@ -388,9 +400,10 @@ pub enum MemberChange {
     Add {
         /// The member's peer address as `host:port`.
         address: String,
-        /// The highest id in the Raft membership. The state does not know the ids of the initial members.
+        /// The highest id in Raft's current membership. The new id will be higher. The command must carry this value
+        /// because the state machine does not know the ids of the initial members.
         above: MemberId,
-        /// Id of its join token.
+        /// The id of the token with which the new member joins.
         token: TokenId,
         /// SHA-256 (hex) of that token's secret.
         secret_sha256: String,
@@ -412,7 +425,7 @@ pub enum MemberChange {
     },
 }
 
-/// A group operation that is recorded only in the audit log.
+/// An operation on the Raft group that is audited but changes no other replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "note")]
 pub enum AuditOnlyOp {
@@ -438,9 +451,9 @@ pub enum AuditOnlyOp {
 pub enum SteerVerb {
     /// Stop starting new actions.
     Pause,
-    /// Continue and retry failed actions.
+    /// Resume a paused or blocked rollout, and retry its failed actions.
     Resume,
-    /// End after the actions in flight.
+    /// Start no more actions, and end the rollout once those in flight have finished.
     Abort,
     /// Revert the completed actions.
     RollBack,
@@ -450,7 +463,7 @@ pub enum SteerVerb {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "change")]
 pub enum Change {
-    /// Import the topology of an existing cluster as one epoch.
+    /// Import the nodes, shards and slot owners of an existing cluster. Clients see a single topology update.
     Import {
         /// Every node.
         nodes: Vec<Node>,
@@ -490,7 +503,7 @@ pub enum Change {
     DrainNode {
         /// The node id.
         node: NodeId,
-        /// Mark the node as lost, so that plans do not read from it.
+        /// Whether to mark the node as lost instead of draining. Plans do not migrate data from a lost node.
         lost: bool,
     },
     /// Mark a draining or lost node as active.
@@ -505,7 +518,7 @@ pub enum Change {
         /// The expected revision, from `If-Match`.
         if_match: Option<u64>,
     },
-    /// Change a shard's weight, bounds or pins.
+    /// Change a shard's weight, minimum or maximum slot count, or pinned slots.
     SetShard {
         /// The shard id.
         shard: ShardId,
@@ -513,13 +526,13 @@ pub enum Change {
         if_match: Option<u64>,
         /// New weight.
         weight: Option<Weight>,
-        /// New lower bound; `Some(None)` clears it.
+        /// New minimum slot count. `Some(None)` clears it, and `None` leaves it unchanged.
         #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "double_option::deserialize")]
         min_slots: Option<Option<u16>>,
-        /// New upper bound; `Some(None)` clears it.
+        /// New maximum slot count. `Some(None)` clears it, and `None` leaves it unchanged.
         #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "double_option::deserialize")]
         max_slots: Option<Option<u16>>,
-        /// Replaces all pinned slots.
+        /// The slots that must stay on this shard. Replaces the previous list.
         pinned: Option<Vec<SlotRange>>,
     },
     /// Mark all active nodes of a shard as draining.
@@ -542,7 +555,7 @@ pub enum Place {
     NewShard {
         /// The shard's id.
         shard: ShardId,
-        /// The weight.
+        /// The new shard's weight, which determines its share of the slots.
         weight: Weight,
     },
     /// A replica of an existing shard.
@@ -610,7 +623,7 @@ impl Op {
         }
     }
 
-    /// Returns the cluster that the operation changes, or `None` for an operation on the group.
+    /// Returns the cluster that the operation changes, or `None` if the operation is not specific to one cluster.
     #[must_use]
     pub fn cluster(&self) -> Option<&ClusterName> {
         match self {

@@ -23,7 +23,7 @@ pub struct Applied {
 pub struct Receipt {
     /// Version of the cluster after the command.
     pub version: Option<Version>,
-    /// Revision of the resource changed.
+    /// The new revision of the resource that the command changed.
     pub revision: Option<u64>,
     /// The affected plan.
     pub plan: Option<PlanId>,
@@ -36,7 +36,8 @@ pub struct Receipt {
     /// The member of the Raft group added, promoted or removed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub member: Option<MemberId>,
-    /// Whether this receipt came from the idempotency cache.
+    /// Whether the request was a retry with the same idempotency key, so this is the saved receipt of the first
+    /// attempt.
     #[serde(default)]
     pub repeated: bool,
 }

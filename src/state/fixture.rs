@@ -30,7 +30,7 @@ pub(crate) fn create(name: &str, driver: DriverKind) -> Op {
     Op::CreateCluster { name: id(name), id: ClusterId::new(&format!("id-{name}")).unwrap(), driver, policy }
 }
 
-/// Imports shards of one node each; the ranges are written `0-99,200`.
+/// Builds an import with one single-node shard per `(shard name, slot ranges)` pair. Ranges look like `0-99,200`.
 pub(crate) fn import(cluster: &str, shards: &[(&str, &str)]) -> Op {
     let mut table = SlotTable::new();
     let (mut nodes, mut values) = (Vec::new(), Vec::new());

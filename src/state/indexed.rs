@@ -24,7 +24,8 @@ pub struct Versioned<T> {
 }
 
 impl<T: PartialEq> Versioned<T> {
-    /// Wraps a new value. `removed` is the highest revision of any removed resource.
+    /// Wraps a new resource with revision `removed + 1`. `removed` is the highest revision of any removed resource, so
+    /// a recreated resource never reuses a revision.
     pub(super) const fn above(removed: u64, value: T) -> Self {
         Self { revision: removed + 1, value }
     }
@@ -91,7 +92,7 @@ impl Nodes {
 
     /// Updates an existing node and returns its revision, which increases only if the value changed.
     pub(super) fn set(&mut self, value: Node) -> u64 {
-        let current = self.all.get(&value.id).expect("the node was looked up before");
+        let current = self.all.get(&value.id).expect("the caller checked that the node exists");
         let next = current.after(value);
         let revision = next.as_ref().map_or(current.revision, |next| next.revision);
         if let Some(next) = next {
@@ -136,7 +137,7 @@ impl Shards {
 
     /// Updates an existing shard and returns its revision, which increases only if the value changed.
     pub(super) fn set(&mut self, value: Shard) -> u64 {
-        let current = self.all.get(&value.id).expect("the shard was looked up before");
+        let current = self.all.get(&value.id).expect("the caller checked that the shard exists");
         let next = current.after(value);
         let revision = next.as_ref().map_or(current.revision, |next| next.revision);
         if let Some(next) = next {
@@ -184,7 +185,7 @@ impl IdempotencyCache {
     }
 }
 
-/// Removes an index entry unless it has already been overwritten with another value.
+/// Removes `key` from `index` if it still maps to `value`.
 fn remove_if_equal<K: Ord + Clone, V: Eq + Clone>(index: &mut SharedMap<K, V>, key: &K, value: &V) {
     if index.get(key) == Some(value) {
         index.remove(key);

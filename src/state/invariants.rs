@@ -87,7 +87,7 @@ fn assert_counts(cluster: &Cluster) {
     assert!(cluster.nodes.len() <= NODES_MAX, "more than {NODES_MAX} nodes in {name}");
 }
 
-/// Every slot is unassigned or owned by an existing shard.
+/// Checks that every slot is unassigned or owned by an existing shard.
 fn assert_table(cluster: &Cluster) {
     let name = &cluster.name;
     let shards = cluster.table.shards();
@@ -189,7 +189,8 @@ fn assert_plan_counts(cluster: &Cluster) {
     }
 }
 
-/// Moving ranges are ascending and disjoint, served by their owner, and each belongs to an action in flight.
+/// Checks that the ranges in `cluster.moving` are sorted, do not overlap and are served by their owner in the slot
+/// table, and that their number matches the actions in flight.
 fn assert_moving(cluster: &Cluster) {
     cluster.moving.iter().for_each(|moving| assert_served(cluster, moving));
     let in_flight = |record: &PlanRecord, rollout: &Rollout| {
@@ -202,7 +203,7 @@ fn assert_moving(cluster: &Cluster) {
     assert_moving_count(cluster, expected);
 }
 
-/// Returns the number of moving ranges that an in-flight action publishes.
+/// Returns the number of entries that `action` adds to `Cluster::moving` while it is in flight.
 fn moving_range_count(action: &Action) -> usize {
     if matches!(action.kind, ActionKind::MoveSlots { .. }) { action.kind.ranges().len() } else { 0 }
 }

@@ -1,9 +1,9 @@
-//! Desired-state changes that no rollout has completed yet.
+//! Pending changes: edits to nodes and shards, such as additions and drains, that are waiting for a rollout.
 //!
 //! A change is visible in the cluster at once, and an undo log keeps the value that it replaced. The pending changes
-//! belong to the cluster's only unfinished plan, or else to the next one. They become final if that plan succeeds, pass
-//! to the new plan if it is superseded, and are discarded if it ends in any other way. See
-//! `docs/decisions/0026-pending-changes.md`.
+//! belong to the cluster's unfinished plan or, if there is none, to the next plan proposed. If that plan succeeds, they
+//! become permanent. If a new plan supersedes it, the new plan inherits them. If it ends in any other way, they are
+//! undone. See `docs/decisions/0026-pending-changes.md`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,7 +38,8 @@ pub struct ShardSettings {
     pub pinned: Vec<SlotRange>,
 }
 
-/// The net effect of the pending requests on one node or shard.
+/// A change to one node or shard that is waiting for a rollout. Repeated edits of the same value count as one change,
+/// from the original value to the current one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
@@ -47,7 +48,7 @@ pub enum PendingChange {
     AddNode { node: NodeId, address: Address, shard: ShardId },
     /// A node was drained, undrained or marked as lost.
     SetState { node: NodeId, from: NodeState, to: NodeState },
-    /// A shard's weight, bounds or pins were changed.
+    /// A shard's weight, minimum or maximum slot count, or pinned slots were changed.
     SetShard { shard: ShardId, from: ShardSettings, to: ShardSettings },
 }
 
@@ -105,7 +106,8 @@ impl Cluster {
         self.undo.states.iter().filter(|(_, from)| **from == NodeState::Lost).map(|(node, _)| node.clone()).collect()
     }
 
-    /// Whether a pending change affects a node whose shard is draining but still owns slots, for example pinned slots.
+    /// Whether a pending drain is incomplete: the node's shard is draining but still owns slots, for example because
+    /// they are pinned to it.
     #[must_use]
     pub fn has_unfinished_drain(&self) -> bool {
         let mut shards = self.undo.states.keys().filter_map(|node| self.shards.containing(node));
@@ -144,7 +146,8 @@ impl Cluster {
         aborted.discarded.iter().filter_map(restore).collect()
     }
 
-    /// Returns the slots of `ranges` that `shard` owns, because a shard can pin only its own slots.
+    /// Returns the slots in `ranges` that `shard` owns. Used when restoring pinned slots, because a shard can pin only
+    /// its own slots.
     pub(super) fn owned_slots(&self, shard: &ShardId, ranges: &[SlotRange]) -> SlotSet {
         ranges.iter().flat_map(|range| range.slots()).filter(|slot| self.table.owner(*slot) == Some(shard)).collect()
     }

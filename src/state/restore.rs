@@ -47,7 +47,8 @@ impl State {
             if let Some(record) = active.map(Arc::make_mut)
                 && let Some(rollout) = &mut record.rollout
             {
-                // An abort or rollback keeps its state and continues on resume.
+                // Pause a running rollout. One that is aborting or rolling back keeps its state, but the `restored`
+                // flag suspends it until an operator resumes it.
                 rollout.state = rollout.state.after(RolloutVerb::Pause).unwrap_or(rollout.state);
                 rollout.restored = true;
                 rollout.cause = None;
@@ -147,7 +148,8 @@ mod tests {
             let cause = found.effective_cause().unwrap();
             assert_eq!((cause.code, found.cause), (CauseCode::Restored, None));
             assert!(cause.hint.unwrap().contains("rollout resume"));
-            // Even an action recorded as started is rejected, because it may have finished after the backup.
+            // After a restore, `Begin` is rejected even for an action that is recorded as started, because the action
+            // may have finished after the backup was taken.
             for action in [1, 2] {
                 let begin = Op::Begin { cluster: id("main"), plan: id("p-1"), actions: vec![ActionId(action)] };
                 assert!(submit(&mut state, begin).unwrap_err().contains("was restored"), "a-{action}");

@@ -1,4 +1,5 @@
-//! The recent state changes of plans and rollouts. They feed the log and the webhook; see decision record 0032.
+//! The recent state changes of plans and rollouts. The `monitor` module logs them and sends them to the webhook. See
+//! decision record 0032 in `docs/decisions/`.
 
 use std::sync::Arc;
 
@@ -7,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::{Cluster, PlanRecord};
 use crate::domain::{Cause, ClusterName, Instant, PlanId, PlanState, PrincipalName, Rollout, RolloutState, SharedMap};
 
-/// Number of transitions retained. A reviewed plan with an uninterrupted rollout has six.
+/// Number of recent transitions to keep. A typical plan produces six between its proposal and the end of its rollout.
 const RETAINED: u64 = 1024;
 
 /// A state change of a plan or of its rollout.
@@ -51,12 +52,13 @@ pub enum StateChange {
     },
 }
 
-/// A bounded queue of transitions, and the webhook's position in it.
+/// A bounded queue of recent transitions, with a cursor that tracks which ones the webhook sender has processed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transitions {
     entries: SharedMap<u64, Arc<Transition>>,
     last_seq: u64,
-    /// The last transition that the webhook has processed. `None` until a leader has a webhook.
+    /// The sequence number of the last transition that the webhook sender has processed. `None` until a member with a
+    /// configured webhook becomes leader.
     pub webhook_cursor: Option<u64>,
 }
 
@@ -77,7 +79,8 @@ impl Transitions {
         self.webhook_cursor = self.webhook_cursor.max(Some(seq.min(self.last_seq)));
     }
 
-    /// Appends the transitions between two versions of a cluster.
+    /// Compares a cluster before and after a command, and appends a transition for each plan or rollout whose state
+    /// changed.
     pub(super) fn record(&mut self, before: &Cluster, after: &Cluster, at: Instant, by: &PrincipalName) {
         for (id, old, new) in before.plans.differences(&after.plans, Arc::ptr_eq) {
             let Some(new) = new else { continue };
@@ -110,7 +113,9 @@ fn state_changes(old: Option<&PlanRecord>, new: &PlanRecord) -> [Option<StateCha
     [plan, rollout.map(|rollout| StateChange::Rollout { from, to: rollout.state, cause: stored_cause(rollout) })]
 }
 
-/// Unlike [`Rollout::effective_cause`], this composes no text, so the result can be replicated state.
+/// Returns the cause to store in a transition: the latest evidence of data loss, or else the rollout's own `cause`. Do
+/// not use [`Rollout::effective_cause`] here. It composes messages, so members running different versions could store
+/// different text.
 fn stored_cause(rollout: &Rollout) -> Option<Cause> {
     let loss = &rollout.data_loss;
     let report = if rollout.state.is_final() { loss.reports.last() } else { loss.unacknowledged().last() };

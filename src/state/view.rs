@@ -36,7 +36,8 @@ impl Cluster {
         changed
     }
 
-    /// Compares topologies, ignoring the epoch. Avoids building them because it runs for every command.
+    /// Whether both clusters have the same client-visible topology, ignoring the epoch. This runs for every command, so
+    /// it compares fields directly instead of building two `Topology` values.
     fn has_same_topology(&self, other: &Self) -> bool {
         fn visible_fields(shard: &Shard) -> impl PartialEq {
             (&shard.id, shard.weight, shard.state, &shard.primary, &shard.replicas)
@@ -64,7 +65,7 @@ impl State {
             }
         }
         let mut out = io::BufWriter::new(Hasher(Sha256::new()));
-        serde_json::to_writer(&mut out, self).expect("all map keys are strings or numbers");
+        serde_json::to_writer(&mut out, self).expect("the state serializes: its map keys are strings or numbers");
         let Ok(hasher) = out.into_inner() else { unreachable!("writing to a hasher cannot fail") };
         hex(&hasher.0.finalize())
     }

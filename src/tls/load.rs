@@ -55,11 +55,11 @@ impl PemFiles {
     }
 }
 
-/// One validated version of the files.
+/// The rustls configurations built from one validated set of PEM files. Each reload creates a new instance.
 pub(super) struct Credentials {
     pub files: PemFiles,
     pub server: Arc<ServerConfig>,
-    /// Trusts only the peer CAs.
+    /// The configuration for connecting to other members. It trusts only the CAs in `peer_ca_file`.
     pub client: Arc<ClientConfig>,
     leaf: CertificateDer<'static>,
     pub expires_at: i64,
@@ -125,8 +125,8 @@ impl Credentials {
     }
 }
 
-/// Adds the CAs that have not expired, because rustls ignores the validity period of a root. Returns their earliest
-/// expiry time in Unix seconds.
+/// Adds the unexpired CA certificates in `pem` to `roots` and returns their earliest expiry time in Unix seconds.
+/// Expired ones must be skipped here, because rustls does not check the validity period of a root certificate.
 fn add_authorities(roots: &mut RootCertStore, path: &Path, pem: &[u8]) -> Result<i64, TlsError> {
     let mut expiry_times = Vec::new();
     for der in parse_certificates(path, pem)? {
@@ -173,8 +173,9 @@ fn check_validity(chain: &[CertificateDer<'_>]) -> Result<i64, String> {
     })
 }
 
-/// Checks that the key usage and names are those of a group member, because the same CA may also issue other
-/// certificates. Does not verify the signature.
+/// Checks that a certificate is meant for a Raft member: it must allow both server and client authentication, and match
+/// one of `allowed_names` if any are set. The same CA may also issue certificates to other services, so a valid
+/// signature is not enough. The signature is verified separately.
 pub(super) fn check_peer_certificate(der: &CertificateDer<'_>, allowed_names: &[ServerName<'_>]) -> Result<(), String> {
     let (_, certificate) = parse_x509_certificate(der).map_err(|error| format!("invalid certificate: {error}"))?;
     let usage = certificate.extended_key_usage().ok().flatten();

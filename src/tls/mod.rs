@@ -17,7 +17,8 @@ pub use self::load::{TlsConfig, TlsError};
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Performs handshakes with the last valid contents of the files in a [`TlsConfig`].
+/// Performs TLS handshakes using the files named in a [`TlsConfig`]. If a reload fails, the previously loaded
+/// certificate and key stay in use.
 pub struct Tls {
     config: TlsConfig,
     current: ArcSwap<Credentials>,
@@ -82,7 +83,8 @@ impl Tls {
 
     /// Reloads the files whenever their contents change. Never returns.
     ///
-    /// A new certificate must be valid for the `HOST:PORT` that `peer_address` returns, if any.
+    /// `peer_address` returns this member's own Raft address as `HOST:PORT`, if known. A new certificate is rejected
+    /// unless it is valid for that host.
     pub async fn watch(self: Arc<Self>, peer_address: impl Fn() -> Option<String> + Send) {
         let mut last_error = None;
         loop {
@@ -115,7 +117,7 @@ impl Tls {
     }
 }
 
-/// Omits the private key.
+/// Implemented by hand so that the private key is never printed.
 impl std::fmt::Debug for Tls {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Tls").field("config", &self.config).finish_non_exhaustive()

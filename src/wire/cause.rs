@@ -31,7 +31,7 @@ pub struct DataLossView {
     /// The slots that may have lost keys, as inclusive ranges.
     #[schema(value_type = Vec<[u16; 2]>)]
     pub slots: Vec<SlotRange>,
-    /// The action and what the driver observed.
+    /// Identifies the action that lost keys and describes how the loss was detected.
     pub evidence: CauseView,
     /// Whether an operator has acknowledged this report.
     pub acknowledged: bool,
@@ -44,8 +44,8 @@ impl CauseView {
         rollout.effective_cause().as_ref().map(Self::from)
     }
 
-    /// Converts an action's error. Hints explain how to continue, so they are omitted after the rollout has ended,
-    /// except for the error that ended it.
+    /// Converts an action's error to its API form. Drops the hint once the rollout has ended, because hints explain how
+    /// to continue the rollout. An `UnsafeToContinue` error, which is what ended the rollout, keeps its hint.
     pub(super) fn of_action_error(error: &Cause, rollout: &Rollout) -> Self {
         let hint_applies = !rollout.state.is_final() || error.code == CauseCode::UnsafeToContinue;
         Self { hint: error.hint.clone().filter(|_| hint_applies), ..error.into() }
@@ -70,7 +70,7 @@ impl fmt::Display for CauseView {
 }
 
 impl DataLossView {
-    /// Lists the reports of a rollout, oldest first.
+    /// Lists a rollout's data loss reports, oldest first.
     #[must_use]
     pub fn list(loss: &DataLoss) -> Vec<Self> {
         let reports = loss.reports.iter().enumerate();

@@ -37,12 +37,13 @@ pub struct ClusterView {
     /// ID of the plan being rolled out, if any.
     #[schema(value_type = Option<schema::Name>)]
     pub active_plan: Option<PlanId>,
-    /// Node and shard changes that are not final yet. They belong to the unfinished plan or, if there is none, to the
-    /// next plan that is proposed.
+    /// Node and shard changes that are waiting for a rollout, such as additions and drains. They belong to the
+    /// unfinished plan or, if there is none, to the next plan proposed. They are discarded if that plan does not
+    /// complete.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pending_changes: Vec<String>,
-    /// Servers, as `host:port`, that were added for a plan whose changes were discarded, and that have not left the
-    /// Redis cluster yet.
+    /// Servers, as `host:port`, that the controller must still detach from the Redis cluster. They joined it for a plan
+    /// or request that was then abandoned.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<String>)]
     pub leaving_nodes: Vec<Address>,
@@ -118,7 +119,7 @@ pub struct ClusterResponse {
     pub cluster: ClusterView,
 }
 
-/// The last version of a deleted cluster.
+/// The response to deleting a cluster. It holds the cluster's last topology version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Receipt {
     /// Cluster generation after the request.

@@ -1,4 +1,4 @@
-//! Requests and results for comparing hash families.
+//! Requests and results for comparing hash families: methods of mapping keys to nodes, such as rings or jump hashing.
 
 use std::collections::BTreeMap;
 
@@ -32,8 +32,8 @@ const fn default_weight() -> Weight {
     Weight::ONE
 }
 
-/// A scale event and the keys to simulate it with. Set either `nodes` or `count`, and either `to` or any of `add`,
-/// `drain` and `weights`.
+/// A change to a set of nodes (the scale event), and the keys with which to simulate it. Give the initial nodes with
+/// either `nodes` or `count`. Give the change either with `to`, or with any of `add`, `drain` and `weights`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"count": 10, "to": 11, "sample": 2000}))]
@@ -71,7 +71,7 @@ pub struct ComparisonRequest {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 11)]
     pub families: Vec<FamilyName>,
-    /// A trace with one key per request. Cannot be combined with `sample`.
+    /// The keys to simulate, with one entry per request, so a key may repeat. Cannot be combined with `sample`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 200_000)]
     pub keys: Vec<String>,
@@ -82,7 +82,8 @@ pub struct ComparisonRequest {
     /// Seed for key generation. Defaults to 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seed: Option<u64>,
-    /// Request the k-th generated key with a frequency proportional to 1/k, instead of once.
+    /// Whether requests follow a Zipf distribution, in which the k-th generated key has a frequency proportional to
+    /// 1/k. By default, each key is requested once.
     #[serde(default)]
     #[schema(required = false)]
     pub zipf: bool,
@@ -90,11 +91,12 @@ pub struct ComparisonRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 16)]
     pub copies: Option<u32>,
-    /// Number of clients with a stale view of the nodes. Defaults to 10.
+    /// Number of simulated clients that have an outdated, incomplete list of the nodes. Defaults to 10.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 16)]
     pub views: Option<u32>,
-    /// Each stale view contains at least `1 / view_part` of the nodes. Defaults to 2.
+    /// Each simulated client with an outdated node list (see `views`) knows at least `1 / view_part` of the nodes.
+    /// Defaults to 2, which means half.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 100)]
     pub view_part: Option<u32>,
@@ -110,22 +112,23 @@ pub struct ComparisonRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 2, maximum = 64)]
     pub arity: Option<u32>,
-    /// Ring points per unit of weight, for `vnodes` and `bounded-load`. Defaults to 160. A ring is limited to 100000
-    /// points.
+    /// Number of points that a node gets on the hash ring per unit of its weight, in the `vnodes` and `bounded-load`
+    /// families. Defaults to 160. A ring is limited to 100000 points.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 10_000)]
     pub points: Option<u32>,
-    /// Probes per key, for `multi-probe`. Defaults to 21.
+    /// Number of times that the `multi-probe` family hashes each key. Defaults to 21.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 64)]
     pub probes: Option<u32>,
-    /// Allowed load above a node's share, in parts per million, for `bounded-load`. Defaults to 250000.
+    /// How far the `bounded-load` family lets a node's load exceed its fair share, in parts per million. Defaults to
+    /// 250000, which is 25%.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1000, maximum = 1_000_000)]
     pub epsilon_ppm: Option<u32>,
 }
 
-/// A hash family.
+/// A hash family: a method of mapping keys to nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum FamilyName {
@@ -145,15 +148,16 @@ pub enum FamilyName {
     Maglev,
     /// Consistent hashing with bounded loads.
     BoundedLoad,
-    /// `AnchorHash`.
+    /// The `AnchorHash` consistent hashing algorithm.
     Anchor,
     /// Multi-probe consistent hashing.
     MultiProbe,
-    /// Fixed slots and a planner.
+    /// slotkeeper's own method: keys hash to 16384 slots, which the planner assigns to nodes.
     Slots,
 }
 
-/// The result of a comparison. Ratios are relative to the ideal, which is 1.
+/// The result of comparing hash families. Load and movement ratios divide the measured value by the ideal one, so 1 is
+/// ideal.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ComparisonView {
     /// Description of the scale event.
@@ -167,21 +171,22 @@ pub struct ComparisonView {
     pub keys: u64,
     /// Number of requests, including repeated keys.
     pub requests: u64,
-    /// Request rate used for the cache miss curves.
+    /// Requests per second that were assumed when estimating cache misses.
     pub requests_per_second: u64,
-    /// Slot migration rate used for the cache miss curves.
+    /// Slots migrated per second, as assumed when estimating cache misses.
     pub slots_per_second: u64,
-    /// Minimum number of keys that any family must move.
+    /// Minimum number of keys that must change nodes to keep the load balanced after the scale event.
     pub least_keys: u64,
     /// Results by hash family.
     pub families: Vec<FamilyView>,
-    /// Reduced χ² of the key counts per slot. A random function scores about 1.
+    /// How evenly the keys spread over the slots, as χ² divided by the degrees of freedom. Uniformly random hashing
+    /// scores about 1, and higher values are less even.
     pub chi_per_slot: f64,
-    /// Reduced χ² of the key counts per shard, or `null` if there is only one shard.
+    /// Like `chi_per_slot`, but for the key counts of the shards. `null` if there is only one shard.
     pub chi_per_shard: Option<f64>,
     /// Effect of spreading the reads of each hot key over a tree of caches.
     pub hot: HotKeysView,
-    /// Conclusions. The last entry recommends a family.
+    /// Conclusions from the comparison, as sentences. The last one recommends a hash family.
     pub hints: Vec<String>,
 }
 
@@ -190,7 +195,7 @@ pub struct ComparisonView {
 pub struct FamilyView {
     /// Hash family.
     pub family: FamilyName,
-    /// Explains why the family does not support the event. Present only if `metrics` is omitted.
+    /// Explains why this hash family cannot handle the requested node change. Present only if `metrics` is omitted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<String>,
     /// Measured results.
@@ -203,24 +208,24 @@ pub struct FamilyView {
 pub struct FamilyMetricsView {
     /// Number of keys that change owner.
     pub keys_moved: u64,
-    /// `keys_moved` divided by the minimum, or `null` if the minimum is 0.
+    /// `keys_moved` divided by `least_keys`, the minimum number that must move. `null` if that minimum is 0.
     pub moved_to_least: Option<f64>,
-    /// Number of keys that move between two nodes that the event did not change. 0 for a monotone hash family.
+    /// Number of keys that move needlessly, between two nodes that were not added, removed or reweighted.
     pub stray_moves: u64,
-    /// Key count of the most loaded node, relative to its share.
+    /// Key count of the most loaded node, divided by its fair share according to its weight.
     pub heaviest: f64,
-    /// Key count of the least loaded node, relative to its share.
+    /// Key count of the least loaded node, divided by its fair share according to its weight.
     pub lightest: f64,
     /// Coefficient of variation of the key counts per node.
     pub variation: f64,
-    /// Request count of the most loaded node, relative to its share.
+    /// Request count of the busiest node, divided by its fair share according to its weight.
     pub heaviest_requests: f64,
     /// Maximum number of different nodes that clients with stale node lists choose for the same key.
     pub spread_max: u32,
     /// Mean number of different nodes that clients with stale node lists choose for the same key.
     pub spread_mean: f64,
-    /// Largest number of keys that clients with stale node lists together map to one node, relative to that node's
-    /// share.
+    /// Worst load on a node when clients have outdated node lists: the number of keys that at least one client maps to
+    /// the node, divided by the node's fair share.
     pub view_load_max: f64,
     /// Number of nodes that receive keys when one node leaves, in the worst case tested. `null` if no node can leave or
     /// the computation would take too long.
@@ -232,11 +237,11 @@ pub struct FamilyMetricsView {
     pub copies: CopiesView,
     /// Lookup time in nanoseconds.
     pub lookup_ns: f64,
-    /// Client memory usage.
+    /// Bytes of memory that a client needs to look up keys.
     pub memory_bytes: u64,
     /// Size of the metadata sent to clients.
     pub metadata_bytes: u64,
-    /// Misses that the event causes in a warm cache.
+    /// Cache misses caused by the node change, assuming that all keys were cached before it.
     pub misses: MissesView,
 }
 
@@ -249,21 +254,21 @@ pub struct CopiesView {
     pub on_distinct_nodes: f64,
     /// Fraction of keys whose replicas span as many zones as possible, or `null` without zones.
     pub in_distinct_zones: Option<f64>,
-    /// Fraction of replicas that the event moves.
+    /// Fraction of all key copies that move to another node in the scale event.
     pub moved: f64,
 }
 
 /// Cache misses over time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MissesView {
-    /// Interval length in milliseconds.
+    /// Length of each interval in `per_step`, in milliseconds.
     pub step_ms: u64,
-    /// Expected misses per interval, starting at the event.
+    /// Expected number of cache misses in each consecutive interval. The first interval starts when the nodes change.
     pub per_step: Vec<u64>,
     /// Peak miss rate.
     pub peak_per_second: u64,
-    /// Total expected misses. It can exceed the sum of `per_step`: both cover a period of the same length, but this
-    /// total starts each key's period when that key moves.
+    /// Total expected cache misses. It can exceed the sum of `per_step`, which stops a fixed time after the scale
+    /// event. This total follows each key for that same length of time after the key moves, which may be later.
     pub total: u64,
 }
 
@@ -273,19 +278,21 @@ pub struct MissesView {
 pub struct HotKeysView {
     /// Fraction of all requests that go to the hottest key.
     pub hottest: f64,
-    /// Number of keys with a read tree.
+    /// Number of hot keys whose reads are spread over a tree of caches.
     pub keys: u32,
     /// Branching factor of the trees.
     pub arity: u32,
     /// Number of simulated requests.
     pub requests: u64,
-    /// Load when only the owner serves each key.
+    /// Relative load of the busiest node without read trees, when each key is served only by its owner.
     pub owner_alone: f64,
-    /// Load when each node fetches a key once from its parent.
+    /// Relative load of the busiest node when a cache that misses fetches the key once from its parent in the tree.
     pub nodes_climb: f64,
-    /// Load when clients walk up the tree and the caches are warm.
+    /// Relative load of the busiest node when a client retries each miss at the parent cache, and the caches start
+    /// warm.
     pub clients_climb_warm: f64,
-    /// Load when clients walk up the tree and the caches are cold.
+    /// Relative load of the busiest node when a client retries each miss at the parent cache, and the caches start
+    /// empty.
     pub clients_climb_cold: f64,
     /// Theoretical bound on `nodes_climb`, logarithmic in the number of nodes.
     pub bound: f64,

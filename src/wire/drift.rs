@@ -11,7 +11,7 @@ use crate::domain::{NodeId, ShardId, SlotRange};
 pub struct DriftView {
     /// Generation of the table that the nodes were compared with.
     pub generation: u64,
-    /// Epoch of that table.
+    /// Epoch of the table that the nodes were compared with.
     pub epoch: u64,
     /// Number of nodes queried.
     pub nodes_queried: u64,

@@ -29,7 +29,7 @@ impl Visitor<'_> for MillisVisitor {
     }
 }
 
-/// The same format for an optional field.
+/// Serializes optional milliseconds as a duration string or `null`.
 pub mod option {
     use serde::Serialize;
 
@@ -48,7 +48,7 @@ pub mod option {
     }
 }
 
-/// The same format for a patch field, in which `null` clears the value.
+/// Serializes milliseconds as a duration string in a `PATCH` request, where `null` clears the value.
 #[expect(clippy::option_option, reason = "a patch distinguishes an omitted field from null")]
 pub mod clearable {
     use super::{Deserializer, Serializer, option};

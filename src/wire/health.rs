@@ -34,8 +34,8 @@ pub struct HealthPolicyBody {
     /// What the leader does when a primary is unhealthy.
     #[schema(value_type = schema::Failover)]
     pub failover: FailoverMode,
-    /// Failover is suspended while more than this percentage of the nodes is failing or lost. A single such node never
-    /// suspends it.
+    /// Failover is suspended while more than this percentage of the nodes is failing or lost. One such node does not
+    /// suspend failover, unless it is the only node.
     #[schema(minimum = 1, maximum = 99)]
     pub max_ejected_percent: u8,
     /// Whether the leader deletes all cached values on a node that recovers after a failover took it out of service.
@@ -78,8 +78,8 @@ pub struct HealthPolicyPatch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::Failover>)]
     pub failover: Option<FailoverMode>,
-    /// Failover is suspended while more than this percentage of the nodes is failing or lost. A single such node never
-    /// suspends it.
+    /// Failover is suspended while more than this percentage of the nodes is failing or lost. One such node does not
+    /// suspend failover, unless it is the only node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1, maximum = 99)]
     pub max_ejected_percent: Option<u8>,
@@ -98,19 +98,20 @@ pub struct NodeHealthView {
     pub since: Option<Timestamp>,
     /// The probe error that caused the status.
     pub error: Option<String>,
-    /// Number of recent outages. Each one after the first doubles the recovery time.
+    /// Number of recent outages. Each one after the first doubles how long the node must pass probes to become healthy.
     pub outages: u8,
 }
 
 /// The results of a cluster's health checks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterHealthView {
-    /// `unhealthy` if any node is unhealthy, otherwise `unknown` if any node is unknown.
+    /// The worst status of any node. From worst to best: `unhealthy`, `unknown`, `healthy`.
     #[schema(schema_with = schema::health_status)]
     pub status: HealthStatus,
-    /// Whether `max_ejected_percent` prevents a failover.
+    /// Whether failover is suspended because more than `max_ejected_percent` of the nodes are unhealthy or lost.
     pub failover_suspended: bool,
-    /// Messages about suspended failover and up to ten nodes that are lost or not healthy.
+    /// Problem descriptions: one if failover is suspended, and one for each of up to ten nodes that are lost or not
+    /// healthy.
     pub problems: Vec<String>,
 }
 

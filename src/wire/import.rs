@@ -36,8 +36,9 @@ pub struct ImportRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::ZonePatternText>)]
     pub zone_pattern: Option<ZonePattern>,
-    /// Replace the existing slot table in one epoch. The cluster ID does not change, so clients keep working. Zones,
-    /// weights and draining states are kept; `min_slots`, `max_slots` and pinned slots are cleared.
+    /// Whether to replace the topology of a cluster that already has nodes. The cluster ID does not change, so clients
+    /// keep working. Zones, weights and draining states are kept; `min_slots`, `max_slots` and pinned slots are
+    /// cleared.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replace: bool,
     /// Reason to record in the audit log.
@@ -49,7 +50,8 @@ impl ImportRequest {
     /// Validates constraints that deserialization does not enforce.
     ///
     /// # Errors
-    /// Returns [`FieldError`] unless exactly one source is set, or if `default_host` is combined with `seed`.
+    /// Returns [`FieldError`] unless exactly one of `nodes_text` and `seed` is set, or if `default_host` is combined
+    /// with `seed`.
     pub fn validate(&self) -> Result<(), FieldError> {
         match (&self.nodes_text, &self.seed, &self.default_host) {
             (None, None, _) => Err(FieldError::new("seed", "either seed or nodes_text is required")),

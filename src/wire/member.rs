@@ -19,7 +19,7 @@ pub struct MemberView {
     pub role: MemberRole,
     /// Highest log index known to be replicated to this member, or `null` if no leader reported it.
     pub matched: Option<u64>,
-    /// Number of log entries that the member is behind.
+    /// Number of log entries by which this member is behind the leader.
     pub lag: Option<u64>,
     /// Milliseconds since the member last replied to the leader.
     pub last_contact_ms: Option<u64>,
@@ -108,7 +108,7 @@ pub struct PeerView {
     pub peer_address: String,
 }
 
-/// Omits the token.
+/// Implemented by hand so that the join token is never printed.
 impl std::fmt::Debug for MemberAdded {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("MemberAdded").field("member_id", &self.member_id).finish_non_exhaustive()
@@ -136,7 +136,7 @@ pub struct StatusView {
     pub applied: u64,
     /// SHA-256 of the applied state. All members have the same hash at the same index.
     pub state_hash: String,
-    /// The index that `state_hash` belongs to.
+    /// The Raft log index at which `state_hash` was computed.
     pub state_hash_index: u64,
     /// Milliseconds since this member was last up to date with the leader, or `null` if it never was.
     pub stale_ms: Option<u64>,

@@ -29,7 +29,8 @@ pub struct NodeView {
     pub host: Host,
     /// Client port.
     pub port: u16,
-    /// The `HOST:PORT` that the server announces to clients, if it differs. The topology contains this address.
+    /// The `HOST:PORT` that the server announces to clients, if it differs from `host` and `port`. The published
+    /// topology then uses this address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub announced: Option<Address>,

@@ -48,7 +48,8 @@ pub struct PlanView {
     /// Lifecycle state.
     #[schema(schema_with = schema::plan_state)]
     pub state: PlanState,
-    /// SHA-256 of the intent, base, actions, waves, limits and policy. Required to approve the plan.
+    /// SHA-256 of the plan's `intent`, `base`, `actions`, `waves`, `limits` and approval rules. An approval must
+    /// include this value.
     #[schema(value_type = String)]
     pub digest: Digest,
     /// The plan this one replaces.
@@ -62,7 +63,7 @@ pub struct PlanView {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub reverts: Option<PlanId>,
-    /// Goal and desired-state changes.
+    /// The plan's goal, and the shards that it adds, drains or reweights.
     pub intent: IntentView,
     /// Cluster state that the plan was computed from.
     pub base: BaseView,
@@ -81,11 +82,12 @@ pub struct PlanView {
     /// Groups of action IDs that may run concurrently, in execution order.
     #[schema(value_type = Vec<Vec<String>>)]
     pub waves: Vec<Vec<ActionName>>,
-    /// Compares selecting slots for the fewest ranges with selecting them for the fewest bytes, if slot sizes are
-    /// known. The digest does not cover `costs`, `curve` or `load`; `plan check` recomputes them.
+    /// The plan's cost under both ways of choosing which slots to move: for the fewest slot ranges or the fewest bytes
+    /// moved. Present only if slot sizes are known. The digest does not cover `costs`, `curve` or `load`; `plan check`
+    /// recomputes them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub costs: Option<CostsView>,
-    /// Minimum number of moves at increasing tolerances, starting at 0.
+    /// Shows how tolerating more imbalance would reduce the number of slot moves. Sorted by tolerance, starting at 0.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub curve: Vec<CurvePointView>,
     /// Load metrics, for the `balance_load` goal.
@@ -94,7 +96,7 @@ pub struct PlanView {
     /// Explains why the plan has no actions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_plan_reason: Option<String>,
-    /// Resulting node placement, if requested.
+    /// The primary and replicas of each shard after the plan. Present only if replica placement was requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub placement: Option<PlacementView>,
     /// Results of the review and preflight checks.
@@ -105,7 +107,7 @@ pub struct PlanView {
     pub approvals: Vec<ApprovalView>,
     /// Number of approvals required, from 0 to 2.
     pub approvals_required: u8,
-    /// Whether the author's approval counts.
+    /// Whether an author of the plan may approve it.
     #[serde(default)]
     pub author_may_approve: bool,
     /// Warnings acknowledged with the approvals.
@@ -132,7 +134,8 @@ pub struct PlanView {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<String>)]
     pub authors: Vec<PrincipalName>,
-    /// Changes to nodes and shards that the plan includes, among them those inherited from plans that it superseded.
+    /// The node and shard changes that the plan includes, such as additions and drains. Changes inherited from
+    /// superseded plans are listed too.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<String>,
     /// Changes that were undone when the plan ended.
@@ -183,7 +186,7 @@ pub struct PlanStatus {
 }
 
 impl PlanStatus {
-    /// Returns the status of a newly computed plan: proposed, fresh and not yet approved.
+    /// Returns the status of a newly computed plan: proposed, not stale and without approvals.
     #[must_use]
     pub fn proposed(plan: &Plan) -> Self {
         let freshness = FreshnessView { fresh: true, epoch: plan.base.version.epoch.0, changes: Vec::new() };

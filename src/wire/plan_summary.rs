@@ -1,4 +1,4 @@
-//! The plan summary in responses to writes.
+//! The short form of a plan, returned by requests that create or change a plan.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -19,7 +19,8 @@ pub struct PlanSummary {
     /// URL path of the plan.
     #[schema(example = "/v1/clusters/default/plans/p-7q2m")]
     pub href: String,
-    /// Link to the review page in the web console. It is only a path unless the controller has `--public-url`.
+    /// URL of the plan's review page in the web console. It has no scheme or host unless the controller was started
+    /// with `--public-url`.
     #[schema(example = "https://slots.example.org/ui/clusters/default/plans/p-7q2m")]
     pub review_url: String,
     /// Number of slots that change owner.
@@ -27,7 +28,7 @@ pub struct PlanSummary {
     /// Lifecycle state.
     #[schema(schema_with = schema::plan_state)]
     pub state: PlanState,
-    /// The plan that this one replaces. Its changes are included, but its approvals are not.
+    /// The plan that this one replaces. This plan inherits that plan's node and shard changes, but not its approvals.
     #[schema(value_type = Option<String>)]
     pub supersedes: Option<PlanId>,
     /// Size, duration and minimality of the plan.

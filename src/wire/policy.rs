@@ -26,7 +26,8 @@ pub struct PolicyBody {
     pub auto_approve_max_slots: Option<u32>,
     /// Rollout limits.
     pub limits: LimitsView,
-    /// Maximum estimated size of the moves that the `redis` driver merges into one atomic transfer. 0 disables merging.
+    /// The `redis` driver can combine several slot moves into one atomic migration, up to this estimated total size in
+    /// bytes. 0 disables combining.
     pub max_transfer_bytes: u64,
     /// Moves wait while their source or target primary takes longer than this to reply. The value can be at most `2s`.
     /// `null` disables the limit.
@@ -67,7 +68,8 @@ pub struct LimitsPatch {
     #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u64>, minimum = 1)]
     pub bytes_per_second: Option<Option<u64>>,
-    /// How long a range stays listed in `moving` after the `flip` driver changes its owner. At most `1d`.
+    /// With the `flip` driver, how long a slot range stays in the topology's `moving` list after its owner changes.
+    /// During this time, clients can fetch missing values from the previous owner. At most `1d`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "overlap", with = "crate::wire::duration::option")]
     #[schema(value_type = Option<schema::DurationText>)]
@@ -103,7 +105,8 @@ pub struct PolicyPatch {
     /// Rollout limits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limits: Option<LimitsPatch>,
-    /// Maximum estimated size of the moves that the `redis` driver merges into one atomic transfer. 0 disables merging.
+    /// The `redis` driver can combine several slot moves into one atomic migration, up to this estimated total size in
+    /// bytes. 0 disables combining.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_transfer_bytes: Option<u64>,
     /// Moves wait while their source or target primary takes longer than this to reply. The value can be at most `2s`.

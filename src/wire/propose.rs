@@ -11,7 +11,7 @@ use super::{
 };
 use crate::domain::{Digest, NodeId, Objective, PlanId, PlanState, PrincipalName, RolloutState, ShardId, Weight};
 
-/// Proposes a plan and applies the listed desired-state changes in the same commit.
+/// Applies the listed node and shard changes and proposes a plan for them, in one atomic step.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PlanRequest {
@@ -38,9 +38,9 @@ pub struct PlanRequest {
     /// Planning goal. Defaults to `balance` with zero tolerance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub goal: Option<GoalView>,
-    /// What to minimize when selecting the slots to move: `ranges` (default), `bytes` or `moves`. `bytes` requires
-    /// `statistics`. `moves` affects only the goal `balance_load`. With that goal, `ranges` may move up to 10% more
-    /// data than `moves` to keep slots contiguous.
+    /// What to minimize when choosing which slots to move: the number of slot `ranges` (default), the `bytes` moved or
+    /// the number of slot `moves`. Minimizing `bytes` requires `statistics`. Minimizing `moves` makes a difference only
+    /// for the `balance_load` goal, where the default may move up to 10% more data to keep slots contiguous.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(schema_with = schema::objective, required = false)]
     pub objective: Option<Objective>,
@@ -57,8 +57,9 @@ pub struct PlanRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schema::Name>)]
     pub revert: Option<PlanId>,
-    /// Only repair drift, by restoring the recorded slot owners, replicas and members. Slots that are unassigned in
-    /// the table are assigned to the shard that serves them. Can only be combined with `reason` and `limits`.
+    /// Whether to propose a repair plan, which changes the servers to match the slot owners, replicas and nodes that
+    /// the controller has recorded. A slot with no recorded owner is assigned to the shard that serves it. Can only be
+    /// combined with `reason` and `limits`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub repair: bool,
@@ -84,7 +85,7 @@ pub struct PlanResponse {
     pub no_plan_reason: Option<String>,
 }
 
-/// A plan in a list or an event.
+/// A brief description of a plan, used in plan lists and event streams.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlanItem {
     /// Plan ID.

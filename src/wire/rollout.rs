@@ -83,7 +83,8 @@ pub struct RolloutView {
     /// All evidence of lost keys, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub data_loss: Vec<DataLossView>,
-    /// The name to send in `acks` to resume or roll back after data loss. It changes with each new report.
+    /// After data loss, a request to resume or roll back must include this value in `acks`. The value changes with each
+    /// new entry in `data_loss`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub required_ack: Option<String>,
     /// The latest 16 warnings, oldest first. The audit log also has the earlier ones.
@@ -95,7 +96,7 @@ pub struct RolloutView {
     pub started_at: Timestamp,
     /// End time, or `null` while the rollout is active.
     pub ended_at: Option<Timestamp>,
-    /// Current throttle, or `null` if the rollout is not throttled.
+    /// The rate limit that an operator has set for this rollout, or `null` if only the plan's own limit applies.
     pub slots_per_second: Option<u32>,
     /// Rate limit approved with the plan.
     pub slots_per_second_max: Option<u32>,
@@ -149,7 +150,7 @@ pub struct ReasonRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ThrottleRequest {
-    /// Rate limit, at most the plan's own. `null` removes the throttle.
+    /// Maximum slots to move per second. Cannot exceed the limit approved with the plan. `null` restores that limit.
     #[schema(minimum = 1, maximum = 1_000_000)]
     pub slots_per_second: Option<u32>,
     /// Reason to record in the audit log.
@@ -161,9 +162,9 @@ pub struct ThrottleRequest {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DoneRequest {
-    /// `true` if the caller rolled the action back, `false` if it executed the action. The value must match the state
-    /// that the `begin` endpoint returned (`reverting` or `begun`), so that a delayed request cannot complete a later
-    /// rollback. If omitted, this check is skipped.
+    /// `true` if the caller rolled the action back, `false` if it executed the action. Send `true` if the `begin`
+    /// endpoint returned the state `reverting`, and `false` if it returned `begun`. A mismatch is rejected, so that a
+    /// delayed report of the execution cannot mark a later rollback as done. If omitted, this check is skipped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub undone: Option<bool>,
     /// Reason to record in the audit log.
@@ -195,7 +196,7 @@ impl ThrottleRequest {
 }
 
 impl RolloutView {
-    /// Returns the hint of the rollout's cause.
+    /// Returns the suggested next step for the operator, if the rollout's `cause` includes one.
     #[must_use]
     pub fn hint(&self) -> Option<&str> {
         self.cause.as_ref()?.hint.as_deref()
@@ -203,13 +204,13 @@ impl RolloutView {
 }
 
 impl RolloutAction {
-    /// Returns the hint of the action's error.
+    /// Returns the suggested next step for the operator, if the action's `error` includes one.
     #[must_use]
     pub fn hint(&self) -> Option<&str> {
         self.error.as_ref()?.hint.as_deref()
     }
 
-    /// Returns an action of a plan that has not started.
+    /// Builds the view of `action` in the `pending` state, for a plan that has no rollout yet.
     #[must_use]
     pub fn pending(action: &Action) -> Self {
         Self { action: action.into(), state: ActionStatus::Pending, since: None, attempts: 0, by: None, error: None }
@@ -237,7 +238,7 @@ impl ProgressBody {
     pub fn new(body: &PlanBody, rollout: &Rollout) -> Self {
         let mut progress = Self::default();
         for action in &body.actions {
-            let slots = u32::try_from(action.kind.touched()).expect("at most 16384");
+            let slots = u32::try_from(action.kind.touched()).expect("a slot count fits in u32: it is at most 16384");
             progress.actions_total += 1;
             progress.slots_total += slots;
             match rollout.state_of(action.id) {

@@ -9,7 +9,7 @@ fn one_of<const N: usize>(names: [&'static str; N]) -> Object {
     ObjectBuilder::new().schema_type(Type::String).enum_values(Some(names)).build()
 }
 
-/// The names of [`PlanState`].
+/// The schema that lists the serialized values of [`PlanState`].
 #[must_use]
 pub fn plan_state() -> Object {
     use PlanState as P;
@@ -31,13 +31,13 @@ pub fn plan_state() -> Object {
     )
 }
 
-/// The names of [`NodeRepair`].
+/// The schema that lists the serialized values of [`NodeRepair`].
 #[must_use]
 pub fn node_repair() -> Object {
     one_of([NodeRepair::Meet, NodeRepair::Reattach, NodeRepair::Forget].map(NodeRepair::as_str))
 }
 
-/// The names of [`RolloutState`].
+/// The schema that lists the serialized values of [`RolloutState`].
 #[must_use]
 pub fn rollout_state() -> Object {
     use RolloutState as R;
@@ -57,44 +57,44 @@ pub fn rollout_state() -> Object {
     )
 }
 
-/// The names of [`Role`], including the internal `system` and `joiner` roles.
+/// The schema that lists the serialized values of [`Role`], including the internal `system` and `joiner` roles.
 #[must_use]
 pub fn role() -> Object {
     use Role as R;
     one_of([R::Client, R::Mover, R::Viewer, R::Operator, R::Approver, R::Admin, R::System, R::Joiner].map(Role::as_str))
 }
 
-/// The names of [`crate::domain::ShardState`].
+/// The schema that lists the serialized values of [`crate::domain::ShardState`].
 #[must_use]
 pub fn shard_state() -> Object {
     one_of(["active", "draining"])
 }
 
-/// The names of [`crate::domain::NodeState`].
+/// The schema that lists the serialized values of [`crate::domain::NodeState`].
 #[must_use]
 pub fn node_state() -> Object {
     one_of(["active", "draining", "lost"])
 }
 
-/// The names of [`crate::domain::HealthStatus`].
+/// The schema that lists the serialized values of [`crate::domain::HealthStatus`].
 #[must_use]
 pub fn health_status() -> Object {
     one_of(["healthy", "unhealthy", "unknown"])
 }
 
-/// The names of [`crate::domain::CheckLevel`].
+/// The schema that lists the serialized values of [`crate::domain::CheckLevel`].
 #[must_use]
 pub fn check_level() -> Object {
     one_of(["ok", "warn", "fail"])
 }
 
-/// The names of [`crate::domain::LoadMetric`].
+/// The schema that lists the serialized values of [`crate::domain::LoadMetric`].
 #[must_use]
 pub fn load_metric() -> Object {
     one_of(["keys", "bytes", "ops"])
 }
 
-/// The names of [`crate::domain::Objective`].
+/// The schema that lists the serialized values of [`crate::domain::Objective`].
 #[must_use]
 pub fn objective() -> Object {
     one_of(["ranges", "bytes", "moves"])
@@ -152,7 +152,7 @@ pub enum Driver {
     Redis,
 }
 
-/// The request with which the leader checks a cache node.
+/// The kind of health check that the leader sends to each cache node.
 #[derive(ToSchema)]
 #[schema(rename_all = "snake_case")]
 #[expect(missing_docs, reason = "see `domain::ProbeKind`")]
@@ -164,7 +164,8 @@ pub enum Probe {
     Http,
 }
 
-/// Whether the leader only reports a failed primary, proposes a plan, or also executes that plan.
+/// What the leader does when a cache primary fails: `report` only records the failure, `propose` also proposes a
+/// failover plan, and `automatic` also executes that plan.
 #[derive(ToSchema)]
 #[schema(rename_all = "snake_case")]
 #[expect(missing_docs, reason = "see `domain::FailoverMode`")]

@@ -56,7 +56,7 @@ pub struct ShardPatch {
     #[serde(default, deserialize_with = "double_option::deserialize", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u16>, maximum = 16384)]
     pub max_slots: Option<Option<u16>>,
-    /// Replaces the pinned ranges. The ranges must not overlap.
+    /// The slot ranges that must stay on this shard. Replaces the previous list. The ranges must not overlap.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Vec<schema::SlotPair>>)]
     pub pinned: Option<Vec<SlotRange>>,
@@ -120,7 +120,8 @@ impl ShardPatch {
     /// Validates constraints that deserialization does not enforce.
     ///
     /// # Errors
-    /// Returns [`FieldError`] if pins overlap, a bound exceeds 16384, or `min_slots` exceeds `max_slots`.
+    /// Returns [`FieldError`] if the `pinned` ranges overlap, `min_slots` or `max_slots` exceeds 16384, or `min_slots`
+    /// exceeds `max_slots`.
     pub fn validate(&self) -> Result<(), FieldError> {
         if let Some(pinned) = &self.pinned {
             SlotSet::from_ranges(pinned.iter().copied()).map_err(|invalid| FieldError::in_field("pinned", &invalid))?;

@@ -35,7 +35,7 @@ pub struct SlotView {
     /// Owning shard, or `null` if the slot is unassigned.
     #[schema(value_type = Option<schema::Name>)]
     pub shard: Option<ShardId>,
-    /// The owner's primary.
+    /// The primary node of the shard that owns the slot, or `null` if the slot is unassigned.
     pub primary: Option<NodeAddress>,
     /// Migration in progress for this slot, if any.
     pub moving: Option<MovingBody>,

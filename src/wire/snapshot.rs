@@ -21,7 +21,7 @@ pub struct SnapshotSummary {
     pub group_id: String,
     /// Index of the last log entry in the snapshot.
     pub index: u64,
-    /// Term of that entry.
+    /// Raft term of the last log entry in the snapshot.
     pub term: u64,
     /// ID and peer address of each member.
     pub members: Vec<(u64, String)>,
@@ -31,7 +31,7 @@ pub struct SnapshotSummary {
     pub audit: Option<(u64, u64)>,
     /// SHA-256 of the state. Matches `state_hash` in `/v1/status` at the same index.
     pub state_hash: String,
-    /// SHA-256 of the content.
+    /// SHA-256 checksum of the snapshot's content.
     pub sha256: String,
     /// File size in bytes.
     pub bytes: u64,

@@ -27,13 +27,13 @@ pub struct StatisticsFile {
     /// Measurement time, if given.
     #[serde(default)]
     pub taken_at: Option<Timestamp>,
-    /// As in [`StatisticsView`].
+    /// One entry per assigned slot. All entries must have the same metrics.
     #[serde(deserialize_with = "rows")]
     pub slots: Vec<SlotStatistics>,
 }
 
 impl StatisticsFile {
-    /// Parses either file format.
+    /// Parses a JSON statistics file, which is either an object with a `slots` array or only the array.
     ///
     /// # Errors
     /// Returns an error with the line and column of the invalid input.
@@ -80,7 +80,7 @@ impl SlotStatistics {
     }
 }
 
-/// Validates rows during deserialization, so that errors include a line and column.
+/// Deserializes the per-slot entries. Validates them during parsing, so that errors include a line and column.
 fn rows<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<SlotStatistics>, D::Error> {
     struct Rows;
     impl<'de> Visitor<'de> for Rows {

@@ -20,8 +20,9 @@ const LAST_MS: u64 = 253_402_300_799_999;
 impl std::fmt::Display for Timestamp {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let ms = self.0.0.min(LAST_MS);
-        let time = OffsetDateTime::from_unix_timestamp_nanos(i128::from(ms) * 1_000_000).expect("bounded by LAST_MS");
-        f.pad(&time.format(&Rfc3339).expect("years 1970 to 9999 can be written"))
+        let time = OffsetDateTime::from_unix_timestamp_nanos(i128::from(ms) * 1_000_000)
+            .expect("the time is in range: it was capped at LAST_MS");
+        f.pad(&time.format(&Rfc3339).expect("RFC 3339 can represent the years 1970 to 9999"))
     }
 }
 

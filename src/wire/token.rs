@@ -12,7 +12,7 @@ pub struct TokenView {
     /// Token ID.
     #[schema(value_type = schema::Name)]
     pub id: TokenId,
-    /// Principal name.
+    /// Name of the token's holder, as shown in approvals and audit records.
     #[schema(value_type = schema::Name)]
     pub name: PrincipalName,
     /// Role that the token grants.
@@ -32,14 +32,14 @@ pub struct TokenView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TokenCreate {
-    /// Principal name.
+    /// Name of the token's holder, as shown in approvals and audit records.
     #[schema(value_type = schema::Name)]
     pub name: PrincipalName,
     /// Role to grant. `system` and `joiner` are not allowed.
     #[schema(schema_with = schema::role)]
     pub role: Role,
-    /// Names of the clusters that the token may access (1 to 256). They need not exist yet. Such a token cannot manage
-    /// tokens, members or snapshots. If omitted, the token may access all clusters.
+    /// Limits the token to the 1 to 256 clusters with these names. The clusters need not exist yet. A limited token
+    /// cannot manage tokens, members or snapshots. If omitted, the token may access all clusters.
     #[serde(default, skip_serializing_if = "ClusterScope::is_all")]
     #[schema(value_type = Option<Vec<schema::Name>>)]
     pub clusters: ClusterScope,
@@ -102,7 +102,7 @@ impl TokenCreate {
     }
 }
 
-/// Omits the secret.
+/// Implemented by hand so that the secret is never printed.
 impl std::fmt::Debug for TokenCreated {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("TokenCreated").field("token", &self.token).finish_non_exhaustive()

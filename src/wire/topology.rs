@@ -35,7 +35,8 @@ pub struct TopologyBody {
     pub generation: u64,
     /// Increases by one with every change that is visible to clients.
     pub epoch: u64,
-    /// `GENERATION.EPOCH`, for use in the `after` and `min_version` parameters. Ignored in topology files.
+    /// The version as `GENERATION.EPOCH`, for use in the `after` and `min_version` query parameters. Ignored when a
+    /// topology is read from a file.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schema(required = true, example = "1772460300.41")]
     pub version: String,
@@ -110,7 +111,7 @@ pub struct MovingBody {
     pub from: String,
     /// Target shard.
     pub to: String,
-    /// The side that serves the slots at this epoch.
+    /// Whether the source (`from`) or the target (`to`) shard currently serves client requests for these slots.
     pub serving: ServingBody,
 }
 
@@ -162,7 +163,7 @@ impl From<&Topology> for TopologyBody {
     }
 }
 
-/// The body does not include node states, so all nodes are treated as active.
+/// Validates a topology response and converts it. The response has no node states, so every node is set to active.
 impl TryFrom<TopologyBody> for Topology {
     type Error = Invalid;
     fn try_from(body: TopologyBody) -> Result<Self, Invalid> {

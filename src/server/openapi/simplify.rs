@@ -68,7 +68,8 @@ fn flatten(schema: &Value, schemas: &Value) -> Value {
     json!({"type": "object", "description": schema["description"], "required": required, "properties": properties})
 }
 
-/// Returns the properties of all variants. Each description lists the kinds that have the property.
+/// Merges the properties of all variants of a union that is tagged with `kind`. The description of each merged property
+/// lists the `kind` values whose variants have that property.
 fn merge_variants(variants: &Value) -> Map<String, Value> {
     let (mut properties, mut kinds) = (Map::new(), Vec::new());
     for variant in variants.as_array().into_iter().flatten() {

@@ -102,7 +102,8 @@ async fn new_token_works_on_a_lagging_member() {
     server.group.commit_without_applying(other_group.log().remove(0));
     server.group.set_leading(None);
     let started = std::time::Instant::now();
-    // The token may be valid, and a 401 would stop the client from trying other members.
+    // Without a leader, the member cannot tell whether the unknown token was just created. It responds with 503,
+    // because a 401 would stop the client from trying other members.
     assert_eq!("unavailable", server.raw(whoami.as_bytes()).await.problem(503));
     assert!(started.elapsed() < std::time::Duration::from_secs(2), "must fail fast without a leader");
     server.group.set_leading(Some(1));

@@ -190,7 +190,7 @@ async fn oversized_requests_are_rejected() {
     let large = vec![b' '; 3 << 20];
     let response = server.send(Role::Admin, "POST", "/v1/clusters", &[JSON], &large).await;
     assert_eq!("too-large", response.problem(413));
-    // The declared length is rejected before any of the body arrives.
+    // The server rejects an oversized `Content-Length` before any of the body arrives.
     let announced = format!(
         "POST /v1/clusters HTTP/1.1\r\nhost: x\r\nconnection: close\r\n{JSON}\r\nauthorization: Bearer {}\r\n\
          content-length: 3145728\r\n\r\n",
@@ -350,7 +350,8 @@ async fn query_errors_name_the_parameter() {
         ("/v1/audit?after=%2B1".to_owned(), "after"),
         ("/v1/audit?after=01".to_owned(), "after"),
         ("/v1/audit?limit=01".to_owned(), "limit"),
-        // Cursors that encode `+1` and `01`, and one with uppercase hex digits.
+        // Cursors are hex-encoded. These are not canonical: two decode to `+1` and `01`, and one has an uppercase
+        // digit.
         ("/v1/audit?cursor=2b31".to_owned(), "cursor"),
         ("/v1/audit?cursor=3031".to_owned(), "cursor"),
         ("/v1/clusters?cursor=6A".to_owned(), "cursor"),

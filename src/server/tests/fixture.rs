@@ -40,8 +40,8 @@ impl TestResponse {
     /// Parses all bytes received on a connection as one response.
     pub fn parse(bytes: &[u8]) -> Self {
         let end = bytes.windows(4).position(|w| w == b"\r\n\r\n");
-        let end = end.unwrap_or_else(|| panic!("no head in {:?}", String::from_utf8_lossy(bytes)));
-        let head = std::str::from_utf8(&bytes[..end]).expect("heads are ASCII");
+        let end = end.unwrap_or_else(|| panic!("incomplete headers in {:?}", String::from_utf8_lossy(bytes)));
+        let head = std::str::from_utf8(&bytes[..end]).expect("the response headers are ASCII");
         let mut lines = head.split("\r\n");
         let status = lines.next().and_then(|line| line.split(' ').nth(1)).and_then(|text| text.parse().ok());
         let headers =
@@ -58,7 +58,8 @@ impl TestResponse {
         self.headers.get(name).map(String::as_str)
     }
 
-    /// Asserts that the response is a complete problem with this status, and returns its code.
+    /// Asserts that the response has this status and a complete `application/problem+json` body. Returns the error code
+    /// from the body.
     pub fn problem(&self, status: u16) -> String {
         let body = String::from_utf8_lossy(&self.body);
         assert_eq!(status, self.status, "{body}");
@@ -115,7 +116,7 @@ impl Server {
         &self.tokens[&role]
     }
 
-    /// Sends bytes and reads to the end of the connection.
+    /// Sends `bytes` unchanged and reads the response until the server closes the connection.
     pub async fn raw(&self, bytes: &[u8]) -> TestResponse {
         TestResponse::parse(&self.exchange(bytes).await)
     }

@@ -1,4 +1,5 @@
-//! API workflows, from import to a rollout completed by an external mover.
+//! API workflows, from importing a cluster to completing a rollout. The tests act as the mover: the external program
+//! that moves the data under the `manual` driver.
 
 use serde_json::{Value, json};
 
@@ -243,7 +244,7 @@ async fn slots_and_keys_are_looked_up() {
         ("b".repeat(40), "10.0.0.2"),
         (slot["shard"].as_str().unwrap().to_owned(), slot["primary"]["host"].as_str().unwrap(),)
     );
-    // From the Redis Cluster specification: `redis-cli cluster keyslot` of these keys.
+    // The expected slots follow the Redis Cluster specification, as computed by `redis-cli cluster keyslot`.
     for (key, expected) in [("123456789", 12739), ("foo", 12182), ("%7Bfoo%7Dbar", 12182), ("a%00b", u64::MAX)] {
         let response = server.get(&format!("{CLUSTER}/keyslot?key={key}")).await.json();
         if expected != u64::MAX {
@@ -337,7 +338,7 @@ async fn driver_change_updates_only_a_default_rate_limit() {
 async fn rollout_waits_for_the_next_time_window() {
     let server = Server::start().await;
     server.import_two().await;
-    // At least one of these windows is closed at any time.
+    // The test needs a time window that is closed now. These two do not overlap, so at least one is closed.
     let windows = ["mon 00:00-00:01", "thu 00:00-00:01"];
     let closed = windows.into_iter().find(|text| !is_open(&[text.parse().unwrap()], server.controller.now())).unwrap();
     let patch = |windows: Value| json!({"policy": {"limits": {"windows": windows}}}).to_string();
@@ -350,7 +351,7 @@ async fn rollout_waits_for_the_next_time_window() {
     assert_eq!("policy.limits.windows[0]", bad.json()["field"]);
     let set = configure("if-match: \"r2\"", json!([closed])).await.json();
     assert_eq!(json!([closed]), set["cluster"]["policy"]["limits"]["windows"]);
-    // A plan cannot widen the policy's windows.
+    // A plan cannot run outside the time windows of the cluster's policy. An empty list would allow any time.
     let wider = json!({"add": [{"host": "10.0.0.4", "port": 7000}], "limits": {"windows": []}}).to_string();
     let rejected = server.as_role(Role::Operator, "POST", &format!("{CLUSTER}/plans"), &wider).await;
     assert_eq!("limits.windows", {

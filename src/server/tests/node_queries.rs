@@ -1,4 +1,4 @@
-//! The concurrency limit on reads that query data nodes.
+//! Tests the concurrency limit for API reads that send queries to the cluster's nodes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -14,7 +14,8 @@ use crate::domain::{
 };
 use crate::state::{ActionBatch, AuditEvent, Cluster};
 
-/// Starts moves as one job. Rejects a repeated start, so that a job in flight never gains or loses slots.
+/// Starts several slot moves between the same two shards as one job, which the driver transfers together. Rejects moves
+/// that have already started, so that a job in flight never gains or loses slots.
 pub(super) fn begin_merged(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -35,7 +36,8 @@ pub(super) fn begin_merged(
     begin(cluster, context, id, ids, Some(first.id))
 }
 
-/// Starts actions. If `job` is given, the other actions are merged into that one.
+/// Starts the actions `ids`. If `job` names one of them, the others are merged into that action: they finish or fail
+/// with it, and the group counts once against the concurrency limits.
 pub(super) fn begin(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -45,14 +47,15 @@ pub(super) fn begin(
 ) -> Result<Outcome, Rejection> {
     use ActionState as S;
     let (actions, rollout) = resolve(cluster, context, id, ids, "begin")?;
-    // After a restore, reject even actions that are recorded as started: they may have finished after the backup was
-    // taken.
+    // A rollout that was restored from a backup accepts no starts until it is resumed. This includes repeated starts,
+    // because an action recorded as in flight may have finished after the backup was taken.
     if rollout.restored {
         return Err(reject(actions[0].id, "the rollout was restored and not resumed".to_owned()));
     }
     let rolling_back = rollout.state == RolloutState::RollingBack;
-    // The executor may repeat a start after a leader change. An external mover (`manual` driver) must not be allowed to
-    // start a completed action, because it would move the data again.
+    // Choose the action states in which a repeated start succeeds without effect. The executor may repeat any start
+    // after a leader change. With the `manual` driver, starting a completed action must fail, because the external
+    // program that sent the request would move the data again.
     let already_started: &[S] = match (rolling_back, cluster.driver.capabilities().external_movers) {
         (false, false) => &[S::Begun, S::Done],
         (false, true) => &[S::Begun],
@@ -83,7 +86,8 @@ pub(super) fn begin(
     let limits = &cluster.plans[id].plan.limits;
     // Rollbacks ignore time windows.
     if let Some(opens) = opens_at(&limits.windows, context.now).filter(|_| direction == Direction::Forward) {
-        let minutes = usize::try_from(opens.since_ms(context.now).div_ceil(60_000)).expect("within a week");
+        let minutes =
+            usize::try_from(opens.since_ms(context.now).div_ceil(60_000)).expect("a window opens within a week");
         return Err(reject(
             pending[0].id,
             format!("outside of the plan's time windows; they open in {}", plural(minutes, "minute")),
@@ -94,7 +98,7 @@ pub(super) fn begin(
     let mut completed = 0;
     for action in &pending {
         let record = &cluster.plans[id];
-        let rollout = record.rollout.as_ref().expect("checked by the caller");
+        let rollout = record.rollout.as_ref().expect("`resolve` checked that the plan has a rollout");
         if let Some(reason) = role_change_blocker(cluster, &record.plan.body, rollout, action, direction) {
             return Err(reject(action.id, reason));
         }
@@ -130,7 +134,8 @@ pub(super) fn finish(
 ) -> Result<Outcome, Rejection> {
     use ActionState as S;
     let (actions, rollout) = resolve(cluster, context, id, &with_merged(cluster, id, ids), "finish")?;
-    // A delayed report that an action completed must not finish its revert, and vice versa.
+    // `undone` says whether the caller reverted the action or executed it. Check this against the action's state, so
+    // that a delayed report of the execution cannot mark the revert as finished, or vice versa.
     for action in &actions {
         let reason = match (undone, rollout.state_of(action.id)) {
             (Some(false), Some(S::Reverting)) => "reported as completed, but it is already being reverted",
@@ -251,8 +256,9 @@ fn resolve<'a>(
     if ids.is_empty() || unique.len() != ids.len() {
         return Err(Rejection::invalid("actions", &"must be a non-empty list without duplicates"));
     }
-    // Only one principal may start an action, or the data would be moved twice. An admin may finish or fail an action
-    // that a mover abandoned.
+    // Reject a start if another caller already has the action in flight, because the data would be moved twice. A mover
+    // (an external program that moves data) may finish or fail only its own actions. An admin may finish or fail an
+    // action that a mover abandoned.
     let own_only = verb == "begin" || context.by.role == Role::Mover;
     for (id, progress) in ids.iter().filter_map(|id| Some((id, rollout.actions.get(id)?))) {
         let other = progress.by.as_ref().filter(|by| **by != context.by.name);
@@ -317,7 +323,7 @@ impl InFlightCounts {
             per_source: limits.moves_per_source,
             per_target: limits.moves_per_target,
         };
-        let rollout = record.rollout.as_ref().expect("checked by the caller");
+        let rollout = record.rollout.as_ref().expect("`resolve` checked that the plan has a rollout");
         for (state, direction) in
             [(ActionState::Begun, Direction::Forward), (ActionState::Reverting, Direction::Reverse)]
         {

@@ -11,7 +11,7 @@ impl Cluster {
     /// Returns a copy of the cluster with `changes` applied, for use as planner input.
     ///
     /// # Errors
-    /// Returns the rejection that applying the command would produce.
+    /// Returns the same rejection that committing `changes` would produce.
     pub fn with_changes(&self, changes: &[Change]) -> Result<Self, Rejection> {
         let mut after = if self.is_interrupted_by(changes) {
             self.preview(|cluster, context| rollout::interrupt(cluster, context).map(drop))?
@@ -23,8 +23,8 @@ impl Cluster {
         Ok(after)
     }
 
-    /// Whether `changes` aborts the running rollout. Only marking cache nodes as lost does so, because a cache rollout
-    /// moves no data and can stop at once.
+    /// Whether applying `changes` aborts the active rollout. This happens only in a cache cluster, and only if every
+    /// change marks a node as lost. A cache rollout moves no data, so it can stop at once.
     #[must_use]
     pub fn is_interrupted_by(&self, changes: &[Change]) -> bool {
         let loses_node = |change: &Change| match change {
@@ -77,7 +77,8 @@ pub(super) fn change(
     Ok(outcome)
 }
 
-/// Applies changes for which the planner found no actions necessary, and makes all pending changes final.
+/// Applies `changes` that need no rollout. Clears the undo log, so earlier pending changes can no longer be discarded.
+/// Withdraws the open plan if it is now stale.
 pub(super) fn settle(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -139,7 +140,7 @@ fn authorize_addresses(cluster: &Cluster, context: &Context<'_>, changes: &[Chan
     Ok(())
 }
 
-/// Returns the node to which `change` gives a new address that the driver has not verified.
+/// If `change` sets a new host or port that the driver has not verified, returns the id of the affected node.
 pub(super) fn unverified_move<'a>(cluster: &Cluster, change: &'a Change) -> Option<&'a NodeId> {
     let Change::SetNode { node, host, port, verified: false, .. } = change else { return None };
     let current = &cluster.nodes.get(node)?.value;
@@ -164,7 +165,7 @@ fn apply_changes(cluster: &mut Cluster, changes: &[Change]) -> Result<ChangeLog,
         match change {
             Change::Import { nodes, shards, table, replaces } => {
                 import::import(cluster, nodes, shards, table, *replaces, &mut log)?;
-                // An import is final and replaces all pending changes, so there is nothing left to undo.
+                // An import replaces the whole topology and cannot be discarded, so the undo log no longer applies.
                 cluster.undo = UndoLog::default();
                 before.clone_from(cluster);
             }
@@ -206,8 +207,8 @@ fn check_size_limits(cluster: &Cluster) -> Result<(), Rejection> {
 
 /// Checks that some shard can still own slots.
 ///
-/// Runs after all changes, so their order does not matter. Only changes that can reduce capacity trigger the check,
-/// because an imported cluster may consist entirely of lost shards.
+/// Runs once after all `changes` are applied, so their order does not matter. Only drains and removals require an
+/// active shard to remain, because an imported cluster may consist entirely of lost shards.
 fn check_weights(cluster: &Cluster, changes: &[Change]) -> Result<(), Rejection> {
     for change in changes {
         match change {

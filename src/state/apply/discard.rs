@@ -1,4 +1,5 @@
-//! Finalizes or discards the pending changes when their plan ends. This never fails, so a plan can always be closed.
+//! Keeps or discards the pending changes when their plan ends. Pending changes are the edits to nodes and shards, such
+//! as additions and drains, that are waiting for a rollout. Nothing here can fail, so a plan can always be closed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -7,7 +8,8 @@ use super::{ChangeLog, Outcome, nodes};
 use crate::domain::{Node, NodeId, NodeState, PlanId, PlanState, Shard, ShardId, ShardState};
 use crate::state::{AuditEvent, Cluster, NODES_MAX, PendingChange, ShardSettings, UndoLog};
 
-/// Makes the pending changes final if the plan completed, and discards them otherwise. The plan must have just ended.
+/// Keeps the pending changes permanently if plan `id` completed, and discards them otherwise. A repair plan leaves them
+/// pending. The plan must have just ended.
 pub(super) fn resolve_pending(cluster: &mut Cluster, id: &PlanId) -> Vec<AuditEvent> {
     let state = cluster.plans[id].state;
     if cluster.plans[id].plan.body.is_repair() {
@@ -29,8 +31,9 @@ pub(super) fn record_discarded(cluster: &mut Cluster, id: &PlanId, changes: Vec<
     audit
 }
 
-/// For each shard that an aborted plan was filling, returns a `max_slots` that holds the shard at its current size.
-/// Without this cap, any later plan would include the aborted plan's remaining moves.
+/// Returns a `max_slots` cap for each shard to which the aborted plan `id` had begun to move slots. The cap holds a
+/// partly filled shard at its current slot count. Without it, any later plan would include the remaining moves of the
+/// aborted plan.
 fn slot_caps(cluster: &Cluster, id: &PlanId, changes: &[PendingChange]) -> Vec<(ShardId, Option<u16>)> {
     // Set no caps while slots are unassigned, because a later plan must be able to assign them.
     if cluster.table.unassigned_count() > 0 {
@@ -51,8 +54,8 @@ fn slot_caps(cluster: &Cluster, id: &PlanId, changes: &[PendingChange]) -> Vec<(
     changes.iter().filter_map(cap).collect()
 }
 
-/// Edits `changes` so that discarding them sets the shard's `max_slots` to `cap`. Refreshing the aborted plan applies
-/// the changes again, which removes the cap.
+/// Edits `changes` so that undoing them sets the shard's `max_slots` to `cap`. If an operator later runs `plan refresh`
+/// on the aborted plan, the changes are applied again, which removes the cap.
 fn discard_growth(cluster: &Cluster, changes: &mut Vec<PendingChange>, shard: ShardId, cap: Option<u16>) {
     let to = ShardSettings::from(&cluster.shards[&shard].value);
     let mut from = to.clone();
@@ -69,7 +72,8 @@ fn discard_growth(cluster: &Cluster, changes: &mut Vec<PendingChange>, shard: Sh
     }
 }
 
-/// Undoes the pending changes that have not taken effect and returns them. The others become final.
+/// Undoes the pending changes that have not taken effect yet and returns them. Changes that have taken effect are kept
+/// permanently. Also sets `max_slots` for each shard in `caps`.
 pub(super) fn discard_pending(
     cluster: &mut Cluster,
     aborted: bool,
@@ -83,18 +87,20 @@ pub(super) fn discard_pending(
     for (shard, cap) in caps {
         discard_growth(cluster, &mut changes, shard, cap);
     }
-    // Undo in reverse order, so that a node's addition is undone last and always leaves the node draining.
+    // Undo in reverse order. Undoing a node's addition marks the node as draining, and must come last so that undoing
+    // another change does not overwrite that state.
     for change in changes.iter().rev() {
         undo(cluster, change);
     }
-    // After an abort, the added nodes stay so that the plan can be continued.
+    // After an abort, keep the added nodes in the cluster, so that `plan refresh` can plan the remaining moves.
     if !aborted {
         remove_added_nodes(cluster, &changes);
     }
     changes
 }
 
-/// Whether undoing the change would drop a copy of data or contradict the completed actions of an aborted rollout.
+/// Whether `change` must be kept, because undoing it would drop a copy of data or contradict the completed actions of
+/// an aborted rollout. `owners` holds the shards that own at least one slot.
 fn has_taken_effect(cluster: &Cluster, change: &PendingChange, owners: &BTreeSet<&ShardId>, aborted: bool) -> bool {
     match change {
         PendingChange::AddNode { node, shard, .. } => {
@@ -148,7 +154,8 @@ fn remove_added_nodes(cluster: &mut Cluster, changes: &[PendingChange]) {
     }
 }
 
-/// Schedules a server that is not in the topology to leave the Redis cluster. Returns whether this had an effect.
+/// Adds `node` to `cluster.leaving`, the servers that the leader must detach from the Redis cluster. Returns `false` if
+/// the node is in the topology or already listed, the list is full, or the driver does not query nodes.
 fn mark_leaving(cluster: &mut Cluster, node: Node) -> bool {
     let is_listed = cluster.nodes.contains_key(&node.id) || cluster.leaving.iter().any(|other| other.id == node.id);
     if is_listed || !cluster.driver.capabilities().observes_nodes || cluster.leaving.len() >= NODES_MAX {
@@ -159,8 +166,8 @@ fn mark_leaving(cluster: &mut Cluster, node: Node) -> bool {
     true
 }
 
-/// Schedules the servers that a failed request joined to the Redis cluster to leave it again. Skips those that another
-/// request has added to the topology.
+/// Cleans up after a request that joined `nodes` to the Redis cluster and then failed: schedules them to be detached
+/// again. Skips nodes that another request has since added to the topology.
 pub(super) fn cancel_join(cluster: &mut Cluster, nodes: &[Node]) -> Outcome {
     let leaving = nodes.iter().filter(|&node| mark_leaving(cluster, node.clone()));
     let audit = leaving.map(|node| AuditEvent::JoinCancelled { node: node.id.clone(), address: node.into() });

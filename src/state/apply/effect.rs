@@ -1,4 +1,4 @@
-//! The effect of an action on slot owners, node roles and moving ranges.
+//! How an action changes slot owners, node roles and `Cluster::moving`, the list of slot ranges being migrated.
 //!
 //! If the driver moves data, the source serves a moving range and ownership changes when the action finishes. Otherwise
 //! ownership changes when the action starts, and the target serves the range while it is still listed as moving.
@@ -10,9 +10,9 @@ use crate::state::Cluster;
 /// The direction in which an action is executed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Direction {
-    /// As planned.
+    /// The action runs as planned.
     Forward,
-    /// During a rollback.
+    /// The action is being reverted by a rollback, so its source and target are swapped.
     Reverse,
 }
 
@@ -30,7 +30,8 @@ impl Direction {
 pub(super) fn apply_start(cluster: &mut Cluster, action: &Action, direction: Direction, overlap_ms: u64) -> bool {
     let assign_at_start = !cluster.driver.capabilities().moves_data;
     let (from, to) = direction.endpoints(&action.kind);
-    // Only `MoveSlots` publishes moving ranges. Assigned slots have no source that clients could read from.
+    // Only `MoveSlots` adds its ranges to `cluster.moving`. With `AssignSlots`, there is no previous owner that clients
+    // could read from.
     let is_move = matches!(action.kind, ActionKind::MoveSlots { .. });
     if assign_at_start {
         assign(cluster, action.kind.ranges(), to);
@@ -103,7 +104,8 @@ fn assign(cluster: &mut Cluster, ranges: &[SlotRange], owner: Option<&ShardId>) 
     }
 }
 
-/// Makes `to` the primary of `shard`. `failed_over_at` is set for unplanned failovers.
+/// Makes `to` the primary of `shard` and demotes `from` to a replica. `failed_over_at` is the time at which an
+/// unplanned failover was observed, or `None` for a planned promotion.
 pub(super) fn promote(
     cluster: &mut Cluster,
     shard: &ShardId,
@@ -126,7 +128,8 @@ fn move_replica(cluster: &mut Cluster, node: &NodeId, to: &ShardId) -> ShardId {
     let from = cluster.shard_of(node).expect("every node is in a shard").value.id.clone();
     edit_shard(cluster, &from, |value| value.replicas.retain(|replica| replica != node));
     edit_shard(cluster, to, |value| value.replicas.push(node.clone()));
-    // With the `manual` driver, actions may run in any order, so a shard may temporarily have no active node.
+    // Recompute whether each of the two shards is active or draining. With the `manual` driver, actions may run in any
+    // order, so moving a replica can temporarily leave a shard without an active node.
     for shard in [&from, to] {
         let primary = cluster.shards[shard].value.primary.clone();
         sync_shard_state(cluster, &primary);

@@ -1,4 +1,5 @@
-//! Node health, failover and the return of nodes in cache clusters. See decision record 0035.
+//! Health checks in cache clusters: recording each node's health, ejecting dead nodes (marking them as lost) and
+//! returning recovered nodes to service. See `docs/decisions/0035-cache-failover.md`.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use crate::domain::{
 };
 use crate::state::{Approval, AuditEvent, Change, Cluster, HealthReport};
 
-/// A node that stays healthy for this long no longer counts as flapping.
+/// After a node has been healthy for this many milliseconds, its earlier outages no longer count as flapping.
 const STABLE_MS: u64 = 600_000;
 
 impl Cluster {
@@ -21,7 +22,8 @@ impl Cluster {
     }
 
     /// Whether so many nodes are down that failover must be suspended. A node is down if it is lost or unhealthy, or if
-    /// `is_failing` returns true for it. Drained nodes and changes under review are ignored.
+    /// `is_failing` returns true for it. Fully drained nodes are not counted. Node additions and state changes count
+    /// only once their plan has started.
     #[must_use]
     pub fn exceeds_ejection_limit(&self, is_failing: impl Fn(&NodeId) -> bool) -> bool {
         let (mut total, mut down) = (0_usize, 0_usize);
@@ -40,7 +42,7 @@ impl Cluster {
             || down > 1 && down * 100 > total * usize::from(self.policy.health.max_ejected_percent)
     }
 
-    /// Whether failover is configured, but the ejection limit prevents it.
+    /// Whether failover is enabled but suspended because too many nodes are down (see `exceeds_ejection_limit`).
     #[must_use]
     pub fn is_failover_suspended(&self) -> bool {
         let policy = &self.policy.health;
@@ -81,7 +83,7 @@ impl Cluster {
     }
 }
 
-/// Records status changes. Skips nodes that were removed or moved since the probe.
+/// Records changes in node health. Skips nodes that were removed or changed their address after they were probed.
 pub(super) fn report_health(cluster: &mut Cluster, context: &Context<'_>, reports: &[HealthReport]) -> Outcome {
     let mut outcome = Outcome::default();
     for HealthReport { node, address, status, error } in reports.iter().cloned() {
@@ -109,14 +111,15 @@ pub(super) fn eject(
     plan: Option<&Arc<Plan>>,
 ) -> Result<Outcome, Rejection> {
     check_status(cluster, nodes, |status| status != HealthStatus::Healthy)?;
-    // An address change resets a node's health, and may have fixed the primary since it was probed.
+    // Require the primary of each affected shard to still be unhealthy. Its address may have been corrected after the
+    // probe, which resets its health to unknown.
     let primaries: Vec<_> = nodes.iter().filter_map(|id| Some(cluster.shard_of(id)?.value.primary.clone())).collect();
     check_status(cluster, &primaries, |status| status == HealthStatus::Unhealthy)?;
     if cluster.is_failover_suspended() {
         return Err(Rejection::conflict("failover is suspended: too many nodes are unhealthy or lost".to_owned()));
     }
-    // Choose the nodes that return to service when they recover. Exclude nodes that an operator was draining, and
-    // include those whose return this failover cancels.
+    // `ejected` lists the nodes to return to service once they recover. It excludes nodes that an operator was
+    // draining. If this failover cancels a plan that was returning nodes to service, it includes those nodes too.
     let unfinished = cluster.active_plan().or_else(|| cluster.open_plan());
     let mut ejected = nodes.to_vec();
     if unfinished.is_some_and(|record| record.plan.author.role == Role::System && cluster.undo.authors.len() == 1) {
@@ -134,8 +137,8 @@ pub(super) fn eject(
     }
     if let Some(plan) = plan.filter(|_| cluster.policy.health.failover == FailoverMode::Automatic) {
         outcome.append(approve_and_start(cluster, context, &plan.id)?);
-        // Starting the rollout completed all failover actions. Any remaining action continues an earlier drain, which
-        // the failover policy is not allowed to approve.
+        // Starting the rollout completed all failover actions. Any remaining action belongs to an earlier drain, which
+        // automatic failover may not approve, so abort the rollout if one remains.
         let done = rollout::active_rollout(cluster, &plan.id, "complete")?.in_state(&[ActionState::Done]).count();
         outcome.append(if done == plan.body.actions.len() {
             rollout::complete(cluster, context, &plan.id)?
@@ -151,8 +154,8 @@ pub(super) fn eject(
     Ok(outcome)
 }
 
-/// Undrains ejected nodes and proposes `plan`. With automatic failover, starts the plan if the nodes were flushed and
-/// no other shard receives slots.
+/// Reactivates recovered nodes that a failover had marked as lost, and proposes `plan` to give them slots again. With
+/// automatic failover, also starts the plan if the nodes' caches were flushed and no other shard receives slots.
 pub(super) fn readmit(
     cluster: &mut Cluster,
     context: &Context<'_>,

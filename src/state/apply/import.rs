@@ -8,8 +8,8 @@ use super::nodes::{check_port, check_shard_settings};
 use crate::domain::{Node, NodeId, NodeState, Rejection, Shard, ShardId, ShardState, SlotTable, Version, plural};
 use crate::state::{AuditEvent, Cluster, Nodes, Shards, Versioned};
 
-/// Sets the cluster's nodes, shards and slot table. The cluster must be empty or at version `replaces`. It keeps its
-/// id, so clients pick up the new topology.
+/// Sets the cluster's nodes, shards and slot table. The cluster must be empty, or its current version must equal
+/// `replaces`. The cluster id does not change, so existing clients accept the new topology.
 pub(super) fn import(
     cluster: &mut Cluster,
     nodes: &[Node],

@@ -6,7 +6,7 @@ use super::Outcome;
 use crate::domain::{ClusterScope, MemberId, PrincipalName, Rejection, Role, is_peer_address};
 use crate::state::{AuditEvent, AuditOnlyOp, Invited, MemberChange, Receipt, State, Token};
 
-/// Maximum member id. Bounds the set of removed members.
+/// Maximum Raft member id. Ids are never reused, so this also limits the size of `members.removed`.
 const MEMBERS_EVER_MAX: u64 = 10_000;
 
 impl State {
@@ -48,7 +48,7 @@ impl State {
         if member > MEMBERS_EVER_MAX {
             return Err(Rejection::LimitExceeded { what: "member ids allocated".to_owned(), limit: MEMBERS_EVER_MAX });
         }
-        let name = PrincipalName::new(&format!("member-{member}")).expect("a valid name");
+        let name = PrincipalName::new(&format!("member-{member}")).expect("`member-N` is a valid principal name");
         self.insert_token(Token {
             id: token.clone(),
             name,
@@ -63,8 +63,8 @@ impl State {
         Ok(outcome(member, vec![AuditEvent::MemberAdded { member, address: address.clone() }]))
     }
 
-    /// Registers the initial members of a restored group. Their ids must leave the removed set, or a later removal
-    /// would be treated as a retry and not be audited.
+    /// Registers the initial members of a Raft group that was restored from a backup. Deletes their ids from
+    /// `members.removed`. Otherwise, a later request to remove one of them would look like a retry and not be audited.
     pub(in super::super) fn register_initial_members(&mut self, members: &BTreeSet<MemberId>) {
         for &member in members {
             self.members.removed.remove(&member);
@@ -79,14 +79,15 @@ impl State {
         }
     }
 
-    /// Records a new leader's term, which fences the executors of earlier terms.
+    /// Records a new leader's Raft term. From then on, commands from the executors of earlier terms are rejected.
     pub(super) fn fence_executors(&mut self, term: u64) -> Result<Outcome, Rejection> {
         self.check_term(term)?;
         self.executor_term = term;
         Ok(Outcome::default())
     }
 
-    /// Rejects a command from a fenced executor. A former leader can still forward commands to its successor.
+    /// Rejects a command from the executor of an earlier Raft term. Raft alone does not stop such a command, because a
+    /// former leader can forward it to the new leader.
     pub(super) fn check_term(&self, term: u64) -> Result<(), Rejection> {
         if term < self.executor_term {
             let newest = self.executor_term;
@@ -98,7 +99,7 @@ impl State {
     }
 }
 
-/// Records a group operation that changes only the audit log.
+/// Writes an audit record for an operation on the Raft group, such as a leadership transfer. Changes no other state.
 pub(super) fn note(what: &AuditOnlyOp) -> Outcome {
     match what {
         AuditOnlyOp::Transfer { member } => {
@@ -169,7 +170,7 @@ mod tests {
     #[test]
     fn member_ids_are_never_reused() {
         let mut state = State::default();
-        // The initial members 1 to 3 exist only in the Raft membership.
+        // The state has no record of the initial members 1 to 3. Only Raft's own membership lists them.
         assert_eq!(change(&mut state, remove(3)), Ok(3));
         assert_eq!(change(&mut state, add(1, 2)), Ok(4), "3 was used");
         assert_eq!(change(&mut state, remove(4)), Ok(4));

@@ -37,8 +37,8 @@ use super::{
 };
 use crate::domain::{ClusterName, Instant, NodeId, PlanId, PlanState, Principal, Rejection, Role, ShardId};
 
-/// Maximum length of free text. Longer reasons are rejected. Longer errors are truncated, because the failure must
-/// still be recorded.
+/// Maximum length in bytes of a command's reason or an error message. A longer reason is rejected. A longer error
+/// message is truncated, because the failure must still be recorded.
 const TEXT_MAX_BYTES: usize = 1024;
 /// Maximum length of an idempotency key or request hash.
 const KEY_MAX_BYTES: usize = 128;
@@ -55,7 +55,7 @@ struct Context<'a> {
 struct Outcome {
     cluster: Option<ClusterName>,
     subject: Option<String>,
-    /// Empty if the command had no effect, in which case no audit record is written.
+    /// Events for the audit record. Empty if the command had no effect, in which case no record is written.
     audit: Vec<AuditEvent>,
     receipt: Receipt,
     events: Vec<Event>,
@@ -70,7 +70,8 @@ impl Outcome {
     }
 }
 
-/// Collects the effects of desired-state changes. `node`, `shard` and `revision` refer to the last change.
+/// Collects the audit events of a list of `Change`s. `node` and `shard` identify what the last change modified, and
+/// `revision` is that resource's new revision.
 #[derive(Default)]
 struct ChangeLog {
     node: Option<NodeId>,
@@ -332,7 +333,7 @@ pub(super) fn check_revision(
 }
 
 impl Cluster {
-    /// Runs a handler on a copy that is used only for planning.
+    /// Runs `handler` on a copy of the cluster and returns the copy. The copy is planner input and is never stored.
     fn preview(
         &self,
         handler: impl FnOnce(&mut Self, &Context<'_>) -> Result<(), Rejection>,
@@ -373,7 +374,7 @@ impl Cluster {
         self.nodes.remove(id);
     }
 
-    /// Removes a shard, which must be empty.
+    /// Removes a shard, which must own no slots.
     fn remove_shard(&mut self, id: &ShardId) {
         self.revision_high = self.shards.get(id).map_or(0, |shard| shard.revision).max(self.revision_high);
         self.shards.remove(id);
@@ -387,8 +388,9 @@ impl Cluster {
         }
     }
 
-    /// Drops the oldest finished plans above the limit, except for those finished by the current command. Superseded
-    /// plans go first, so that a series of requests does not evict the history of rollouts.
+    /// Deletes the oldest finished plans when there are more than the retention limit. Keeps any plan that the current
+    /// command finished. Superseded plans are deleted first, so that repeated proposals do not evict the plans that
+    /// actually ran.
     fn evict_finished_plans(&mut self, before: &Self) {
         if self.plans.is_same(&before.plans) {
             return;

@@ -100,8 +100,9 @@ pub(super) fn drain(cluster: &mut Cluster, id: &NodeId, lost: bool, log: &mut Ch
 }
 
 pub(super) fn undrain(cluster: &mut Cluster, id: &NodeId, log: &mut ChangeLog) -> Result<(), Rejection> {
-    // Refuse to undrain a replica that a failover marked as lost. That would need no plan, so the replica could later
-    // be promoted without a `stale-cache` warning about its outdated values.
+    // Refuse to undrain a replica that a failover marked as lost, because it may hold outdated values. Only plans carry
+    // the `stale-cache` warning, and undraining a replica creates no plan. The replica could therefore be promoted
+    // later without anyone having been warned.
     if cluster.health.get(id).is_some_and(|health| health.ejected)
         && let Some(shard) = cluster.shard_of(id).map(|shard| &shard.value)
         && cluster.nodes[&shard.primary].value.state != NodeState::Lost
@@ -150,7 +151,7 @@ pub(super) fn remove(
         }
         cluster.shards.set(remaining);
     } else if !shard.replicas.is_empty() {
-        // Draining again would not help an already drained shard: it has no active replica to promote.
+        // Do not suggest `node drain` if the shard is already drained: there is no active replica to promote.
         let is_drained = shard.state == ShardState::Draining && slots == 0;
         let hint = if is_drained { "remove its replicas first" } else { drain_first };
         return in_use(format!("it is the primary of shard {name}; {hint}"));
@@ -235,7 +236,7 @@ pub(super) fn undrain_shard(cluster: &mut Cluster, id: &ShardId, log: &mut Chang
 
 /// Sets the state of an existing node and updates its shard to match.
 pub(super) fn set_node_state(cluster: &mut Cluster, id: &NodeId, state: NodeState) {
-    set_state(cluster, id, state).expect("checked by the caller");
+    set_state(cluster, id, state).expect("the caller checked that the node exists");
     sync_shard_state(cluster, id);
 }
 
@@ -243,7 +244,7 @@ pub(super) fn check_port(node: &NodeId, port: u16) -> Result<(), Rejection> {
     if port == 0 { Err(Rejection::invalid("port", &format!("node {node}: 0 is not in 1..=65535"))) } else { Ok(()) }
 }
 
-/// No two nodes may share an address.
+/// Checks that the port is valid and that no node other than `id` has this address.
 fn check_address(cluster: &Cluster, id: &NodeId, host: &Host, port: u16) -> Result<(), Rejection> {
     check_port(id, port)?;
     match cluster.nodes.at(host, port).filter(|other| *other != id) {

@@ -10,7 +10,7 @@ use crate::domain::{
 };
 use crate::state::{AuditEvent, Cluster, Failover, ObservedAddress, SteerVerb};
 
-/// Applies all `failovers` atomically in one epoch and skips those that are already recorded.
+/// Records all `failovers` atomically, so the epoch advances only once. Skips failovers that are already recorded.
 ///
 /// Fails if an in-flight action changes the role of an affected node. In-flight slot moves do not prevent a failover.
 pub(super) fn observe(cluster: &mut Cluster, now: Instant, failovers: &[Failover]) -> Result<Outcome, Rejection> {
@@ -46,7 +46,8 @@ pub(super) fn observe(cluster: &mut Cluster, now: Instant, failovers: &[Failover
     Ok(Outcome { subject, audit, ..Outcome::default() })
 }
 
-/// Applies all `addresses` atomically in one epoch. Fails if a node has changed since it was surveyed.
+/// Records all `addresses` atomically, so the epoch advances only once. Fails if a node's record has changed since the
+/// leader observed its address.
 pub(super) fn addresses(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -79,8 +80,9 @@ pub(super) fn addresses(
     Ok(Outcome { subject, audit, events: retry.events, ..Outcome::default() })
 }
 
-/// Retries failed actions and resumes a blocked rollout, because the cause may have been an unreachable node. Only an
-/// operator can resume a rollout after a pause, a restore or data loss.
+/// After a node's address has changed, retries failed actions and resumes a blocked rollout, because the old address
+/// may have caused the failure. Does nothing after a pause, a restore from backup or unacknowledged data loss, when
+/// only an operator may resume.
 fn retry_rollout(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
     use CauseCode::{ActionFailed, ActionIncomplete, FencingFailed, VerificationFailed};
     let active = cluster.active_plan().and_then(|record| record.rollout.as_ref());
@@ -107,13 +109,15 @@ fn check_observable(cluster: &Cluster) -> Result<(), Rejection> {
     Err(Rejection::conflict(format!("driver {} does not support observing nodes", cluster.driver.as_str())))
 }
 
-/// Clears the lost flag of a node that became primary. The node is set to draining if its shard is being drained.
+/// Resets the state of a node that was marked as lost but has become a primary. The new state is draining if its shard
+/// is being drained, and active otherwise.
 fn clear_lost(cluster: &mut Cluster, id: &NodeId) {
     let shard = &cluster.shard_of(id).expect("every node is in a shard").value;
     let is_draining = |node: &NodeId| cluster.nodes[node].value.state == NodeState::Draining;
     let drains = shard.state == ShardState::Draining && shard.nodes().any(is_draining);
     set_node_state(cluster, id, if drains { NodeState::Draining } else { NodeState::Active });
-    // The node is alive, so discarding a plan must not mark it as lost again.
+    // The node is alive. Remove its previous state from the undo log if that state is `Lost` or equals the current one,
+    // so that discarding a plan cannot mark the node as lost again.
     let current = cluster.nodes[id].value.state;
     if cluster.undo.states.get(id).is_some_and(|from| [current, NodeState::Lost].contains(from)) {
         cluster.undo.states.remove(id);

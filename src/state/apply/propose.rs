@@ -9,7 +9,8 @@ use super::staleness::invalid_plan_state;
 use crate::domain::{Action, ActionKind, Plan, PlanState, PlanVerb, Rejection, SlotSet};
 use crate::state::{AuditEvent, Cluster, Event, PlanRecord, ProposedPlan};
 
-/// Validates and stores a plan. It replaces the open plan and takes over the pending changes.
+/// Validates and stores a plan. The new plan supersedes the plan that is waiting for review or start, if any, and
+/// inherits the cluster's pending changes.
 pub(super) fn propose(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -55,7 +56,9 @@ pub(super) fn propose(
     }))
 }
 
-/// Replaces the plan's predecessor, which must be the open plan if there is one, and may otherwise be an aborted plan.
+/// Marks the plan named by `plan.supersedes` as superseded. If the cluster has an open (proposed or approved) plan,
+/// that plan must be the one named. Otherwise, an aborted plan may be named: it stays aborted, and the new plan
+/// inherits its authors.
 fn supersede(cluster: &mut Cluster, plan: &Plan, events: &mut Vec<Event>) -> Result<(), Rejection> {
     if let Some(open) = cluster.open_plan().filter(|open| plan.supersedes.as_ref() != Some(&open.plan.id)) {
         let changes = vec![format!("plan {} was proposed first", open.plan.id)];
@@ -112,7 +115,8 @@ fn check_actions(plan: &Plan) -> Result<(), Rejection> {
             return invalid("actions", format!("{} duplicates an earlier action", action.id));
         }
     }
-    // A repair and an assignment could give the same unassigned slot different owners.
+    // Reject a plan that both repairs and moves a slot. If the slot is unassigned, the two actions could give it
+    // different owners.
     let repairs_moved_slot =
         |action: &&Action| matches!(&action.kind, ActionKind::RepairSlot { slot, .. } if moved.contains(*slot));
     if let Some(action) = actions.iter().find(repairs_moved_slot) {
@@ -127,7 +131,8 @@ fn check_actions(plan: &Plan) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Checks the expiry and that the submitter is the author. A false author would allow self-approval.
+/// Checks that the plan's expiry time is valid and that the plan names its submitter as the author. A submitter who
+/// named someone else could approve their own plan.
 fn check_author(context: &Context<'_>, plan: &Plan, ttl_ms: u64) -> Result<(), Rejection> {
     if plan.author.name != context.by.name {
         let reason = format!("must be the submitter {}, not {}", context.by.name, plan.author.name);

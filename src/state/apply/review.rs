@@ -54,7 +54,8 @@ pub(super) fn approve(
     Ok(plan_outcome(cluster, id, vec![event]))
 }
 
-/// Checks that `acks` covers every warning that requires acknowledgement and names only checks of the plan.
+/// Checks the approvers' acknowledgements. Every entry of `acks` must be the code or name of one of the plan's checks,
+/// and every check that requires acknowledgement must be listed.
 pub(super) fn check_acks(plan: &Plan, acks: &BTreeSet<String>) -> Result<(), Rejection> {
     if let Some(ack) =
         acks.iter().find(|ack| !plan.checks.iter().any(|check| check.code == **ack || check.name == **ack))

@@ -8,7 +8,7 @@ use crate::domain::{
 };
 use crate::state::Cluster;
 
-/// Simulates a plan's role changes without modifying the cluster.
+/// Simulates a plan's promotions and replica moves without modifying the cluster.
 pub(super) struct RoleSimulator<'a> {
     cluster: &'a Cluster,
     shard_of: BTreeMap<&'a NodeId, &'a ShardId>,
@@ -70,15 +70,15 @@ impl<'a> RoleSimulator<'a> {
             return Some(format!("node {node} is the last active node of shard {current}"));
         }
         if is_active {
-            self.active.get_mut(current).expect("checked by the caller").remove(node);
-            self.active.get_mut(shard).expect("checked by the caller").insert(node);
+            self.active.get_mut(current).expect("`active` has an entry for every shard").remove(node);
+            self.active.get_mut(shard).expect("`active` has an entry for every shard").insert(node);
         }
         self.shard_of.insert(node, shard);
         None
     }
 
-    /// Describes the first difference between the simulated roles and `placement`. Call it after simulating all
-    /// actions.
+    /// Compares the simulated shard members and primaries with `placement`, the layout that the plan should produce,
+    /// and describes the first difference. Call this after simulating all actions.
     pub fn find_mismatch(&self, placement: &Placement) -> Option<String> {
         let mut found: BTreeMap<_, (u32, u32)> = BTreeMap::new();
         for placed in &placement.shards {
@@ -107,8 +107,9 @@ impl<'a> RoleSimulator<'a> {
     }
 }
 
-/// Returns the reason why a role change cannot start: the nodes have unexpected roles, or an in-flight action involves
-/// one of them. This guarantees that a started action can finish.
+/// Returns the reason why a promotion or replica move cannot start, or `None` if it can. It cannot start if its nodes
+/// have unexpected roles or another in-flight action involves one of them. Checking this at the start ensures that the
+/// action's result can be applied when it finishes.
 pub(super) fn role_change_blocker(
     cluster: &Cluster,
     body: &PlanBody,
@@ -131,7 +132,7 @@ pub(super) fn role_change_blocker(
         ActionKind::Promote { shard, from, to } => {
             let (from, to) = if direction == Direction::Reverse { (to, from) } else { (from, to) };
             let current = &cluster.shards[shard].value;
-            // An observed failover has already produced the requested roles.
+            // Allow the promotion to start if Redis has already failed over to `to` on its own.
             if current.primary == *to && current.replicas.contains(from) && cluster.driver.capabilities().observes_nodes
             {
                 return None;

@@ -13,8 +13,8 @@ use crate::domain::{
 };
 use crate::state::{AuditEvent, Cluster, Event, PlanRecord, SteerVerb};
 
-/// The acknowledgement required for a rollback with the `flip` driver, because the previous owners may still have
-/// outdated cached values.
+/// The acknowledgement that an operator must give to roll back a cache cluster (`flip` driver). The slots return to
+/// their previous owners, which may still cache outdated values.
 const STALE_CACHE: &str = "stale-cache";
 /// Maximum number of warnings stored on a rollout. The audit log has all of them.
 const WARNINGS_MAX: usize = 16;
@@ -42,14 +42,15 @@ pub(super) fn start(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId) -
     Ok(outcome)
 }
 
-/// Aborts the running cache rollout, if any, without waiting for `overlap_ms` to elapse for its actions in flight.
+/// Aborts the active rollout of a cache cluster, if any. In-flight moves finish at once, which cuts short the period
+/// (`overlap_ms`) in which clients may still read from a slot's previous owner.
 pub(super) fn interrupt(cluster: &mut Cluster, context: &Context<'_>) -> Result<Outcome, Rejection> {
     let Some(id) = cluster.active.clone() else { return Ok(Outcome::default()) };
     let rollout = active_rollout_mut(cluster, &id)?;
     (rollout.state, rollout.reason) = (RolloutState::Aborting, context.reason.map(str::to_owned));
     let in_flight: Vec<_> = rollout.in_flight().collect();
-    // Set the pending changes aside, so that the abort does not set `max_slots` on partly filled shards as it normally
-    // does. Those shards must be able to take the slots of the lost node.
+    // Temporarily take the undo log, so that the abort sees no pending changes. Otherwise, the abort would set
+    // `max_slots` on partly filled shards, and they could not take over the slots of the lost node.
     let undo = std::mem::take(&mut cluster.undo);
     let mut outcome = if in_flight.is_empty() {
         end_when_idle(cluster, context, &id, Vec::new())
@@ -131,8 +132,9 @@ fn lost_nodes(cluster: &Cluster, acks: &BTreeSet<String>) -> Result<Vec<NodeId>,
     acks.iter().filter_map(|ack| ack.strip_prefix(LOST_NODE_ACK)).map(resolve).collect()
 }
 
-/// Returns the state after an operator command. If a restore suspended an abort or a rollback, either a resume or a
-/// repeat of the original command continues it.
+/// Returns the rollout's state after the operator command `verb`, or `None` if the command is not allowed now. If
+/// restoring a backup suspended an abort or rollback, the operator can continue it by resuming or by repeating the
+/// original command.
 fn next_state(rollout: &Rollout, verb: RolloutVerb) -> Option<RolloutState> {
     if rollout.rollback_interrupted && verb == RolloutVerb::Resume {
         return Some(RolloutState::RollingBack);
@@ -167,7 +169,7 @@ pub(super) fn throttle(cluster: &mut Cluster, id: &PlanId, rate: Option<u32>) ->
 
 pub(super) fn block(cluster: &mut Cluster, id: &PlanId, cause: &Cause) -> Result<Outcome, Rejection> {
     let rollout = active_rollout(cluster, id, "block")?;
-    // An abort or rollback keeps its state and only records the cause.
+    // A rollout that is aborting or rolling back does not become `Blocked`. Only its `cause` is updated.
     let ends = matches!(rollout.state, RolloutState::Aborting | RolloutState::RollingBack);
     let state = if ends { Some(rollout.state) } else { rollout.state.after(RolloutVerb::Block) };
     let state = state.ok_or_else(|| invalid_rollout_state(rollout, "block"))?;
@@ -178,7 +180,8 @@ pub(super) fn block(cluster: &mut Cluster, id: &PlanId, cause: &Cause) -> Result
     Ok(rollout_outcome(cluster, id, vec![AuditEvent::RolloutBlocked { cause }]))
 }
 
-/// Sets or clears what a rollout is waiting for. The cause of an abort or a rollback is set by [`block`].
+/// Sets or clears `cause`, which tells operators why the rollout is waiting. During an abort or rollback, this function
+/// can only clear the cause, and [`block`] sets it.
 pub(super) fn set_cause(cluster: &mut Cluster, id: &PlanId, cause: Option<&Cause>) -> Result<Outcome, Rejection> {
     let rollout = active_rollout(cluster, id, "update")?;
     match rollout.state {
@@ -192,9 +195,11 @@ pub(super) fn set_cause(cluster: &mut Cluster, id: &PlanId, cause: Option<&Cause
     Ok(rollout_outcome(cluster, id, vec![event]))
 }
 
-/// Records evidence of lost keys and blocks the rollout. An abort continues, because it begins no actions.
+/// Records evidence of lost keys and blocks the rollout. A rollout that is aborting is not blocked, because it starts
+/// no new actions anyway.
 ///
-/// Repeating an unacknowledged report changes nothing. After an acknowledgement, the same report is new evidence.
+/// A duplicate of a report that no operator has acknowledged yet is ignored. A duplicate of an acknowledged report is
+/// recorded as a new loss.
 pub(super) fn report_data_loss(
     cluster: &mut Cluster,
     id: &PlanId,
@@ -266,8 +271,8 @@ pub(super) fn complete(cluster: &mut Cluster, context: &Context<'_>, id: &PlanId
     Ok(rollout_outcome(cluster, id, audit))
 }
 
-/// Ends an abort or rollback that has no work left. If the driver observes nodes, the executor ends it instead, after
-/// verifying them.
+/// Ends an abort or rollback that has no work left. With a driver that can query nodes, the rollout stays active: the
+/// executor verifies the nodes first and then ends it.
 pub(super) fn end_when_idle(
     cluster: &mut Cluster,
     context: &Context<'_>,
@@ -302,7 +307,7 @@ fn finish_rollout(
     id: &PlanId,
     (verb, plan_verb, event): (RolloutVerb, PlanVerb, AuditEvent),
 ) -> Vec<AuditEvent> {
-    let record = cluster.record_mut(id).expect("checked by the caller");
+    let record = cluster.record_mut(id).expect("the caller checked that the plan exists");
     record.state = record.state.after(plan_verb).expect("the plan is running");
     let rollout = record.rollout.as_mut().expect("the plan is running");
     rollout.state = rollout.state.after(verb).expect("the caller checked the transition");
@@ -324,7 +329,7 @@ pub(super) fn active_rollout<'a>(cluster: &'a Cluster, id: &PlanId, verb: &str) 
 
 pub(super) fn active_rollout_mut<'a>(cluster: &'a mut Cluster, id: &PlanId) -> Result<&'a mut Rollout, Rejection> {
     let record: &mut PlanRecord = cluster.record_mut(id)?;
-    Ok(record.rollout.as_mut().expect("checked by the caller"))
+    Ok(record.rollout.as_mut().expect("the caller checked that the plan has a rollout"))
 }
 
 pub(super) fn invalid_rollout_state(rollout: &Rollout, verb: &str) -> Rejection {

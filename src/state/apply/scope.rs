@@ -11,7 +11,8 @@ use crate::domain::{Node, Policy, ProbeKind, Rejection};
 use crate::state::{Change, Cluster, Op, State, Token};
 
 impl State {
-    /// Rejects an operation on the group, on a cluster outside the token's scope, or on the servers of such a cluster.
+    /// Restricts a token that is limited to some clusters. Rejects operations that affect the whole controller group, a
+    /// cluster outside the token's scope, or the servers of such a cluster.
     pub(super) fn check_scope(&self, token: &Token, op: &Op) -> Result<(), Rejection> {
         let scope = &token.clusters;
         let forbidden = |action: &str| {
@@ -49,7 +50,8 @@ impl State {
             }
         }
         let cluster = self.clusters.get(op.cluster()?);
-        // A cache server has no identity to verify, so the leader would flush whichever server the address leads to.
+        // With `flush_on_return`, the leader erases a cache node's data when the node recovers. A cache server has no
+        // identity to verify, so anyone who can choose an address could have an unrelated server erased.
         if let Op::Change { changes, .. } | Op::Settle { changes, .. } = op
             && let Some(cluster) = cluster.filter(|cluster| cluster.policy.health.flush_on_return)
             && changes.iter().any(|change| !new_nodes(change).is_empty() || unverified_move(cluster, change).is_some())
@@ -58,8 +60,8 @@ impl State {
         }
         let cluster = cluster.filter(|cluster| cluster.driver.capabilities().observes_nodes);
         match (op, cluster) {
-            // Other drivers accept any node without verifying it, so a switch to `redis` could bring in unverified
-            // servers.
+            // Drivers other than `redis` accept nodes without verifying them. After a switch to `redis`, the controller
+            // would connect to those unverified servers.
             (Op::CreateCluster { driver, .. } | Op::ConfigureCluster { driver: Some(driver), .. }, None) => {
                 driver.capabilities().observes_nodes.then_some("select the redis driver")
             }

@@ -1,6 +1,6 @@
 //! Detects plans that were invalidated by later changes to the cluster.
 //!
-//! The reasons are computed on demand and never stored.
+//! The reasons why a plan is stale are computed on demand and never stored.
 
 use super::policy::check_policy;
 use super::roles::RoleSimulator;
@@ -10,7 +10,7 @@ use crate::domain::{
 };
 use crate::state::Cluster;
 
-/// Maximum number of cluster changes reported per plan.
+/// Maximum number of cluster changes that are listed as reasons why a plan is stale.
 const REASONS_MAX: usize = 20;
 
 impl Cluster {
@@ -48,7 +48,8 @@ impl Cluster {
         changes
     }
 
-    /// Returns the current fingerprint for a plan that moves the slots in `moved`.
+    /// Hashes the parts of the current topology on which a plan depends, given the slots that it moves. A plan is stale
+    /// if its stored fingerprint differs from this one.
     #[must_use]
     pub fn fingerprint(&self, moved: &SlotSet) -> Fingerprint {
         Fingerprint::of(&self.table, self.shards.values().map(|shard| &shard.value), moved)
@@ -78,7 +79,8 @@ impl Cluster {
         changes
     }
 
-    /// Compares the slot bounds, which the fingerprint does not cover.
+    /// Describes a change to the shard's `min_slots` or `max_slots` since the plan was made, if any. The plan's
+    /// fingerprint does not include these settings, so they are compared separately.
     fn changed_bounds(&self, planned: &ShardChange) -> Option<String> {
         let now = ShardBounds::from(&self.shards.get(&planned.id)?.value);
         let (planned, id) = (&planned.bounds, &planned.id);
@@ -100,7 +102,8 @@ impl Cluster {
         })
     }
 
-    /// Describes the actions and placement assumptions that conflict with the current cluster.
+    /// Describes each action of `plan` that cannot run on the current cluster. If all can run, checks that they would
+    /// still produce the plan's layout of primaries and replicas.
     fn action_conflicts(&self, plan: &Plan) -> Vec<String> {
         let changes_role =
             |action: &Action| matches!(action.kind, ActionKind::Promote { .. } | ActionKind::SetReplicaOf { .. });
@@ -172,8 +175,8 @@ impl Cluster {
         Some(format!("slot {slot} is pinned to shard {from}"))
     }
 
-    /// Reassigning slots without migration requires every node of the source to be lost. Any surviving node may still
-    /// have the data.
+    /// Describes a node of shard `from` that is not lost, if there is one. Such a node may still have the data, so the
+    /// shard's slots must not be reassigned without migrating their keys.
     fn loss_conflict(&self, from: &ShardId) -> Option<String> {
         let shard = &self.shards.get(from)?.value;
         let survivor = shard.nodes().find(|node| self.nodes[*node].value.state != NodeState::Lost)?;

@@ -62,13 +62,15 @@ impl State {
 
     pub(super) fn revoke_token(&mut self, id: &TokenId, may_be_last: bool) -> Result<Outcome, Rejection> {
         let token = self.tokens.get(id).cloned().ok_or_else(|| Rejection::not_found("token", id))?;
-        // An admin token that is limited to some clusters cannot create tokens, so it does not prevent a lockout.
+        // Only admin tokens for all clusters count when checking for the last admin token. An admin token that is
+        // limited to some clusters cannot create replacement tokens.
         let is_valid_admin = |token: &Token| {
             token.role == Role::Admin && token.clusters.is_all() && token.expires_at.is_none_or(|end| self.now < end)
         };
         let is_permanent_admin = |token: &Token| is_valid_admin(token) && token.expires_at.is_none();
         let others = |kind: &dyn Fn(&Token) -> bool| self.tokens.values().any(|other| other.id != *id && kind(other));
-        // An expiring token cannot replace a permanent one: administrators would be locked out when it expires.
+        // Protect the last non-expiring admin token even if expiring ones remain. Administrators would be locked out
+        // once those expire.
         let is_last = (is_permanent_admin(&token) && !others(&is_permanent_admin))
             || (is_valid_admin(&token) && !others(&is_valid_admin));
         if !may_be_last && is_last {

@@ -1,8 +1,9 @@
 //! Typed audit events.
 //!
-//! The serialized form is hashed into the audit chain, so variant and field names are a storage format. A field added
-//! after a release must be omitted when it has its default value. Strings must be identifiers or text copied from the
-//! command, never messages composed during apply.
+//! Each audit record's hash covers its serialized events, so do not rename variants or fields. A field added after a
+//! release must be skipped during serialization when it has its default value, so that old hashes stay valid. Strings
+//! must be identifiers or text copied from the command. Never store a message that the state machine composes, because
+//! rewording it would change the hash.
 
 #![allow(missing_docs, reason = "`render.rs` gives the message for each variant")]
 

@@ -83,7 +83,7 @@ fn assert_shard_changes(before: &Cluster, after: &Cluster) {
     );
 }
 
-/// Checks that each new address was unused or has been vacated.
+/// Checks that none of the `changed` nodes shares its address with another node.
 fn assert_address_changes(before: &Cluster, after: &Cluster, changed: &[(&NodeId, &Node)]) {
     let mut taken = BTreeSet::new();
     for (id, node) in changed {
@@ -123,8 +123,8 @@ struct RolloutDiff<'a> {
     after: &'a Rollout,
 }
 
-/// Returns the active rollout in both states, or `None` if the plan, driver or shard set changed and a full check is
-/// needed.
+/// Returns the active rollout as it is in `before` and in `after`. Returns `None` if either has no rollout, or if the
+/// plan, driver or set of shards changed. The caller must then run the full check.
 fn rollout_diff<'a>(before: &'a Cluster, after: &'a Cluster) -> Option<RolloutDiff<'a>> {
     let (old, new) = (before.active_plan()?, after.active_plan()?);
     let same = Arc::ptr_eq(&old.plan, &new.plan)

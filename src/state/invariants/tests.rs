@@ -264,7 +264,8 @@ proptest! {
         let before = VALID.with(|valid| which.get(valid).clone());
         let mut after = before.clone();
         for step in steps { tamper(&mut after, step); }
-        // Rebuild the indexes. Temporary duplicates corrupt them, and real commands never create duplicates.
+        // Rebuild the node and shard indexes. `tamper` can temporarily duplicate an address or a shard member, which
+        // corrupts the indexes even if the final cluster is valid.
         after.nodes = SharedMap::from(after.nodes).into();
         after.shards = SharedMap::from(after.shards).into();
         let full = panics(|| assert_cluster(&after));

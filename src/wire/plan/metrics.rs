@@ -1,4 +1,5 @@
-//! Plan metrics: costs, tolerance curve and loads. The digest does not cover them; the verifier recomputes them.
+//! The `costs`, `curve` and `load` sections of the plan document. The plan digest does not cover them, so the verifier
+//! recomputes them.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -18,11 +19,11 @@ pub struct CostsView {
     pub objective: Objective,
     /// Cost of this plan.
     pub chosen: CostView,
-    /// Cost under the other objective, with the same number of moves.
+    /// What the plan would cost if it moved the same number of slots, but chose them by the other objective.
     pub other: CostView,
 }
 
-/// The cost of a slot selection.
+/// The cost of moving a particular set of slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CostView {
     /// Number of contiguous slot ranges after the plan.
@@ -31,7 +32,7 @@ pub struct CostView {
     pub bytes: u64,
 }
 
-/// The cost of balancing load under one objective.
+/// The cost of a load-balancing plan when it minimizes either slot ranges or slot moves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LoadCostView {
     /// Number of moved slots.
@@ -44,8 +45,9 @@ pub struct LoadCostView {
     pub bytes: Option<u64>,
 }
 
-/// The costs of a load-balancing plan under the `ranges` and `moves` objectives. They are equal if the planner found no
-/// worthwhile way to reduce the number of ranges by moving more data.
+/// The costs of a load-balancing plan when it minimizes the number of slot ranges (`ranges`) and when it minimizes the
+/// number of moved slots (`moves`). The two are equal if the planner found no worthwhile way to get fewer ranges by
+/// moving more data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LoadCostsView {
     /// The objective that the plan uses: `ranges` or `moves`.
@@ -65,30 +67,31 @@ impl LoadCostsView {
     }
 }
 
-/// The minimum number of moves at a given tolerance.
+/// The minimum number of slot moves needed if a given imbalance is tolerated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CurvePointView {
     /// Allowed deviation from a shard's weighted share, in parts per million (10000 is 1%).
     pub tolerance_ppm: u32,
-    /// Moves needed to bring every shard within the tolerance. For load plans, this is a lower bound.
+    /// Slot moves needed to bring every shard within `tolerance_ppm`. For the `balance_load` goal, this is only a lower
+    /// bound.
     pub moves: u32,
 }
 
 /// The result of load balancing. Deviations are in parts per million of a shard's weighted share.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LoadView {
-    /// Balanced metric.
+    /// The kind of load that the plan balances: keys, bytes or operations.
     #[schema(schema_with = schema::load_metric)]
     pub metric: LoadMetric,
     /// Total load of all slots.
     pub total: u64,
-    /// Requested tolerance.
+    /// The requested limit on any shard's deviation from its share of the load, in parts per million.
     pub requested_ppm: u32,
-    /// Largest deviation before the plan, rounded up.
+    /// Largest deviation of any shard from its share of the load before the plan, in parts per million, rounded up.
     pub before_ppm: u32,
-    /// Largest deviation after the plan.
+    /// Largest deviation of any shard from its share of the load after the plan, in parts per million.
     pub reached_ppm: u32,
-    /// No assignment of slots to shards can bring the largest deviation below this value.
+    /// Lower bound on `reached_ppm`: no assignment of slots to shards can achieve a smaller deviation.
     pub floor_ppm: u32,
     /// Explains why `reached_ppm` exceeds `requested_ppm` and suggests a remedy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -96,13 +99,15 @@ pub struct LoadView {
     /// Slots whose load alone is more than any shard is allowed to carry, highest load first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub hot: Vec<HotSlotView>,
-    /// Number of branch-and-bound cases used to prove the lower bound. 0 if the bound follows directly from `shards`.
+    /// Number of cases that a branch-and-bound search examined to prove the lower bound on slot moves. 0 if no search
+    /// was needed, because the bound follows from the `shed` and `fill` values in `shards`.
     #[serde(default)]
     pub cases: u32,
     /// Costs under the `ranges` and `moves` objectives.
     pub costs: LoadCostsView,
-    /// Load of each shard, sorted by shard ID. The lower bound on the number of moves is
-    /// `max(Σ shed, Σ fill - unassigned)`, or higher if `cases` is not 0.
+    /// Load of each shard, sorted by shard ID. Any plan must move at least as many slots as the sum of the `shed`
+    /// values, and at least as many as the sum of the `fill` values minus the number of unassigned slots. If `cases` is
+    /// not 0, a search proved a higher bound.
     pub shards: Vec<ShardLoadView>,
 }
 
@@ -133,9 +138,11 @@ pub struct ShardLoadView {
     pub min: u64,
     /// Maximum allowed load.
     pub max: u64,
-    /// This shard's contribution to the lower bound on outgoing moves, including follow-up moves they force.
+    /// This shard's part of the lower bound on outgoing slot moves. Includes the moves needed to relieve a target shard
+    /// that would rise above its maximum load.
     pub shed: u32,
-    /// This shard's contribution to the lower bound on incoming moves, including follow-up moves they force.
+    /// This shard's part of the lower bound on incoming slot moves. Includes the moves needed to refill a source shard
+    /// that would fall below its minimum load.
     pub fill: u32,
 }
 

@@ -1,4 +1,5 @@
-//! Parses and validates a plan document. The plan verifier, not this module, checks the plan's claims.
+//! Parses a plan document and validates its structure. Whether the plan is correct and minimal is checked separately,
+//! by `plan::verify`.
 
 use super::metrics::parse_metrics;
 use super::parts::{ActionKindView, ActionName, ActionView, GoalView, IntentView, LimitsView, ShardWeight};
@@ -104,7 +105,8 @@ impl TryFrom<IntentView> for Intent {
     }
 }
 
-/// Reconstructs the plan for digest computation and verification. The author's token ID is not recoverable.
+/// Rebuilds a `Plan` from its document, so that it can be hashed and verified. `author.token` is `None`, because the
+/// document does not contain it.
 impl TryFrom<PlanView> for Plan {
     type Error = Invalid;
     fn try_from(view: PlanView) -> Result<Self, Invalid> {
@@ -143,7 +145,8 @@ impl TryFrom<PlanView> for Plan {
     }
 }
 
-/// Checks `moves` for duplicate slots, moves within one shard and wrong slot counts.
+/// Rejects the document if `moves` lists a slot twice, moves slots from a shard to itself, or has an entry whose
+/// `slots` count does not match its ranges.
 fn check_moves(view: &PlanView) -> Result<(), Invalid> {
     let mut listed = SlotSet::new();
     for entry in &view.moves {

@@ -51,7 +51,8 @@ pub enum GoalView {
         #[schema(maximum = 1_000_000)]
         tolerance_ppm: u32,
     },
-    /// Rebalance fully, but only if a shard exceeds the threshold or violates its slot bounds. Similar to `redis-cli
+    /// Rebalance fully, but only if a shard deviates from its quota by more than `trigger_ppm` or violates its
+    /// `min_slots` or `max_slots`. Similar to `redis-cli --cluster-threshold`.
     /// --cluster-threshold`.
     BalanceAbove {
         /// Deviation from the quota that triggers rebalancing, in parts per million of the shard's current slot count
@@ -61,7 +62,7 @@ pub enum GoalView {
     },
     /// Empty the draining shards without moving any other slots.
     DrainOnly {},
-    /// Find the best balance within a move budget.
+    /// Balance the shards as well as possible while moving at most `max_moves` slots.
     Budget {
         /// Maximum number of slots to move.
         #[schema(maximum = 16384)]
@@ -115,15 +116,15 @@ pub struct FreshnessView {
 pub struct SummaryView {
     /// Number of slots that change owner.
     pub slots: u32,
-    /// Unassigned slots that get an owner.
+    /// Number of previously unassigned slots that get an owner.
     #[serde(default)]
     pub assigned: u32,
     /// Number of contiguous slot ranges before the plan.
     pub ranges_before: u32,
     /// Number of contiguous slot ranges after the plan.
     pub ranges_after: u32,
-    /// Lower bound on the number of moves for this goal. If `load.hot` lists slots, the bound applies only to plans
-    /// that place those slots on the same shards as this plan.
+    /// No plan can reach this goal with fewer slot moves. If `load.hot` lists slots that are too busy for any shard,
+    /// the bound applies only to plans that put those slots on the same shards as this plan does.
     pub lower_bound: u32,
     /// Whether the plan reaches its goal and `slots` equals `lower_bound`.
     pub minimal: bool,
@@ -138,11 +139,11 @@ pub struct SummaryView {
     /// Estimated duration in seconds, as `[min, max]`, if known.
     #[schema(value_type = Option<Vec<u64>>)]
     pub eta_seconds: Option<(u64, u64)>,
-    /// Largest deviation of any shard from its quota.
+    /// Largest difference between any shard's slot count and its weighted share of the slots.
     pub worst_deviation: DeviationView,
 }
 
-/// A deviation from the quota, in slots. Negative values are below the quota.
+/// A shard's slot count minus its weighted share of the slots. Negative if the shard has too few.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DeviationView {
     /// Deviation before the plan.
@@ -151,20 +152,20 @@ pub struct DeviationView {
     pub after: i64,
 }
 
-/// Proof of the lower bound on the number of moves: `max(surplus, deficit - unassigned, 0)`.
+/// The numbers that prove the lower bound: every plan must move at least `max(surplus, deficit - unassigned, 0)` slots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CertificateView {
-    /// Total number of slots by which shards exceed their maximum.
+    /// Total number of slots by which shards exceed their `max` in `bands` before the plan.
     pub surplus: u32,
-    /// Total number of slots by which shards fall short of their minimum.
+    /// Total number of slots by which shards fall short of their `min` in `bands` before the plan.
     pub deficit: u32,
     /// Number of unassigned slots.
     pub unassigned: u32,
-    /// Allowed slot counts, sorted by shard ID.
+    /// The minimum and maximum number of slots that each shard may own after the plan, sorted by shard ID.
     pub bands: Vec<BandView>,
 }
 
-/// The allowed slot count of a shard.
+/// The minimum and maximum number of slots that a shard may own after the plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct BandView {
     /// Shard ID.
@@ -309,7 +310,7 @@ pub enum ActionKindView {
         #[schema(value_type = String)]
         node: NodeId,
         /// `meet` introduces the node to its peers, `reattach` makes it a replica of its shard again, and `forget`
-        /// removes a dead node from all views.
+        /// makes the other servers forget a dead node.
         #[schema(schema_with = schema::node_repair)]
         repair: NodeRepair,
     },
@@ -323,9 +324,9 @@ pub struct ActionName(pub ActionId);
 /// The result of a review or preflight check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CheckView {
-    /// Code that is unique within the plan. A warning is acknowledged by its code or name.
+    /// Short code of the check, such as `W1`, unique within the plan. Approvers acknowledge a warning by code or name.
     pub code: String,
-    /// Stable name.
+    /// Name of the check, such as `single-node-shard`. Unlike `code`, it is the same in every plan.
     pub name: String,
     /// Severity.
     #[schema(schema_with = schema::check_level)]
@@ -357,7 +358,8 @@ pub struct LimitsView {
     /// Byte rate limit across all actions. `null` means unlimited.
     #[schema(minimum = 1)]
     pub bytes_per_second: Option<u64>,
-    /// How long a range stays listed in `moving` after the `flip` driver changes its owner. At most `1d`.
+    /// With the `flip` driver, how long a slot range stays in the topology's `moving` list after its owner changes.
+    /// During this time, clients can fetch missing values from the previous owner. At most `1d`.
     #[serde(rename = "overlap", with = "crate::wire::duration")]
     #[schema(value_type = schema::DurationText)]
     pub overlap_ms: u64,

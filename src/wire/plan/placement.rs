@@ -15,7 +15,7 @@ pub enum SpreadView {
     Host,
 }
 
-/// The desired replica count and spread for every active shard.
+/// How many replicas every active shard should have, and whether to spread its nodes across zones or hosts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PlacementGoalView {
@@ -33,13 +33,13 @@ pub struct PlacementView {
     pub goal: PlacementGoalView,
     /// Number of nodes that change shard.
     pub changes: u32,
-    /// Lower bound on `changes` for this goal.
+    /// No plan can reach `goal` by moving fewer nodes between shards.
     pub lower_bound: u32,
     /// Number of shards that change primary.
     pub failovers: u32,
     /// Lower bound on `failovers` for any plan that spreads the primaries as evenly as this one.
     pub failovers_lower_bound: u32,
-    /// Maximum number of a shard's nodes in one zone.
+    /// Maximum number of nodes of the same shard in any one zone.
     pub per_zone: u32,
     /// Draining or lost nodes that were excluded from the placement, sorted by ID.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -47,7 +47,7 @@ pub struct PlacementView {
     pub left_out: Vec<NodeId>,
     /// Active shards, sorted by ID.
     pub shards: Vec<PlacedShardView>,
-    /// Hosts with placed nodes, sorted by zone and name.
+    /// The hosts of the nodes listed in `shards`, sorted by zone and name.
     pub hosts: Vec<PlacedHostView>,
 }
 
@@ -74,13 +74,13 @@ pub struct PlacedHostView {
     /// Host name or IP address.
     #[schema(value_type = String)]
     pub host: Host,
-    /// Number of primaries and replicas.
+    /// Number of nodes on this host, counting both primaries and replicas.
     pub copies: u32,
     /// Number of primaries.
     pub primaries: u32,
-    /// Minimum number of primaries in an even spread.
+    /// Minimum number of primaries on this host if primaries are spread evenly across hosts.
     pub min: u32,
-    /// Maximum number of primaries in an even spread.
+    /// Maximum number of primaries on this host if primaries are spread evenly across hosts.
     pub max: u32,
 }
 

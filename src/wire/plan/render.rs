@@ -89,7 +89,7 @@ impl From<&ShardChange> for ShardChangeView {
 
 impl From<PairMove> for MoveView {
     fn from(pair: PairMove) -> Self {
-        let slots = u32::try_from(pair.slots.len()).expect("at most 16384");
+        let slots = u32::try_from(pair.slots.len()).expect("a slot count fits in u32: it is at most 16384");
         Self { from: pair.from, to: pair.to, ranges: pair.slots.ranges(), slots }
     }
 }

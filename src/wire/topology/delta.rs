@@ -30,15 +30,16 @@ pub struct TopologyDelta {
     pub kind: DeltaKind,
     /// Cluster ID. Clients must reject the delta if their cached topology has a different ID.
     pub cluster_id: String,
-    /// Generation of both epochs.
+    /// The generation to which the epochs `from` and `to` both belong.
     pub generation: u64,
-    /// Epoch that the delta applies to.
+    /// The epoch that the client's cached topology must have for this delta to apply.
     pub from: u64,
     /// Epoch after applying the delta.
     pub to: u64,
     /// Added or changed shards, without their slots, sorted by ID.
     pub shards: Vec<ShardChangeBody>,
-    /// Removed shards. May include shards that were added after `from`.
+    /// IDs of removed shards. The list may include shards that the client does not know, because they were both added
+    /// and removed after epoch `from`.
     #[schema(value_type = Vec<String>)]
     pub removed: Vec<ShardId>,
     /// Current owners of the slots that may have changed, in ascending order.
@@ -98,7 +99,8 @@ impl From<&TopologyShard> for ShardChangeBody {
 }
 
 impl TopologyDelta {
-    /// Builds the delta from epoch `from` to `topology`. `slots` and `shards` must cover every change in between.
+    /// Builds the delta that updates a client from epoch `from` to `topology`. `slots` and `shards` must include every
+    /// slot and shard that has changed since that epoch.
     #[must_use]
     pub fn new(from: Epoch, topology: &Topology, slots: &SlotSet, shards: &BTreeSet<ShardId>) -> Self {
         let table = &topology.table;
