@@ -27,7 +27,7 @@ type Location<'a> = (Option<&'a Zone>, &'a Host);
 pub fn check_placement(input: &PlacementInput<'_>, goal: PlacementGoal, body: &PlanBody) -> Result<(), Vec<String>> {
     let mut violations = Violations::default();
     match &body.placement {
-        None => violations.add("the plan has no placement"),
+        None => violations.add("the plan has no `placement` section, which assigns nodes to shards"),
         Some(placement) => {
             if placement.goal != goal {
                 violations.add("the placement is for another goal");
@@ -57,7 +57,7 @@ fn check_all(
     let is_out = |id: &&NodeId| input.nodes.get(*id).is_none_or(|node| node.state != NodeState::Active);
     let out: BTreeSet<&NodeId> = shards.iter().flat_map(|shard| shard.nodes()).filter(is_out).collect();
     if !placement.left_out.iter().eq(out) {
-        violations.add("placement: the nodes left out do not match the draining and lost nodes");
+        violations.add("placement: the nodes left out of the plan (`left_out`) are not the draining and lost nodes");
     }
     let Some(model) = HostModel::new(input, goal, &shards, &placement.shards, violations) else { return };
     violations.compare("placement: per_zone", placement.per_zone, model.per_zone);

@@ -200,7 +200,10 @@ impl PeerClient {
             let reason = String::from_utf8_lossy(&body).into_owned();
             let status = head.status.as_u16();
             if status == OTHER_STORE && self.auth.should_ignore_rejection(target, &head.headers, self.members()).await {
-                tracing::error!("ignoring rejection by member {target}, whose own data directory changed: {reason}");
+                tracing::error!(
+                    "member {target} rejected this member's data directory: {reason}; ignoring the rejection because \
+                     the directory of member {target} is replaced or outdated; check that it uses the correct disk"
+                );
                 return Err(PeerError::Refused { status, reason });
             }
             return Err(self.on_rejected(target, status, reason).await);

@@ -163,7 +163,7 @@ fn steer(api: &Api, args: SteerArgs, verb: Steer, settings: &Settings) -> Result
     show_response(&response, settings)?;
     if matches!(verb, Steer::Abort) && settings.output.is_human_readable() {
         let flags = settings.global_flags();
-        settings.output.text("A partly filled new shard gets a `max_slots` limit equal to its current slot count.")?;
+        settings.output.text("If the plan was filling a new shard, `max_slots` now keeps it at its current size.")?;
         settings.output.text(&format!("To continue later: slotkeeper{flags} plan refresh {plan}"))?;
     }
     Ok(())

@@ -347,8 +347,8 @@ impl<'a> ClassicMigration<'a> {
                 return true;
             }
             let is_new = entry.foreign && self.foreign.insert(*slot);
-            // If a rollback has just found that neither node owns the slot, do not block the slot yet. The next
-            // iteration clears its migration flags and leaves its ownership as it is.
+            // Block the slot, unless a rollback has just found that neither the source nor the target owns it. The
+            // next iteration then clears `MIGRATING` and `IMPORTING`, so that the rollback can finish.
             if !is_new || destination == Destination::Target {
                 self.blocked.insert(*slot, std::mem::take(&mut entry.reason));
             }

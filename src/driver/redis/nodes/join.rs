@@ -85,10 +85,10 @@ fn check_candidate(
         && others.iter().any(|node| members.contains(*node))
     {
         let Address { host, port } = address;
-        let forget: Vec<String> = unknown_nodes.iter().map(|id| format!("CLUSTER FORGET {id}")).collect();
+        let forget: Vec<String> =
+            unknown_nodes.iter().map(|id| format!("`redis-cli -h {host} -p {port} CLUSTER FORGET {id}`")).collect();
         return refuse(format!(
-            "it knows this cluster and also node {unknown}, which is not a member; run `redis-cli -h {host} -p \
-             {port} {}`, then retry",
+            "it knows this cluster and also node {unknown}, which is not a member; run {}, then retry",
             forget.join(" and ")
         ));
     }

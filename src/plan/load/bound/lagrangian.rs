@@ -28,8 +28,9 @@ const PRICE_MAX: usize = 2000;
 /// fewest moves to make room for it.
 const RECEIVERS: usize = 3;
 
-/// Returns each shard's contribution to the lower bound on moves, using the slot prices that give the highest bound.
-/// Negative contributions are raised to 0 and others are lowered to compensate, so the sum stays a valid bound.
+/// Returns each shard's part of the lower bound on moves, using the best Lagrange multipliers (slot prices) tried.
+/// A shard that receives slots can have a negative part. That part becomes 0 and the difference is subtracted from
+/// other shards, so the sum stays a lower bound.
 pub(crate) fn charges(input: &BoundInput<'_>) -> Vec<u32> {
     let relaxation = Relaxation::new(input);
     let (mut best, mut most) = (Vec::new(), i64::MIN);
