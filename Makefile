@@ -36,6 +36,11 @@ deps: ## Install missing Debian packages
 servers: deps
 	@scripts/install-tools $(TOOLS) servers
 
+# Reuses the binary that the Rust tests build. `cargo build` would compile the crate again with other features.
+.PHONY: test-binary
+test-binary:
+	cargo test $(CARGO_FLAGS) --test it --no-run
+
 .PHONY: test-fast
 test-fast: ## Unit and integration tests that need no servers, with 20 simulation seeds
 	SLOTKEEPER_SEEDS=20 scripts/run-tests fast
@@ -46,7 +51,7 @@ test: servers ## Also 300 seeds, end-to-end tests, and a move, an abort and a cr
 	scripts/run-tests standard
 
 .PHONY: test-remaining
-test-remaining: servers ## The rest of the suite: all other Redis and Valkey tests, the SDK build and API fuzzing
+test-remaining: servers ## The rest of the suite: other Redis and Valkey tests, clients, console, monitoring, fuzzing
 	scripts/run-tests remaining
 	$(MAKE) test-monitoring
 	cargo check $(CARGO_FLAGS) --no-default-features --lib
@@ -54,7 +59,7 @@ test-remaining: servers ## The rest of the suite: all other Redis and Valkey tes
 	PATH="$(CURDIR)/$(TOOLS)/python/bin:$$PATH" tests/fuzz_api.sh
 
 .PHONY: test-monitoring
-test-monitoring: servers build ## Check the metrics, alert rules and dashboard with promtool and Prometheus
+test-monitoring: servers test-binary ## Check the metrics, alert rules and dashboard with promtool and Prometheus
 	promtool test rules deploy/monitoring/alerts_test.yml
 	tests/monitoring.py
 
@@ -80,7 +85,7 @@ python-client: deps
 .PHONY: test-python
 test-remaining: test-python
 test-python: RUFF_ARGS := --no-cache --config clients/python/pyproject.toml clients demo benches/python_routing.py
-test-python: python-client build ## Lint the Python client and test it on real controllers, memcached and Redis
+test-python: python-client test-binary ## Lint the Python client and test it on real controllers, memcached and Redis
 	$(PYTHON_CLIENT)/ruff format --check $(RUFF_ARGS)
 	$(PYTHON_CLIENT)/ruff check $(RUFF_ARGS)
 	$(PYTHON_CLIENT)/mypy --config-file clients/python/pyproject.toml --cache-dir target/mypy clients/python/src
@@ -92,7 +97,7 @@ bench-python: python-client ## Compare key routing in the Python client with pym
 
 .PHONY: test-generated-clients
 test-remaining: test-generated-clients
-test-generated-clients: build ## Lint the OpenAPI document and complete a rollout with three generated clients
+test-generated-clients: test-binary ## Lint the OpenAPI document and complete a rollout with three generated clients
 	@scripts/install-deps generators
 	@scripts/install-tools $(TOOLS) generators
 	PATH="$(CURDIR)/$(TOOLS)/generators/bin:$$PATH" tests/generated_clients/run
@@ -106,7 +111,7 @@ browser:
 
 .PHONY: test-console
 test-remaining: test-console
-test-console: browser build ## Test the web console in headless Chromium
+test-console: browser test-binary ## Test the web console in headless Chromium
 	$(BROWSER_PYTHON) -m unittest discover --verbose --start-directory tests/console
 
 .PHONY: screenshots

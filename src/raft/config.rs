@@ -30,7 +30,8 @@ pub struct Config {
     pub initial_members: BTreeMap<MemberId, String>,
     /// The advertised `host:port` of this member's peer listener.
     pub peer_address: String,
-    /// Shared secret that authenticates peers. Without it or mutual TLS, any client of the peer routes has admin rights.
+    /// Shared secret that authenticates peers. Without it or mutual TLS, any client of the peer routes has admin
+    /// rights.
     pub peer_secret: Option<String>,
     /// Mutual TLS for outgoing connections. The caller must serve the peer routes with it too.
     pub tls: Option<Arc<Tls>>,

@@ -53,7 +53,6 @@ pub enum GoalView {
     },
     /// Rebalance fully, but only if a shard deviates from its quota by more than `trigger_ppm` or violates its
     /// `min_slots` or `max_slots`. Similar to `redis-cli --cluster-threshold`.
-    /// --cluster-threshold`.
     BalanceAbove {
         /// Deviation from the quota that triggers rebalancing, in parts per million of the shard's current slot count
         /// (10000 is 1%).
