@@ -1,6 +1,5 @@
 //! Detects drift: differences between the recorded topology and a survey of the nodes. Performs no I/O. Only the
-//! results
-//! of [`failovers`] and [`address_updates`] are applied to the topology automatically.
+//! results of [`failovers`] and [`address_updates`] are applied to the topology automatically.
 //!
 //! A reachable node is trusted about which slots it owns. For an unreachable node, the slots are those that a majority
 //! of the primaries list for it.
