@@ -114,8 +114,8 @@ async fn compare_with_etcd(settings: &Settings, data_dir: &Path, etcd: &Path, ar
         "| | slotkeeper /s | etcd /s | ratio | target | slotkeeper, median µs | etcd, median µs | slotkeeper, CPU µs each | etcd, CPU µs each |\n|---|---|---|---|---|---|---|---|---|"
     );
     let writes = [
-        (ONE_WRITER, write(1), "1.0"),
-        ("64 writers", write(64), "1.5"),
+        (ONE_WRITER, write(1), ""),
+        ("64 writers", write(64), ""),
         ("1 writer of shards", change(1), ""),
         ("64 writers of shards", change(64), ""),
     ];
