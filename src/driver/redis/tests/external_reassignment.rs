@@ -133,7 +133,7 @@ async fn hinted_command_recovers_imported_keys_of_reassigned_slot() {
     let Err(DriverError::Incomplete(reason)) = cluster.execute(&job).await else { panic!("expected Incomplete") };
     assert_eq!(cluster.servers[3].keys_in(SLOT), 1);
     let hint = reason.hint.to_string();
-    let args: Vec<&str> = hint.split(',').next().unwrap().split_whitespace().collect();
+    let args: Vec<&str> = hint.split('`').nth(1).unwrap().split_whitespace().collect();
     let output = std::process::Command::new(args[0]).args(&args[1..]).output().unwrap();
     assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stdout));
     let result = cluster.execute(&job).await;
