@@ -204,13 +204,25 @@ fn check_preview(before: &State, after: &State, op: &Op) {
     if let Op::Change { cluster, changes, plan: None } = op {
         let mut preview = before.clusters[cluster].with_changes(changes).unwrap();
         preview.undo.authors.clone_from(&after.clusters[cluster].undo.authors);
-        // The preview has no clock, so the record of a rollout that a lost node aborts has other times.
+        // A lost node can abort the rollout. The plan then records details of the request that a preview lacks.
         if let Some(id) = before.clusters[cluster].active.as_ref().filter(|_| preview.active.is_none()) {
             let (predicted, actual) = (&preview.plans[id], &after.clusters[cluster].plans[id]);
-            assert_eq!((predicted.state, &predicted.discarded), (actual.state, &actual.discarded));
+            let mut records = serde_json::json!([predicted, actual]);
+            remove_request_details(&mut records);
+            assert_eq!(records[0], records[1]);
             preview.plans.insert(id.clone(), Arc::clone(actual));
         }
         assert_eq!(preview, *after.clusters[cluster]);
+    }
+}
+
+/// Removes the fields that record the time, caller and reason of a request.
+fn remove_request_details(value: &mut serde_json::Value) {
+    if let Some(fields) = value.as_object_mut() {
+        fields.retain(|name, _| !(matches!(name.as_str(), "at" | "by" | "reason") || name.ends_with("_at")));
+        fields.values_mut().for_each(remove_request_details);
+    } else if let Some(items) = value.as_array_mut() {
+        items.iter_mut().for_each(remove_request_details);
     }
 }
 
