@@ -219,7 +219,7 @@ fn check_preview(before: &State, after: &State, op: &Op) {
 /// Removes the fields that record the time, caller and reason of a request.
 fn remove_request_details(value: &mut serde_json::Value) {
     if let Some(fields) = value.as_object_mut() {
-        fields.retain(|name, _| !(matches!(name.as_str(), "at" | "by" | "reason") || name.ends_with("_at")));
+        fields.retain(|name, _| !(matches!(name.as_str(), "at" | "since" | "by" | "reason") || name.ends_with("_at")));
         fields.values_mut().for_each(remove_request_details);
     } else if let Some(items) = value.as_array_mut() {
         items.iter_mut().for_each(remove_request_details);
