@@ -209,6 +209,8 @@ fn check_preview(before: &State, after: &State, op: &Op) {
             let (predicted, actual) = (&preview.plans[id], &after.clusters[cluster].plans[id]);
             let mut records = serde_json::json!([predicted, actual]);
             remove_request_details(&mut records);
+            // Only a commit increments the revision.
+            records[0]["revision"] = (predicted.revision + 1).into();
             assert_eq!(records[0], records[1]);
             preview.plans.insert(id.clone(), Arc::clone(actual));
         }
