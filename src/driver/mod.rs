@@ -52,6 +52,8 @@ pub struct Job {
     pub came_from: Option<ShardId>,
     /// The shards involved in the action that have failed over since it began. They may have lost acknowledged writes.
     pub failed_over: BTreeSet<ShardId>,
+    /// Whether the driver may have been called for this action before, by this leader or a former one.
+    pub resumed: bool,
     /// The plan's rate and concurrency limits.
     pub limits: Limits,
     /// Names of the checks that were acknowledged when the plan was approved.
@@ -203,6 +205,18 @@ pub trait Driver: Send + Sync {
     /// actions on other shards fail.
     fn find_outage<'a>(&'a self, _topology: &'a Topology) -> BoxFuture<'a, Option<Reason>> {
         Box::pin(std::future::ready(None))
+    }
+
+    /// Checks that the keys which `plan` has moved are still on their targets, and reports missing ones to `progress`.
+    /// Called before a rollout completes.
+    fn check_moved_keys<'a>(
+        &'a self,
+        _cluster: &'a ClusterName,
+        _plan: &'a PlanId,
+        _topology: &'a Topology,
+        _progress: &'a ProgressReporter,
+    ) -> BoxFuture<'a, Result<(), DriverError>> {
+        Box::pin(std::future::ready(Ok(())))
     }
 
     /// Checks that the nodes agree with the slot table and that no slot is migrating or importing.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt as _;
+use futures::{StreamExt as _, TryFutureExt as _};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error, info, warn};
@@ -259,6 +259,7 @@ impl RolloutRunner {
                 topology: Arc::clone(&topology),
                 came_from: record.rollout.as_ref().and_then(|rollout| rollout.actions.get(id)?.came_from.clone()),
                 failed_over: cluster.failovers_during(record, *id),
+                resumed: !local.undispatched.contains(id),
                 limits: record.plan.limits.clone(),
                 acks: Arc::clone(&acks),
                 ending,
@@ -416,8 +417,13 @@ impl RolloutRunner {
         let (result, retries_max, base_delay_ms) = if ending {
             (driver.verify_slots_closed(&topology, &begun_slots(record)).await, ATTEMPTS_MAX, RETRY_MS)
         } else {
-            (driver.verify(&topology).await, VERIFICATIONS_MAX, VERIFY_RETRY_MS)
+            let check_keys = |()| driver.check_moved_keys(&self.cluster, &record.plan.id, &topology, &self.progress);
+            (driver.verify(&topology).and_then(check_keys).await, VERIFICATIONS_MAX, VERIFY_RETRY_MS)
         };
+        // Let the scheduler commit what the check has reported. A finished rollout accepts no reports.
+        if self.progress.pending_data_loss().is_some() || self.progress.pending_warning().is_some() {
+            return Verification::RetryAfter(0);
+        }
         let Err(error) = result else { return Verification::Passed };
         if self.is_rejoining() {
             warn!(cluster = %self.cluster, %error, "verification failed after an address change; retrying");

@@ -35,6 +35,7 @@ use self::actions::atomic::{AtomicMigration, BusyShards, Outcome};
 use self::actions::classic::{ClassicMigration, RetryState};
 use self::actions::former_primary::Recovery;
 use self::actions::loss_check::LossCheck;
+use self::actions::moved_keys::MovedKeys;
 use self::actions::roles;
 use self::throttle::ByteRateLimiter;
 use crate::domain::{
@@ -42,7 +43,7 @@ use crate::domain::{
     Topology, TopologyShard,
 };
 use crate::driver::nodes::{LeaseGuard, NodesError};
-use crate::driver::{Direction, Driver, DriverError, Hint, Job, Lease, NodeAdmin, Reason, Vitals};
+use crate::driver::{Direction, Driver, DriverError, Hint, Job, Lease, NodeAdmin, ProgressReporter, Reason, Vitals};
 
 pub use self::config::{Access, Addresses, Credentials, MethodSetting, Network, Networks, Secret, Settings, Tls};
 pub use self::conn::connection::Connection;
@@ -74,6 +75,7 @@ struct PlanState {
     /// The key loss check of each unfinished action, keyed by action id and slot ranges. The id alone is not enough:
     /// when the scheduler retries an action, it may merge other moves into it, which changes its slots.
     loss_checks: BTreeMap<(ActionId, Vec<SlotRange>), Arc<LossCheck>>,
+    moved_keys: Arc<MovedKeys>,
 }
 
 impl Redis {
@@ -151,7 +153,12 @@ impl Redis {
         to: &TopologyShard,
         slots: &[Slot],
     ) -> Result<(), DriverError> {
-        let loss_check = self.loss_check(job);
+        let (loss_check, moved_keys) = (self.loss_check(job), self.moved_keys(job));
+        // The migration handles an unreachable shard itself, and the check runs again before the rollout ends.
+        for shard in [from, to].into_iter().filter(|_| !job.is_ending()) {
+            drop(moved_keys.check(&self.pool, &job.cluster, shard, &job.progress).await);
+        }
+        moved_keys.forget(slots);
         self.recover(job, from, to, slots).await?;
         let mut result = self.migrate(job, (from, to), slots, &loss_check).await;
         // A primary that failed over may have restarted during the failed attempt and still own some of the slots. If
@@ -243,9 +250,17 @@ impl Redis {
         self.with_plan(job, |state| Arc::clone(state.loss_checks.entry(loss_check_key(job)).or_default()))
     }
 
+    fn moved_keys(&self, job: &Job) -> Arc<MovedKeys> {
+        self.with_plan(job, |state| Arc::clone(&state.moved_keys))
+    }
+
     async fn verify_keys(&self, job: &Job, owner: &TopologyShard) -> Result<(), DriverError> {
         let result = self.loss_check(job).verify(&self.pool, job, owner).await;
-        result.map_err(|error| DriverError::Incomplete(error.reason().context("cannot verify that the keys arrived")))
+        let context = |error: NodeError| error.reason().context("cannot verify that the keys arrived");
+        if let Some(arrival) = result.map_err(context).map_err(DriverError::Incomplete)? {
+            self.moved_keys(job).record(&owner.id, arrival);
+        }
+        Ok(())
     }
 
     fn assignment<'a>(
@@ -295,6 +310,7 @@ impl Redis {
             limiter: Arc::new(ByteRateLimiter::new()),
             retries: BTreeMap::new(),
             loss_checks: BTreeMap::new(),
+            moved_keys: Arc::default(),
         };
         let state = plans.entry(job.cluster.clone()).or_insert_with(new);
         if state.plan != job.plan {
@@ -354,6 +370,24 @@ impl Driver for Redis {
 
     fn find_outage<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Option<Reason>> {
         Box::pin(verify::find_outage(&self.pool, topology))
+    }
+
+    fn check_moved_keys<'a>(
+        &'a self,
+        cluster: &'a ClusterName,
+        plan: &'a PlanId,
+        topology: &'a Topology,
+        progress: &'a ProgressReporter,
+    ) -> BoxFuture<'a, Result<(), DriverError>> {
+        let plans = self.plans.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = plans.get(cluster).filter(|state| state.plan == *plan);
+        let moved_keys = state.map(|state| Arc::clone(&state.moved_keys)).unwrap_or_default();
+        Box::pin(async move {
+            for shard in &topology.shards {
+                moved_keys.check(&self.pool, cluster, shard, progress).await?;
+            }
+            Ok(())
+        })
     }
 
     fn verify<'a>(&'a self, topology: &'a Topology) -> BoxFuture<'a, Result<(), DriverError>> {

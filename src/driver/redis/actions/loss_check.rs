@@ -19,7 +19,7 @@ use redis::Value;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster_nodes::Flag;
-use crate::domain::{Node, NodeId, Slot, SlotSet, TopologyShard};
+use crate::domain::{ActionId, ClusterName, Node, NodeId, Slot, SlotSet, TopologyShard};
 use crate::driver::Job;
 use crate::driver::redis::conn::connection::Connection;
 use crate::driver::redis::conn::pool::ConnectionPool;
@@ -48,16 +48,42 @@ const NON_DELETING_WRITES: &str = "append decr decrby function|restore geoadd ge
 #[derive(Debug, Default)]
 pub(crate) struct LossCheck(OnceLock<Baseline>);
 
+/// Key counts and server statistics at one point in time.
 #[derive(Debug)]
-struct Baseline {
-    recorded_at: Instant,
-    keys: BTreeMap<Slot, u64>,
-    nodes: Vec<(Node, Counters)>,
+pub(super) struct Baseline {
+    pub(super) recorded_at: Instant,
+    pub(super) keys: BTreeMap<Slot, u64>,
+    pub(super) nodes: Vec<(Node, Counters)>,
+    /// Whether an earlier attempt, for example by a former leader, may have moved keys before the baseline was read.
+    pub(super) is_late: bool,
+}
+
+/// What a primary held when an action had moved slots to it.
+#[derive(Debug)]
+pub(crate) struct Arrival {
+    pub(super) action: ActionId,
+    pub(super) node: Node,
+    /// The primary's [`NodeProbe::history`].
+    pub(super) history: String,
+    /// The key counts of the slots, and the statistics of the primary and the source.
+    pub(super) baseline: Baseline,
+}
+
+impl Arrival {
+    /// Records what `owner` holds in the slots of `before`. `counters` are its current statistics.
+    pub(super) fn new(action: ActionId, before: &Baseline, owner: &NodeProbe, counters: Counters) -> Self {
+        let slots = before.keys.keys().filter(|slot| owner.owns(**slot));
+        let keys = slots.map(|slot| (*slot, owner.slot_state(*slot).keys)).collect();
+        let others = before.nodes.iter().filter(|(node, _)| node.id != owner.id).cloned();
+        let nodes = others.chain([(owner.node.clone(), counters)]).collect();
+        let baseline = Baseline { recorded_at: Instant::now(), keys, nodes, is_late: false };
+        Self { action, node: owner.node.clone(), history: owner.history.clone(), baseline }
+    }
 }
 
 /// Cumulative statistics of one server process.
 #[derive(Clone, Debug, Default)]
-struct Counters {
+pub(super) struct Counters {
     run_id: String,
     uptime_seconds: u64,
     /// Keys removed by expiry or eviction.
@@ -70,7 +96,7 @@ struct Counters {
 /// An upper bound on the keys that expiry, eviction and client commands removed. Missing keys within this bound do not
 /// count as lost.
 #[derive(Clone, Copy, Debug, Default)]
-struct Allowance {
+pub(super) struct Allowance {
     /// The number of keys that may have been removed individually, for example by expiry, from any slot.
     keys: u64,
     /// The number of executed commands that can delete keys. Each can delete any number of keys, but from only one
@@ -91,7 +117,8 @@ impl LossCheck {
         if self.0.get().is_some() {
             return Ok(());
         }
-        let mut baseline = Baseline { recorded_at: Instant::now(), keys: BTreeMap::new(), nodes: Vec::new() };
+        let mut baseline =
+            Baseline { recorded_at: Instant::now(), keys: BTreeMap::new(), nodes: Vec::new(), is_late: job.resumed };
         for &node in nodes {
             let conn = pool.shared(&job.cluster, node).await?;
             // Read the statistics before counting keys. `compare` uses the opposite order, so the statistics cover
@@ -122,7 +149,7 @@ impl LossCheck {
         pool: &ConnectionPool,
         job: &Job,
         owner: &TopologyShard,
-    ) -> Result<(), NodeError> {
+    ) -> Result<Option<Arrival>, NodeError> {
         let started = Instant::now();
         loop {
             job.lease.held().await;
@@ -137,27 +164,21 @@ impl LossCheck {
     }
 
     /// Compares the current key counts on `owner` with those from before the action, and reports any evidence of lost
-    /// keys to the rollout.
+    /// keys to the rollout. Returns what `owner` holds now, or `None` if there is no baseline.
     pub(crate) async fn compare(
         &self,
         pool: &ConnectionPool,
         job: &Job,
         owner: &TopologyShard,
-    ) -> Result<(), NodeError> {
-        let Some(baseline) = self.0.get() else { return Ok(()) };
+    ) -> Result<Option<Arrival>, NodeError> {
+        let Some(baseline) = self.0.get() else { return Ok(None) };
         let slots: Vec<Slot> = baseline.keys.keys().copied().collect();
         let owner = probe_primary(pool, Some(&job.cluster), owner, &owner.primary.id, &slots).await?;
-        let mut missing = BTreeMap::new();
-        for (&slot, &before) in baseline.keys.iter().filter(|(slot, _)| owner.owns(**slot)) {
-            let after = owner.slot_state(slot).keys;
-            if after < before {
-                missing.insert(slot, before - after);
-            }
-        }
+        let missing = baseline.missing_keys(&owner);
         let (shrunk, total): (SlotSet, u64) = (missing.keys().copied().collect(), missing.values().sum());
         let conn = pool.shared(&job.cluster, &owner.node).await?;
-        let increase = Counters::read(&conn).await?.since(baseline.counters(&owner.id));
-        let rejected = increase.map_or(0, |increase| increase.rejected_writes);
+        let counters = Counters::read(&conn).await?;
+        let rejected = counters.since(baseline.counters(&owner.id)).map_or(0, |increase| increase.rejected_writes);
         // On Valkey, a rejected write indicates loss only if keys are missing. Valkey fails such an import, and a later
         // attempt may have succeeded.
         if rejected > 0 && (total > 0 || !owner.is_valkey) {
@@ -168,9 +189,9 @@ impl LossCheck {
             );
             job.report_data_loss(&slots.into_iter().collect(), &message);
         } else if total > 0 {
-            let (mut allowance, is_complete) = baseline.allowance(pool, job, &owner.node).await;
+            let (mut allowance, is_complete) = baseline.allowance(pool, &job.cluster, &owner.node).await;
             if !is_complete {
-                allowance.keys = allowance.keys.saturating_add(baseline.estimate_removals(&conn).await?);
+                allowance = allowance.plus(baseline.estimate_removals(&conn).await?);
             }
             let message = format!("{} holds {total} fewer keys than the slots had before the action", owner.node);
             let gap = if is_complete { "" } else { "; a server restarted, failed over or did not report statistics" };
@@ -180,30 +201,44 @@ impl LossCheck {
             } else if !is_complete {
                 job.warn(&format!("slots {shrunk}: key counts could not be verified: {message}{gap}"));
             }
+        } else if baseline.is_late && counters.rejected_writes > 0 && !owner.is_valkey {
+            job.warn(&format!(
+                "slots {}: keys may be missing: {} has rejected {} imported writes (unexpected_error_replies), and \
+                 the key counts from before this action are unknown because it was interrupted",
+                slots.into_iter().collect::<SlotSet>(),
+                owner.node,
+                counters.rejected_writes
+            ));
         }
-        Ok(())
+        Ok(Some(Arrival::new(job.action.id, baseline, &owner, counters)))
     }
 }
 
 impl Baseline {
-    fn counters(&self, id: &NodeId) -> Option<&Counters> {
+    /// Returns how many keys are missing from each slot that `owner` owns and that has shrunk.
+    pub(super) fn missing_keys(&self, owner: &NodeProbe) -> BTreeMap<Slot, u64> {
+        let counts = self.keys.iter().filter(|(slot, _)| owner.owns(**slot));
+        let decreases = counts.map(|(slot, before)| (*slot, before.saturating_sub(owner.slot_state(*slot).keys)));
+        decreases.filter(|(_, missing)| *missing > 0).collect()
+    }
+
+    pub(super) fn counters(&self, id: &NodeId) -> Option<&Counters> {
         self.nodes.iter().find(|(node, _)| node.id == *id).map(|(_, counters)| counters)
     }
 
     /// Returns an upper bound on the keys that expiry, eviction and clients have removed on the involved nodes since
     /// the action began. The flag is `false` if a node's statistics do not cover that entire time.
-    async fn allowance(&self, pool: &ConnectionPool, job: &Job, owner: &Node) -> (Allowance, bool) {
-        let mut pending = vec![self.node_allowance(pool, job, owner)];
+    async fn allowance(&self, pool: &ConnectionPool, cluster: &ClusterName, owner: &Node) -> (Allowance, bool) {
+        let mut pending = vec![self.node_allowance(pool, cluster, owner)];
         for (node, _) in &self.nodes {
             if node.id != owner.id {
-                pending.push(self.node_allowance(pool, job, node));
+                pending.push(self.node_allowance(pool, cluster, node));
             }
         }
         let (mut sum, mut all_complete) = (Allowance::default(), true);
         for result in join_all(pending).await {
             let (allowance, is_complete) = result.unwrap_or_default();
-            sum.keys = sum.keys.saturating_add(allowance.keys);
-            sum.commands = sum.commands.saturating_add(allowance.commands);
+            sum = sum.plus(allowance);
             all_complete &= is_complete;
         }
         (sum, all_complete)
@@ -212,30 +247,19 @@ impl Baseline {
     async fn node_allowance(
         &self,
         pool: &ConnectionPool,
-        job: &Job,
+        cluster: &ClusterName,
         node: &Node,
     ) -> Result<(Allowance, bool), NodeError> {
-        let conn = pool.shared(&job.cluster, node).await?;
-        let current = Counters::read(&conn).await?;
-        let increase = current.since(self.counters(&node.id));
-        let mut is_complete = increase.is_some();
-        let counters = increase.unwrap_or(current);
-        let mut commands = 0_u64;
-        for (name, calls, can_delete) in counters.classify_calls(&conn).await? {
-            is_complete &= can_delete.is_some();
-            if can_delete != Some(false) {
-                commands = if name.contains("flush") { u64::MAX } else { commands.saturating_add(calls) };
-            }
-        }
-        Ok((Allowance { keys: counters.removed, commands }, is_complete))
+        let conn = pool.shared(cluster, node).await?;
+        Counters::read(&conn).await?.allowance_since(self.counters(&node.id), &conn).await
     }
 
-    /// Estimates how many keys expiry, eviction and clients have removed since the action began, from the nodes'
-    /// average rates before the action. Assumes that each deleting command removes one key.
+    /// Estimates how many keys expiry, eviction and clients have removed since this baseline, from the nodes'
+    /// average rates before it. Assumes that each deleting command removes one key.
     ///
     /// The estimate adds up the rates of all nodes, because client traffic moves with the slots to a target that may
     /// have been idle before.
-    async fn estimate_removals(&self, conn: &Connection) -> Result<u64, NodeError> {
+    pub(super) async fn estimate_removals(&self, conn: &Connection) -> Result<Allowance, NodeError> {
         let seconds = (self.recorded_at.elapsed() + BURST_MARGIN).as_secs();
         let mut estimate = 0_u64;
         for (_, counters) in &self.nodes {
@@ -245,7 +269,7 @@ impl Baseline {
             let share = total.saturating_mul(seconds).div_ceil(counters.uptime_seconds.max(seconds));
             estimate = estimate.saturating_add(share);
         }
-        Ok(estimate)
+        Ok(Allowance { keys: estimate, commands: 0 })
     }
 }
 
@@ -256,7 +280,7 @@ fn has_write_flag(reply: &Value) -> Option<bool> {
 }
 
 impl Counters {
-    async fn read(conn: &Connection) -> Result<Self, NodeError> {
+    pub(super) async fn read(conn: &Connection) -> Result<Self, NodeError> {
         let queries = ["server", "stats", "commandstats"].map(|section| command(&["INFO", section]));
         let mut info = String::new();
         for reply in conn.pipeline(queries.into(), conn.timeout()).await? {
@@ -276,6 +300,26 @@ impl Counters {
             rejected_writes: counter("unexpected_error_replies"),
             calls: calls.collect(),
         })
+    }
+
+    /// Returns an upper bound on the keys that this server has removed since `earlier`. The flag is `false` if the
+    /// statistics do not cover that entire time.
+    pub(super) async fn allowance_since(
+        &self,
+        earlier: Option<&Self>,
+        conn: &Connection,
+    ) -> Result<(Allowance, bool), NodeError> {
+        let increase = self.since(earlier);
+        let mut is_complete = increase.is_some();
+        let counters = increase.as_ref().unwrap_or(self);
+        let mut commands = 0_u64;
+        for (name, calls, can_delete) in counters.classify_calls(conn).await? {
+            is_complete &= can_delete.is_some();
+            if can_delete != Some(false) {
+                commands = if name.contains("flush") { u64::MAX } else { commands.saturating_add(calls) };
+            }
+        }
+        Ok((Allowance { keys: counters.removed, commands }, is_complete))
     }
 
     /// Returns `(name, number of calls, can delete keys)` for each executed command that is not in
@@ -304,8 +348,12 @@ impl Counters {
 }
 
 impl Allowance {
+    pub(super) const fn plus(self, other: Self) -> Self {
+        Self { keys: self.keys.saturating_add(other.keys), commands: self.commands.saturating_add(other.commands) }
+    }
+
     /// Returns the minimum number of lost keys, given the decrease in the key count of each slot.
-    fn unexplained(self, mut decreases: Vec<u64>) -> u64 {
+    pub(super) fn unexplained(self, mut decreases: Vec<u64>) -> u64 {
         decreases.sort_unstable();
         let emptied = usize::try_from(self.commands).unwrap_or(usize::MAX);
         decreases.iter().rev().skip(emptied).sum::<u64>().saturating_sub(self.keys)

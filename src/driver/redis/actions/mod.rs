@@ -5,4 +5,5 @@ pub(super) mod atomic;
 pub(super) mod classic;
 pub(super) mod former_primary;
 pub(super) mod loss_check;
+pub(super) mod moved_keys;
 pub(super) mod roles;

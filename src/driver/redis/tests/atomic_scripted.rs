@@ -270,6 +270,7 @@ fn job(fake: &Shared) -> Job {
         limits: DriverKind::Redis.default_limits(),
         acks: Arc::default(),
         came_from: None,
+        resumed: false,
         failed_over: BTreeSet::new(),
         ending: false,
         lease: Lease::new(1, || true),

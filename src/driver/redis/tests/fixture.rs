@@ -182,6 +182,7 @@ impl Cluster {
             acks: Arc::new(BTreeSet::new()),
             came_from: None,
             failed_over: BTreeSet::new(),
+            resumed: false,
             ending: false,
             lease: Lease::new(1, || true),
             progress: ProgressReporter::default(),

@@ -7,7 +7,7 @@ use redis::{Connection, cmd};
 
 use super::fixture::{Cluster, driver, key_in};
 use crate::driver::redis::{Failpoints, Settings};
-use crate::driver::{Driver as _, Job};
+use crate::driver::{Driver as _, Job, ProgressReporter};
 use crate::test_support::{Flavor, test_on};
 
 const SOURCE: usize = 0;
@@ -147,4 +147,39 @@ async fn rejected_import_is_reported_on_redis8() {
     let (_, slots, message) = job.progress.pending_data_loss().expect("the loss is reported");
     assert_eq!(slots.to_string(), "100-101");
     assert!(message.contains("unexpected_error_replies"), "{message}");
+}
+
+/// The target rejects an import while there is no leader, so the next leader has no key counts from before it.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires Redis 8"]
+async fn resumed_action_warns_of_rejected_imports_on_redis8() {
+    let cluster = Cluster::start_with(&Flavor::Redis8.binary(), (2, 0, 0), &[]);
+    fill(&cluster, 100, &[]);
+    let job =
+        migrate_with(&cluster, 100, BEFORE, TARGET, |target| run(target, "CONFIG SET min-replicas-to-write 1")).await;
+    cluster.servers[TARGET].call(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
+    let job = Job { resumed: true, progress: ProgressReporter::default(), ..job };
+    cluster.execute(&job).await.unwrap();
+    let warning = job.progress.warning().expect("the possible loss is reported");
+    assert!(warning.contains("slots 100-101: keys may be missing"), "{warning}");
+}
+
+/// No later action involves the target, so only the check at the end of the rollout can find the loss.
+#[tokio::test(flavor = "multi_thread")]
+async fn restart_after_the_last_action_is_reported_once() {
+    let mut cluster = Cluster::start_with(&Flavor::Redis7.binary(), (2, 0, 0), &["--appendonly", "no"]);
+    fill(&cluster, 100, &[]);
+    let (driver, job) =
+        (driver(Settings::default()), cluster.job(&Arc::new(cluster.topology()), SOURCE, TARGET, &[(100, 101)]));
+    driver.execute(&job).await.unwrap();
+    cluster.servers[TARGET].kill();
+    cluster.servers[TARGET].run();
+    cluster.settle();
+    for expected in [Some("100".to_owned()), None] {
+        let (topology, progress) = (cluster.topology(), ProgressReporter::default());
+        let check = || driver.check_moved_keys(&job.cluster, &job.plan, &topology, &progress);
+        // The first attempt can use a connection from before the restart.
+        assert!(check().await.is_ok() || check().await.is_ok());
+        assert_eq!(progress.pending_data_loss().map(|(_, slots, _)| slots.to_string()), expected);
+    }
 }

@@ -9,6 +9,7 @@ mod drift;
 mod import;
 mod leadership;
 mod membership;
+mod moved_keys;
 mod pacing;
 mod pending_changes;
 mod scoped_tokens;
