@@ -303,6 +303,9 @@ pub struct Sample {
     pub bytes: u64,
     /// The largest measured keys, in descending order of size.
     pub largest: Vec<LargeKey>,
+    /// A lower bound on the keys that a shard's primary holds in slots that it does not own. Known only for shards
+    /// whose slots were all requested.
+    pub stray_keys: BTreeMap<ShardId, u64>,
     /// One message per shard that could not be sampled.
     pub errors: Vec<String>,
 }

@@ -346,6 +346,7 @@ fn sample_facts(sample: Sample) -> SampleFacts {
         keys: sample.keys.into_iter().map(|(number, keys)| (slot(number), keys)).collect(),
         measured: (sample.measured, sample.bytes),
         largest: sample.largest.into_iter().map(|key| (slot(key.slot), key.name, key.bytes)).collect(),
+        stray_keys: sample.stray_keys,
         errors: sample.errors,
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::domain::{NodeId, RouteMethods, Slot, SlotSet};
+use crate::domain::{NodeId, RouteMethods, ShardId, Slot, SlotSet};
 
 /// The observed state of a cluster's nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -94,6 +94,9 @@ pub struct SampleFacts {
     pub measured: (u64, u64),
     /// The largest measured keys as `(slot, name, bytes)`, in descending order of size.
     pub largest: Vec<(Slot, String, u64)>,
+    /// A lower bound on the keys that a shard's primary holds in slots that it does not own. Known only for shards
+    /// whose slots were all requested.
+    pub stray_keys: BTreeMap<ShardId, u64>,
     /// One message per shard that could not be sampled.
     pub errors: Vec<String>,
 }

@@ -52,6 +52,7 @@ pub(super) fn findings(body: &PlanBody, shards: &[Shard], facts: &Facts) -> Vec<
     findings.extend(replica_lag(&participants, facts));
     findings.extend(big_keys(&participants, body, facts));
     findings.extend(memory(&participants, body, facts));
+    findings.extend(stray_keys(&participants, facts));
     findings.extend(replica_migration(&participants, body, facts));
     findings.extend(node_timeout(&participants));
     findings.extend(unsampled(facts));
@@ -426,6 +427,20 @@ fn memory(participants: &Participants<'_>, body: &PlanBody, facts: &Facts) -> Op
         ([], _) => Some(Finding::warn("memory", names(&near_limit))),
         _ => Some(Finding::fail("memory", names(&over))),
     }
+}
+
+/// Finds keys that would stay behind on a source that loses all of its slots. Only keys in a node's own slots migrate.
+fn stray_keys(participants: &Participants<'_>, facts: &Facts) -> Option<Finding> {
+    let describe = |(shard, keys)| Some(format!("{} (at least {keys})", participants.sources.get(shard)?.address));
+    let names: Vec<String> = facts.sample.stray_keys.iter().filter_map(describe).collect();
+    (!names.is_empty()).then(|| {
+        let names = format_list(names.iter().map(String::as_str));
+        let text = format!(
+            "these nodes hold keys in slots that they do not own, and can delete them once they are drained: {names}; \
+             to recover the keys, run `CLUSTER SETSLOT SLOT IMPORTING OWNER-ID` on the node, then `plan create --repair`"
+        );
+        Finding::ack("stray-keys", text)
+    })
 }
 
 /// Warns if Redis would automatically turn a drained primary into a replica of the node that takes its last slot.

@@ -46,6 +46,15 @@ impl<'a> NodeClient<'a> {
         link.map_err(|error| to_nodes_error(&error))
     }
 
+    /// Opens a private connection to the server and selects `database` on it.
+    pub async fn connect_to_database(&self, database: u32) -> Result<Connection, NodesError> {
+        let link = self.links.dial_as_configured(&self.address.host, self.address.port).await;
+        let link = link.map_err(|error| to_nodes_error(&error))?;
+        let args = ["SELECT", &database.to_string()];
+        self.check_reply(link.request(&command(&args), self.timeout).await, &args)?;
+        Ok(link)
+    }
+
     fn check_reply(&self, reply: Result<Reply, ConnectionError>, args: &[&str]) -> Result<Value, NodesError> {
         reply.map_err(|error| to_nodes_error(&error))?.map_err(|refusal| {
             NodesError::Refused(format!("{} rejected {}: {refusal}", self.address, command_name(args)))
@@ -127,7 +136,11 @@ impl<'a> NodeClient<'a> {
     }
 
     pub async fn pipeline(&self, commands: Vec<Cmd>) -> Result<Vec<Reply>, NodesError> {
-        let link = self.link().await?;
+        self.pipeline_on(&*self.link().await?, commands).await
+    }
+
+    /// Sends `commands` on a specific connection to the server.
+    pub async fn pipeline_on(&self, link: &Connection, commands: Vec<Cmd>) -> Result<Vec<Reply>, NodesError> {
         link.pipeline(commands, self.timeout).await.map_err(|error| {
             // Report the server as unresponsive if any call on this shared connection timed out, even another caller's.
             if link.has_timed_out() { NodesError::Unresponsive(error.to_string()) } else { to_nodes_error(&error) }

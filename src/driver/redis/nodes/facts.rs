@@ -64,7 +64,7 @@ pub(super) fn of(info: &str, settings: &BTreeMap<&'static str, String>) -> Facts
         serves: None,
         endpoints: None,
         loading: flag("loading"),
-        keys: keys(info),
+        keys: databases(info).values().sum(),
         used_bytes: number("used_memory").unwrap_or(0),
         max_bytes: number("maxmemory").unwrap_or(0),
         host_bytes: number("total_system_memory").unwrap_or(0),
@@ -102,14 +102,14 @@ pub(in super::super) fn link_lost_ms(info: &str) -> Option<u64> {
     Some(u64::try_from(since).map_or(0, |seconds| (now_us / 1000).saturating_sub(seconds * 1000)))
 }
 
-/// Sums the key counts of lines such as `db0:keys=5,expires=0,avg_ttl=0`.
-fn keys(info: &str) -> u64 {
+/// Returns the key count of each database that is not empty, from lines such as `db0:keys=5,expires=0,avg_ttl=0`.
+pub(super) fn databases(info: &str) -> BTreeMap<u32, u64> {
     let databases = info.lines().filter_map(|line| {
         let (name, counters) = line.split_once(':')?;
-        name.strip_prefix("db")?.parse::<u32>().ok()?;
-        counters.split(',').find_map(|counter| counter.strip_prefix("keys=")).and_then(|keys| keys.parse::<u64>().ok())
+        let keys = counters.split(',').find_map(|counter| counter.strip_prefix("keys="))?;
+        Some((name.strip_prefix("db")?.parse().ok()?, keys.parse().ok()?))
     });
-    databases.sum()
+    databases.collect()
 }
 
 fn durability(aof_enabled: bool, settings: &BTreeMap<&'static str, String>) -> Durability {

@@ -110,6 +110,43 @@ async fn repair_with_several_databases_fails_review(flavor: Flavor) {
     servers[1].query(&["CLUSTER", "SETSLOT", "5", "STABLE"]);
 }
 
+test_on!(memory_check_covers_all_databases: valkey);
+async fn memory_check_covers_all_databases(flavor: Flavor) {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = two_primaries(dir.path(), &options(flavor, &["--cluster-databases", "4"]), "").await;
+    let mut source = fixture.cluster.servers[0].connect().unwrap();
+    for (database, size) in [("0", "1"), ("2", "200000")] {
+        source.call(&["SELECT", database]).unwrap();
+        for key in (0..200).map(|number| number.to_string()).filter(|key| slot_of(key.as_bytes()) < 8192) {
+            source.call(&["SETRANGE", &key, size, "x"]).unwrap().number();
+        }
+    }
+    fixture.cluster.servers[1].query(&["CONFIG", "SET", "maxmemory", "10mb"]);
+    assert_check(&propose_drain(&fixture).await, "memory", "fail", "would use");
+}
+
+test_on!(drain_of_a_node_with_stray_keys_needs_an_ack: redis7, redis8, valkey);
+async fn drain_of_a_node_with_stray_keys_needs_an_ack(flavor: Flavor) {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = two_primaries(dir.path(), &options(flavor, &[]), "").await;
+    let (holder, owner) = (&fixture.cluster.servers[0], &fixture.cluster.servers[1]);
+    let slot = slot_of(b"a").to_string();
+    let import = ["CLUSTER", "SETSLOT", &slot, "IMPORTING", &owner.id()];
+    holder.query(&["SET", "b", "in its own slot"]);
+    owner.query(&["SET", "a", "value"]);
+    holder.query(&import);
+    owner.query(&["MIGRATE", "127.0.0.1", &holder.address().port().to_string(), "a", "0", "10000"]);
+    holder.query(&["CLUSTER", "SETSLOT", &slot, "STABLE"]);
+    let plan = propose_drain(&fixture).await;
+    assert_check(&plan, "stray-keys", "warn", &format!("{} (at least 1)", holder.address()));
+    assert_eq!(check(&plan, "stray-keys")["needs_ack"], true);
+
+    holder.query(&import);
+    fixture.execute(&fixture.propose(json!({"repair": true})).await).await;
+    assert_eq!(owner.query(&["GET", "a"]).text(), "value");
+    assert!(!propose_drain(&fixture).await["checks"].to_string().contains("stray-keys"));
+}
+
 test_on!(incompatible_server_is_refused_before_meet: redis8, valkey);
 async fn incompatible_server_is_refused_before_meet(flavor: Flavor) {
     let dir = tempfile::tempdir().unwrap();
