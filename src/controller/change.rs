@@ -26,9 +26,9 @@ impl PreparedChange {
         self.changes.is_empty() && self.draft.plan.is_none()
     }
 
-    /// Detects a repeated drain or undrain request. Returns the cluster's open (proposed or approved) plan if it is
-    /// equivalent to the new plan, so that the caller can keep it. Returns `None` if the open plan is expired or stale,
-    /// or if only the new plan could start.
+    /// Detects a request whose changes are already in effect, such as a repeated drain. Returns the cluster's open
+    /// (proposed or approved) plan if it is equivalent to the new plan, so that the plan keeps its approvals. Returns
+    /// `None` if the open plan is expired or stale, or if only the new plan could start.
     fn find_duplicate(
         &self,
         before: &Cluster,
@@ -36,11 +36,12 @@ impl PreparedChange {
         observations: Option<&Observations>,
     ) -> Option<Arc<PlanRecord>> {
         let new = self.draft.plan.as_ref()?;
-        let states = |cluster: &Cluster| cluster.nodes.values().map(|node| node.value.state).collect::<Vec<_>>();
-        if !draft::only_drains(&self.changes) || states(before) != states(&self.after) {
+        let shards: Vec<_> = before.shards.values().map(|shard| shard.value.clone()).collect();
+        let has_no_effect = self.after.shards.values().map(|shard| &shard.value).eq(&shards)
+            && self.after.nodes.values().map(|node| &node.value).eq(before.nodes.values().map(|node| &node.value));
+        if self.changes.is_empty() || !has_no_effect {
             return None;
         }
-        let shards: Vec<_> = before.shards.values().map(|shard| shard.value.clone()).collect();
         let can_start = |plan: &Plan| {
             plan.checks.iter().all(|check| check.level != CheckLevel::Fail)
                 && observations

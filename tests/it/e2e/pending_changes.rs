@@ -69,6 +69,22 @@ async fn rejected_drain_is_not_in_the_next_plan() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn shard_patch_without_effect_keeps_the_approval() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = start(dir.path()).await;
+    let plan = add(&member, 1).await;
+    let approval = json!({"digest": plan["digest"], "acks": plan["required_acks"]});
+    member.post(&format!("{}/approvals", href(&plan)), approval).await.expect(200);
+    let path = format!("{CLUSTER}/shards/{FIRST}");
+    for (patch, state) in
+        [(json!({}), "approved"), (json!({"weight": 1}), "approved"), (json!({"weight": 2}), "superseded")]
+    {
+        member.request(Method::PATCH, &path, Some(patch)).await.unwrap().expect(200);
+        assert_eq!(show(&member, &plan).await["state"], state);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn expiry_publishes_the_topology_without_the_added_node() {
     let dir = tempfile::tempdir().unwrap();
     let member = start(dir.path()).await;
