@@ -65,7 +65,8 @@ pub enum HealthStatus {
     Healthy,
     /// The node has failed and has not yet passed its probes for long enough to count as recovered.
     Unhealthy,
-    /// The node was not probed yet, or the controller's configuration prevents a probe.
+    /// The node was not probed yet, the controller's configuration prevents a probe, or the node is a Redis replica
+    /// whose replication link is down.
     Unknown,
 }
 

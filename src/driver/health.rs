@@ -42,6 +42,13 @@ impl From<std::io::Error> for ProbeError {
     }
 }
 
+/// The server that a Redis replica replicates from, as `ROLE` reports it.
+struct ReplicationSource {
+    host: String,
+    port: u16,
+    is_connected: bool,
+}
+
 /// Sends health probes and failover commands to cache servers. Connects only to addresses that the Redis driver's
 /// settings allow.
 #[derive(Debug)]
@@ -93,7 +100,18 @@ impl Prober {
         }
     }
 
-    /// Reconfigures the Redis server `node` if it replicates from one of the `lost` nodes. If `node` is the new
+    /// Checks that the Redis server `node` receives its primary's writes. A server that does not replicate passes.
+    ///
+    /// # Errors
+    /// Fails if `ROLE` fails, or if the replication link is down or still synchronizing.
+    pub async fn check_replication(&self, policy: &HealthPolicy, node: &Node) -> Result<(), ProbeError> {
+        match self.replication_source(policy, node).await? {
+            Some(source) if !source.is_connected => Err(ProbeError::Failed("the replication link is down".to_owned())),
+            _ => Ok(()),
+        }
+    }
+
+    /// Reconfigures the Redis server `node` if it replicates from one of the `leaving` nodes. If `node` is the new
     /// `primary`, it stops replicating. Otherwise it starts replicating from `primary`. Returns whether `node` was
     /// reconfigured.
     ///
@@ -104,15 +122,11 @@ impl Prober {
         policy: &HealthPolicy,
         node: &Node,
         primary: &Node,
-        lost: &[&Node],
+        leaving: &[&Node],
     ) -> Result<bool, ProbeError> {
-        let role = with_timeout(policy, self.call_redis(node, &redis::cmd("ROLE"))).await?;
-        // Only a replica's reply has this shape: role, host, port, link state, offset.
-        let Value::Array(fields) = role else { return Ok(false) };
-        let [_, Value::BulkString(host), Value::Int(port), ..] = fields.as_slice() else { return Ok(false) };
-        let (host, port) = (String::from_utf8_lossy(host), u16::try_from(*port).unwrap_or_default());
+        let Some(source) = self.replication_source(policy, node).await? else { return Ok(false) };
         let mut command = redis::cmd("REPLICAOF");
-        match (contains_server(policy, lost, &host, port).await?, node.id == primary.id) {
+        match (contains_server(policy, leaving, &source.host, source.port).await?, node.id == primary.id) {
             (true, true) => command.arg("NO").arg("ONE"),
             (true, false) => command.arg(primary.host.as_str()).arg(primary.port),
             (false, true) => {
@@ -121,6 +135,23 @@ impl Prober {
             (false, false) => return Ok(false),
         };
         with_timeout(policy, self.call_redis(node, &command)).await.map(|_| true)
+    }
+
+    /// Returns the server that `node` replicates from, or `None` if `node` is not a replica.
+    async fn replication_source(
+        &self,
+        policy: &HealthPolicy,
+        node: &Node,
+    ) -> Result<Option<ReplicationSource>, ProbeError> {
+        let role = with_timeout(policy, self.call_redis(node, &redis::cmd("ROLE"))).await?;
+        // Only a replica's reply has this shape: role, host, port, link state, offset.
+        let Value::Array(fields) = role else { return Ok(None) };
+        let [_, Value::BulkString(host), Value::Int(port), state, ..] = fields.as_slice() else { return Ok(None) };
+        Ok(Some(ReplicationSource {
+            host: String::from_utf8_lossy(host).into_owned(),
+            port: u16::try_from(*port).unwrap_or_default(),
+            is_connected: matches!(state, Value::BulkString(state) if state == b"connected"),
+        }))
     }
 
     async fn connect(&self, node: &Node) -> Result<TcpStream, ProbeError> {

@@ -50,7 +50,7 @@ fn cluster_health(cluster: &Cluster) -> ClusterHealthView {
     if failover_suspended {
         problems.push(format!(
             "failover is suspended: more than {}% of the nodes are unhealthy or lost; check the leader's network, \
-             and return or remove the lost nodes",
+             and return or remove the lost nodes; a node counts as lost until the plan that returns it has started",
             cluster.policy.health.max_ejected_percent
         ));
     }
@@ -65,7 +65,7 @@ fn cluster_health(cluster: &Cluster) -> ClusterHealthView {
         .map(|node| &node.value)
         .filter(|node| node.state == NodeState::Lost && cluster.health_status(&node.id) == HealthStatus::Healthy);
     problems.extend(recovered.take(NODES_SHOWN.saturating_sub(nodes.len())).map(|node| {
-        format!("node {node} is healthy but still lost, and counts against the ejection limit; return or remove it")
+        format!("node {node} is healthy but still lost, and counts against the ejection limit; remove it, or flush it and return it to service")
     }));
     let status = nodes.first().map_or(HealthStatus::Healthy, |(_, status)| *status);
     ClusterHealthView { status, failover_suspended, problems }

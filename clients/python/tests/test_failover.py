@@ -228,6 +228,8 @@ def add_redis_replica(fleet, primary, source):
     """Adds a node to the shard of `primary`. Its server replicates from `source`."""
     replica = fleet.start_server("redis")
     server = fleet.enter_context(connect(replica, "redis"))
+    with connect(Node(*source), "redis") as upstream:
+        upstream.config_set("repl-diskless-sync-delay", 0)
     server.replicaof(*source)
     fleet.cli("node", "add", replica, "--replica-of", primary)
     wait_for_status(fleet, "healthy", replica)
@@ -245,13 +247,36 @@ def test_promoted_redis_replica_accepts_writes_and_feeds_the_other_replica(fleet
     eventually(lambda: all(server.info("keyspace") for server in servers.values()))
 
 
+@pytest.mark.parametrize("cause", ["failure", "drain"])
+def test_disconnected_redis_replica_is_not_promoted(fleet, cause):
+    (primary, *_), cache = start(fleet, kind="redis")
+    (stale, stale_server), (current, server) = (add_redis_replica(fleet, primary, primary) for _ in range(2))
+    # The replica keeps its data and its primary's address, but can no longer authenticate.
+    stale_server.config_set("masteruser", "missing", "masterauth", "wrong")
+    stale_server.client_kill_filter(_type="master")
+    wait_for_status(fleet, "unknown", stale)
+    assert "replication link is down" in health(fleet, stale)["error"]
+    with connect(primary, "redis") as writer:
+        writer.set(KEY, b"new")
+    eventually(lambda: server.get(KEY) == b"new")
+    if cause == "failure":
+        fleet.servers[primary].kill()
+    else:
+        fleet.roll_out("node", "drain", primary)
+    eventually(lambda: cache.route(KEY) != primary)
+    assert cache.route(KEY) == current
+    eventually(lambda: server.info("replication")["role"] == "master")
+    assert server.set(KEY, b"newer", get=True) == b"new"
+
+
 def test_promoted_replica_of_another_server_is_reported_and_not_changed(fleet):
     (primary, *_), _ = start(fleet, kind="redis")
-    replica, server = add_redis_replica(fleet, primary, ("127.0.0.1", 1))
+    other = fleet.start_server("redis")
+    replica, server = add_redis_replica(fleet, primary, other)
     fleet.servers[primary].kill()
     wait_for_status(fleet, "unknown", replica)
     assert "REPLICAOF" in health(fleet, replica)["error"]
-    assert server.info("replication")["master_port"] == 1
+    assert server.info("replication")["master_port"] == other.port
     server.replicaof("NO", "ONE")
     wait_for_status(fleet, "healthy", replica)
 

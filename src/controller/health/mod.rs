@@ -14,8 +14,8 @@ use self::tracker::HealthTracker;
 use super::planning::draft::draft;
 use super::{Caller, Change, Choice, Cluster, ControlError, Controller, Op, Propose};
 use crate::domain::{
-    ClusterName, FailoverMode, Goal, HealthStatus, Node, NodeId, NodeState, Plan, ProbeKind, Role, Shard, ShardState,
-    Tolerance,
+    ClusterName, FailoverMode, Goal, HealthPolicy, HealthStatus, Node, NodeId, NodeState, Plan, ProbeKind, Role, Shard,
+    ShardState, Tolerance,
 };
 use crate::driver::health::{ProbeError, Prober, contains_server};
 use crate::state::{PendingChange, UndoLog};
@@ -47,15 +47,8 @@ impl HealthChecker {
         let (started, mut last_error) = (Instant::now(), None);
         let mut replication_errors = BTreeMap::<NodeId, ProbeError>::new();
         while let Ok(cluster) = self.controller.cluster(&self.cluster) {
-            let (policy, prober, errors) = (&cluster.policy.health, &self.prober, &replication_errors);
-            let next_round = Instant::now() + Duration::from_millis(policy.interval_ms);
-            let nodes: Vec<Node> = cluster.nodes.values().map(|node| node.value.clone()).collect();
-            let probe = |node: Node| async move {
-                let result = prober.probe(policy, &node).await;
-                let result = result.and_then(|()| errors.get(&node.id).cloned().map_or(Ok(()), Err));
-                (node, result)
-            };
-            let results = stream::iter(nodes).map(probe).buffer_unordered(BATCH_SIZE).collect().await;
+            let next_round = Instant::now() + Duration::from_millis(cluster.policy.health.interval_ms);
+            let results = Box::pin(self.probe_nodes(&cluster, replication_errors)).await;
             let now_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
             let error = Box::pin(self.handle_round(results, now_ms)).await.err().map(|error| error.to_string());
             if let Some(message) = error.as_ref().filter(|_| error != last_error) {
@@ -65,6 +58,46 @@ impl HealthChecker {
             replication_errors = Box::pin(self.redirect_replicas()).await.unwrap_or_default();
             sleep_until(next_round).await;
         }
+    }
+
+    /// Probes every node once. A node that passes its probe still fails with its entry in `errors`, or if it is a
+    /// Redis replica that has missed writes. The health of such a replica is unknown, so a failover does not promote it.
+    async fn probe_nodes(
+        &self,
+        cluster: &Cluster,
+        mut errors: BTreeMap<NodeId, ProbeError>,
+    ) -> Vec<(Node, Result<(), ProbeError>)> {
+        let (policy, prober) = (&cluster.policy.health, &self.prober);
+        let nodes: Vec<Node> = cluster.nodes.values().map(|node| node.value.clone()).collect();
+        let primary_of = |node: &Node| &cluster.shard_of(&node.id).expect("every node is in a shard").value.primary;
+        // Check the replication links first. A primary that replies afterwards was running while the link was down.
+        let is_candidate = |node: &&Node| {
+            node.state == NodeState::Active && *primary_of(node) != node.id && self.tracker.failures(node) == 0
+        };
+        let replicas: Vec<Node> =
+            nodes.iter().filter(|_| manages_replication(policy)).filter(is_candidate).cloned().collect();
+        let check =
+            |node: Node| async move { prober.check_replication(policy, &node).await.err().map(|error| (node, error)) };
+        let links: Vec<_> = stream::iter(replicas).map(check).buffer_unordered(BATCH_SIZE).collect().await;
+
+        let probe = |node: Node| async move {
+            let result = prober.probe(policy, &node).await;
+            (node, result)
+        };
+        let mut results: Vec<_> = stream::iter(nodes).map(probe).buffer_unordered(BATCH_SIZE).collect().await;
+        let passed: BTreeSet<&NodeId> =
+            results.iter().filter(|(_, result)| result.is_ok()).map(|(node, _)| &node.id).collect();
+        for (replica, error) in links.into_iter().flatten() {
+            // All links go down when the primary fails. A replica that was healthy until then has missed nothing.
+            if passed.contains(primary_of(&replica)) || cluster.health_status(&replica.id) != HealthStatus::Healthy {
+                let message = format!("the replica may have missed writes and cannot be promoted: {error}");
+                errors.entry(replica.id).or_insert(ProbeError::Inconclusive(message));
+            }
+        }
+        for (node, result) in results.iter_mut().filter(|(_, result)| result.is_ok()) {
+            *result = errors.remove(&node.id).map_or(Ok(()), Err);
+        }
+        results
     }
 
     pub(super) async fn handle_round(
@@ -139,28 +172,33 @@ impl HealthChecker {
         Ok(Op::Eject { cluster: self.cluster.clone(), plan: plan.filter(|_| !nodes.is_empty()), nodes })
     }
 
-    /// Sends `REPLICAOF` to Redis servers that still replicate from a lost node after a promotion, because a replica
-    /// rejects writes and deletes. Runs after every round of probes, so that a new leader completes an interrupted
-    /// failover. Returns the errors to record in each node's health.
+    /// Sends `REPLICAOF` to Redis servers that still replicate from a lost or draining node after a promotion, because
+    /// a replica rejects writes and deletes. Runs after every round of probes, so that a new leader completes an
+    /// interrupted promotion. Returns the errors to record in each node's health.
     async fn redirect_replicas(&self) -> Result<BTreeMap<NodeId, ProbeError>, ControlError> {
         let cluster = self.controller.cluster(&self.cluster)?;
         let (policy, mut errors) = (&cluster.policy.health, BTreeMap::new());
-        if policy.probe != ProbeKind::Redis || policy.failover == FailoverMode::Report {
+        if !manages_replication(policy) {
             return Ok(errors);
         }
         let pending = cluster.pending_changes();
         let is_under_review = |id: &NodeId| {
-            pending.iter().any(|change| matches!(change, PendingChange::AddNode { node, .. } if node == id))
+            pending.iter().any(|change| match change {
+                PendingChange::AddNode { node, .. } => node == id,
+                PendingChange::SetState { node, to: NodeState::Draining, .. } => node == id && cluster.active.is_none(),
+                _ => false,
+            })
         };
         let shards: Vec<&Shard> = cluster.shards.values().map(|shard| &shard.value).collect();
         for shard in shards {
-            let (lost, remaining): (Vec<&Node>, Vec<&Node>) = shard
+            let (leaving, remaining): (Vec<&Node>, Vec<&Node>) = shard
                 .nodes()
                 .filter(|id| !is_under_review(id))
                 .map(|id| &cluster.nodes[id].value)
-                .partition(|node| node.state == NodeState::Lost);
+                .partition(|node| node.id != shard.primary && node.state != NodeState::Active);
             let primary = &cluster.nodes[&shard.primary].value;
-            if lost.is_empty() || !remaining.contains(&primary) || self.tracker.failures(primary) > 0 {
+            let is_serving = primary.state != NodeState::Lost && self.tracker.failures(primary) == 0;
+            if leaving.is_empty() || !remaining.contains(&primary) || !is_serving {
                 continue;
             }
             // Confirm that the shard is unchanged in the latest committed state. Otherwise, a deposed leader could
@@ -173,11 +211,12 @@ impl HealthChecker {
                 if self.tracker.failures(node) > 0 {
                     continue;
                 }
-                match self.prober.redirect_replica(policy, node, primary, &lost).await {
+                match self.prober.redirect_replica(policy, node, primary, &leaving).await {
                     Ok(true) => info!(cluster = %self.cluster, %node, %primary, "changed the replication source"),
                     Ok(false) => {}
                     Err(error) => {
-                        let message = format!("could not complete the failover; run `REPLICAOF` on this node: {error}");
+                        let message =
+                            format!("could not complete the promotion; run `REPLICAOF` on this node: {error}");
                         errors.insert(node.id.clone(), ProbeError::Inconclusive(message));
                     }
                 }
@@ -297,6 +336,11 @@ impl HealthChecker {
         let op = Op::InTerm { term: self.term, what: Box::new(op) };
         self.controller.submit_in(self.term, caller, op).await.map(drop)
     }
+}
+
+/// Whether the leader checks and changes the replication of the cluster's Redis servers.
+fn manages_replication(policy: &HealthPolicy) -> bool {
+    policy.probe == ProbeKind::Redis && policy.failover != FailoverMode::Report
 }
 
 /// Returns a caller with a reason such as `failover of 10.0.0.1:11211 and 2 more`.

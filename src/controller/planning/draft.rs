@@ -7,8 +7,8 @@ use sha2::{Digest as _, Sha256};
 use super::history;
 use crate::controller::{Caller, Change, Cluster, ControlError, PlanRecord, Propose, ids};
 use crate::domain::{
-    Action, ActionKind, ActionState, Base, Instant, Intent, Invalid, Limits, NodeId, NodeRepair, NodeState, Plan,
-    PlanBody, PlanId, PlanState, Rejection, Shard, ShardId, ShardState, Slot, Statistics, Weight,
+    Action, ActionKind, ActionState, Base, HealthStatus, Instant, Intent, Invalid, Limits, NodeId, NodeRepair,
+    NodeState, Plan, PlanBody, PlanId, PlanState, Rejection, Shard, ShardId, ShardState, Slot, Statistics, Weight,
 };
 use crate::plan::{self, Facts, Input, PlacementInput, PlanError, ReviewInput};
 use crate::raft::run_blocking;
@@ -399,12 +399,14 @@ fn lost_shards(cluster: &Cluster) -> BTreeSet<ShardId> {
 }
 
 /// Returns a promotion for each shard that has a replica in a better state than its primary (active is better than
-/// draining, which is better than lost). Among replicas in the same state, the most up-to-date one is chosen.
+/// draining, which is better than lost). Among replicas in the same state, a healthy one is preferred, and then the most
+/// up-to-date one.
 fn promotions(cluster: &Cluster, facts: Option<&Facts>, include: impl Fn(&Shard) -> bool) -> Vec<ActionKind> {
     let shards = cluster.shards.values().map(|shard| &shard.value).filter(|shard| include(shard));
     shards
         .filter_map(|shard| {
-            let fitness = |node: &&NodeId| (rank(cluster, node), sync_status(facts, node));
+            let is_healthy = |node: &NodeId| cluster.health_status(node) == HealthStatus::Healthy;
+            let fitness = |node: &&NodeId| (rank(cluster, node), is_healthy(node), sync_status(facts, node));
             let best = shard.replicas.iter().rev().max_by_key(fitness)?;
             (rank(cluster, best) > rank(cluster, &shard.primary)).then(|| ActionKind::Promote {
                 shard: shard.id.clone(),
@@ -473,7 +475,7 @@ fn intent(cluster: &Cluster, changes: &[Change], propose: &Propose) -> Intent {
 }
 
 /// Returns whether `changes` is non-empty and only drains or undrains. Such changes are idempotent.
-pub fn only_drains(changes: &[Change]) -> bool {
+fn only_drains(changes: &[Change]) -> bool {
     use Change as C;
     let is_drain = |change: &Change| {
         matches!(change, C::DrainNode { .. } | C::DrainShard { .. } | C::UndrainNode { .. } | C::UndrainShard { .. })
