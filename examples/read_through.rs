@@ -62,8 +62,10 @@ pub(crate) async fn invalidate(routes: &Routes, key: &str) -> RedisResult<()> {
 
 /// Moves a value to its new owner with its remaining TTL.
 async fn move_value(previous: &Node, owner: &Node, key: &str) -> RedisResult<Option<String>> {
-    let Some(value) = query::<Option<String>>(previous, cmd("GET").arg(key)).await? else { return Ok(None) };
-    let ttl_ms: i64 = query(previous, cmd("PTTL").arg(key)).await?;
+    // The transaction ensures that the TTL belongs to this value and not to a later write.
+    let (value, ttl_ms): (Option<String>, i64) =
+        redis::pipe().atomic().get(key).pttl(key).query_async(&mut connect(previous).await?).await?;
+    let Some(value) = value else { return Ok(None) };
     let added =
         ttl_ms > 0 && query::<bool>(owner, cmd("SET").arg(key).arg(&value).arg("PX").arg(ttl_ms).arg("NX")).await?;
     if added && !query::<bool>(previous, cmd("DEL").arg(key)).await.unwrap_or(false) {
@@ -73,10 +75,14 @@ async fn move_value(previous: &Node, owner: &Node, key: &str) -> RedisResult<Opt
     Ok(Some(value))
 }
 
-/// Connects for each command to keep the example short. A service keeps one connection per node.
 pub(crate) async fn query<T: FromRedisValue>(node: &Node, command: &Cmd) -> RedisResult<T> {
+    command.query_async(&mut connect(node).await?).await
+}
+
+/// The example connects for each command to stay short. A service keeps one connection per node.
+async fn connect(node: &Node) -> RedisResult<redis::aio::MultiplexedConnection> {
     let timeout = Some(Duration::from_secs(10));
     let config = redis::AsyncConnectionConfig::new().set_connection_timeout(timeout).set_response_timeout(timeout);
     let client = redis::Client::open((node.host.as_str(), node.port))?;
-    command.query_async(&mut client.get_multiplexed_async_connection_with_config(&config).await?).await
+    client.get_multiplexed_async_connection_with_config(&config).await
 }

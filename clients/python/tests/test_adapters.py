@@ -126,6 +126,20 @@ def test_slow_reader_does_not_undo_a_write_or_delete(move, monkeypatch, written)
 
 
 @on_both
+def test_move_never_combines_a_value_with_the_ttl_of_a_later_write(move, monkeypatch):
+    key, reader = move.moving_key(), move.adapter()
+    _, previous = reader._route(key)
+    # A lagging writer updates the previous owner after each of the reader's round trips to it.
+    library, name = (redis.client.Pipeline, "execute") if move.kind == "redis" else (previous, "gets_many")
+    for target, method in (library, name), (previous, "mget" if move.kind == "redis" else "get_many"):
+        read = getattr(target, method)
+        monkeypatch.setattr(target, method, lambda *args, read=read: (read(*args), move.old.set(key, b"new", 5000))[0])
+    move.old.set(key, b"old", 100)
+    assert reader.get(key) == b"old"
+    assert move.old.get(key) == b"new" if move.new.get(key) is None else move.new_ttl(key) <= 100
+
+
+@on_both
 def test_read_between_the_two_deletes_restores_nothing(move, monkeypatch):
     key, writer = move.moving_key(), move.adapter()
     owner = writer.client_for(key)

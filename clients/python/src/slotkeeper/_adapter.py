@@ -78,8 +78,12 @@ class Adapter(ABC, Generic[C]):
         """Returns the values that exist on one node."""
 
     @abstractmethod
-    def _copy(self, key: Key, value: Any, previous: C, owner: C) -> bool:
-        """Stores the value with its remaining TTL unless the owner has the key. Returns whether it was stored."""
+    def _copy(self, key: Key, previous: C, owner: C) -> tuple[dict[Key, Any], bool]:
+        """Reads a value and its remaining TTL from the previous owner, and stores both unless the owner has the key.
+
+        The TTL must belong to that value, not to a later write. Returns the value as `_read` does, and whether it was
+        stored.
+        """
 
     @contextmanager
     def _writing(self, key: Key) -> Iterator[C]:
@@ -96,8 +100,8 @@ class Adapter(ABC, Generic[C]):
         if not self._read_previous or previous in failed:
             return {}
         try:
-            found = self._read(previous, [key])
-            if found and self._copy(key, found[key], previous, owner):
+            found, stored = self._copy(key, previous, owner)
+            if stored:
                 still_valid = False
                 try:
                     still_valid = previous.delete(key)

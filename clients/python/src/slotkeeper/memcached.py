@@ -38,14 +38,19 @@ class MemcachedClient(Adapter[PooledClient]):
     def _read(self, client: PooledClient, keys: list[Key]) -> dict[Key, Any]:
         return dict(client.get_many(keys))
 
-    def _copy(self, key: Key, value: Any, previous: PooledClient, owner: PooledClient) -> bool:
-        # Only the meta protocol reports the TTL. The reply is `HD tSECONDS fFLAGS`, or `EN` for a miss.
-        reply = previous.raw_command(b"mg %s t f" % previous.check_key(key))
+    def _copy(self, key: Key, previous: PooledClient, owner: PooledClient) -> tuple[dict[Key, Any], bool]:
+        found = previous.gets_many([key])
+        if not found:
+            return {}, False
+        value, cas = found[key]
+        # Only the meta protocol reports the TTL. The reply is `HD tSECONDS fFLAGS cCAS`, or `EN` for a miss.
+        reply = previous.raw_command(b"mg %s t f c" % previous.check_key(key))
         fields = {field[:1]: int(field[1:]) for field in reply.split()[1:]}
         ttl = fields.get(b"t", 0)
-        if ttl == 0:
-            return False
+        # A different CAS value means that the TTL and flags belong to a later write.
+        if ttl == 0 or fields[b"c"] != int(cas):
+            return {key: value}, False
         expire = int(time.time()) + ttl if ttl > _RELATIVE_EXPIRY_MAX else max(ttl, 0)
         # A serializer encodes the value again and chooses the flags itself.
         flags = None if self._options.get("serde") or self._options.get("serializer") else fields[b"f"]
-        return bool(owner.add(key, value, expire, flags=flags))
+        return {key: value}, bool(owner.add(key, value, expire, flags=flags))

@@ -35,8 +35,13 @@ class RedisClient(Adapter[Redis]):
     def _read(self, client: Redis, keys: list[Key]) -> dict[Key, Any]:
         return {key: value for key, value in zip(keys, client.mget(keys), strict=True) if value is not None}
 
-    def _copy(self, key: Key, value: Any, previous: Redis, owner: Redis) -> bool:
-        ttl_ms = previous.pttl(key)
+    def _copy(self, key: Key, previous: Redis, owner: Redis) -> tuple[dict[Key, Any], bool]:
+        transaction = previous.pipeline(transaction=True)
+        transaction.mget([key])  # Unlike GET, MGET treats a value of another type as a miss.
+        transaction.pttl(key)
+        (value,), ttl_ms = transaction.execute()
+        if value is None:
+            return {}, False
         if ttl_ms == -1:  # The key does not expire.
-            return bool(owner.set(key, value, nx=True))
-        return ttl_ms > 0 and bool(owner.set(key, value, px=ttl_ms, nx=True))
+            return {key: value}, bool(owner.set(key, value, nx=True))
+        return {key: value}, ttl_ms > 0 and bool(owner.set(key, value, px=ttl_ms, nx=True))
