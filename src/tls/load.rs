@@ -1,6 +1,7 @@
 //! Validates PEM files and builds rustls configurations from them.
 
 use std::fmt::Display;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -37,6 +38,15 @@ pub struct TlsError {
 
 fn invalid(path: &Path, reason: impl Display) -> TlsError {
     TlsError { path: path.to_owned(), reason: reason.to_string() }
+}
+
+/// Rejects a private key file that every user can read.
+pub(super) fn check_key_permissions(path: &Path) -> Result<(), TlsError> {
+    let metadata = std::fs::metadata(path).map_err(|error| invalid(path, error))?;
+    if metadata.is_file() && metadata.permissions().mode() & 0o004 != 0 {
+        return Err(invalid(path, "file is world-readable; run chmod 600 on it"));
+    }
+    Ok(())
 }
 
 /// The contents of the files in a [`TlsConfig`].

@@ -12,7 +12,7 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 use tracing::{error, info};
 
-use self::load::{Credentials, PemFiles, check_peer_certificate};
+use self::load::{Credentials, PemFiles, check_key_permissions, check_peer_certificate};
 pub use self::load::{TlsConfig, TlsError};
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -104,6 +104,8 @@ impl Tls {
     }
 
     fn reload(&self, peer_address: Option<&str>) -> Result<(), TlsError> {
+        // The next start would refuse such a key, so report it while the operator is still at work.
+        check_key_permissions(&self.config.key_file)?;
         let (files, current) = (PemFiles::read(&self.config)?, self.current.load_full());
         if files != current.files {
             let next = Credentials::new(&self.config, files, current.reloads + 1)?;

@@ -152,7 +152,7 @@ impl Console {
         let mut form = Form::default();
         if is_post {
             let bytes = write::read(body, FORM_MAX_BYTES).await?;
-            session::check_origin(&parts.headers, self.app.config.public_url.as_deref())?;
+            session::check_origin(&parts.headers, &self.app.config)?;
             form.values = decode(&bytes)?;
         }
         // Query parameters prefill the form, so filter them: a link crafted by an attacker must not tick the checkboxes

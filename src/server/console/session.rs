@@ -10,6 +10,7 @@ use cookie::{Cookie, CookieBuilder, SameSite};
 
 use super::{Console, Rest, Result, encode, header, render};
 use crate::html::{Form, Page, SignIn};
+use crate::server::ServerConfig;
 use crate::server::error::ApiError;
 
 const COOKIE: &str = "slotkeeper_session";
@@ -23,11 +24,13 @@ pub fn token(headers: &HeaderMap) -> Option<String> {
 
 /// Prevents cross-site request forgery: fails unless the `Origin` header matches `Host` or `public_url`. The cookie's
 /// `SameSite` attribute is not enough, because it allows requests from other ports and subdomains.
-pub fn check_origin(headers: &HeaderMap, public_url: Option<&str>) -> Result<()> {
-    let origin = header(headers, "origin");
-    let matches_host = origin.split_once("://").is_some_and(|(_, host)| host == header(headers, "host"));
+pub fn check_origin(headers: &HeaderMap, config: &ServerConfig) -> Result<()> {
+    let (origin, host, public_url) = (header(headers, "origin"), header(headers, "host"), config.public_url.as_deref());
     // `Host` has no scheme, so comparing it with `Origin` would accept a form sent from http:// to https:// on the same
-    // host. `Sec-Fetch-Site` detects that case.
+    // host. Behind a proxy that is not in the configuration, only `Sec-Fetch-Site` detects that case.
+    let is_https = config.api_tls.is_some() || public_url.and_then(|url| url.strip_prefix("https://")) == Some(host);
+    let matches_host =
+        origin.split_once("://").is_some_and(|(scheme, from)| from == host && (scheme == "https" || !is_https));
     let is_foreign = matches!(header(headers, "sec-fetch-site"), "cross-site" | "same-site");
     if (matches_host || Some(origin) == public_url) && !is_foreign {
         return Ok(());

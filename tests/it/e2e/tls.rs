@@ -1,5 +1,6 @@
 //! TLS on the API port, mutual TLS between members, and certificate rotation.
 
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 
@@ -168,6 +169,9 @@ async fn invalid_replacement_is_logged_and_the_old_certificate_stays() {
         wait_for_log(&member, error).await;
         assert_eq!(expiry(&member, "api").await, YEAR_2100);
     }
+    std::fs::set_permissions(tls.join("server.key"), std::fs::Permissions::from_mode(0o644)).unwrap();
+    wait_for_log(&member, "server.key: file is world-readable").await;
+    std::fs::remove_file(tls.join("server.key")).unwrap();
     let ca = read(&tls, "ca.pem");
     generate_certificates(&tls, &["--valid-for", "2d"]);
     assert_eq!(read(&tls, "ca.pem"), ca, "renewal keeps the CA");
@@ -175,6 +179,22 @@ async fn invalid_replacement_is_logged_and_the_old_certificate_stays() {
     eventually("the reload", || async { (expiry(&member, "api").await.abs_diff(in_two_days) < 600).then_some(()) })
         .await;
     member.cli_ok(&["status"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn console_over_tls_refuses_forms_from_http() {
+    let dir = tempfile::tempdir().unwrap();
+    let tls = dir.path().join("tls");
+    generate_certificates(&tls, &[]);
+    let member = start_member(dir.path(), "data", &[]);
+    member.ready().await;
+    for (scheme, is_refused) in [("http", true), ("https", false)] {
+        let request = client(&read(&tls, "ca.pem"), None).post(format!("{}/ui/sign-in", member.url));
+        let request = request.header("origin", member.url.replace("https", scheme));
+        let request = request.header("content-type", "application/x-www-form-urlencoded");
+        let status = request.body(format!("token={ADMIN_TOKEN}")).send().await.unwrap().status();
+        assert_eq!(status == 403, is_refused, "{scheme}: {status}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
