@@ -27,7 +27,10 @@ impl Host {
                 && !l.ends_with('-')
                 && l.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
         };
-        let is_name = text.len() <= 253 && text.strip_suffix('.').unwrap_or(text).split('.').all(label);
+        // Digits and dots are a mistyped IPv4 address, such as `10.0.0.256`, and never a name (RFC 1123, section 2.1).
+        let is_dotted_number = text.contains('.') && text.bytes().all(|b| b.is_ascii_digit() || b == b'.');
+        let is_name =
+            text.len() <= 253 && !is_dotted_number && text.strip_suffix('.').unwrap_or(text).split('.').all(label);
         if let Ok(ip) = text.parse::<IpAddr>() {
             Ok(Self(ip.to_string().into()))
         } else if is_name {

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use axum::http::StatusCode;
+
 use crate::controller::{Caller, Candidate, Change, Place};
-use crate::domain::{ClusterName, NodeId, Rejection, ShardId};
+use crate::domain::{ClusterName, NodeId, ShardId};
 use crate::server::App;
 use crate::server::error::ApiError;
 use crate::wire::{NodeSpec, Placement, ShardRef};
@@ -44,15 +46,21 @@ impl App {
         let current = self.controller.cluster(cluster)?;
         for (node, shard, prefix) in replicas {
             let shard = match shard {
-                ShardRef::Id(shard) => shard,
+                ShardRef::Id(id) if current.shards.contains_key(&id) || new_shards.values().any(|new| *new == id) => {
+                    Ok(id)
+                }
+                ShardRef::Id(id) => Err(format!("shard {:?}", id.as_str())),
                 ShardRef::Address(address) => {
                     let existing =
                         current.nodes.at(&address.host, address.port).and_then(|id| current.shards.containing(id));
-                    existing.or_else(|| new_shards.get(&address)).cloned().ok_or_else(|| {
-                        ApiError::from(Rejection::not_found("node", &address)).field(format!("{prefix}replica_of"))
-                    })?
+                    let shard = existing.or_else(|| new_shards.get(&address));
+                    shard.cloned().ok_or_else(|| format!("node \"{address}\""))
                 }
             };
+            let shard = shard.map_err(|missing| {
+                let detail = format!("{missing} does not exist: expected a shard ID or the HOST:PORT of a node");
+                ApiError::new(StatusCode::NOT_FOUND, "not-found", detail).field(format!("{prefix}replica_of"))
+            })?;
             changes.push(Change::AddNode { node, place: Place::ReplicaOf { shard } });
         }
         Ok(changes)

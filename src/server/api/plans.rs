@@ -23,7 +23,9 @@ use crate::server::extract::pagination::page;
 use crate::server::extract::query::{Consistency, HasConsistency, PathParams, Read, flag, number};
 use crate::server::extract::write::{ConditionalWrite, Json as Body};
 use crate::server::{App, Shared, views};
-use crate::wire::{FieldError, Page, PlanDiff, PlanExplainView, PlanItem, PlanRequest, PlanResponse, PlanView, schema};
+use crate::wire::{
+    FieldError, NodeRef, Page, PlanDiff, PlanExplainView, PlanItem, PlanRequest, PlanResponse, PlanView, schema,
+};
 
 /// Query parameters for proposing a plan.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -130,13 +132,36 @@ fn build_proposal(request: &PlanRequest, cluster: &Cluster) -> Result<Propose, A
     Ok(Propose { goal, reason, limits, choice, supersedes: None, reverts, placement, repair })
 }
 
-/// Renames the field `weight` in a validation error to `reweight`, which is its name in the request body.
-fn map_field_name(error: ControlError) -> ControlError {
+/// Attributes an error about the resulting weights to the field of `request` that caused it.
+fn map_field_name(error: ControlError, request: &PlanRequest) -> ControlError {
     match error {
         ControlError::Rejected(Rejection::Invalid { field, reason }) if field == "weight" => {
-            Rejection::invalid("reweight", &reason).into()
+            let fields = [
+                ("reweight", request.reweight.len()),
+                ("drain", request.drain.len()),
+                ("drain_shards", request.drain_shards.len()),
+            ];
+            let field = fields.into_iter().find(|(_, entries)| *entries > 0).map_or("add", |(field, _)| field);
+            Rejection::invalid(field, &reason).into()
         }
         other => other,
+    }
+}
+
+/// Returns the field of `request` that names the missing node or shard, if `error` reports one.
+fn find_missing_reference(error: &ControlError, request: &PlanRequest) -> Option<String> {
+    let ControlError::Rejected(Rejection::NotFound { what, id }) = error else { return None };
+    match what.as_str() {
+        "node" => request
+            .drain
+            .iter()
+            .position(|node| matches!(node, NodeRef::Id(node) if node.as_str() == id))
+            .map(|index| format!("drain[{index}]")),
+        "shard" => match request.drain_shards.iter().position(|shard| shard.as_str() == id) {
+            Some(index) => Some(format!("drain_shards[{index}]")),
+            None => request.reweight.keys().any(|shard| shard.as_str() == id).then(|| format!("reweight.{id}")),
+        },
+        _ => None,
     }
 }
 
@@ -181,7 +206,7 @@ pub fn respond(app: &App, changed: &ChangeResult, dry_run: bool) -> Response {
     responses(
         (status = 201, description = "The plan was created.", body = PlanResponse,
             headers(("ETag" = String), ("Location" = String))),
-        (status = 200, description = "Dry run, no action needed, or a plan for the same drain is already open.",
+        (status = 200, description = "Dry run, no action needed, or a plan for the same changes is already open.",
             body = PlanResponse),
     ))]
 pub async fn propose_plan(
@@ -201,7 +226,10 @@ pub async fn propose_plan(
     } else {
         app.controller.add_nodes(&caller, &name, desired, &candidates, Some(propose)).await
     };
-    let changed = changed.map_err(|error| app.cluster_error(&name, map_field_name(error)))?;
+    let changed = changed.map_err(|error| match find_missing_reference(&error, request) {
+        Some(field) => ApiError::from(error).field(field),
+        None => app.cluster_error(&name, map_field_name(error, request)),
+    })?;
     Ok(respond(&app, &changed, input.query.dry_run))
 }
 

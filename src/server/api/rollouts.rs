@@ -157,7 +157,12 @@ pub async fn show_rollout(
             () = tokio::time::sleep(wait.min(WAIT_MAX)) => {}
         }
     }
-    let (_, record) = app.plan(&path)?;
+    let (cluster, record) = app.plan(&path)?;
+    // Topologies are published after a short delay. A client that learns that the rollout has finished must not read an
+    // intermediate topology from this member afterwards.
+    if record.rollout.as_ref().is_some_and(|rollout| rollout.state.is_final()) {
+        app.wait_for_version(&path.cluster, cluster.version()).await?;
+    }
     view(&record, app.controller.now(), |action| query.actions.matches(action)).map(Json)
 }
 

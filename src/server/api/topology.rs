@@ -155,7 +155,7 @@ impl App {
     }
 
     /// Waits up to [`CATCH_UP_TIMEOUT`] for this member to publish `version`.
-    async fn wait_for_version(&self, cluster: &ClusterName, version: Version) -> Result<(), ApiError> {
+    pub(super) async fn wait_for_version(&self, cluster: &ClusterName, version: Version) -> Result<(), ApiError> {
         let is_new_enough = |snapshot: &Snapshot| snapshot.topology.version >= version;
         // Do not wait for a cluster that does not exist.
         let newest = self.newest(cluster);

@@ -161,7 +161,8 @@ pub fn parse<Q: DeserializeOwned>(query: Option<&str>) -> Result<Q, ApiError> {
     let query = query.unwrap_or_default();
     serde_urlencoded::from_str(query).map_err(|error| {
         let name = find_invalid_parameter::<Q>(query).unwrap_or_else(|| "query".to_owned());
-        ApiError::new(StatusCode::BAD_REQUEST, "malformed", format!("{name}: {error}")).field(name)
+        let reason = error.to_string().replace("there are no fields", "this request takes no query parameters");
+        ApiError::new(StatusCode::BAD_REQUEST, "malformed", format!("{name}: {reason}")).field(name)
     })
 }
 

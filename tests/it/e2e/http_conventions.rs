@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use slotkeeper::server::routes::ROUTES;
 use tokio::time::timeout;
 
-use super::{CLUSTER, approve_and_start, cli_json, import};
+use super::{CLUSTER, approve_and_start, cli_json, import, set_limits, topology};
 use crate::support::harness::{Member, fixture};
 
 /// Starts a controller with the manual driver and proposes a fourth shard. Returns the plan's summary.
@@ -134,6 +134,12 @@ async fn bad_input_names_the_field_and_changes_nothing() {
         (Method::POST, "/nodes/h:0/drain", None, 422, "node", "1..=65535"),
         (Method::POST, "/nodes", Some(json!({"host": "h", "port": "1"})), 422, "port", "an integer from 1 to 65535"),
         (Method::POST, "/plans", Some(json!({"drain": ["h:1"]})), 404, "drain[0]", "h:1"),
+        (Method::POST, "/plans", Some(json!({"drain": ["new-1", "x"]})), 404, "drain[1]", "x"),
+        (Method::POST, "/plans", Some(json!({"drain_shards": ["x"]})), 404, "drain_shards[0]", "x"),
+        (Method::POST, "/plans", Some(json!({"reweight": {"x": 2}})), 404, "reweight.x", "x"),
+        (Method::POST, "/nodes", Some(json!({"host": "h", "port": 1, "replica_of": "x"})), 404, "replica_of", "PORT"),
+        (Method::POST, "/nodes", Some(json!({"host": "10.0.0.256", "port": 1})), 422, "host", "an IP address"),
+        (Method::POST, "/nodes?dry_run=true", Some(json!({"host": "h", "port": 1})), 400, "dry_run", "no query"),
         (Method::PATCH, "", Some(json!({"policy": {"ttl": 5000}})), 422, "policy.ttl", "30d"),
         (Method::PATCH, "", Some(json!({"policy": {"ttl": "31d"}})), 422, "policy.ttl", "30d"),
         (Method::POST, "/plans", Some(json!({"limits": {"overlap": "2d"}})), 422, "limits.overlap", "1d"),
@@ -238,4 +244,21 @@ async fn rollout_long_poll_waits_for_a_change_of_state() {
     member.post(&format!("{path}/abort"), json!({})).await.expect(200);
     assert_eq!(poll("wait=55s&known_state=aborting").await.expect(200)["state"], "aborted");
     assert_eq!(poll("wait=55s").await.expect(200)["state"], "aborted");
+}
+
+#[tokio::test]
+async fn topology_is_final_once_the_rollout_has_finished() {
+    let dir = tempfile::tempdir().unwrap();
+    let member = Member::dev(dir.path());
+    member.ready().await;
+    import(&member, "01-3m3r.nodes.txt").await;
+    set_limits(&member, json!({"slots_per_second": null})).await;
+    for port in 1..=5 {
+        let added = member.post(&format!("{CLUSTER}/nodes"), json!({"host": "cache", "port": port})).await.expect(201);
+        approve_and_start(&member, &member, &added["plan"]).await;
+        let poll = format!("{}/rollout?wait=55s&known_state=running", added["plan"]["href"].as_str().unwrap());
+        assert_eq!(member.get(&poll).await.expect(200)["state"], "succeeded");
+        let local = member.get(&format!("{CLUSTER}/topology")).await.expect(200);
+        assert_eq!(local["epoch"], topology(&member).await["epoch"]);
+    }
 }
