@@ -189,7 +189,7 @@ bless: ## Regenerate snapshots, script output and the OpenAPI document; review t
 	SLOTKEEPER_BLESS=1 INSTA_UPDATE=always scripts/run-tests fast '^(?!simulation::)'
 
 .PHONY: bench
-bench: ## Run all benchmarks of docs/benchmarks.md
+bench: ## Run the Rust benchmarks of docs/benchmarks.md
 	cargo bench $(CARGO_FLAGS)
 
 .PHONY: bench-large

@@ -42,7 +42,7 @@ pub enum LoadMetric {
     Keys,
     /// Bytes of memory.
     Bytes,
-    /// Operations per second.
+    /// Load, such as operations per second or CPU time.
     Ops,
 }
 

@@ -64,10 +64,14 @@ pub struct Violation {
 impl Violation {
     fn find(node: &Node, limit: Limit, vitals: &Result<Vitals, String>, primary_offset: u64) -> Option<Self> {
         let message = format!("waiting for {node}: {}", limit.check(vitals, primary_offset)?);
-        let hint = format!(
+        let mut hint = format!(
             "the rollout continues when the node recovers; to change the limit, run `cluster configure {}`",
             limit.flag()
         );
+        if vitals.is_err() {
+            hint += "; if the node is permanently lost, set the limit to `none` or run `rollout abort`, because a node \
+                     cannot be declared lost during a rollout";
+        }
         let cause = Cause::new(CauseCode::BackingOff, message).with_hint(hint);
         Some(Self { subject: (node.id.clone(), limit, vitals.is_ok()), cause })
     }

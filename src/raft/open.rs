@@ -37,7 +37,8 @@ impl Config {
             (Some(id), Some((&listed, _))) if id != listed => {
                 let address = &self.peer_address;
                 return Err(OpenError::Config(format!(
-                    "{address} is member {listed} of the initial members, not {id}"
+                    "--member-id is {id}, but --initial-members assigns this member's peer address {address} to \
+                     member {listed}; correct --member-id or the peer address"
                 )));
             }
             (Some(id), _) => id,

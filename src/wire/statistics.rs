@@ -61,7 +61,7 @@ pub struct SlotStatistics {
     /// Bytes of memory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes: Option<u64>,
-    /// Operations per second.
+    /// Load, such as operations per second or CPU time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ops: Option<u64>,
 }

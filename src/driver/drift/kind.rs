@@ -87,7 +87,8 @@ impl DriftKind {
             }
             Self::Failover => "no action needed: the topology is updated once a majority of the primaries agree",
             Self::ReplicaElsewhere => {
-                "restore the node's role with CLUSTER REPLICATE, or remove it and add it in its current role"
+                "run CLUSTER REPLICATE on the node with the ID of its recorded primary; to accept the change instead, \
+                 run `node remove ADDRESS`, then `node add ADDRESS` (with --replica-of for a replica)"
             }
             Self::UnknownNode => "run CLUSTER FORGET with its ID on every node",
             Self::MissingNode => {

@@ -95,8 +95,9 @@ pub(crate) fn for_obstacle(
         }
         Obstacle::Unowned { .. } => Hint::alternative(ABORT_AND_REPAIR),
         Obstacle::OpenElsewhere { node, flag: Flag::Migrating(_) } => Hint::fix(format!(
-            "let the tool that is migrating the slot finish; if it has crashed, run `redis-cli --cluster fix {}` \
-             once nothing else is in flight (only on servers with one database)",
+            "let the tool that is migrating the slot finish; if it has crashed, wait until the rollout has no other \
+             action in flight, then run `redis-cli --cluster fix {}`; do not run that command on servers with several \
+             databases, because it migrates only database 0",
             address(node)
         )),
         Obstacle::OpenElsewhere { node, .. } => Hint::fix(format!(

@@ -73,7 +73,7 @@ fn discard_growth(cluster: &Cluster, changes: &mut Vec<PendingChange>, shard: Sh
 }
 
 /// Undoes the pending changes that have not taken effect yet and returns them. Changes that have taken effect are kept
-/// permanently. Also sets `max_slots` for each shard in `caps`.
+/// permanently. Also sets `max_slots` for each shard in `caps`. `aborted` is true if an abort ended the plan's rollout.
 pub(super) fn discard_pending(
     cluster: &mut Cluster,
     aborted: bool,

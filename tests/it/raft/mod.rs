@@ -413,7 +413,8 @@ async fn conflicting_config_or_foreign_store_is_rejected() {
     let unlisted = Config { peer_address: "127.0.0.1:9".into(), ..first.clone() };
     assert!(open_error(unlisted.clone()).await.to_string().contains("is not among the initial members"));
     let wrong_id = Config { member_id: Some(2), ..first.clone() };
-    assert!(open_error(wrong_id).await.to_string().contains("is member 1 of the initial members, not 2"));
+    let message = open_error(wrong_id).await.to_string();
+    assert!(message.contains("--member-id is 2") && message.contains("to member 1"), "{message}");
     let unknown_id = Config { member_id: Some(7), ..unlisted };
     assert!(open_error(unknown_id).await.to_string().contains("member 7 is not among the initial members"));
     let invalid_timing = Config { tuning: Tuning { heartbeat_ms: 500, ..fast_tuning() }, ..first.clone() };

@@ -197,7 +197,7 @@ pub enum Metric {
     Keys,
     /// Bytes of memory
     Bytes,
-    /// Operations per second
+    /// Load, such as operations per second or CPU time
     Ops,
 }
 

@@ -76,7 +76,7 @@ pub fn goal(args: &CreateArgs) -> Result<Goal, CliError> {
         GoalKind::Balance
     };
     let kind = args.goal.unwrap_or(inferred);
-    let conflict = |flag: &str| Err(CliError::invalid(format!("this --goal conflicts with {flag}")));
+    let conflict = |flag: &str| Err(CliError::invalid(format!("--goal conflicts with {flag}; omit one of them")));
     if kind != inferred && inferred != GoalKind::Balance {
         return conflict(match inferred {
             GoalKind::DrainOnly => "--drain-only",

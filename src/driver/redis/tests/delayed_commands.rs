@@ -112,8 +112,8 @@ async fn target_cut_off_from_majority_gets_no_slots() {
 }
 
 /// A primary that was replaced in a failover must not receive slots: that would raise its config epoch, and it would
-/// win back all slots of its shard. To simulate the failover, the topology lists another primary with a higher epoch as
-/// its replica.
+/// win back all slots of its shard. To simulate the failover, the test records another primary, which has a higher
+/// config epoch, as a replica in the target shard.
 #[tokio::test(flavor = "multi_thread")]
 async fn replaced_primary_gets_no_slots() {
     let cluster = Cluster::start(3, 1, 0, &[]);

@@ -122,7 +122,10 @@ pub struct MigrationRequest<'a> {
 }
 
 impl MigrationRequest<'_> {
-    /// Returns the next step. `tasks` must be ordered newest first and read before the ownership in `pending`.
+    /// Returns the next step. `tasks` must be ordered newest first.
+    ///
+    /// The caller must query the tasks before it queries the slot owners for `pending`, so that a task that ends
+    /// between the two queries still appears to be running.
     ///
     /// # Errors
     /// Returns the reason if the failure limit is reached. No task of this migration is running in that case.
