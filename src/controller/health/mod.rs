@@ -61,7 +61,8 @@ impl HealthChecker {
     }
 
     /// Probes every node once. A node that passes its probe still fails with its entry in `errors`, or if it is a
-    /// Redis replica that has missed writes. The health of such a replica is unknown, so a failover does not promote it.
+    /// Redis replica that has missed writes. The health of such a replica is unknown, so a failover does not promote
+    /// it.
     async fn probe_nodes(
         &self,
         cluster: &Cluster,

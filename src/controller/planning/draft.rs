@@ -399,8 +399,8 @@ fn lost_shards(cluster: &Cluster) -> BTreeSet<ShardId> {
 }
 
 /// Returns a promotion for each shard that has a replica in a better state than its primary (active is better than
-/// draining, which is better than lost). Among replicas in the same state, a healthy one is preferred, and then the most
-/// up-to-date one.
+/// draining, which is better than lost). Among replicas in the same state, a healthy one is preferred, and then the
+/// most up-to-date one.
 fn promotions(cluster: &Cluster, facts: Option<&Facts>, include: impl Fn(&Shard) -> bool) -> Vec<ActionKind> {
     let shards = cluster.shards.values().map(|shard| &shard.value).filter(|shard| include(shard));
     shards

@@ -437,7 +437,8 @@ fn stray_keys(participants: &Participants<'_>, facts: &Facts) -> Option<Finding>
         let names = format_list(names.iter().map(String::as_str));
         let text = format!(
             "these nodes hold keys in slots that they do not own, and can delete them once they are drained: {names}; \
-             to recover the keys, run `CLUSTER SETSLOT SLOT IMPORTING OWNER-ID` on the node, then `plan create --repair`"
+             to recover the keys, run `CLUSTER SETSLOT SLOT IMPORTING OWNER-ID` on the node, then `plan create \
+             --repair`"
         );
         Finding::ack("stray-keys", text)
     })
